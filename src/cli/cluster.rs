@@ -1,4 +1,4 @@
-//! `ashlar cluster`: join tokens and backups of the control state.
+//! `ashlar cluster`: join tokens, the CA, and backups of the control state.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -12,6 +12,7 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use super::error::{CliError, Exit};
+use super::security::rotation::{self, CaCommand};
 use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
@@ -30,6 +31,9 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
         valid_for: Option<Duration>,
     },
+    /// Show or rotate the cluster's certificate authority
+    #[command(subcommand)]
+    Ca(CaCommand),
     /// Write a backup of the control state, for `ashlar serve --restore`
     ///
     /// The backup has the definitions of all objects and the cluster's secrets, but no data of volumes.
@@ -77,6 +81,7 @@ pub(crate) fn run(command: ClusterCommand, global: &Global) -> Result<(), CliErr
             let created = client.create_join_token(&CreateJoinTokenRequest { valid_for_ms, reusable })?;
             output::show(global.output, &created, |created| created.token.clone())
         }
+        ClusterCommand::Ca(command) => rotation::run(command, global),
         ClusterCommand::Resume => {
             let status = client.status()?;
             if status.node.phase == Phase::Recovering {

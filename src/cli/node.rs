@@ -58,6 +58,13 @@ pub(crate) enum NodeCommand {
     /// The node hands over its groups and gets no new ones. Its replicas stay, and are not rebuilt elsewhere
     /// while the maintenance lasts. Asks for confirmation if hosts have their only path through the node.
     Maintenance(Maintenance),
+    /// Replace the key with which a node authenticates to its peers; returns once the previous one is refused
+    ///
+    /// I/O continues. The rotation waits for nodes that are down, and revokes all join tokens.
+    RotateKey {
+        /// The node
+        node: String,
+    },
     /// Drain another node, and remove it from the cluster for good
     ///
     /// If the command is interrupted, the drain continues; repeat the command to remove the node. It can join
@@ -138,6 +145,7 @@ pub(crate) fn run(command: NodeCommand, global: &Global) -> Result<(), CliError>
             })
         }
         NodeCommand::Maintenance(arguments) => maintenance(&arguments, global),
+        NodeCommand::RotateKey { node } => super::security::rotation::rotate_key(&node, global),
         NodeCommand::Remove { node, watch, force } => remove(&node, watch, force, global),
         NodeCommand::Set(Set { node, roles, label, remove_label }) => {
             let removed = remove_label.into_iter().map(|key| (key, None));

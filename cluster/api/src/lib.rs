@@ -55,6 +55,7 @@ pub use security::master_keys::{
 };
 pub use security::nvme::{DhchapView, NvmeKeysRequest, TlsPolicyRequest};
 pub use security::projects::{CreateProjectRequest, ProjectList, ProjectView, UpdateProjectRequest};
+pub use security::rotation::{CaBundleView, CaPhase, CaStep, NodeKeyView, RotateCaRequest, RotationView};
 pub use space::{DedupDomainView, LastKnownSpaceView, SpaceView, usable_bytes};
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,

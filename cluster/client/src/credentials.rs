@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject;
 
 /// Name of the file with a node's admin token, in its data directory.
 pub const TOKEN_FILE: &str = "admin.token";
-/// Name of the file with the certificate of the cluster's CA, in a node's data directory.
+/// Name of the file with the certificates of the cluster's CAs, in a node's data directory.
 pub const CA_FILE: &str = "ca.pem";
 /// Bytes of a token or CA file that are read. A system's bundle of CAs fits.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -45,7 +45,7 @@ impl Credentials {
         let adjacent = path.map(|path| path.with_file_name(CA_FILE)).filter(|path| path.exists());
         let adjacent_ca = adjacent.as_deref().map(read_ca);
         if let (None, Ok((found, _)), Some(Ok((specified, trusted)))) = (token_file, &token, &specified_ca)
-            && !matches!(&adjacent_ca, Some(Ok((_, own))) if own == trusted)
+            && !matches!(&adjacent_ca, Some(Ok((_, own))) if trusted.iter().all(|ca| own.contains(ca)))
         {
             let (found, specified) = (found.display(), specified.display());
             token = Err(format!("{found} was not sent, because {specified} is not the CA of its cluster"));

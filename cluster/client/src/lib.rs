@@ -7,7 +7,7 @@ mod backup;
 pub mod connect_help;
 pub mod credentials;
 mod failover;
-mod master_keys;
+mod keys;
 mod mirror;
 mod nvme_keys;
 mod objects;

@@ -8,11 +8,13 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use ashlar_member::{
-    Authority, Bytes, ClusterId, Committed, Input, Machine, Notice, StateMachine, Succession, Token,
+    Authority, Bytes, ClusterId, Committed, Input, KeyRotation, Machine, Notice, RotationStep, StateMachine,
+    Succession, Token,
 };
 use ashlar_state::{
     Action, ApiError, CLUSTER_VERSIONS, Change, Cluster, Effects, Event, KeyAction, KeyRing, Name, NewNode,
-    NodeChange, NodeId, NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash, SecretKey, State,
+    NodeChange, NodeId, NodeProfile, NodeRole, Placement, Proposal, PublicKey, RotationAction, SecretHash,
+    SecretKey, State,
 };
 
 /// A change of the state, as its copies on the devices record it.
@@ -209,6 +211,7 @@ impl Machine for ControlMachine {
             id: Uuid::from_u128(authority.cluster.0),
             ca_certificate: authority.certificate,
             ca_key: SecretKey::new(authority.key.expect("a new authority has its key")).into(),
+            rotations: Box::default(),
         };
         let node =
             new_node(bootstrap_node).expect("the bootstrap node is this process, which encoded the details");
@@ -227,6 +230,41 @@ impl Machine for ControlMachine {
 
     fn public_key(&self, node: ashlar_member::NodeId) -> Option<[u8; 32]> {
         Some(self.state.nodes().get(&node_id(node))?.public_key?.0)
+    }
+
+    fn ca_certificates(&self) -> [Option<&[u8]>; 2] {
+        let mut certificates = self.state.cluster().into_iter().flat_map(Cluster::ca_certificates);
+        [certificates.next(), certificates.next()]
+    }
+
+    fn key_rotation(&self, node: ashlar_member::NodeId) -> Option<KeyRotation> {
+        let membership = self.state.membership();
+        Some(match membership.key_rotation(node_id(node))? {
+            ashlar_state::KeyRotation::Requested => KeyRotation::Requested,
+            ashlar_state::KeyRotation::Announced { key, step } => {
+                match membership.unconfirmed_nodes(step).next() {
+                    Some(_) => KeyRotation::Announced(key.0),
+                    None => KeyRotation::Confirmed(key.0),
+                }
+            }
+            ashlar_state::KeyRotation::Retiring { key } => KeyRotation::Retiring(key.0),
+        })
+    }
+
+    fn unconfirmed_step(&self, node: ashlar_member::NodeId) -> Option<u64> {
+        self.state.membership().unconfirmed_step(node_id(node))
+    }
+
+    fn rotation_command(&self, step: RotationStep, time_ms: u64) -> Bytes {
+        let action = Action::Rotation(match step {
+            RotationStep::Confirm(step) => RotationAction::Confirm(step),
+            RotationStep::Announce(key) => RotationAction::AnnounceKey(PublicKey(key)),
+            RotationStep::Switch(key) => RotationAction::SwitchKey(PublicKey(key)),
+            RotationStep::Retire(key) => RotationAction::RetireKey(PublicKey(key)),
+        });
+        Proposal { time_ms, actor: None, change: Change::submit(&self.state, action, Placement::default()) }
+            .encode()
+            .into()
     }
 
     fn can_certify(&self, node: ashlar_member::NodeId) -> bool {
@@ -298,7 +336,10 @@ impl Machine for ControlMachine {
 /// Returns true if a copy of the state `before` may be extended by `proposal`, and then equals the state `after`.
 fn is_replayable(before: &State, after: &State, proposal: &Proposal) -> bool {
     let is_independent = |action: &Action| {
-        !matches!(action, Action::MasterKey(KeyAction::Rewrap(_))) && !action.wrapping_keys().contains(&None)
+        !matches!(
+            action,
+            Action::MasterKey(KeyAction::Rewrap(_)) | Action::Rotation(RotationAction::PrepareCa { .. })
+        ) && !action.wrapping_keys().contains(&None)
     };
     let is_independent = match &proposal.change {
         Change::Submit { action, .. } | Change::Finish { result: Ok(action), .. } => is_independent(action),

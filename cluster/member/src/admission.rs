@@ -12,7 +12,7 @@ use futures_lite::future::or;
 
 use crate::driver::Driver;
 use crate::error::Error;
-use crate::machine::{Machine, certificate_expiry_ms, check_token, peer_id};
+use crate::machine::{KeyRotation, Machine, certificate_expiry_ms, check_token, peer_id};
 use crate::records::{
     Admission, Application, CONTACTS_MAX, Contacts, Endorsement, Endorsements, Grant, JoinEvidence, Roster,
     is_connectable,
@@ -46,7 +46,7 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
     fn is_key_of(&self, node: ashlar_peer::NodeId, key: &PublicKey) -> bool {
         let Some(node) = NodeId::new(node.0) else { return false };
         if let Some(pinned) = self.pinned_key(node) {
-            return pinned == key.0;
+            return pinned == key.0 || self.second_key(node) == Some(key.0);
         }
         let introduces = |(by, roster): (&NodeId, &Roster)| {
             roster.0.contains(&(node, key.0)) && self.pinned_key(*by).is_some()
@@ -58,6 +58,12 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
             || self.introductions.borrow().iter().any(introduces);
         self.has_refused_unknown.update(|earlier| earlier || !is_trusted);
         is_trusted
+    }
+
+    fn is_key_retiring(&self, node: ashlar_peer::NodeId, key: &PublicKey) -> bool {
+        let rotation =
+            NodeId::new(node.0).and_then(|node| self.driver.with_machine(|it| it.key_rotation(node)));
+        rotation == Some(KeyRotation::Retiring(key.0))
     }
 
     fn endorsements(&self) -> Vec<u8> {
@@ -159,6 +165,10 @@ impl<E: Env, M: Machine> Gate<E, M> {
         self.driver.with_node(|own| own.members().get(node).and_then(|_| own.machine().0.public_key(node)))
     }
 
+    fn second_key(&self, node: NodeId) -> Option<[u8; 32]> {
+        self.driver.with_machine(|machine| machine.key_rotation(node))?.second_key()
+    }
+
     /// Returns the chain for a node that this one has admitted.
     fn endorse(&self, node: NodeId, key: &PublicKey) -> Endorsements {
         let (admitting_node, signature) =
@@ -170,11 +180,20 @@ impl<E: Env, M: Machine> Gate<E, M> {
     fn verify<'a>(&self, chain: &'a [Endorsement]) -> Option<&'a [Endorsement]> {
         let chain = &chain[chain.iter().rposition(|it| self.pinned_key(it.admitting_node).is_some())?..];
         let cluster = self.identity.credentials().cluster;
-        chain.iter().try_fold(self.pinned_key(chain[0].admitting_node)?, |signer, it| {
-            PublicKey(signer)
-                .has_endorsed(cluster, peer_id(it.node), &PublicKey(it.key), &it.signature)
-                .then_some(it.key)
-        })?;
+        let is_signed_with = |first: [u8; 32]| {
+            let last = chain.iter().try_fold(first, |signer, it| {
+                PublicKey(signer)
+                    .has_endorsed(cluster, peer_id(it.node), &PublicKey(it.key), &it.signature)
+                    .then_some(it.key)
+            });
+            last.is_some()
+        };
+        // The admitting node may have switched to its announced key after the applied index.
+        let signer = chain[0].admitting_node;
+        self.pinned_key(signer)
+            .into_iter()
+            .chain(self.second_key(signer))
+            .find(|key| is_signed_with(*key))?;
         self.has_no_removed_node(chain).then_some(chain)
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_consensus::storage::StorageError;
 use ashlar_consensus::{
     Event, Lease, Node, NodeId, Outcome, ProposalId, ReadId, ReceiveError, Rejection, Reply, Request,
-    StoreDelay, Transmit,
+    StoreDelay, Transmit, put_local_record,
 };
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Env, Instant};
@@ -208,6 +208,23 @@ impl<E: Env, M: Machine> Driver<E, M> {
         self.input(|node, now| node.read(now).map(|id| self.reads.borrow_mut().insert(id, sender)))
             .map_err(Error::Rejected)?;
         receiver.await.unwrap_or_else(|_| self.check_running())
+    }
+
+    /// Waits until a restart would have at least the applied state.
+    pub async fn persist_state(&self) {
+        let write = self.input(|node, _| node.persist_commit_index());
+        self.activity.wait_until(|| self.with_node(|node| node.is_durable(write))).await;
+    }
+
+    /// Durably replaces the local record. After an error, a restart has either version.
+    pub async fn put_local(&self, record: &[u8]) -> Result<(), Error> {
+        self.check_storage().await?;
+        let change = put_local_record(record);
+        let write = executor::run(&*self.executor, move |storage| {
+            storage.write(&[change]).and_then(|()| storage.sync())
+        });
+        let result = write.await.ok_or(Error::Halted(Halt::StorageLost))?;
+        result.map_err(|error| Error::Storage { error, is_outcome_known: false })
     }
 
     /// Repeats a failed write, if there is one, and returns the result.

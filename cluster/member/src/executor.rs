@@ -13,7 +13,7 @@ pub type Job = Box<dyn FnOnce(&mut dyn Storage) + Send>;
 /// Work that would occupy the reactor for too long. It performs no I/O.
 pub type Computation = Box<dyn FnOnce() + Send>;
 
-/// Owns a store, and runs jobs on it in the order of submission. A member has at most one job in flight.
+/// Owns a store, and runs jobs on it in the order of submission. A member has at most two jobs in flight.
 pub trait Executor: 'static {
     /// Queues a job, without waiting.
     fn submit(&self, job: Job);

@@ -16,6 +16,7 @@ mod machine;
 mod member;
 mod peers;
 mod records;
+mod rotation;
 mod start;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -26,8 +27,8 @@ pub use ashlar_consensus::{
     MembershipError, NodeId, Notice, Profile, Rejection, StateMachine, StoreDelay,
 };
 pub use ashlar_peer::{
-    CallError, Certificate, ClusterCa, ConnectionError, JoinToken, NodeId as PeerId, Observer,
-    PAYLOAD_BYTES_MAX, PublicKey, Refusal,
+    CallError, Certificate, ClusterCa, ClusterId as PeerClusterId, ConnectionError, JoinToken,
+    NodeId as PeerId, Observer, PAYLOAD_BYTES_MAX, PrivateKey, PublicKey, Refusal,
 };
 pub use bytes::Bytes;
 
@@ -36,8 +37,9 @@ pub use self::data_port::DataPort;
 pub use self::driver::{Changed, Status};
 pub use self::error::{Error, Halt, StartError};
 pub use self::executor::{Computation, Executor, Job, ThreadExecutor};
-pub use self::machine::{Authority, Machine, NewNode, Succession, Token};
+pub use self::machine::{Authority, KeyRotation, Machine, NewNode, RotationStep, Succession, Token};
 pub use self::member::Member;
 pub use self::peers::{Request, Seeds};
 pub use self::records::DETAILS_BYTES_MAX;
+pub use self::rotation::Certify;
 pub use self::start::{Config, Start, read_machine};

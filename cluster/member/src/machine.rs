@@ -23,8 +23,20 @@ pub trait Machine: StateMachine<Output: Send + 'static> + Default {
     /// Returns the authority that [`Self::found`] recorded.
     fn authority(&self) -> Option<Authority>;
 
-    /// Returns the public key with which a member has created or joined the cluster.
+    /// Returns the certificate of [`Self::authority`], and that of the other trusted authority during a rotation.
+    fn ca_certificates(&self) -> [Option<&[u8]>; 2];
+
+    /// Returns the public key of a member.
     fn public_key(&self, node: NodeId) -> Option<[u8; 32]>;
+
+    /// Returns the progress of the rotation of a member's key, if there is one.
+    fn key_rotation(&self, node: NodeId) -> Option<KeyRotation>;
+
+    /// Returns the value for [`RotationStep::Confirm`] if a rotation waits for `node`.
+    fn unconfirmed_step(&self, node: NodeId) -> Option<u64>;
+
+    /// Returns a command that records a step of its proposer. One that is outdated must have no effect.
+    fn rotation_command(&self, step: RotationStep, time_ms: u64) -> Bytes;
 
     /// Returns false if `node` is not expected to have the authority's key. Join tokens name such nodes last.
     fn can_certify(&self, node: NodeId) -> bool;
@@ -55,6 +67,42 @@ pub trait Machine: StateMachine<Output: Send + 'static> + Default {
 
     /// Returns a command that records a peer address. Any member may propose it.
     fn address_command(&self, node: NodeId, address: SocketAddr, time_ms: u64) -> Bytes;
+}
+
+/// The progress of the rotation of a member's key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyRotation {
+    /// The member is to generate a key.
+    Requested,
+    /// Its peers accept this key too, but some have not confirmed that.
+    Announced([u8; 32]),
+    /// All members have confirmed this key, so it may be used.
+    Confirmed([u8; 32]),
+    /// The member uses its new key. Its peers still accept this previous one.
+    Retiring([u8; 32]),
+}
+
+impl KeyRotation {
+    /// Returns the key that is valid besides [`Machine::public_key`].
+    pub(crate) fn second_key(self) -> Option<[u8; 32]> {
+        match self {
+            Self::Requested => None,
+            Self::Announced(key) | Self::Confirmed(key) | Self::Retiring(key) => Some(key),
+        }
+    }
+}
+
+/// A member's contribution to a rotation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RotationStep {
+    /// It has stored the state with this step, and a certificate from that state's authority.
+    Confirm(u64),
+    /// It has stored the secret of this next key.
+    Announce([u8; 32]),
+    /// It uses this announced key, also after a restart. All join tokens must be dropped, because they pin keys.
+    Switch([u8; 32]),
+    /// This previous key is to be refused.
+    Retire([u8; 32]),
 }
 
 /// A member's response to a join token of another quorum.

@@ -1,11 +1,12 @@
 //! The public handle.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
 use ashlar_consensus::{ClusterId, Lease, Membership, Node, NodeId, Profile, Reply};
 use ashlar_env::{Env, Instant};
-use ashlar_peer::{CallError, JoinToken, PublicKey, Routes, SERVERS_MAX};
+use ashlar_peer::{CallError, Certificate, JoinToken, PublicKey, Routes, SERVERS_MAX};
 use bytes::Bytes;
 use futures_lite::future::or;
 
@@ -16,6 +17,7 @@ use crate::error::{Error, Halt, StartError};
 use crate::executor::Executor;
 use crate::machine::{Machine, peer_id};
 use crate::peers::{Peers, Request, not_a_peer};
+use crate::rotation::{Certify, Rotator};
 use crate::start::{self, Config, Prepared, Start};
 
 /// A member of a cluster. Clones share it. It runs until it halts, even if all clones are dropped.
@@ -28,6 +30,7 @@ pub struct Member<E: Env, M: Machine> {
     peers: Option<Rc<Peers<E, M>>>,
     port: Rc<DataPort<E>>,
     gate: Rc<Gate<E, M>>,
+    rotator: Rc<Rotator<E, M>>,
 }
 
 impl<E: Env, M: Machine> Clone for Member<E, M> {
@@ -37,6 +40,7 @@ impl<E: Env, M: Machine> Clone for Member<E, M> {
             peers: self.peers.clone(),
             port: Rc::clone(&self.port),
             gate: Rc::clone(&self.gate),
+            rotator: Rc::clone(&self.rotator),
         }
     }
 }
@@ -54,7 +58,7 @@ impl<E: Env, M: Machine> Member<E, M> {
         start: Start<M>,
     ) -> Result<Self, StartError> {
         let executor: Rc<dyn Executor> = executor.into();
-        let Prepared { node, identity, contacts, evidence, listener } =
+        let Prepared { node, identity, local, listener } =
             match start::prepare(&env, &*executor, &config, start).await {
                 Ok(prepared) => prepared,
                 Err(error) => {
@@ -66,6 +70,8 @@ impl<E: Env, M: Machine> Member<E, M> {
         // The caller may use clones of one configuration for several members.
         let transport = ashlar_peer::Config { routes: Routes::default(), ..config.transport };
         let port = Rc::new(DataPort::new(identity, transport));
+        let (contacts, evidence) = (local.contacts.clone(), local.evidence.clone());
+        let rotator = Rc::new(Rotator::new(&driver, port.identity(), local));
         let gate = Gate::new(&driver, port.identity(), config.certificate_lifetime, evidence);
         let peers =
             listener.map(|listener| Peers::start(&driver, &gate, &port, listener, contacts, config.seeds));
@@ -79,7 +85,13 @@ impl<E: Env, M: Machine> Member<E, M> {
             driver.stop().await;
             return Err(error);
         }
-        Ok(Self { driver, peers, port, gate })
+        Ok(Self { driver, peers, port, gate, rotator })
+    }
+
+    /// Does this node's part in the rotations of the authority and of the members' keys, which wait until it does.
+    /// `certify` obtains a certificate for a key of this node from the state's authority. For one caller.
+    pub async fn follow_rotations(&self, certify: &Certify<'_>) -> Infallible {
+        self.rotator.run(certify).await
     }
 
     /// Lets this node admit joiners while the state has the authority's key only in wrapped form. Later calls
@@ -258,7 +270,7 @@ impl<E: Env, M: Machine> Member<E, M> {
     /// [`Error::NoListener`].
     pub fn generate_token(&self) -> Result<(JoinToken, [u8; 32]), Error> {
         let own = (self.id(), self.address().ok_or(Error::NoListener)?);
-        let credentials = self.port.identity().credentials();
+        let authority = self.with_machine(M::authority).expect("a started member has a state");
         let others =
             admission::contacts(&self.driver, SERVERS_MAX).0.into_iter().filter(|(node, _)| *node != own.0);
         let servers = [own].into_iter().chain(others).take(SERVERS_MAX);
@@ -268,8 +280,8 @@ impl<E: Env, M: Machine> Member<E, M> {
         };
         let token = JoinToken::generate(
             self.driver.env(),
-            credentials.cluster,
-            &credentials.ca_certificate,
+            ashlar_peer::ClusterId(authority.cluster.0),
+            &Certificate(authority.certificate),
             &servers,
             key_of,
         )

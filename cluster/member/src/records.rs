@@ -14,6 +14,9 @@ pub(crate) const CONTACTS_MAX: usize = 64;
 const ENDORSEMENTS_MAX: usize = 16;
 const CERTIFICATE_BYTES_MAX: usize = 16 << 10;
 const VERSION: u8 = 1;
+/// The flags of a [`Local`].
+const HAS_CREDENTIALS: u8 = 1;
+const HAS_NEXT_KEY: u8 = 2;
 
 fn put_address(out: &mut Vec<u8>, address: SocketAddr) -> &mut Vec<u8> {
     match address.ip() {
@@ -247,6 +250,8 @@ impl JoinEvidence {
 pub(crate) struct Local {
     /// The node's secret key.
     pub key: [u8; 32],
+    /// The secret key that is to replace it.
+    pub next_key: Option<[u8; 32]>,
     /// `None` while a join is unfinished.
     pub credentials: Option<Credentials>,
     pub contacts: Contacts,
@@ -255,12 +260,23 @@ pub(crate) struct Local {
 
 impl Local {
     pub fn new(key: [u8; 32], credentials: Option<Credentials>) -> Self {
-        Self { key, credentials, contacts: Contacts::default(), evidence: JoinEvidence::default() }
+        Self {
+            key,
+            next_key: None,
+            credentials,
+            contacts: Contacts::default(),
+            evidence: JoinEvidence::default(),
+        }
     }
 
     pub fn encode(&self) -> Vec<u8> {
         encode(|out| {
-            self.contacts.put(out.raw(&self.key)).flag(self.credentials.is_some());
+            let flags = HAS_CREDENTIALS * u8::from(self.credentials.is_some())
+                + HAS_NEXT_KEY * u8::from(self.next_key.is_some());
+            self.contacts.put(out.raw(&self.key)).u8(flags);
+            if let Some(key) = &self.next_key {
+                out.raw(key);
+            }
             if let Some(Credentials { cluster, node, certificate, ca_certificate }) = &self.credentials {
                 out.raw(&cluster.0.to_le_bytes()).u64(node.0).bytes(&certificate.0).bytes(&ca_certificate.0);
             }
@@ -272,7 +288,12 @@ impl Local {
         decode(bytes, |r| {
             let mut local = Self::new(r.array()?, None);
             local.contacts = Contacts::read(r)?;
-            if r.flag()? {
+            let flags = r.u8()?;
+            require(flags & !(HAS_CREDENTIALS | HAS_NEXT_KEY) == 0, "unknown flags")?;
+            if flags & HAS_NEXT_KEY != 0 {
+                local.next_key = Some(r.array()?);
+            }
+            if flags & HAS_CREDENTIALS != 0 {
                 local.credentials = Some(Credentials {
                     cluster: ashlar_peer::ClusterId(r.cluster()?.0),
                     node: ashlar_peer::NodeId(r.node()?.get()),

@@ -21,9 +21,7 @@ use crate::error::{Halt, StartError, corrupt, undecodable};
 use crate::executor::{self, Executor};
 use crate::machine::{Authority, Machine, NewNode, Replicated, Succession, certificate_expiry_ms, peer_id};
 use crate::peers::Seeds;
-use crate::records::{
-    Application, Contacts, DETAILS_BYTES_MAX, Grant, JoinEvidence, Local, Roster, is_connectable,
-};
+use crate::records::{Application, DETAILS_BYTES_MAX, Grant, JoinEvidence, Local, Roster, is_connectable};
 
 /// The pause between attempts to join. A server allows one address 32 failed handshakes per second.
 const JOIN_RETRY: Duration = Duration::from_millis(500);
@@ -111,8 +109,7 @@ pub fn read_machine<M: Machine>(storage: &impl Storage) -> Result<Option<(NodeId
 pub(crate) struct Prepared<E: Env, M: Machine> {
     pub node: Node<Replicated<M>>,
     pub identity: Identity,
-    pub contacts: Contacts,
-    pub evidence: JoinEvidence,
+    pub local: Local,
     /// With the address that peers connect to.
     pub listener: Option<(E::Listener, SocketAddr)>,
 }
@@ -132,7 +129,7 @@ pub(crate) async fn prepare<E: Env, M: Machine>(
     let address = listener.as_ref().map(|(_, address)| *address);
     let mut setup = Setup { env, config, address, store: Draft::read(executor).await? };
     let local = setup.run(start).await?;
-    let credentials = local.credentials.expect("the node has created or joined a cluster");
+    let credentials = local.credentials.clone().expect("the node has created or joined a cluster");
     let identity = Identity::new(credentials, PrivateKey::from_secret_bytes(local.key)).map_err(corrupt)?;
     // Decoding the snapshot and replaying the log take time in proportion to the state.
     let (records, consensus, now) = (setup.store.records, config.consensus.clone(), env.now());
@@ -147,7 +144,7 @@ pub(crate) async fn prepare<E: Env, M: Machine>(
             "this node belongs to a cluster of several, and needs a cluster address",
         ));
     }
-    Ok(Prepared { node, identity, contacts: local.contacts, evidence: local.evidence, listener })
+    Ok(Prepared { node, identity, local, listener })
 }
 
 fn listen<E: Env>(env: &E, config: &Config) -> Result<Option<(E::Listener, SocketAddr)>, StartError> {
@@ -275,7 +272,7 @@ impl<E: Env> Setup<'_, E> {
             Application { address: self.require_address()?, profile: self.config.profile.clone(), details };
         let Joined { identity, details } =
             self.redeem(token, key, &application.encode()).await.map_err(StartError::Join)?;
-        let credentials = identity.credentials().clone();
+        let credentials = identity.credentials();
         let malformed = StartError::Join(ConnectionError::Protocol("malformed answer to a join"));
         let (node, Grant { contacts, endorsements }) =
             NodeId::new(credentials.node.0).zip(Grant::decode(&details).ok()).ok_or(malformed)?;

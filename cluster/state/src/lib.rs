@@ -64,6 +64,7 @@ pub use model::cluster::project::{
     SNAPSHOTS_PER_OBJECT,
 };
 pub use model::cluster::recovery::{DeviceFinding, Position, RecoveryAction, Unlisted};
+pub use model::cluster::rotation::{CaRotation, KeyRotation, RotationAction, Rotations};
 pub use model::cluster::token::{ApiToken, NewToken, Role, TOKENS_MAX};
 pub use model::cluster::version::{CLUSTER_VERSION, CLUSTER_VERSIONS};
 pub use model::codec::DecodeError;
@@ -109,6 +110,7 @@ pub use model::protection::mirror::{
 };
 pub use model::protection::remote::{
     PairSecret, PairingToken, REMOTE_ADDRESSES_MAX, REMOTES_MAX, Remote, RemoteChange, RemoteLimits,
+    RemoteTrust,
 };
 pub use model::protection::retention::Retention;
 pub use model::protection::schedule::{Schedule, ScheduleAction};

@@ -19,7 +19,7 @@ use crate::destination::Destination;
 use crate::error::{CallError, ConnectionError};
 use crate::handshake::introduce;
 use crate::hello::{Hello, Purpose, Terms};
-use crate::identity::NodeId;
+use crate::identity::{NodeId, PublicKey};
 use crate::link::Link;
 use crate::routes::{Route, RouteWatch};
 use crate::shared::Shared;
@@ -32,6 +32,10 @@ const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// The first and the longest pause between such attempts, while the old path still works.
 const DRAIN_PAUSES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(32);
+
+/// The age before which a connection is not left for its keys. A server that still presents its previous key must not
+/// cause a tight loop.
+const REKEY_AGE_MIN: Duration = Duration::from_millis(200);
 
 /// The properties of an established connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +57,7 @@ pub struct ConnectionInfo {
 /// * **Failure:** calls wait while the client connects. When the connection is lost, or no address can be
 ///   reached, all calls fail at once. Nothing is sent twice.
 /// * **Path:** the client follows [`Config::routes`](crate::Config::routes). Leaving a path that still works fails
-///   no call.
+///   no call. Neither does leaving a connection whose [key is retiring](crate::Membership::is_key_retiring).
 pub struct Client<E> {
     inner: Rc<Inner<E>>,
 }
@@ -156,12 +160,14 @@ impl<E: Env> Inner<E> {
         let mut backoff = *limits.start();
         loop {
             let route = self.watch_route().get();
+            // Read first, so that a key which changes during the handshake counts as the previous one.
+            let own_key = self.shared.tls().public_key;
             let connected = async { Some(self.connect_any(route).await) };
             let error = match race(connected, self.await_new_route(route)).await {
                 None => continue,
                 Some(Ok((link, terms, path))) => {
                     let since = env.now();
-                    let Err(error) = self.run(link, terms, (route, path)).await else { continue };
+                    let Err(error) = self.run(link, terms, (route, path), own_key).await else { continue };
                     // A peer that accepts and then fails at once must not cause a tight loop.
                     if env.now().since(since) >= *limits.end() {
                         backoff = *limits.start();
@@ -186,12 +192,13 @@ impl<E: Env> Inner<E> {
         }
     }
 
-    /// Runs a connection until it fails, or has been left for another route without failing a call.
+    /// Runs a connection until it fails, or has been left for another route or key without failing a call.
     async fn run(
         &self,
         link: Link<E::Stream>,
         Terms { version, is_encrypted, windows }: Terms,
         (route, path): (Route, Path),
+        own_key: PublicKey,
     ) -> Result<(), ConnectionError> {
         self.calls.connected(&windows);
         let (address, relay) = match path {
@@ -204,16 +211,23 @@ impl<E: Env> Inner<E> {
             true => Poll::Pending,
             false => Poll::Ready(ConnectionError::Protocol("an outdated protocol version")),
         });
+        let Shared { env, membership, node, .. } = &*self.shared;
+        let (peer_key, since) = (link.peer_key, env.now());
+        let has_retiring_key = || {
+            let is_retiring = membership.is_key_retiring(*node, &own_key)
+                || peer_key.is_some_and(|key| membership.is_key_retiring(self.peer, &key));
+            is_retiring && env.now().since(since) >= REKEY_AGE_MIN
+        };
         let failed =
             async { Err(race(outdated, connection::run(&self.shared, self.peer, link, &*self.calls)).await) };
-        race(failed, self.leave(route)).await
+        race(failed, self.leave(route, &has_retiring_key)).await
     }
 
-    /// Waits until `route` is outdated and its connection has drained. If the path has failed, gives up after one
-    /// attempt. Relies on being polled after the connection, which wakes the task at each keepalive tick.
-    async fn leave(&self, route: Route) -> Result<(), ConnectionError> {
+    /// Waits until `route` or a key is outdated and the connection has drained. If the path has failed, gives up after
+    /// one attempt. Relies on being polled after the connection, which wakes the task at each keepalive tick.
+    async fn leave(&self, route: Route, has_retiring_key: &dyn Fn() -> bool) -> Result<(), ConnectionError> {
         let (env, mut watch, mut pause) = (&self.shared.env, self.watch_route(), *DRAIN_PAUSES.start());
-        polled_until(|| watch.get() != route).await;
+        polled_until(|| watch.get() != route || has_retiring_key()).await;
         loop {
             self.calls.set_paused(true);
             let timeout = env.sleep_until(env.now().plus(DRAIN_TIMEOUT));

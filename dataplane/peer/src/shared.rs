@@ -3,6 +3,7 @@
 use std::cell::{Cell, Ref, RefCell};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use ashlar_env::{BufPool, Env};
 
@@ -22,6 +23,12 @@ pub trait Membership: 'static {
     /// Returns true if `key`, which the CA has certified for `node`, is that node's. A former member may have the
     /// CA's key, so a certificate alone proves little. Called as often as [`Self::is_member`].
     fn is_key_of(&self, node: NodeId, key: &PublicKey) -> bool;
+
+    /// Returns true if `node`, which may be this one, has replaced `key`, and [`Self::is_key_of`] will soon refuse it.
+    /// Clients then replace the connections that use it, without failing a call. Must be cheap.
+    fn is_key_retiring(&self, _node: NodeId, _key: &PublicKey) -> bool {
+        false
+    }
 
     /// Returns evidence of this node's key for servers that have missed its join: at most
     /// [`DETAILS_BYTES_MAX`] bytes, which the transport does not interpret.
@@ -63,7 +70,7 @@ impl<E: Env> Shared<E> {
         Self {
             node: identity.credentials().node,
             identity: identity.clone(),
-            tls: RefCell::new(Tls::new(&config.crypto, identity)),
+            tls: RefCell::new(Tls::new(&config.crypto, identity.parts())),
             pool: env.pool(config.receive_pool),
             planted: Cell::new(None),
             is_closed: Cell::new(false),
@@ -83,10 +90,11 @@ impl<E> Shared<E> {
         self.is_closed.get()
     }
 
-    /// Returns the TLS settings with the node's latest certificate.
+    /// Returns the TLS settings for the latest state of the node's identity.
     pub fn tls(&self) -> Ref<'_, Tls> {
-        if self.tls.borrow().certificate != self.identity.certificate() {
-            self.tls.replace(Tls::new(&self.config.crypto, &self.identity));
+        let parts = self.identity.parts();
+        if !Arc::ptr_eq(&self.tls.borrow().parts, &parts) {
+            self.tls.replace(Tls::new(&self.config.crypto, parts));
         }
         self.tls.borrow()
     }

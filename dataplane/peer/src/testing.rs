@@ -384,12 +384,12 @@ pub fn fuzz<E: Env>(endpoint: &Endpoint<E>, data: &[u8]) {
             }
         }
         _ => {
-            let (valid, fuzzed) = (IDENTITY.credentials().clone(), Certificate(input.into()));
+            let (valid, fuzzed) = (IDENTITY.credentials(), Certificate(input.into()));
             let credentials = match piece & 16 {
                 0 => Credentials { certificate: fuzzed, ..valid },
                 _ => Credentials { ca_certificate: fuzzed, ..valid },
             };
-            drop(Identity::new(credentials, IDENTITY.key().clone()));
+            drop(Identity::new(credentials, IDENTITY.parts().key.clone()));
         }
     }
 }
@@ -408,12 +408,12 @@ pub fn fuzz_seeds<E: Env>(endpoint: &Endpoint<E>) -> Vec<(&'static str, Vec<u8>)
     ];
     let replies =
         [frame(4, 0, 0, [1, 3, 0], b"abcd"), frame(5, 0, 1, [0; 3], b""), frame(4, 0, 3, [0, 1, 0], b"a")];
-    let Credentials { certificate, ca_certificate, .. } = IDENTITY.credentials().clone();
+    let Credentials { certificate, ca_certificate, .. } = IDENTITY.credentials();
     let mut client_hello = Vec::new();
     let mut tls = endpoint.shared.tls().connect(NODE).expect("TLS starts");
     tls.write_tls(&mut client_hello).expect("a vector is writable");
     let hello = |purpose| Hello { versions: 1..=1, purpose }.encode();
-    let (secret, key) = (crate::token::Secret([1; 32]), IDENTITY.key().public_key());
+    let (secret, key) = (crate::token::Secret([1; 32]), IDENTITY.public_key());
     let terms = Terms { version: 1, is_encrypted: true, windows: [4096; _] };
     let joined = Answer::Joined { node: NODE, certificate: Certificate(vec![1; 8]), details: vec![2; 8] };
     let seeds = [

@@ -18,8 +18,7 @@ use rustls::{
 
 use crate::identity::crypto::Crypto;
 use crate::identity::{
-    Certificate, ClusterId, Credentials, Identity, NodeId, PrivateKey, PublicKey, certified_key, node_name,
-    roots, sha256, verify_node,
+    Certificate, ClusterId, NodeId, Parts, PublicKey, certified_key, node_name, roots, sha256, verify_node,
 };
 use crate::token::JoinToken;
 
@@ -40,20 +39,21 @@ impl TimeProvider for Epoch {
 /// The TLS settings of a member.
 pub(crate) struct Tls {
     cluster: ClusterId,
-    pub certificate: Certificate,
+    /// The state of the identity from which the settings were built.
+    pub parts: Arc<Parts>,
+    pub public_key: PublicKey,
     client: ClientConfig,
     server: ServerConfig,
 }
 
 impl Tls {
-    pub fn new(crypto: &Crypto, identity: &Identity) -> Self {
-        let credentials =
-            Credentials { certificate: identity.certificate(), ..identity.credentials().clone() };
-        Self::build(crypto, &credentials, identity.key()).expect("the identity has been verified")
+    pub fn new(crypto: &Crypto, parts: Arc<Parts>) -> Self {
+        Self::try_new(crypto, parts).expect("the identity has been verified")
     }
 
-    fn build(crypto: &Crypto, credentials: &Credentials, key: &PrivateKey) -> Result<Self, Error> {
-        let roots = Arc::new(roots(credentials.ca_certificate.der())?);
+    fn try_new(crypto: &Crypto, parts: Arc<Parts>) -> Result<Self, Error> {
+        let Parts { credentials, key, authorities } = &*parts;
+        let roots = Arc::new(roots(authorities.iter().map(Certificate::der))?);
         let own = Arc::new(SingleCertAndKey::from(certified_key(crypto, credentials, key)?));
         let client = client_builder(crypto)
             .with_root_certificates(Arc::clone(&roots))
@@ -69,12 +69,8 @@ impl Tls {
             .with_cert_resolver(own);
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        Ok(Self {
-            cluster: credentials.cluster,
-            certificate: credentials.certificate.clone(),
-            client,
-            server,
-        })
+        let (cluster, public_key) = (credentials.cluster, key.public_key());
+        Ok(Self { cluster, parts, public_key, client, server })
     }
 
     /// Starts a handshake that succeeds only with `peer`.
@@ -184,12 +180,21 @@ mod tests {
 
     use super::*;
     use crate::error::ConnectionError;
-    use crate::identity::ClusterCa;
+    use crate::identity::{ClusterCa, Credentials, Identity, PrivateKey};
     use crate::link::Link;
     use crate::token::Secret;
 
     fn key(byte: u8) -> PrivateKey {
         PrivateKey::from_secret_bytes([byte; 32])
+    }
+
+    /// Returns the settings of a node whose key and credentials need not belong together.
+    fn build(crypto: &Crypto, credentials: &Credentials, key: &PrivateKey) -> Result<Tls, Error> {
+        let authorities = vec![credentials.ca_certificate.clone()];
+        Tls::try_new(
+            crypto,
+            Arc::new(Parts { credentials: credentials.clone(), key: key.clone(), authorities }),
+        )
     }
 
     fn shake(mut client: Connection, mut server: Connection) -> Result<[Connection; 2], Error> {
@@ -238,7 +243,7 @@ mod tests {
     #[test]
     fn records_without_data_cannot_hold_the_reactor() {
         let credentials = ClusterCa::create(ClusterId(1), key(1)).issue(NodeId(1), &key(2).public_key());
-        let mut tls = Tls::build(&Crypto::default(), &credentials, &key(2)).unwrap();
+        let mut tls = build(&Crypto::default(), &credentials, &key(2)).unwrap();
         tls.server.session_storage = rustls::server::ServerSessionMemoryCache::new(4);
         // One ticket per record, so that the limit of rustls on partial messages does not apply.
         tls.server.max_fragment_size = Some(5 + 81);
@@ -266,15 +271,37 @@ mod tests {
         let (crypto, node) = (Crypto::default(), NodeId(1));
         let ca = ClusterCa::create(ClusterId(1), key(1));
         let real = ca.issue(node, &key(2).public_key());
-        let honest = Tls::build(&crypto, &real, &key(2)).unwrap();
+        let honest = build(&crypto, &real, &key(2)).unwrap();
         let name = node_name(ClusterId(1), node).to_str().into_owned();
         let wildcard = format!("*.{}", name.split_once('.').unwrap().1);
         for name in [name.to_uppercase(), format!("{name}."), wildcard, name] {
             let certificate = ca.issue_server(["rack1", &name], &key(3).public_key(), 5000);
             assert!(!honest.is_node(&[certificate.der()], node), "{name}");
-            let other = Tls::build(&crypto, &Credentials { certificate, ..real.clone() }, &key(3)).unwrap();
+            let other = build(&crypto, &Credentials { certificate, ..real.clone() }, &key(3)).unwrap();
             assert!(shake(honest.connect(node).unwrap(), other.accept().unwrap()).is_err(), "{name}");
             assert!(shake(other.connect(node).unwrap(), honest.accept().unwrap()).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_node_accepts_exactly_the_authorities_that_it_trusts() {
+        let cas =
+            [ClusterCa::create(ClusterId(1), key(1)), ClusterCa::create_successor(ClusterId(1), key(2))];
+        let (crypto, node) = (Crypto::default(), NodeId(1));
+        let tls = |issuer: usize, trusted: &[usize]| {
+            let identity = Identity::new(cas[issuer].issue(node, &key(3).public_key()), key(3)).unwrap();
+            identity.trust(trusted.iter().map(|at| cas[*at].certificate().clone()).collect()).unwrap();
+            Tls::new(&crypto, identity.parts())
+        };
+        for trusted in [&[0][..], &[0, 1], &[1, 0], &[1]] {
+            for issuer in 0..2 {
+                let (own, other) = (tls(trusted[0], trusted), tls(issuer, &[0, 1]));
+                let results = [
+                    shake(own.connect(node).unwrap(), other.accept().unwrap()),
+                    shake(other.connect(node).unwrap(), own.accept().unwrap()),
+                ];
+                assert_eq!(results.map(|result| result.is_ok()), [trusted.contains(&issuer); 2]);
+            }
         }
     }
 
@@ -294,11 +321,11 @@ mod tests {
             servers: Vec::new(),
             keys: Default::default(),
         };
-        let honest = Tls::build(&crypto, &real, &key(2)).unwrap();
+        let honest = build(&crypto, &real, &key(2)).unwrap();
         for (credentials, key, is_genuine) in
             [(&real, key(2), true), (&real, key(3), false), (&forged, key(3), false)]
         {
-            let other = Tls::build(&crypto, credentials, &key).unwrap();
+            let other = build(&crypto, credentials, &key).unwrap();
             let results = [
                 shake(honest.connect(node).unwrap(), other.accept().unwrap()),
                 shake(other.connect(node).unwrap(), honest.accept().unwrap()),

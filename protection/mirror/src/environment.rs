@@ -22,8 +22,8 @@ pub trait Runtime {
 pub struct Endpoint {
     /// Its API address, as `HOST:PORT`.
     pub address: String,
-    /// The authority, in DER encoding, that must have certified the node before it receives anything.
-    pub ca_certificate: Vec<u8>,
+    /// The authorities, in DER encoding. One must have certified the node before it receives anything.
+    pub ca_certificates: Vec<Vec<u8>>,
     /// Authenticates this cluster to it.
     pub secret: SecretKey,
 }

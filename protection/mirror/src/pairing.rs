@@ -1,5 +1,8 @@
 //! Pairing. A token has the addresses and the CA of its issuer, and a one-time secret. Its holder redeems it with its
 //! own addresses and CA, and with the lasting secret of the pair.
+//!
+//! A cluster that rotates its CA prompts its remotes to fetch the certificates. It does not send them, because the
+//! secret alone must not be able to change whom a remote trusts.
 
 use ashlar_api::{
     AddRemoteRequest, CreatePairingTokenRequest, PairingTokenText, PairingTokenView, RemoteView,
@@ -7,14 +10,14 @@ use ashlar_api::{
 };
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, MirrorAction, Name, PairSecret, PairingToken, ProjectName, Reason,
-    Remote, RemoteChange, SecretHash, SecretKey, Severity, State,
+    Remote, RemoteChange, RemoteTrust, SecretHash, SecretKey, Severity, State,
 };
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::commands::parse_name;
 use crate::service::{MirrorService, failed_step};
-use crate::wire::{Request, TOKEN_PREFIX, decode_token};
+use crate::wire::{Request, Response, TOKEN_PREFIX, decode_token, invalid_response};
 
 const TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
@@ -116,6 +119,39 @@ impl MirrorService {
         Ok(())
     }
 
+    /// Makes the remote `name` trust the current authorities of this cluster, and records its confirmation.
+    pub(crate) async fn announce_authorities(&self, name: &Name) -> Result<(), Reason> {
+        let Response::Trusted(digest) = self.remotes.call(name, Request::UpdateAuthorities).await? else {
+            return Err(invalid_response());
+        };
+        self.change_remote(name, RemoteChange::ConfirmAuthorities(digest)).await.map_err(failed_step)
+    }
+
+    /// Trusts the authorities that the remote `name` lists over a connection which one of its known ones has
+    /// authenticated. Returns their digest.
+    pub(crate) async fn update_authorities(&self, state: &State, name: &Name) -> Result<SecretHash, Reason> {
+        let remote = state.mirrors().find_remote(name)?;
+        let Response::Authorities(listed) = self.remotes.call_at(name, remote, Request::Authorities).await?
+        else {
+            return Err(invalid_response());
+        };
+        let (first, second) = match listed.as_slice() {
+            [first] => (first.clone(), Vec::new()),
+            [first, second] => (first.clone(), second.clone()),
+            _ => return Err(invalid_response()),
+        };
+        let from = RemoteTrust::digest(remote.ca_certificates());
+        let to = RemoteTrust::digest(listed.iter().map(Vec::as_slice));
+        if from != to {
+            let change = RemoteChange::SetAuthorities { from, first, second };
+            self.change_remote(name, change).await.map_err(failed_step)?;
+            let message =
+                format!("remote {name} has changed its CA certificates, and now has {}", listed.len());
+            self.control.log_event(Severity::Info, "remote_ca_changed", message).await;
+        }
+        Ok(to)
+    }
+
     /// Returns this cluster as a remote of another, with a new secret.
     fn describe_cluster(&self, addresses: Vec<String>) -> Result<Remote, Reason> {
         let ca_certificate =
@@ -124,6 +160,7 @@ impl MirrorService {
             addresses,
             ca_certificate,
             secret: PairSecret(SecretKey::new(self.runtime.random())).into(),
+            trust: RemoteTrust::default(),
         };
         own.check().map(|()| own)
     }

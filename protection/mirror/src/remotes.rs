@@ -54,7 +54,7 @@ impl Remotes {
     /// Tries the addresses of `remote` until one gives a definite answer.
     pub async fn call_at(&self, name: &Name, remote: &Remote, request: Request) -> Result<Response, Reason> {
         let is_probe = matches!(request, Request::Sides { id: None });
-        let is_status = matches!(request, Request::Sides { .. } | Request::Health);
+        let is_status = matches!(request, Request::Sides { .. } | Request::Health | Request::Authorities);
         let limit = if is_status { STATUS_TIMEOUT } else { CALL_TIMEOUT };
         let bytes = serde_json::to_vec(&request).expect("a request has no fallible values");
         let (first, count) = (self.preferred(name), remote.addresses.len());
@@ -62,8 +62,8 @@ impl Remotes {
         let mut failure = None;
         for index in (first..first + count).map(|index| index % count) {
             let address = &remote.addresses[index];
-            let (ca_certificate, secret) = (remote.ca_certificate.clone(), secret.clone());
-            let to = Endpoint { address: address.clone(), ca_certificate, secret };
+            let ca_certificates = remote.ca_certificates().map(<[u8]>::to_vec).collect();
+            let to = Endpoint { address: address.clone(), ca_certificates, secret: secret.clone() };
             let call = futures_lite::future::or(
                 self.link.call(to, bytes.clone(), limit),
                 self.abandoned(name, index),

@@ -36,6 +36,14 @@ impl MirrorService {
                 let cluster = self.control.cluster_status().await?;
                 Ok(Response::Health(status_view(&state, &live, Some(&cluster), Phase::Ready).health))
             }
+            Request::Authorities => {
+                remote?;
+                let certificates = state.cluster().into_iter().flat_map(|cluster| cluster.ca_certificates());
+                Ok(Response::Authorities(certificates.map(<[u8]>::to_vec).collect()))
+            }
+            Request::UpdateAuthorities => {
+                self.update_authorities(&state, remote?).await.map(Response::Trusted)
+            }
             Request::Sides { id } => {
                 let wanted =
                     state.mirrors().with_remote(remote?).filter(|(_, it)| id.is_none_or(|id| id == it.id));

@@ -19,6 +19,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Task {
     Probe(Name),
+    AnnounceAuthorities(Name),
     Work { group: Name, revision: u64 },
 }
 
@@ -65,13 +66,20 @@ impl MirrorService {
                 && it.role != MirrorRole::Suspended
         });
         let work = own.map(|(group, it)| Task::Work { group: group.clone(), revision: it.revision });
-        work.chain(state.mirrors().remotes().keys().cloned().map(Task::Probe)).collect()
+        let unaware =
+            state.mirrors().unaware_remotes(state.membership()).cloned().map(Task::AnnounceAuthorities);
+        work.chain(state.mirrors().remotes().keys().cloned().map(Task::Probe)).chain(unaware).collect()
     }
 
     async fn perform(&self, task: Task) {
         match task {
             Task::Probe(remote) => loop {
                 self.remotes.probe(&remote).await;
+                self.runtime.sleep(PROBE_INTERVAL).await;
+            },
+            Task::AnnounceAuthorities(remote) => loop {
+                // `ashlar cluster ca status` names the remote until this succeeds.
+                let _ = self.announce_authorities(&remote).await;
                 self.runtime.sleep(PROBE_INTERVAL).await;
             },
             Task::Work { group, revision } => Worker::run(self, &group, revision).await,

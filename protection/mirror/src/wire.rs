@@ -9,7 +9,7 @@ use ashlar_api::{ExtentView, Health};
 use ashlar_control::service::{Diff, TRANSFER_BYTES_MAX};
 use ashlar_state::{
     ApiErrorKind, FAILURE_BYTES_MAX, GroupDescription, KeyRing, MIRRORED_VOLUMES_MAX, MIRRORS_MAX,
-    MirrorRole, Name, PointLayout, RECOVERY_POINTS_MAX, Reason, Remote, VOLUME_BYTES_MAX,
+    MirrorRole, Name, PointLayout, RECOVERY_POINTS_MAX, Reason, Remote, SecretHash, VOLUME_BYTES_MAX,
 };
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -31,6 +31,10 @@ pub(crate) enum Request {
     /// Redeems a pairing token, and describes the caller.
     Pair(Remote),
     Health,
+    /// Asks for the certificates of the remote's authorities.
+    Authorities,
+    /// Makes the remote ask the caller for its [`Self::Authorities`], and trust exactly those.
+    UpdateAuthorities,
     /// Asks for one side, or for all sides, of the mirrors with the caller.
     Sides {
         id: Option<Uuid>,
@@ -72,6 +76,10 @@ pub(crate) enum Request {
 pub(crate) enum Response {
     Done,
     Health(Health),
+    /// One or two certificates, in DER encoding.
+    Authorities(Vec<Vec<u8>>),
+    /// The digest of the caller's authorities that the remote now trusts.
+    Trusted(SecretHash),
     Sides(Vec<Side>),
     /// Has the age of the point instead of its time, because the clocks of two clusters may differ.
     Layout {

@@ -25,6 +25,7 @@ const API_FILE: &str = "api";
 const TOKEN_FILE: &str = "token";
 /// The file with the name of the current context. No context can have this name.
 const CURRENT_FILE: &str = ".current";
+const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 const FILE_BYTES_MAX: u64 = 64 << 10;
 /// A context learns addresses until it has this many.
 const ADDRESSES_MAX: usize = 16;
@@ -47,6 +48,13 @@ pub(crate) enum ContextCommand {
         /// Use no context, and thus the node on this machine
         #[arg(long, conflicts_with = "name")]
         none: bool,
+    },
+    /// Replace the CA certificates of a context by those that its cluster lists now
+    ///
+    /// Run it after `ashlar cluster ca prepare`, and again after `ashlar cluster ca retire`.
+    UpdateCa {
+        /// The context; by default the current one
+        name: Option<Name>,
     },
     /// List all contexts
     #[command(visible_alias = "ls")]
@@ -178,7 +186,11 @@ pub(crate) fn apply(global: &mut Global, matches: &ArgMatches, uses_current: boo
             "specify either --context, or --api with its credentials; check the ASHLAR_* environment variables too",
         ));
     }
-    let directory = Contexts::locate()?.find(&name)?;
+    select(global, &Contexts::locate()?.find(&name)?)
+}
+
+/// Makes `global` use the context in `directory`.
+fn select(global: &mut Global, directory: &Path) -> Result<(), CliError> {
     global.api = read(&directory.join(API_FILE))?;
     check_addresses(&global.api)?;
     (global.token_file, global.ca_file) = (Some(directory.join(TOKEN_FILE)), Some(directory.join(CA_FILE)));
@@ -212,7 +224,7 @@ fn new_files(global: &Global, matches: &ArgMatches) -> Result<[(&'static str, St
     let ca_file = global.ca_file.clone().filter(|_| is_given("ca_file"));
     let ca_file = ca_file.unwrap_or_else(|| token_file.with_file_name(CA_FILE));
     let ca = if ca_file.exists() { read(&ca_file)? } else { String::new() };
-    if !ca.contains("-----BEGIN CERTIFICATE-----") {
+    if !ca.contains(PEM_HEADER) {
         return Err(invalid(&format!("there is no certificate at {}", ca_file.display())));
     }
     let client = Client::new(&global.api, Credentials::load(Some(token_file), Some(&ca_file), &[]));
@@ -275,6 +287,22 @@ pub(crate) fn run(command: ContextCommand, global: &Global, matches: &ArgMatches
                 json!({ "current": name }),
                 name.map_or("using no context".to_owned(), |it| format!("using context {it}")),
             )
+        }
+        ContextCommand::UpdateCa { name } => {
+            let name = name.or(global.context.clone()).or(contexts.current()?).ok_or_else(|| {
+                CliError::new(Exit::Usage, "there is no current context", "specify the name of a context")
+            })?;
+            let (directory, mut global) = (contexts.find(&name)?, global.clone());
+            // The certificates that the context has so far authenticate the answer.
+            select(&mut global, &directory)?;
+            let pem = global.client().ca_bundle()?.pem;
+            let count = pem.matches(PEM_HEADER).count();
+            if count == 0 {
+                return Err(CliError::new(Exit::Failed, "the cluster lists no CA; nothing was changed", ""));
+            }
+            write(&directory, CA_FILE, pem.trim_end()).map_err(failed("write to", &directory))?;
+            let text = format!("context {name} trusts {}", output::count(count as u64, "CA certificate"));
+            (json!({ "updated": name, "certificates": count }), text)
         }
         ContextCommand::List => {
             let views = contexts.list()?;

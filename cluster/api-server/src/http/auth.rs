@@ -85,6 +85,10 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("GET", "/v1/master-key", VIEWER, Refused),
     ("POST", "/v1/master-key/rotate", ADMIN, Refused),
     ("POST", "/v1/master-key/abandon", ADMIN, Refused),
+    ("GET", "/v1/cluster/ca", VIEWER, Shared),
+    ("GET", "/v1/cluster/rotation", VIEWER, Refused),
+    ("POST", "/v1/cluster/ca/rotation", ADMIN, Refused),
+    ("POST", "/v1/nodes/{name}/rotate-key", ADMIN, Refused),
     ("GET", "/v1/plan", VIEWER, Refused),
     ("GET", "/v1/cluster/join-tokens", ADMIN, Refused),
     ("POST", "/v1/cluster/join-tokens", ADMIN, Refused),
@@ -239,6 +243,7 @@ macro_rules! naming {
 
 cluster_wide! {
     ashlar_state::BackupSchedule,
+    api::RotateCaRequest,
     api::AbandonMasterKeyRequest,
     api::AddRemoteRequest,
     api::CreateJoinTokenRequest,

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use ashlar_api::{Phase, Role, TokenSecret};
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{Action, ApiError, ApiErrorKind, Name, NewToken, NodeId, ProjectName, SecretHash};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, CaRotation, Name, NewToken, NodeId, ProjectName, SecretHash, State,
+};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_lite::future::block_on;
 use subtle::ConstantTimeEq;
@@ -36,6 +38,8 @@ pub struct Keyring {
     unregistered: Mutex<Option<SecretHash>>,
     /// Held while the files and the control state are updated. Authentication does not wait for it.
     updating: Mutex<()>,
+    /// Held while the CA's file is updated.
+    updating_ca: Mutex<()>,
 }
 
 impl Keyring {
@@ -46,6 +50,7 @@ impl Keyring {
             directory: data_directory.to_owned(),
             unregistered: Mutex::default(),
             updating: Mutex::default(),
+            updating_ca: Mutex::default(),
         })
     }
 
@@ -103,6 +108,22 @@ impl Keyring {
         Ok(running)
     }
 
+    /// Writes the CA's file as soon as a rotation changes it, so that local clients have a CA before it is used.
+    pub(super) async fn follow_ca(self: Arc<Self>) {
+        let authorities =
+            |state: &State| state.cluster().map(|it| it.rotations.ca.as_ref().map(CaRotation::step));
+        let mut seen = authorities(&self.control.state());
+        loop {
+            seen = self
+                .control
+                .wait_for_state(|state| Some(authorities(state)).filter(|now| *now != seen))
+                .await;
+            let this = Arc::clone(&self);
+            // The periodic check repeats a write that fails, and logs the error.
+            let _ = tokio::task::spawn_blocking(move || this.update_ca().is_ok()).await;
+        }
+    }
+
     /// Returns the node's data directory.
     pub(super) fn directory(&self) -> &Path {
         &self.directory
@@ -137,11 +158,11 @@ impl Keyring {
     }
 
     fn update_ca(&self) -> Result<(), ApiError> {
-        let Some(pem) =
-            self.control.state().cluster().map(|cluster| pem("CERTIFICATE", &cluster.ca_certificate))
-        else {
+        let _updating = self.updating_ca.lock().expect("no panic while held");
+        let pem = ca_bundle(&self.control.state());
+        if pem.is_empty() {
             return Ok(());
-        };
+        }
         let path = self.directory.join(CA_FILE);
         if read_if_present(&path)?.as_deref() != Some(pem.as_bytes()) {
             write_atomically(&path, 0o644, &pem)?;
@@ -173,6 +194,12 @@ pub(super) fn random_bytes() -> [u8; 32] {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).expect("the kernel provides random numbers");
     bytes
+}
+
+/// Returns the certificates of the trusted authorities in PEM format.
+pub(super) fn ca_bundle(state: &State) -> String {
+    let certificates = state.cluster().into_iter().flat_map(|cluster| cluster.ca_certificates());
+    certificates.map(|der| pem("CERTIFICATE", der)).collect()
 }
 
 /// Encodes a certificate or key as text (RFC 7468). A line of 64 characters holds 48 bytes.

@@ -119,6 +119,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(security::nvme::routes())
         .merge(security::master_keys::routes())
         .merge(security::projects::routes())
+        .merge(security::rotation::routes())
         .merge(tokens::routes());
     auth::describe(routes.get_openapi_mut());
     describe_responses(routes.get_openapi_mut());

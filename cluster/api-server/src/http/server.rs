@@ -142,6 +142,7 @@ pub fn serve(
             Tls::start(&control, &names, listener.local_addr()?.ip(), certificates, keyring.directory());
         tokio::spawn(super::protection::events::supply_timestamps(control.clone()));
         tokio::spawn(super::health::refresh_space_history(control.clone()));
+        tokio::spawn(Arc::clone(&keyring).follow_ca());
         let _maintenance = Arc::clone(&keyring).maintain()?;
         let mirror = super::protection::mirror::MirrorHandle::start(control.clone())?;
         let router = router(control, diagnostics, keyring, names, console);

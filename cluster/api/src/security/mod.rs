@@ -3,3 +3,4 @@
 pub(super) mod master_keys;
 pub(super) mod nvme;
 pub(super) mod projects;
+pub(super) mod rotation;

@@ -394,6 +394,19 @@ impl<M: StateMachine> Node<M> {
         self.events.pop_front()
     }
 
+    /// Makes the commit index durable, so that a restart has at least the applied state. Returns the value for
+    /// [`Self::is_durable`].
+    pub fn persist_commit_index(&mut self) -> u64 {
+        self.journal.push_deferred();
+        self.journal.barrier()
+    }
+
+    /// Returns true once the write that [`Self::persist_commit_index`] has requested is complete.
+    #[must_use]
+    pub fn is_durable(&self, write: u64) -> bool {
+        self.journal.is_durable(write)
+    }
+
     /// Completes the write in flight.
     ///
     /// # Panics

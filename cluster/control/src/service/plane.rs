@@ -18,7 +18,7 @@ use super::peer::Peers;
 use super::protection::scheduler::run_schedules;
 use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
-use super::security::certificates::{Lifetime, renew_peer_certificate};
+use super::security::certificates::{Lifetime, follow_rotations, renew_peer_certificate};
 use super::security::master_keys::manage_master_keys;
 use super::startup::{catch_up, start_member};
 use super::submit::Submitter;
@@ -138,6 +138,7 @@ impl<E: Env> ControlPlane<E> {
                 .or(raise_version(replica))
                 .or(manage_master_keys(replica))
                 .or(renew_peer_certificate(replica, Lifetime(config.member.certificate_lifetime)))
+                .or(follow_rotations(replica, Lifetime(config.member.certificate_lifetime)))
                 .or(run_schedules(replica, data_plane.storage()))
                 .or(maintain_block_stores(replica))
                 .await {}

@@ -417,6 +417,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::OperationChanged { .. }
             | Event::BackupsChanged
             | Event::MasterKeysChanged
+            | Event::RotationChanged
             | Event::MirrorChanged
             | Event::ProjectChanged
             | Event::RecoveryAdvanced

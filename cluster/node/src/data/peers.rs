@@ -13,7 +13,7 @@ use ashlar_peer::{
     Client, Config, Destination, Encryption, Endpoint, Identity, JoinFuture, JoinRequest, Membership,
     Refusal, Service,
 };
-use ashlar_state::{NodeId, State};
+use ashlar_state::{KeyRotation, NodeId, PublicKey, State};
 
 use super::engine::lane_call_services;
 use super::routing::has_peers;
@@ -95,7 +95,15 @@ impl Membership for Members {
     }
 
     fn is_key_of(&self, node: ashlar_peer::NodeId, key: &ashlar_peer::PublicKey) -> bool {
+        // The copy has only one key of a node that is rotating it.
         self.key_of(node) == Some(key.0)
+            || self.control.state().membership().is_key_of(NodeId(node.0), PublicKey(key.0))
+    }
+
+    fn is_key_retiring(&self, node: ashlar_peer::NodeId, key: &ashlar_peer::PublicKey) -> bool {
+        let retiring = KeyRotation::Retiring { key: PublicKey(key.0) };
+        self.key_of(node) != Some(key.0)
+            && self.control.state().membership().key_rotation(NodeId(node.0)) == Some(retiring)
     }
 
     fn join(&self, _: JoinRequest) -> JoinFuture<'_> {

@@ -309,6 +309,7 @@ impl State {
                 self.event_log.apply(self.membership.node_name(self.local_node()), action, time_ms)
             }
             Action::MasterKey(action) => self.apply_key_action(action, time_ms),
+            Action::Rotation(action) => self.apply_rotation(action, time_ms),
             Action::Mirror(action) => self.apply_mirror(action, time_ms),
             Action::Recovery(action) => self.apply_recovery(action, time_ms),
             #[cfg(any(test, feature = "testing"))]

@@ -6,7 +6,7 @@ use super::State;
 use crate::model::event::Outcome;
 use crate::{
     ApiErrorKind, Cluster, Event, Group, JoinError, Name, NewNode, Node, NodeChange, NodeId, NodeProfile,
-    NodeRole, Reason, SecretHash, USAGE_REPORTS_MAX, UsageReport,
+    NodeRole, Reason, RotationAction, SecretHash, Severity, USAGE_REPORTS_MAX, UsageReport,
 };
 
 impl State {
@@ -102,6 +102,18 @@ impl State {
         let events = self.membership.abandon(node)?;
         for id in self.devices.of_node(node).map(|device| device.id).collect::<Vec<_>>() {
             self.devices.mark(id, |device| device.is_abandoned = true);
+        }
+        Ok(events)
+    }
+
+    pub(super) fn apply_rotation(&mut self, action: &RotationAction, time_ms: u64) -> Outcome {
+        let unaware = self.mirrors.unaware_remotes(&self.membership).map(ToString::to_string).collect();
+        let node = self.local_node();
+        let events = self.membership.rotate(node, action, unaware)?;
+        if matches!(action, RotationAction::RetireKey(_)) && !events.is_empty() {
+            let name = self.membership.node_name(node);
+            let message = format!("node {name} has a new key, and its previous one is refused");
+            self.log(Severity::Info, "node_key_rotated", message, time_ms);
         }
         Ok(events)
     }

@@ -34,8 +34,7 @@ impl State {
 
     /// Returns the key of the traces of withheld secrets. No device has it.
     pub(super) fn tag_key(&self) -> Option<SecretHash> {
-        let key = self.membership.cluster()?.ca_key.plain()?;
-        Some(SecretHash::of(&[&b"ashlar withheld "[..], key.expose()].concat()))
+        self.membership.cluster()?.tag_key()
     }
 
     /// Returns the state as the devices store it: without the secrets that no master key wraps. Takes time in
@@ -82,7 +81,7 @@ impl State {
             SecretHolder::Host(name) => Some(format!("host {name}")),
             SecretHolder::Remote(name) => Some(format!("remote {name}")),
             SecretHolder::Repository(name) => Some(format!("backup repository {name}")),
-            SecretHolder::Authority => Some("the cluster's CA, by rebuilding the quorum".to_owned()),
+            SecretHolder::Authority => Some("the cluster's CA, by rotating it".to_owned()),
             // A replica fetches its copies again.
             SecretHolder::Group(_) | SecretHolder::CopiedHost { .. } => None,
         };

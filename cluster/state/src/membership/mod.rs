@@ -4,6 +4,7 @@
 
 mod incarnation;
 mod join;
+mod rotation;
 mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +18,8 @@ use crate::model::event::Outcome;
 use crate::secret::key_ring::SEE_STATUS;
 use crate::secret::value::{Secrets, erase};
 use crate::{
-    ApiErrorKind, CLUSTER_VERSIONS, Cluster, Event, Group, JoinToken, Map, Name, Node, NodeChange, NodeId,
-    NodeProfile, NodeRole, Reason, SecretHash,
+    ApiErrorKind, CLUSTER_VERSIONS, CaRotation, Cluster, Event, Group, JoinToken, Map, Name, Node,
+    NodeChange, NodeId, NodeProfile, NodeRole, Reason, SecretHash,
 };
 
 /// The cluster and its nodes.
@@ -84,7 +85,13 @@ impl Membership {
 
     /// Returns the secrets of the certificate authority.
     pub(crate) fn authority_secrets(&mut self) -> Option<Secrets<'_>> {
-        self.cluster.as_mut().map(|it| vec![erase(&mut it.ca_key)])
+        let Cluster { ca_key, rotations, .. } = self.cluster.as_mut()?;
+        let mut secrets = vec![erase(ca_key)];
+        if let Some(CaRotation::Prepared { key, .. }) = &mut rotations.ca {
+            secrets.push(erase(key));
+        }
+        secrets.extend(rotations.tag_key.iter_mut().map(erase));
+        Some(secrets)
     }
 
     /// Returns all nodes by id.
@@ -242,6 +249,7 @@ impl Membership {
     pub(crate) fn mark_removed(&mut self, node: NodeId) {
         assert!(!self.incarnations.contains_key(&node), "a removed node has no lease");
         self.nodes.get_mut(&node).expect("the node exists").removed = true;
+        self.forget_rotations_of(node);
     }
 
     /// Declares the replicas on a removed node lost for good, so that other nodes take its place.

@@ -7,7 +7,7 @@ use crate::model::event::Outcome;
 use crate::secret::value::{Secrets, erase};
 use crate::{
     ApiErrorKind, Event, Name, ProjectName, REMOTES_MAX, Reason, Remote, RemoteChange, RemoteLimits,
-    SecretHash, SecretKey,
+    RemoteTrust, SecretHash, SecretKey,
 };
 
 impl Mirrors {
@@ -27,6 +27,14 @@ impl Mirrors {
         let hash = SecretHash::of(secret.expose());
         let mut remotes = self.remotes().iter();
         remotes.find(|(_, remote)| remote.secret.verifier() == Some(hash)).map(|(name, _)| name)
+    }
+
+    /// Returns the remotes that are not known to trust exactly the authorities of this cluster.
+    pub fn unaware_remotes(&self, membership: &Membership) -> impl Iterator<Item = &Name> + use<'_> {
+        let rotated = membership.cluster().filter(|cluster| cluster.rotations.has_rotated_ca);
+        let digest = rotated.map(|cluster| RemoteTrust::digest(cluster.ca_certificates()));
+        let remotes = self.remotes().iter();
+        remotes.filter(move |(_, it)| digest.is_some() && it.trust.confirmed != digest).map(|(name, _)| name)
     }
 
     /// Returns the secrets of the remote `name`, if it exists.
@@ -102,6 +110,21 @@ impl Mirrors {
                 remote.check()?;
                 self.remotes.insert(name.clone(), remote);
             }
+            RemoteChange::SetAuthorities { from, first, second } => {
+                let mut remote = self.find_remote(name)?.clone();
+                if RemoteTrust::digest(remote.ca_certificates()) != *from {
+                    return Err(Reason::new(ApiErrorKind::Conflict, "its CA has changed meanwhile"));
+                }
+                (remote.ca_certificate, remote.trust.second_certificate) = (first.clone(), second.clone());
+                remote.check()?;
+                self.remotes.insert(name.clone(), remote);
+            }
+            RemoteChange::ConfirmAuthorities(digest) => {
+                if self.find_remote(name)?.trust.confirmed == Some(*digest) {
+                    return Ok(Vec::new());
+                }
+                self.remotes.get_mut(name).expect("found above").trust.confirmed = Some(*digest);
+            }
             RemoteChange::Remove { force } => {
                 if !self.tokens.contains_key(name) {
                     self.find_remote(name)?;
@@ -157,7 +180,7 @@ impl Mirrors {
         if self.remotes().values().any(|other| other.secret.verifier() == remote.secret.verifier()) {
             return Err(Reason::new(ApiErrorKind::Invalid, "the secret of the pair is not new"));
         }
-        self.remotes.insert(name.clone(), remote.clone());
+        self.remotes.insert(name.clone(), Remote { trust: RemoteTrust::default(), ..remote.clone() });
         self.tokens.remove(name);
         Ok(())
     }

@@ -373,6 +373,8 @@ pub enum Action {
     Mirror(crate::MirrorAction),
     /// Manage the master keys.
     MasterKey(crate::KeyAction),
+    /// Rotate the authority, or the key of a node.
+    Rotation(crate::RotationAction),
     /// Append a message to the event log. Needs the next cluster version, which only test builds have.
     #[cfg(any(test, feature = "testing"))]
     Announce {

@@ -334,6 +334,8 @@ pub enum Event {
     BackupsChanged,
     /// The master keys of the cluster or of a node have changed, or secrets were rewrapped.
     MasterKeysChanged,
+    /// A rotation of the authority or of a node's key has advanced.
+    RotationChanged,
     /// A remote or a mirror has changed.
     MirrorChanged,
     /// A target was created.

@@ -45,7 +45,12 @@ fn busy_cluster() -> State {
     let (from, clone) = ("db@a/disk".parse().unwrap(), volume_name("db/clone"));
     let location = Box::new(BackupLocation { url: "file:///backups".into(), ..BackupLocation::default() });
     let secret = PairSecret(SecretKey::new([4; 32])).into();
-    let remote = Remote { addresses: vec!["west:1".into()], ca_certificate: vec![1], secret };
+    let remote = Remote {
+        addresses: vec!["west:1".into()],
+        ca_certificate: vec![1],
+        secret,
+        trust: RemoteTrust::default(),
+    };
     let new = NewMirror { id, remote: name("west"), volume_mask: id, interval_ms: 1000, is_primary: false };
     let spare = device_on(N1, "/spare");
     for action in [

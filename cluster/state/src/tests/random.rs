@@ -358,7 +358,9 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.volumes()[volume].reservation.as_ref().unwrap().generation == *generation
         }
         Event::TargetDeleted { target: name, .. } => target(name).is_none(),
-        Event::BackupsChanged | Event::MirrorChanged | Event::MasterKeysChanged => true,
+        Event::BackupsChanged | Event::MirrorChanged | Event::MasterKeysChanged | Event::RotationChanged => {
+            true
+        }
         Event::ImportChanged { group } => state.import(group).is_some(),
         Event::ImportEnded { group } => state.import(group).is_none(),
         Event::VolumeCreated { volume } => state.volumes().contains_key(volume),

@@ -169,6 +169,16 @@ impl ClusterCa {
         Self { cluster, key, certificate: Certificate(certificate.der().to_vec()) }
     }
 
+    /// Creates an authority that replaces another of the same cluster. Its serial number depends on `key`, because
+    /// some verifiers refuse two certificates with the same issuer and number.
+    #[must_use]
+    pub fn create_successor(cluster: ClusterId, key: PrivateKey) -> Self {
+        let mut params = ca_params(cluster);
+        params.serial_number = Some(serial_number(&key.public_key().0));
+        let certificate = params.self_signed(&key.signer()).expect("the parameters are valid");
+        Self { cluster, key, certificate: Certificate(certificate.der().to_vec()) }
+    }
+
     /// Restores an authority from storage.
     ///
     /// # Errors
@@ -286,9 +296,13 @@ fn base_params(common_name: String, serial_source: &[u8]) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);
-    // The leading 1 gives every serial number the same encoded length.
-    params.serial_number = Some(SerialNumber::from_slice(&[&[1], &sha256(serial_source)[..16]].concat()));
+    params.serial_number = Some(serial_number(serial_source));
     params
+}
+
+/// The leading 1 gives every serial number the same encoded length.
+fn serial_number(source: &[u8]) -> SerialNumber {
+    SerialNumber::from_slice(&[&[1], &sha256(source)[..16]].concat())
 }
 
 /// The public part of a node's identity.
@@ -304,55 +318,97 @@ pub struct Credentials {
     pub ca_certificate: Certificate,
 }
 
-/// A node's key and credentials, verified to belong together. May be sent to other reactors.
+/// A node's key and credentials, verified to belong together, and the authorities that it trusts. May be sent to other
+/// reactors. Clones share all changes, which apply to new connections.
 #[derive(Clone, Debug)]
-pub struct Identity {
-    credentials: Credentials,
-    key: PrivateKey,
-    /// The certificate that new connections present. Clones share it.
-    current: Arc<Mutex<Certificate>>,
+pub struct Identity(Arc<Mutex<Arc<Parts>>>);
+
+/// The contents of an [`Identity`] at one time.
+#[derive(Clone, Debug)]
+pub(crate) struct Parts {
+    pub credentials: Credentials,
+    pub key: PrivateKey,
+    pub authorities: Vec<Certificate>,
 }
 
 impl Identity {
-    /// Verifies and combines `credentials` and `key`.
+    /// Verifies and combines `credentials` and `key`. The identity trusts the authority of its credentials.
     ///
     /// # Errors
     /// [`IdentityError`] unless the authority signed the certificate for this cluster, node and key.
     pub fn new(credentials: Credentials, key: PrivateKey) -> Result<Self, IdentityError> {
         verify_identity(&credentials, &key).map_err(|error| IdentityError(error.to_string()))?;
-        Ok(Self { current: Arc::new(Mutex::new(credentials.certificate.clone())), credentials, key })
+        let authorities = vec![credentials.ca_certificate.clone()];
+        Ok(Self(Arc::new(Mutex::new(Arc::new(Parts { credentials, key, authorities })))))
     }
 
-    /// Makes all endpoints with this identity present `certificate`. Established connections are not affected.
+    /// Replaces the certificate by another for the same key, from the same authority.
     ///
     /// # Errors
     /// As [`Self::new`]. The previous certificate then stays in use.
     pub fn renew(&self, certificate: Certificate) -> Result<(), IdentityError> {
-        let renewed = Self::new(Credentials { certificate, ..self.credentials.clone() }, self.key.clone())?;
-        *self.current.lock().expect("no panic while held") = renewed.credentials.certificate;
+        let parts = self.parts();
+        self.replace(&Self::new(
+            Credentials { certificate, ..parts.credentials.clone() },
+            parts.key.clone(),
+        )?);
+        Ok(())
+    }
+
+    /// Takes the key and the credentials of `other`, which must be those of the same node.
+    pub fn replace(&self, other: &Self) {
+        let new = other.parts();
+        self.change(|parts| (parts.credentials, parts.key) = (new.credentials.clone(), new.key.clone()));
+    }
+
+    /// Replaces the authorities whose certificates this node accepts from its peers.
+    ///
+    /// # Errors
+    /// [`IdentityError`] if there are none, or one is malformed. The previous ones then stay in use.
+    pub fn trust(&self, authorities: Vec<Certificate>) -> Result<(), IdentityError> {
+        let store = roots(authorities.iter().map(Certificate::der));
+        if store.map_err(|error| IdentityError(error.to_string()))?.is_empty() {
+            return Err(IdentityError("there is no authority".into()));
+        }
+        self.change(|parts| parts.authorities = authorities);
         Ok(())
     }
 
     /// Returns the certificate that new connections present.
     #[must_use]
     pub fn certificate(&self) -> Certificate {
-        self.current.lock().expect("no panic while held").clone()
+        self.parts().credentials.certificate.clone()
     }
 
-    /// Returns the public part, as it was before any renewal.
+    /// Returns the public part.
     #[must_use]
-    pub fn credentials(&self) -> &Credentials {
-        &self.credentials
+    pub fn credentials(&self) -> Credentials {
+        self.parts().credentials.clone()
+    }
+
+    /// Returns the key that new connections present.
+    #[must_use]
+    pub fn public_key(&self) -> PublicKey {
+        self.parts().key.public_key()
     }
 
     /// Signs, with this node's own key, that `node` has joined its cluster with `key`.
     #[must_use]
     pub fn endorse(&self, node: NodeId, key: &PublicKey) -> [u8; 64] {
-        self.key.sign(&endorsement_statement(self.credentials.cluster, node, key))
+        let parts = self.parts();
+        parts.key.sign(&endorsement_statement(parts.credentials.cluster, node, key))
     }
 
-    pub(crate) fn key(&self) -> &PrivateKey {
-        &self.key
+    /// Returns the current contents. Every change replaces the allocation.
+    pub(crate) fn parts(&self) -> Arc<Parts> {
+        Arc::clone(&self.0.lock().expect("no panic while held"))
+    }
+
+    fn change(&self, edit: impl FnOnce(&mut Parts)) {
+        let mut current = self.0.lock().expect("no panic while held");
+        let mut parts = Parts::clone(&current);
+        edit(&mut parts);
+        *current = Arc::new(parts);
     }
 }
 
@@ -402,13 +458,15 @@ pub(crate) fn verify_node(
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<(), Error> {
     let certificate = ParsedCertificate::try_from(certificate)?;
-    verify_server_cert_signed_by_trust_anchor(&certificate, &roots(ca)?, &[], now, algorithms.all)?;
+    verify_server_cert_signed_by_trust_anchor(&certificate, &roots([ca])?, &[], now, algorithms.all)?;
     verify_server_name(&certificate, name)
 }
 
-pub(crate) fn roots(ca: CertificateDer<'_>) -> Result<RootCertStore, Error> {
+pub(crate) fn roots<'a>(
+    authorities: impl IntoIterator<Item = CertificateDer<'a>>,
+) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
-    roots.add(ca)?;
+    authorities.into_iter().try_for_each(|ca| roots.add(ca))?;
     Ok(roots)
 }
 

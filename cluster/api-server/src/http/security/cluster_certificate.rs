@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, Lifetime, Subject};
 use ashlar_peer::PrivateKey;
-use ashlar_state::PublicKey;
+use ashlar_state::{PublicKey, State};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -32,13 +32,16 @@ const ADDRESSES_MAX: usize = 64;
 /// Minimum interval between renewals of the stored certificate. Clients need no token to cause them.
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
+type Issued = (Arc<Served>, Vec<u8>);
+
 /// The certificates of one node.
 pub struct ClusterCertificate {
     control: ControlHandle,
     names: Arc<[String]>,
     lifetime: Lifetime,
     path: PathBuf,
-    issued: Mutex<BTreeMap<IpAddr, Arc<Served>>>,
+    /// Each with the certificate of its issuer.
+    issued: Mutex<BTreeMap<IpAddr, Issued>>,
     stored: watch::Sender<Option<Arc<Served>>>,
     /// The addresses that the stored certificate should list.
     addresses: Mutex<BTreeSet<IpAddr>>,
@@ -89,8 +92,9 @@ impl ClusterCertificate {
 
     fn issue(&self, address: IpAddr) -> Option<Arc<Served>> {
         let mut issued = self.issued.lock().expect("no panic while held");
-        if let Some(served) =
-            issued.get(&address).filter(|it| !self.lifetime.is_due(it.expires_at_ms, now_ms()))
+        if let Some((served, issuer)) = issued.get(&address)
+            && !self.lifetime.is_due(served.expires_at_ms, now_ms())
+            && is_issuer(&self.control.state(), issuer)
         {
             return Some(Arc::clone(served));
         }
@@ -105,7 +109,7 @@ impl ClusterCertificate {
         if issued.len() >= ADDRESSES_MAX {
             issued.clear();
         }
-        issued.insert(address, Arc::clone(&served));
+        issued.insert(address, (Arc::clone(&served), ca.certificate().0.clone()));
         Some(served)
     }
 
@@ -143,13 +147,17 @@ impl ClusterCertificate {
         self.stored.send_replace(text.and_then(|text| Served::parse(&text, &text).ok()));
         let expires_at_ms = || self.stored.borrow().as_ref().map(|it| it.expires_at_ms);
         // Empty at first, because the names and the CA may have changed since the file was written.
-        let mut certified = Vec::new();
+        let (mut certified, mut issuer) = (Vec::new(), Vec::new());
         loop {
             let names = self.names_with(&self.addresses.lock().expect("no panic while held"));
             let mut failure = None;
-            if names != certified || self.lifetime.is_due(expires_at_ms().unwrap_or(0), now_ms()) {
+            let ca = self.control.state().cluster().map(|it| it.ca_certificate.clone()).unwrap_or_default();
+            if names != certified
+                || ca != issuer
+                || self.lifetime.is_due(expires_at_ms().unwrap_or(0), now_ms())
+            {
                 match self.renew(names.clone()).await {
-                    Ok(()) => certified = names,
+                    Ok(()) => (certified, issuer) = (names, ca),
                     Err(cause) => failure = Some(cause),
                 }
             }
@@ -162,7 +170,10 @@ impl ClusterCertificate {
             self.control.metrics().credentials().set_certificate("api", expires_at_ms(), warning);
             sleep(RENEWAL_INTERVAL_MIN).await;
             if failure.is_none() {
-                let _ = timeout(self.lifetime.check_interval(), self.address_added.notified()).await;
+                let switched =
+                    self.control.wait_for_state(|state| (!is_issuer(state, &issuer)).then_some(()));
+                let changed = futures_lite::future::or(self.address_added.notified(), switched);
+                let _ = timeout(self.lifetime.check_interval(), changed).await;
             }
         }
     }
@@ -183,4 +194,8 @@ impl ClusterCertificate {
         }
         Ok(())
     }
+}
+
+fn is_issuer(state: &State, certificate: &[u8]) -> bool {
+    state.cluster().is_some_and(|cluster| cluster.ca_certificate == certificate)
 }

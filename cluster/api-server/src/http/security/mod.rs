@@ -6,6 +6,7 @@ pub(super) mod master_keys;
 pub(super) mod nvme;
 mod operator_certificate;
 pub(super) mod projects;
+pub(super) mod rotation;
 mod served;
 pub(super) mod tenant;
 pub(super) mod tls;

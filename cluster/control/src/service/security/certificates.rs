@@ -1,4 +1,4 @@
-//! Issues certificates, and renews the one that this node presents to its peers.
+//! Issues certificates, renews the one that this node presents to its peers, and starts rotations of the CA.
 //!
 //! A node that can read the CA's key certifies itself, and the others ask such a node. A renewal changes neither
 //! a key nor the control state, so it needs no quorum and no write. `docs/design/credentials.md` has the design.
@@ -6,14 +6,17 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures_lite::FutureExt;
 use serde::{Deserialize, Serialize};
 
-use crate::service::ControlHandle;
 use crate::service::peer::{Request, Response, unexpected_response};
 use crate::service::replica::Replica;
+use crate::service::{Applied, ControlHandle};
 use ashlar_env::Env;
-use ashlar_member::{Authority, Certificate, ClusterCa, ClusterId, PeerId};
-use ashlar_state::{ApiErrorKind, NodeId, PublicKey, Reason, format_utc};
+use ashlar_member::{Authority, Certificate, ClusterCa, ClusterId, PeerClusterId, PeerId, PrivateKey};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, NodeId, PublicKey, Reason, RotationAction, SecretKey, format_utc,
+};
 
 /// The longest lifetime that a node grants to another.
 const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
@@ -78,8 +81,8 @@ impl Lifetime {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Subject {
-    /// A member, with the key that the control state has for it.
-    Node(NodeId),
+    /// A member, with a key that the control state has for it.
+    Node(NodeId, PublicKey),
     /// The API of a node.
     Api {
         /// Its host names and IP addresses.
@@ -106,6 +109,17 @@ impl ControlHandle {
         }
         .into_ca()
         .ok_or_else(invalid)
+    }
+
+    /// Makes the cluster trust a new authority with the key `secret`, which must be random.
+    ///
+    /// # Errors
+    /// If a rotation of the authority is in progress.
+    pub async fn prepare_ca(&self, secret: [u8; 32]) -> Result<Applied, ApiError> {
+        let id = self.state().cluster().map_or(0, |cluster| cluster.id.as_u128());
+        let ca = ClusterCa::create_successor(PeerClusterId(id), PrivateKey::from_secret_bytes(secret));
+        let (certificate, key) = (ca.certificate().0.clone(), SecretKey::new(secret).into());
+        self.submit(Action::Rotation(RotationAction::PrepareCa { certificate, key })).await
     }
 
     /// Obtains a certificate from this node, or else from a reachable one that has the master key.
@@ -161,9 +175,10 @@ pub(in crate::service) fn issue(
 ) -> Result<Certificate, Reason> {
     let ca = control.cluster_ca()?;
     match subject {
-        Subject::Node(node) => {
-            let key = control.state().nodes().get(node).filter(|it| !it.removed).and_then(|it| it.public_key);
-            let key = key.ok_or_else(|| Reason::new(ApiErrorKind::NotFound, "the node is not a member"))?;
+        Subject::Node(node, key) => {
+            if !control.state().membership().is_key_of(*node, *key) {
+                return Err(Reason::new(ApiErrorKind::NotFound, "no member has that id and key"));
+            }
             Ok(ca.issue_until(PeerId(node.0), &ashlar_member::PublicKey(key.0), expires_at_ms).certificate)
         }
         Subject::Api { names, .. } if names.len() > NAMES_MAX => {
@@ -177,6 +192,22 @@ pub(in crate::service) fn issue(
     }
 }
 
+/// Does this node's part in the rotations of the CA and of the nodes' keys.
+pub(in crate::service) async fn follow_rotations<E: Env>(
+    replica: &Replica<E>,
+    lifetime: Lifetime,
+) -> Infallible {
+    let certify = move |key: ashlar_member::PublicKey| {
+        let certificate = async move {
+            // The published state may lag behind that of the member.
+            replica.read_barrier().await?;
+            replica.handle().certify(Subject::Node(replica.id(), PublicKey(key.0)), lifetime).await
+        };
+        async move { certificate.await.map_err(|reason: Reason| reason.cause) }.boxed_local()
+    };
+    replica.member().follow_rotations(&certify).await
+}
+
 /// Renews the certificate of the node's peer port whenever that is due.
 pub(in crate::service) async fn renew_peer_certificate<E: Env>(
     replica: &Replica<E>,
@@ -188,7 +219,8 @@ pub(in crate::service) async fn renew_peer_certificate<E: Env>(
     loop {
         let mut failure = None;
         if lifetime.is_due(expires_at_ms(), replica.env().wall_ms()) {
-            failure = match control.certify(Subject::Node(replica.id()), lifetime).await {
+            let subject = Subject::Node(replica.id(), PublicKey(identity.public_key().0));
+            failure = match control.certify(subject, lifetime).await {
                 Ok(certificate) => identity.renew(certificate).err().map(|error| error.to_string()),
                 Err(reason) => Some(reason.cause),
             };

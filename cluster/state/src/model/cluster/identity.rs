@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{ApiErrorKind, Reason, Secret, SecretKey};
+use crate::{ApiErrorKind, CaRotation, Reason, Rotations, Secret, SecretHash, SecretKey};
 
 /// Maximum size of the CA certificate, in bytes.
 const CERTIFICATE_BYTES_MAX: usize = 8192;
@@ -21,6 +21,9 @@ pub struct Cluster {
     pub ca_certificate: Vec<u8>,
     /// The authority's key. Its holder can impersonate every node.
     pub ca_key: Secret<SecretKey>,
+    /// The rotations of the authority and of the nodes' keys.
+    #[serde(default, skip_serializing_if = "Rotations::is_unused")]
+    pub rotations: Box<Rotations>,
 }
 
 impl fmt::Debug for Cluster {
@@ -30,12 +33,31 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn check(&self) -> Result<(), Reason> {
-        let length = self.ca_certificate.len();
-        if (1..=CERTIFICATE_BYTES_MAX).contains(&length) {
-            return Ok(());
-        }
-        let cause = format!("the CA certificate must have 1 to {CERTIFICATE_BYTES_MAX} bytes, not {length}");
-        Err(Reason::new(ApiErrorKind::Invalid, cause))
+    /// Returns the certificates of the trusted authorities, beginning with the one that issues.
+    pub fn ca_certificates(&self) -> impl Iterator<Item = &[u8]> {
+        std::iter::once(self.ca_certificate.as_slice())
+            .chain(self.rotations.ca.as_ref().map(CaRotation::certificate))
     }
+
+    /// Returns the key of the traces of withheld secrets, unless a master key wraps it. No device has it. A rotation
+    /// does not change it, so that an earlier backup still recognizes its secrets.
+    pub(crate) fn tag_key(&self) -> Option<SecretHash> {
+        match &self.rotations.tag_key {
+            Some(key) => Some(SecretHash(*key.plain()?.expose())),
+            None => Some(SecretHash::of(&[&b"ashlar withheld "[..], self.ca_key.plain()?.expose()].concat())),
+        }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Reason> {
+        self.ca_certificates().try_for_each(check_certificate)
+    }
+}
+
+pub(crate) fn check_certificate(der: &[u8]) -> Result<(), Reason> {
+    let length = der.len();
+    if (1..=CERTIFICATE_BYTES_MAX).contains(&length) {
+        return Ok(());
+    }
+    let cause = format!("the CA certificate must have 1 to {CERTIFICATE_BYTES_MAX} bytes, not {length}");
+    Err(Reason::new(ApiErrorKind::Invalid, cause))
 }

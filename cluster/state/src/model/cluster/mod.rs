@@ -5,5 +5,6 @@ pub(crate) mod join;
 pub(crate) mod node;
 pub(crate) mod project;
 pub(crate) mod recovery;
+pub(crate) mod rotation;
 pub(crate) mod token;
 pub(crate) mod version;

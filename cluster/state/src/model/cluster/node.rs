@@ -149,7 +149,7 @@ pub struct Node {
     pub name: Name,
     /// When it was first started or joined, in milliseconds since 1970 UTC.
     pub created_ms: u64,
-    /// The key with which it authenticates to other nodes. Once set, it never changes.
+    /// The key with which it authenticates to other nodes. Once set, only a rotation changes it.
     pub public_key: Option<PublicKey>,
     /// Addresses, roles, labels and version.
     pub profile: NodeProfile,

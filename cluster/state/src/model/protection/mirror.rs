@@ -347,6 +347,8 @@ impl MirrorAction {
                 RemoteChange::Redeem { .. } | RemoteChange::Add { .. } => format!("add remote {name}"),
                 RemoteChange::SetAddresses(_) => format!("change the addresses of remote {name}"),
                 RemoteChange::SetLimits { .. } => format!("change the limits of remote {name}"),
+                RemoteChange::SetAuthorities { .. } => format!("update the CA of remote {name}"),
+                RemoteChange::ConfirmAuthorities(_) => format!("record the CA that remote {name} trusts"),
                 RemoteChange::Remove { .. } => format!("remove remote {name}"),
             },
             Self::Exports { group, change } => change.describe(group),

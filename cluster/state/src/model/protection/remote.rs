@@ -35,21 +35,54 @@ impl SecretValue for PairSecret {
 pub struct Remote {
     /// Its API addresses, as `HOST:PORT`.
     pub addresses: Vec<String>,
-    /// The certificate of its authority, in DER encoding. No other is trusted for it.
+    /// The certificate of its authority, in DER encoding.
     #[serde(with = "hex")]
     pub ca_certificate: Vec<u8>,
     /// Authenticates the requests of both clusters to each other.
     pub secret: Secret<PairSecret>,
+    /// The changes of either authority since the pairing.
+    #[serde(default, skip_serializing_if = "RemoteTrust::is_unused")]
+    pub trust: RemoteTrust,
+}
+
+/// The effect of rotations of their authorities on a pair of clusters.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RemoteTrust {
+    /// The certificate of the remote's second authority during its rotation, in DER encoding; otherwise empty.
+    #[serde(with = "hex")]
+    pub second_certificate: Vec<u8>,
+    /// The [digest](Self::digest) of the authorities that the remote has confirmed that it trusts for this cluster.
+    pub confirmed: Option<SecretHash>,
+}
+
+impl RemoteTrust {
+    /// Returns a hash of certificates that does not depend on their order.
+    pub fn digest<'a>(certificates: impl Iterator<Item = &'a [u8]>) -> SecretHash {
+        let mut hashes: Vec<_> = certificates.map(|der| SecretHash::of(der).0).collect();
+        hashes.sort_unstable();
+        SecretHash::of(&hashes.concat())
+    }
+
+    fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl Remote {
+    /// Returns the certificates of its authorities. No other is trusted for it.
+    pub fn ca_certificates(&self) -> impl Iterator<Item = &[u8]> {
+        let second = Some(self.trust.second_certificate.as_slice()).filter(|der| !der.is_empty());
+        std::iter::once(self.ca_certificate.as_slice()).chain(second)
+    }
+
     /// Checks the addresses and the size of the certificate.
     pub fn check(&self) -> Result<(), Reason> {
         let cause = if !(1..=REMOTE_ADDRESSES_MAX).contains(&self.addresses.len()) {
             format!("a cluster must have 1 to {REMOTE_ADDRESSES_MAX} addresses")
         } else if !self.addresses.iter().all(|address| is_address(address)) {
             "each address must look like HOST:PORT".to_owned()
-        } else if !(1..=CERTIFICATE_BYTES_MAX).contains(&self.ca_certificate.len()) {
+        } else if !self.ca_certificates().all(|der| (1..=CERTIFICATE_BYTES_MAX).contains(&der.len())) {
             format!("the CA certificate must have 1 to {CERTIFICATE_BYTES_MAX} bytes")
         } else {
             return Ok(());
@@ -123,6 +156,19 @@ pub enum RemoteChange {
         /// Its projects, which must exist.
         projects: Option<BTreeSet<ProjectName>>,
     },
+    /// Replace the certificates of its authorities.
+    SetAuthorities {
+        /// The [digest](RemoteTrust::digest) of those that have authenticated the new ones.
+        from: SecretHash,
+        /// See [`Remote::ca_certificate`].
+        #[serde(with = "hex")]
+        first: Vec<u8>,
+        /// See [`RemoteTrust::second_certificate`].
+        #[serde(with = "hex")]
+        second: Vec<u8>,
+    },
+    /// Set [`RemoteTrust::confirmed`].
+    ConfirmAuthorities(SecretHash),
     /// Revoke its secret and its token.
     Remove {
         /// Proceed even if it has mirrors, which then stall.

@@ -81,6 +81,7 @@ fn first_master_key_wraps_existing_secrets() {
     let remote = Remote {
         addresses: vec!["west:1".into()],
         ca_certificate: vec![1],
+        trust: RemoteTrust::default(),
         secret: PairSecret(pair.clone()).into(),
     };
     for action in [

@@ -47,10 +47,10 @@ pub async fn serve(
         .await?)
 }
 
-/// The client. Each CA has its own connections.
+/// The client. Each set of CAs has its own connections.
 #[derive(Default)]
 pub struct HttpsLink {
-    agents: RefCell<BTreeMap<Vec<u8>, ureq::Agent>>,
+    agents: RefCell<BTreeMap<Vec<Vec<u8>>, ureq::Agent>>,
 }
 
 impl Link for HttpsLink {
@@ -64,15 +64,16 @@ impl Link for HttpsLink {
         if agents.len() > REMOTES_MAX {
             agents.clear();
         }
-        let agent = agents.entry(to.ca_certificate.clone()).or_insert_with_key(|ca| agent(ca)).clone();
+        let agent = agents.entry(to.ca_certificates.clone()).or_insert_with_key(|ca| agent(ca)).clone();
         let call = tokio::task::spawn_blocking(move || post(&agent, &to, &request, timeout));
         Box::pin(async { call.await.unwrap_or_else(|error| Err(error.to_string())) })
     }
 }
 
-fn agent(ca_certificate: &[u8]) -> ureq::Agent {
+fn agent(ca_certificates: &[Vec<u8>]) -> ureq::Agent {
+    let roots: Vec<_> = ca_certificates.iter().map(Vec::as_slice).collect();
     let config = ureq::Agent::config_builder()
-        .tls_config(ashlar_client::tls::client_config(&[ca_certificate]))
+        .tls_config(ashlar_client::tls::client_config(&roots))
         .http_status_as_error(false)
         .timeout_connect(Some(CONNECT_TIMEOUT))
         .max_idle_age(IDLE_TIMEOUT)

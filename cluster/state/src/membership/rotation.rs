@@ -1,0 +1,165 @@
+//! Rules for the rotations of the authority and of the nodes' keys.
+//!
+//! A credential is used only once every member has confirmed that it trusts it. A node that is down therefore delays a
+//! rotation, and can always return.
+
+use super::Membership;
+use crate::error::{conflict, list_names};
+use crate::model::cluster::identity::check_certificate;
+use crate::model::cluster::node::not_initialized;
+use crate::model::event::Outcome;
+use crate::{
+    CaRotation, Event, KeyRotation, Node, NodeId, PublicKey, Reason, RotationAction, Rotations, Secret,
+    SecretKey,
+};
+
+impl Membership {
+    /// Returns the rotation of the key of `node`, if there is one.
+    pub fn key_rotation(&self, node: NodeId) -> Option<KeyRotation> {
+        self.rotations()?.keys.get(&node).copied()
+    }
+
+    /// Returns true if `key` authenticates the member `node`.
+    pub fn is_key_of(&self, node: NodeId, key: PublicKey) -> bool {
+        self.nodes.get(&node).is_some_and(|it| !it.removed && it.public_key == Some(key))
+            || self.key_rotation(node).and_then(KeyRotation::second_key) == Some(key)
+    }
+
+    /// Returns the members that have not confirmed `step`.
+    pub fn unconfirmed_nodes(&self, step: u64) -> impl Iterator<Item = &Node> {
+        self.nodes.values().filter(move |node| !node.removed && self.confirmed_step(node.node_id) < step)
+    }
+
+    /// Returns the step that `node` should confirm, if a rotation waits for it.
+    pub fn unconfirmed_step(&self, node: NodeId) -> Option<u64> {
+        let rotations = self.rotations()?;
+        let is_active = rotations.ca.is_some() || !rotations.keys.is_empty();
+        Some(rotations.step).filter(|step| is_active && self.confirmed_step(node) < *step)
+    }
+
+    fn confirmed_step(&self, node: NodeId) -> u64 {
+        self.rotations().and_then(|it| it.confirmed.get(&node)).copied().unwrap_or(0)
+    }
+
+    fn rotations(&self) -> Option<&Rotations> {
+        self.cluster.as_ref().map(|cluster| &*cluster.rotations)
+    }
+
+    fn rotations_mut(&mut self) -> &mut Rotations {
+        &mut self.cluster.as_mut().expect("the cluster is initialized").rotations
+    }
+
+    pub(super) fn forget_rotations_of(&mut self, node: NodeId) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.rotations.keys.remove(&node);
+            cluster.rotations.confirmed.remove(&node);
+        }
+    }
+
+    /// Applies an `action` of the node `local`. `unaware` are the remotes that may not trust every authority.
+    pub(crate) fn rotate(&mut self, local: NodeId, action: &RotationAction, unaware: Vec<String>) -> Outcome {
+        let rotations = self.rotations().ok_or_else(not_initialized)?.clone();
+        let (own, next_step) = (self.key_rotation(local), rotations.step + 1);
+        let mut events = vec![Event::RotationChanged];
+        match (action, rotations.ca) {
+            (RotationAction::PrepareCa { certificate, key }, None) => self.prepare_ca(certificate, key)?,
+            (RotationAction::PrepareCa { .. }, Some(_)) => {
+                return Err(conflict("the CA is already being rotated").hint(SEE_STATUS));
+            }
+            (RotationAction::SwitchCa { force }, Some(CaRotation::Prepared { certificate, key, step })) => {
+                self.check_confirmed(step, "trust the new CA")?;
+                if !force && !unaware.is_empty() {
+                    let cause = format!("these remotes do not trust the new CA yet: {}", list_names(unaware));
+                    return Err(conflict(cause)
+                        .hint("retry once they are reachable, or specify --force and pair with them again"));
+                }
+                self.switch_ca(certificate, key);
+            }
+            (RotationAction::SwitchCa { .. }, None)
+            | (RotationAction::RetireCa, Some(CaRotation::Prepared { .. })) => {
+                return Err(conflict("the rotation has not reached that phase").hint(SEE_STATUS));
+            }
+            (RotationAction::CancelCa, Some(CaRotation::Prepared { .. })) => self.rotations_mut().ca = None,
+            (RotationAction::CancelCa, Some(CaRotation::Switched { .. })) => {
+                return Err(conflict(
+                    "the new CA is already in use, and the key of the previous one is gone",
+                )
+                .hint("finish the rotation with `ashlar cluster ca retire`"));
+            }
+            (RotationAction::RetireCa, Some(CaRotation::Switched { step, .. })) => {
+                self.check_confirmed(step, "have a certificate from the new CA")?;
+                self.rotations_mut().ca = None;
+            }
+            (RotationAction::RequestKey(node), _) if self.key_rotation(*node).is_none() => {
+                self.check_member(*node)?;
+                self.rotations_mut().keys.insert(*node, KeyRotation::Requested);
+            }
+            (RotationAction::AnnounceKey(key), _)
+                if matches!(own, Some(KeyRotation::Requested | KeyRotation::Announced { .. }))
+                    && !self.nodes.keys().any(|node| self.is_key_of(*node, *key)) =>
+            {
+                self.rotations_mut()
+                    .keys
+                    .insert(local, KeyRotation::Announced { key: *key, step: next_step });
+                self.rotations_mut().step = next_step;
+            }
+            // The node has seen all confirmations. One that has joined since has the key in its first state.
+            (RotationAction::SwitchKey(key), _) if matches!(own, Some(KeyRotation::Announced { key: next, .. }) if next == *key) =>
+            {
+                let node = self.nodes.get(&local).ok_or_else(not_initialized)?.clone();
+                let previous = node.public_key.ok_or_else(not_initialized)?;
+                self.store_node(Node { public_key: Some(*key), ..node })?;
+                self.rotations_mut().keys.insert(local, KeyRotation::Retiring { key: previous });
+                // A join token tells its holder to trust the previous key.
+                self.drop_join_tokens();
+                events.push(Event::NodeChanged { node: local });
+            }
+            (RotationAction::RetireKey(key), _) if own == Some(KeyRotation::Retiring { key: *key }) => {
+                self.rotations_mut().keys.remove(&local);
+            }
+            (RotationAction::Confirm(step), _)
+                if (self.confirmed_step(local) + 1..next_step).contains(step) =>
+            {
+                self.rotations_mut().confirmed.insert(local, *step);
+            }
+            _ => events.clear(),
+        }
+        Ok(events)
+    }
+
+    fn prepare_ca(&mut self, certificate: &[u8], key: &Secret<SecretKey>) -> Result<(), Reason> {
+        check_certificate(certificate)?;
+        let tag_key = self.cluster.as_ref().and_then(crate::Cluster::tag_key);
+        let rotations = self.rotations_mut();
+        rotations.step += 1;
+        rotations.ca = Some(CaRotation::Prepared {
+            certificate: certificate.to_vec(),
+            key: key.clone(),
+            step: rotations.step,
+        });
+        rotations.has_rotated_ca = true;
+        rotations.tag_key = tag_key.map(|key| SecretKey::new(key.0).into());
+        Ok(())
+    }
+
+    fn switch_ca(&mut self, certificate: Vec<u8>, key: Secret<SecretKey>) {
+        let cluster = self.cluster.as_mut().expect("the cluster is initialized");
+        let certificate = std::mem::replace(&mut cluster.ca_certificate, certificate);
+        cluster.ca_key = key;
+        cluster.rotations.step += 1;
+        cluster.rotations.ca = Some(CaRotation::Switched { certificate, step: cluster.rotations.step });
+        // A join token pins the previous authority.
+        self.drop_join_tokens();
+    }
+
+    fn check_confirmed(&self, step: u64, what: &str) -> Result<(), Reason> {
+        let names: Vec<_> = self.unconfirmed_nodes(step).map(|node| node.name.to_string()).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        Err(conflict(format!("these nodes have not confirmed that they {what}: {}", list_names(names)))
+            .hint("retry once they are up, or remove them if they are lost"))
+    }
+}
+
+const SEE_STATUS: &str = "`ashlar cluster ca status` shows the phase, and the next command";
