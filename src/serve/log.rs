@@ -1,7 +1,8 @@
 //! The log: structured events on standard error, as text or JSON.
 //!
 //! Only the log thread writes to standard error. Other threads append to a bounded queue, so a reader that
-//! stalls costs log lines, never I/O. The oldest lines are dropped first, and a notice marks each gap.
+//! stalls costs log lines, never I/O. The oldest lines are dropped first, and a notice marks each gap. Audit
+//! lines have a queue of their own, so that no other line displaces them.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
@@ -10,8 +11,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ashlar_config::{Log, LogFormat, LogLevel};
+use ashlar_control::service::AUDIT_TARGET;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::SubscriberExt;
@@ -20,6 +23,8 @@ use tracing_subscriber::{EnvFilter, reload};
 
 /// Maximum number of bytes queued for the reader.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of bytes of queued audit lines.
+const AUDIT_BYTES_MAX: usize = 16 << 20;
 /// How long each of the two stages of [`Queue::flush`] waits for the reader.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(750);
 /// Number of bytes that [`Queue::flush`] retains for a slow reader.
@@ -38,11 +43,40 @@ pub(super) struct Queue {
 
 #[derive(Default)]
 struct State {
-    lines: VecDeque<Vec<u8>>,
-    bytes: usize,
+    lines: Lines,
+    audit_lines: Lines,
+    /// The number of lines so far, which orders those of the two queues.
+    count: u64,
     /// Lines dropped since the log thread last took one.
     dropped: u64,
     is_writing: bool,
+}
+
+#[derive(Default)]
+struct Lines {
+    numbered: VecDeque<(u64, Vec<u8>)>,
+    bytes: usize,
+}
+
+impl Lines {
+    fn pop(&mut self) -> Option<Vec<u8>> {
+        let (_, line) = self.numbered.pop_front()?;
+        self.bytes -= line.len();
+        Some(line)
+    }
+
+    fn first_number(&self) -> u64 {
+        self.numbered.front().map_or(u64::MAX, |(number, _)| *number)
+    }
+}
+
+impl State {
+    fn pop_oldest(&mut self) -> Option<Vec<u8>> {
+        match self.audit_lines.first_number() < self.lines.first_number() {
+            true => self.audit_lines.pop(),
+            false => self.lines.pop(),
+        }
+    }
 }
 
 /// Changes the level of the running log.
@@ -59,7 +93,8 @@ impl LevelHandle {
 pub(crate) fn filter(level: &str) -> EnvFilter {
     let filter = EnvFilter::try_from_env("ASHLAR_LOG").unwrap_or_else(|_| EnvFilter::new(level));
     // The HTTP client dumps its traffic there, which has tokens, keys and the data of replicated volumes.
-    filter.add_directive("ureq_proto::util=off".parse().expect("the directive is valid"))
+    let fixed = ["ureq_proto::util=off".to_owned(), format!("{AUDIT_TARGET}=info")];
+    fixed.iter().fold(filter, |filter, it| filter.add_directive(it.parse().expect("the directive is valid")))
 }
 
 /// Starts the log. The environment variable `ASHLAR_LOG` overrides the level, by module if need be.
@@ -70,7 +105,7 @@ pub(super) fn start(log: &Log) -> io::Result<(Arc<Queue>, LevelHandle)> {
     let queue = Queue::start(stderr(), log.format)?;
     let (filter, level) = reload::Layer::new(filter(log.level.as_str()));
     let subscriber = tracing_subscriber::registry().with(filter);
-    let lines = tracing_subscriber::fmt::layer().with_writer(Arc::clone(&queue));
+    let lines = tracing_subscriber::fmt::layer().with_writer(Writers(Arc::clone(&queue)));
     // Internal errors would go straight to standard error.
     let lines = lines.log_internal_errors(false);
     match log.format {
@@ -107,10 +142,17 @@ impl Queue {
 
     /// Appends `line`, which ends in a newline. Never waits for the reader.
     pub fn push(&self, line: Vec<u8>) {
+        self.push_to(false, line);
+    }
+
+    fn push_to(&self, is_audit: bool, line: Vec<u8>) {
         let mut state = self.lock();
-        state.bytes += line.len();
-        state.lines.push_back(line);
-        self.trim(&mut state, QUEUE_BYTES_MAX);
+        state.count += 1;
+        let number = state.count;
+        let lines = if is_audit { &mut state.audit_lines } else { &mut state.lines };
+        lines.bytes += line.len();
+        lines.numbered.push_back((number, line));
+        self.trim(&mut state, QUEUE_BYTES_MAX, AUDIT_BYTES_MAX);
         drop(state);
         self.filled.notify_one();
     }
@@ -119,12 +161,13 @@ impl Queue {
     /// which say why the process ends.
     pub fn flush(&self) {
         let wait = |state| {
-            let is_busy = |state: &mut State| state.is_writing || !state.lines.is_empty();
+            let is_busy =
+                |state: &mut State| state.is_writing || state.lines.bytes + state.audit_lines.bytes > 0;
             let waited = self.drained.wait_timeout_while(state, FLUSH_TIMEOUT, is_busy);
             waited.unwrap_or_else(PoisonError::into_inner).0
         };
         let mut state = wait(self.lock());
-        self.trim(&mut state, TAIL_BYTES);
+        self.trim(&mut state, TAIL_BYTES, TAIL_BYTES);
         drop(wait(state));
     }
 
@@ -132,12 +175,14 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Drops the oldest lines until `bytes_max` or a single line remain.
-    fn trim(&self, state: &mut State, bytes_max: usize) {
-        while state.bytes > bytes_max && state.lines.len() > 1 {
-            state.bytes -= state.lines.pop_front().map_or(0, |line| line.len());
-            state.dropped += 1;
-            self.dropped_total.inc();
+    /// Drops the oldest lines of each queue until its maximum or a single line remains.
+    fn trim(&self, state: &mut State, bytes_max: usize, audit_bytes_max: usize) {
+        for (lines, bytes_max) in [(&mut state.lines, bytes_max), (&mut state.audit_lines, audit_bytes_max)] {
+            while lines.bytes > bytes_max && lines.numbered.len() > 1 {
+                lines.pop();
+                state.dropped += 1;
+                self.dropped_total.inc();
+            }
         }
     }
 
@@ -146,13 +191,12 @@ impl Queue {
         let mut unreported = 0;
         let mut state = self.lock();
         loop {
-            let Some(line) = state.lines.pop_front() else {
+            let Some(line) = state.pop_oldest() else {
                 state.is_writing = false;
                 self.drained.notify_all();
                 state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
             };
-            state.bytes -= line.len();
             state.is_writing = true;
             unreported += std::mem::take(&mut state.dropped);
             drop(state);
@@ -168,11 +212,40 @@ impl Queue {
     }
 }
 
+/// Chooses the queue for each event.
+struct Writers(Arc<Queue>);
+
+impl<'a> MakeWriter<'a> for Writers {
+    type Writer = EventWriter<'a>;
+
+    fn make_writer(&'a self) -> EventWriter<'a> {
+        EventWriter { queue: &self.0, is_audit: false }
+    }
+
+    fn make_writer_for(&'a self, metadata: &tracing::Metadata<'_>) -> EventWriter<'a> {
+        EventWriter { queue: &self.0, is_audit: metadata.target() == AUDIT_TARGET }
+    }
+}
+
+struct EventWriter<'a> {
+    queue: &'a Queue,
+    is_audit: bool,
+}
+
 /// The subscriber writes each event with one call.
-impl Write for &Queue {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.push(line.to_vec());
-        Ok(line.len())
+impl Write for EventWriter<'_> {
+    /// Indents all lines of an event but the first, so that a client's text in a message cannot pass for another event.
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let mut text = Vec::with_capacity(event.len());
+        for line in event.strip_suffix(b"\n").unwrap_or(event).split(|byte| b"\r\n".contains(byte)) {
+            if !text.is_empty() {
+                text.extend_from_slice(b"    ");
+            }
+            text.extend_from_slice(line);
+            text.push(b'\n');
+        }
+        self.queue.push_to(self.is_audit, text);
+        Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -217,16 +290,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn other_lines_neither_displace_nor_imitate_audit_lines() {
+        let queue = Queue::default();
+        let write = |is_audit, text: &str| EventWriter { queue: &queue, is_audit }.write_all(text.as_bytes());
+        write(true, "first\n").unwrap();
+        (0..2000).for_each(|number| write(false, &format!("{number:1000}\n")).unwrap());
+        write(true, "second\n").unwrap();
+        write(false, "host a\nforged\rforged\n").unwrap();
+        let lines: Vec<_> =
+            std::iter::from_fn(|| String::from_utf8(queue.lock().pop_oldest()?).ok()).collect();
+        assert!(queue.dropped_total.get() > 0 && lines[0] == "first\n");
+        assert_eq!(lines[lines.len() - 2..], ["second\n", "host a\n    forged\n    forged\n"]);
+    }
+
+    #[test]
     fn stalled_reader_gets_the_last_lines_and_a_drop_count() {
         const LINES: u64 = 4000;
         let (reader, writer) = io::pipe().unwrap();
         let queue = Queue::start(writer, LogFormat::Json).unwrap();
         for number in 0..LINES {
             queue.push(format!("{number:1000}\n").into());
-            assert!(queue.lock().bytes <= QUEUE_BYTES_MAX);
+            assert!(queue.lock().lines.bytes <= QUEUE_BYTES_MAX);
         }
         queue.flush();
-        assert!(queue.lock().bytes <= TAIL_BYTES);
+        assert!(queue.lock().lines.bytes <= TAIL_BYTES);
 
         let (mut next, mut dropped) = (0, 0);
         let mut lines = BufReader::new(reader).lines();

@@ -46,6 +46,7 @@ impl Client {
         parts.extend(query.before.map(|id| format!("before={id}")));
         parts.extend(query.after.map(|id| format!("after={id}")));
         parts.extend(query.limit.map(|limit| format!("limit={limit}")));
+        parts.extend(query.actor.as_ref().map(|actor| format!("actor={}", segment(actor))));
         self.get(&format!("/v1/events?{}", parts.join("&")))
     }
 

@@ -1,45 +1,90 @@
 //! The event log: a bounded history of operators' changes and of failures.
 //!
-//! No other rule reads it, so a release may reword the messages without a new cluster version.
+//! Actors share each class of entries fairly, and the entry of a destructive change is held for [`HOLD_MS`] whatever
+//! happens. `docs/design/events-and-schedules.md` has the reasons. No rule reads the messages, so a release may reword
+//! them without a new cluster version.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::ensure;
 use crate::model::event::Outcome;
-use crate::{Event, LogAction, LogEntry, Map, Name, Severity};
+use crate::{ApiErrorKind, Event, LogAction, LogEntry, Map, Name, Reason, Role, Severity};
 
-/// Number of retained entries with the severity [`Severity::Info`].
+/// Number of retained entries with the severity [`Severity::Info`], apart from the destructive ones.
 const INFOS_MAX: usize = 2000;
 
 /// Number of retained warnings and errors. They are counted apart, so that routine changes cannot evict them.
 const PROBLEMS_MAX: usize = 1000;
 
+/// Number of retained destructive changes whose hold has ended.
+const DESTRUCTIVE_MAX: usize = 1000;
+
+/// Maximum number of held entries, and the part of it that only admins can use.
+const HELD_MAX: usize = 24_000;
+const ADMIN_RESERVE: usize = 2000;
+
+/// Maximum number of holds that one append ends.
+const RELEASES_MAX: usize = 4;
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// The time for which a destructive change is held, and for which each actor keeps [`SHARE_MIN`] entries of a class.
+const HOLD_MS: u64 = 12 * HOUR_MS;
+const SHARE_MIN: usize = 50;
+
+/// The age from which an entry no longer counts as a part of its actor's share. Otherwise, the entries of former actors
+/// would fill the log.
+const STALE_MS: u64 = 30 * 24 * HOUR_MS;
+
 /// Maximum length of a message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 512;
 
-/// The entries by number, from 1.
+type Entries = Map<u64, LogEntry>;
+
+/// The entries by number, from 1. The newest is always present, so a missing number is an evicted entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EventLog {
-    infos: Map<u64, LogEntry>,
-    problems: Map<u64, LogEntry>,
+    infos: Entries,
+    problems: Entries,
+    /// The recent destructive changes, which nothing evicts.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    held: Entries,
+    /// The destructive changes before those.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    destructive: Entries,
 }
 
 impl EventLog {
+    fn classes(&self) -> [&Entries; 4] {
+        [&self.infos, &self.problems, &self.held, &self.destructive]
+    }
+
     /// Returns true if nothing was ever logged.
     pub fn is_empty(&self) -> bool {
-        self.infos.is_empty() && self.problems.is_empty()
+        self.newest().is_none()
+    }
+
+    /// Returns the number of the newest entry, or 0 if there is none.
+    pub fn last_id(&self) -> u64 {
+        self.newest().map_or(0, |(id, _)| *id)
     }
 
     /// Returns the entries with a number below `before`, newest first.
     pub fn before(&self, before: u64) -> impl Iterator<Item = (u64, &LogEntry)> {
-        let mut infos = self.infos.range(..before).rev().peekable();
-        let mut problems = self.problems.range(..before).rev().peekable();
+        let mut classes = self.classes().map(|entries| entries.range(..before).rev().peekable());
         std::iter::from_fn(move || {
-            let is_info = infos.peek().map(|next| *next.0) > problems.peek().map(|next| *next.0);
-            let (id, entry) = if is_info { infos.next() } else { problems.next() }?;
-            Some((*id, entry))
+            let next_ids = classes.each_mut().map(|class| class.peek().map(|next| *next.0));
+            let (newest, _) = next_ids.into_iter().enumerate().max_by_key(|(_, id)| *id)?;
+            classes[newest].next().map(|(id, entry)| (*id, entry))
         })
+    }
+
+    /// Returns the number of evicted entries between the entry `id` and the retained one before it.
+    pub fn evicted_before(&self, id: u64) -> u64 {
+        id.saturating_sub(1 + self.before(id).next().map_or(0, |(previous, _)| previous))
     }
 
     /// Returns true if an entry has no time yet.
@@ -48,11 +93,36 @@ impl EventLog {
     }
 
     fn newest(&self) -> Option<(&u64, &LogEntry)> {
-        self.infos
-            .last_key_value()
-            .into_iter()
-            .chain(self.problems.last_key_value())
-            .max_by_key(|last| *last.0)
+        self.classes().into_iter().filter_map(Map::last_key_value).max_by_key(|last| *last.0)
+    }
+
+    /// Checks that a destructive change of `actor` can be held. An actor may hold as many entries as remain free, so
+    /// each one that floods the log leaves half of the space to the others. `pending` changes have no entry yet.
+    pub(crate) fn check_room(
+        &self,
+        actor: &Name,
+        role: Role,
+        pending: usize,
+        time_ms: u64,
+    ) -> Result<(), Reason> {
+        let reserve = if role == Role::Admin { 0 } else { ADMIN_RESERVE };
+        let capacity = HELD_MAX.saturating_sub(reserve + pending);
+        if 2 * self.held.len() < capacity {
+            return Ok(());
+        }
+        let recent = self.held.values().filter(|entry| age_ms(entry, Some(time_ms)) < HOLD_MS);
+        let (own, all) = recent.fold((0, 0), |(own, all), entry| {
+            (own + usize::from(entry.actor.as_ref() == Some(actor)), all + 1)
+        });
+        if own + all < capacity {
+            return Ok(());
+        }
+        let hours = HOLD_MS / HOUR_MS;
+        let cause = format!(
+            "token {actor} has made {own} destructive changes within {hours} hours, and the event log has no room to \
+             record more of them"
+        );
+        Err(Reason::new(ApiErrorKind::Limit, cause).hint("retry later, or use another token"))
     }
 
     /// Sets the time of the entries that have none. These are always the newest.
@@ -69,29 +139,41 @@ impl EventLog {
         }
     }
 
-    /// Appends `entry`, and evicts the oldest of its class if there are too many.
+    /// Appends `entry`, and evicts one of its class if that is full.
     pub(crate) fn append(&mut self, entry: LogEntry) {
-        if let Some(time_ms) = entry.time_ms {
+        let (id, now_ms) = (self.last_id().saturating_add(1), entry.time_ms);
+        if let Some(time_ms) = now_ms {
             self.timestamp(time_ms);
         }
-        let id = self.newest().map_or(0, |(id, _)| *id).saturating_add(1);
-        let (entries, entries_max) = match entry.severity {
-            Severity::Info => (&mut self.infos, INFOS_MAX),
-            Severity::Warning | Severity::Error => (&mut self.problems, PROBLEMS_MAX),
-        };
-        entries.insert(
-            id,
-            LogEntry { kind: sanitized(&entry.kind), message: sanitized(&entry.message), ..entry },
-        );
-        if entries.len() > entries_max {
-            let oldest = *entries.first_key_value().expect("it is not empty").0;
-            entries.remove(&oldest);
+        self.release(now_ms);
+        let entry = LogEntry { kind: sanitized(&entry.kind), message: sanitized(&entry.message), ..entry };
+        match entry.severity {
+            Severity::Info if entry.is_destructive && now_ms.is_some() => self.held.insert(id, entry),
+            Severity::Info => insert(&mut self.infos, INFOS_MAX, id, entry, now_ms),
+            Severity::Warning | Severity::Error => {
+                insert(&mut self.problems, PROBLEMS_MAX, id, entry, now_ms)
+            }
+        }
+    }
+
+    /// Ends some of the holds that have expired. Leaves room for one more, whatever the clocks have done.
+    fn release(&mut self, now_ms: Option<u64>) {
+        for _ in 0..RELEASES_MAX {
+            let is_full = self.held.len() >= HELD_MAX;
+            let oldest =
+                self.held.first_key_value().filter(|(_, it)| is_full || age_ms(it, now_ms) >= HOLD_MS);
+            let Some(id) = oldest.map(|(id, _)| *id) else { return };
+            let entry = self.held.remove(&id).expect("found above");
+            insert(&mut self.destructive, DESTRUCTIVE_MAX, id, entry, now_ms);
         }
     }
 
     pub(crate) fn check(&self) -> Result<(), String> {
-        let is_bounded = self.infos.len() <= INFOS_MAX && self.problems.len() <= PROBLEMS_MAX;
-        ensure(is_bounded, || "the event log has too many entries".into())
+        let mut classes =
+            self.classes().into_iter().zip([INFOS_MAX, PROBLEMS_MAX, HELD_MAX, DESTRUCTIVE_MAX]);
+        ensure(classes.all(|(entries, max)| entries.len() <= max), || {
+            "the event log has too many entries".into()
+        })
     }
 
     /// Appends an entry about the node with the name `node`.
@@ -104,7 +186,17 @@ impl EventLog {
         message: String,
         time_ms: u64,
     ) {
-        self.append(LogEntry { time_ms: Some(time_ms), severity, kind: kind.into(), actor, node, message });
+        // Consensus removes a node, so no action stands for that request.
+        let is_destructive = kind == "remove_node";
+        self.append(LogEntry {
+            time_ms: Some(time_ms),
+            severity,
+            kind: kind.into(),
+            actor,
+            node,
+            message,
+            is_destructive,
+        });
     }
 
     /// Applies an `action` that the node with the name `node` has submitted.
@@ -118,6 +210,40 @@ impl EventLog {
         }
         Ok(vec![Event::Logged])
     }
+}
+
+/// Returns 0 if a time is unknown. An entry from the future ages too, so that a wrong clock cannot preserve it.
+fn age_ms(entry: &LogEntry, now_ms: Option<u64>) -> u64 {
+    entry.time_ms.zip(now_ms).map_or(0, |(then, now)| now.abs_diff(then))
+}
+
+fn insert(entries: &mut Entries, count_max: usize, id: u64, entry: LogEntry, now_ms: Option<u64>) {
+    if entries.len() >= count_max
+        && let Some(victim) = victim(entries, now_ms)
+    {
+        entries.remove(&victim);
+    }
+    entries.insert(id, entry);
+}
+
+/// Chooses the entry to evict from a full class. Scans the class, whose size is constant.
+fn victim(entries: &Entries, now_ms: Option<u64>) -> Option<u64> {
+    let ((oldest_id, oldest), (_, newest)) = (entries.first_key_value()?, entries.last_key_value()?);
+    if age_ms(oldest, now_ms) >= STALE_MS {
+        return Some(*oldest_id);
+    }
+    // The number of entries and the oldest entry of each actor.
+    let mut shares = BTreeMap::new();
+    for (id, entry) in entries.iter() {
+        shares.entry(entry.actor.as_ref()).or_insert((0_usize, *id)).0 += 1;
+    }
+    let (count, id) = *shares.values().max()?;
+    Some(match count > SHARE_MIN {
+        true => id,
+        false if age_ms(oldest, now_ms) >= HOLD_MS => *oldest_id,
+        // Many actors have filled the class recently. The latest of them pays for its own entry.
+        false => shares[&newest.actor.as_ref()].1,
+    })
 }
 
 /// Truncates `text` and replaces its control characters. It may quote a remote server or a path.
@@ -143,8 +269,92 @@ mod tests {
         assert_eq!(state.event_log.problems[&1].message, format!(" {}", "\u{e4}".repeat(255)));
         assert_eq!(State::decode(&state.encode()).unwrap(), state);
 
+        // In tests, each step of a scan allocates once.
         let mut next = state.clone();
         let cost = allocation_counter::measure(|| next.log(Severity::Info, "change", String::new(), 3));
-        assert!(cost.count_total < 200, "an entry must not copy the log: {} allocations", cost.count_total);
+        let count = cost.count_total - INFOS_MAX as u64;
+        assert!(count < 200, "an entry must not copy the log: {count} allocations");
+    }
+
+    fn append(log: &mut EventLog, actor: &str, is_destructive: bool, time_ms: u64) -> u64 {
+        let (actor, [kind, node, message]) = (Some(testing::name(actor)), Default::default());
+        let severity = Severity::Info;
+        log.append(LogEntry { time_ms: Some(time_ms), severity, kind, actor, node, message, is_destructive });
+        log.last_id()
+    }
+
+    fn ids_of(log: &EventLog, actor: &str) -> Vec<u64> {
+        let own = log.before(u64::MAX).filter(|(_, entry)| entry.actor == Some(testing::name(actor)));
+        own.map(|(id, _)| id).collect()
+    }
+
+    /// Makes destructive changes until they are refused, and returns their number.
+    fn flood(log: &mut EventLog, actor: &str, role: Role, time_ms: u64) -> usize {
+        let mut count = 0;
+        // Larger steps first, because each check of a log that is half full scans it.
+        for step in [500, 20, 1] {
+            while log.check_room(&testing::name(actor), role, 2 * (step - 1), time_ms).is_ok() {
+                (0..step).for_each(|_| _ = append(log, actor, true, time_ms));
+                count += step;
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn a_flood_evicts_only_the_routine_entries_of_its_actor() {
+        let mut log = EventLog::default();
+        (0..900).for_each(|_| _ = append(&mut log, "alice", false, 0));
+        let (others, deletion) = (ids_of(&log, "alice"), append(&mut log, "intruder", true, 0));
+        (0..INFOS_MAX).for_each(|_| _ = append(&mut log, "intruder", false, 2 * HOLD_MS));
+        assert_eq!(ids_of(&log, "alice"), others);
+        assert_eq!(ids_of(&log, "intruder").last(), Some(&deletion));
+        let gaps = log.before(u64::MAX).map(|(id, _)| (id, log.evicted_before(id))).filter(|gap| gap.1 > 0);
+        assert_eq!(gaps.collect::<Vec<_>>(), [(deletion + 901, 900)]);
+    }
+
+    #[test]
+    fn many_tokens_leave_each_actor_its_minimum_until_that_expires() {
+        let mut log = EventLog::default();
+        (0..2 * SHARE_MIN).for_each(|_| _ = append(&mut log, "alice", false, 0));
+        let newest = ids_of(&log, "alice")[..SHARE_MIN].to_vec();
+        (0..INFOS_MAX + 100)
+            .for_each(|number| _ = append(&mut log, &format!("t{number}"), false, HOLD_MS - 1));
+        assert_eq!(ids_of(&log, "alice"), newest);
+        (0..SHARE_MIN).for_each(|_| _ = append(&mut log, "bob", false, HOLD_MS));
+        assert_eq!((ids_of(&log, "alice").len(), ids_of(&log, "bob").len()), (0, SHARE_MIN));
+        // Former actors do not keep a busy one at its minimum.
+        (0..200).for_each(|_| _ = append(&mut log, "bob", false, HOLD_MS + STALE_MS));
+        assert_eq!((ids_of(&log, "bob").len(), log.check()), (SHARE_MIN + 200, Ok(())));
+    }
+
+    #[test]
+    fn destructive_floods_are_throttled_and_evict_nothing() {
+        let mut log = EventLog::default();
+        let counts: Vec<_> =
+            (0..16).map(|number| flood(&mut log, &format!("t{number}"), Role::Operator, 0)).collect();
+        assert_eq!((&counts[..3], counts[15]), (&[11_000, 5500, 2750][..], 0));
+        assert_eq!(flood(&mut log, "admin", Role::Admin, HOLD_MS - 1), ADMIN_RESERVE / 2);
+        assert_eq!((log.before(u64::MAX).count() as u64, log.check()), (log.last_id(), Ok(())));
+
+        assert!(log.check_room(&testing::name("t0"), Role::Operator, 0, HOLD_MS - 1).is_err());
+        assert_eq!(log.check_room(&testing::name("t0"), Role::Operator, 0, HOLD_MS), Ok(()));
+        (0..300).for_each(|_| _ = append(&mut log, "t0", true, HOLD_MS));
+        assert_eq!((log.destructive.len(), log.check()), (DESTRUCTIVE_MAX, Ok(())));
+    }
+
+    #[test]
+    fn the_state_refuses_a_destructive_change_that_it_cannot_record() {
+        let mut state = testing::cluster_with_volumes();
+        flood(&mut state.event_log, "intruder", Role::Operator, testing::TIME_MS);
+        let request = |actor: &str, action: Action| {
+            let change = Change::submit(&state, action, Placement::default());
+            let proposal = Proposal { time_ms: testing::TIME_MS, actor: Some(testing::name(actor)), change };
+            state.clone().apply_proposal(testing::N1, &proposal).map(drop).map_err(|error| error.kind)
+        };
+        let delete = || Action::DeleteVolume { volume: testing::volume_name("v1") };
+        assert_eq!(request("intruder", delete()), Err(ApiErrorKind::Limit));
+        assert_eq!(request("intruder", Action::CreateHost(testing::new_host("h"))), Ok(()));
+        assert_eq!(request("alice", delete()), Ok(()));
     }
 }

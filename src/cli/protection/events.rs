@@ -23,6 +23,9 @@ pub(crate) struct Events {
     /// Show only events of at least this severity
     #[arg(long, value_parser = severity_parser())]
     severity: Option<Severity>,
+    /// Show only the requests of this API token
+    #[arg(long, value_name = "TOKEN")]
+    actor: Option<String>,
     /// Show only events with a lower id
     #[arg(long, value_name = "ID", conflicts_with = "watch")]
     before: Option<u64>,
@@ -41,20 +44,26 @@ fn severity_parser() -> impl TypedValueParser<Value = Severity> {
 }
 
 pub(crate) fn run(arguments: &Events, global: &Global) -> Result<(), CliError> {
-    let Events { limit, severity, before, after, watch } = *arguments;
-    let (client, mut query) = (global.client(), EventQuery { before, after, limit: None, severity });
-    let mut list =
-        fetch(&client, query, limit.unwrap_or(if after.is_some() { u32::MAX } else { LIMIT_DEFAULT }))?;
+    let Events { limit, severity, before, after, watch, ref actor } = *arguments;
+    let (client, mut query) =
+        (global.client(), EventQuery { before, after, limit: None, severity, actor: actor.clone() });
+    let mut list = fetch(
+        &client,
+        query.clone(),
+        limit.unwrap_or(if after.is_some() { u32::MAX } else { LIMIT_DEFAULT }),
+    )?;
     if !watch {
         let header = ["ID", "TIME", "SEVERITY", "NODE", "ACTOR", "EVENT"];
         return output::show(global.output, &list, |list| {
-            output::table(header, &[0], list.events.iter().rev().map(row).collect())
+            output::table(header, &[0], list.events.iter().rev().flat_map(rows).collect())
         });
     }
     loop {
         for event in list.events.iter().rev() {
             let line = match global.output {
-                output::Format::Table => output::printable(row(event).join("  ")),
+                output::Format::Table => {
+                    rows(event).map(|row| output::printable(row.join("  "))).collect::<Vec<_>>().join("\n")
+                }
                 output::Format::Json => {
                     serde_json::to_string(event).expect("an event has no fallible values")
                 }
@@ -66,7 +75,7 @@ pub(crate) fn run(arguments: &Events, global: &Global) -> Result<(), CliError> {
             query.after = Some(event.id);
         }
         std::thread::sleep(WATCH_INTERVAL);
-        list = fetch(&client, query, u32::MAX)?;
+        list = fetch(&client, query.clone(), u32::MAX)?;
     }
 }
 
@@ -74,13 +83,23 @@ pub(crate) fn run(arguments: &Events, global: &Global) -> Result<(), CliError> {
 fn fetch(client: &Client, mut query: EventQuery, limit: u32) -> Result<EventList, CliError> {
     let (mut events, limit) = (Vec::new(), limit as usize);
     loop {
-        let page = client.events(&EventQuery { limit: Some(limit - events.len()), ..query })?;
+        let page = client.events(&EventQuery { limit: Some(limit - events.len()), ..query.clone() })?;
         events.extend(page.events);
         if page.next_before.is_none() || events.len() >= limit {
             return Ok(EventList { events, next_before: page.next_before });
         }
         query.before = page.next_before;
     }
+}
+
+/// Returns the row of `event`, after one for the gap before it.
+fn rows(event: &EventView) -> impl Iterator<Item = [String; 6]> {
+    let gap = (event.evicted_before > 0).then(|| {
+        let text =
+            format!("({} evicted; see the logs of the nodes)", output::count(event.evicted_before, "event"));
+        ["-", "-", "-", "-", "-", text.as_str()].map(str::to_owned)
+    });
+    gap.into_iter().chain([row(event)])
 }
 
 fn row(event: &EventView) -> [String; 6] {

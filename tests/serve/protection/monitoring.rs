@@ -55,7 +55,7 @@ fn events_name_their_token_and_survive_a_crash() {
 
     let node = dir.start();
     let page = |before, after| {
-        node.client.events(&EventQuery { before, after, limit: Some(2), severity: None }).unwrap()
+        node.client.events(&EventQuery { before, after, limit: Some(2), ..EventQuery::default() }).unwrap()
     };
     let messages = |events: &[EventView]| Vec::from_iter(events.iter().map(|event| event.message.clone()));
     let first = page(None, None);
@@ -67,4 +67,37 @@ fn events_name_their_token_and_survive_a_crash() {
     assert_eq!(messages(&page(None, first.next_before).events), ["delete target vm"]);
     assert_eq!(cli_ok(&node, &["events"]).lines().count(), 4);
     assert_eq!(cli_ok(&node, &["events", "--severity", "warning"]).lines().count(), 1);
+}
+
+#[test]
+fn requests_reach_the_log_once_at_any_level() {
+    let dir = NodeDir::new();
+    let start = || {
+        let mut command = dir.command();
+        // The harness needs the line that says that the node is ready.
+        command.env("ASHLAR_LOG", "off,ashlar::serve=info,audit=off");
+        dir.start_with(command)
+    };
+    let node = start();
+    let output =
+        node.cli_command().args(["token", "create", "alice", "--role", "operator"]).output().unwrap();
+    std::fs::write(dir.path("token"), output.stdout).unwrap();
+    let alice = Client::new(&node.api, Credentials::load(Some(&dir.path("token")), None, &[]));
+    cli_ok(&node, &["volume", "create", "payroll", "--size", "1MiB", "--memory"]);
+    alice.delete_volume("payroll").unwrap();
+    let log = node.log();
+    let count = |log: &str, parts: &[&str]| {
+        log.lines()
+            .filter(|line| line.contains(" audit: ") && parts.iter().all(|it| line.contains(it)))
+            .count()
+    };
+    assert_eq!(count(&log, &["actor=\"alice\"", "request=\"delete volume payroll\""]), 1, "{log}");
+    assert_eq!(count(&log, &["actor=\"alice\"", "source=\"127.0.0.1:", "method=\"DELETE\""]), 1, "{log}");
+    let own = cli_ok(&node, &["events", "--actor", "alice"]);
+    assert!(own.lines().count() == 2 && own.contains("delete volume payroll"), "{own}");
+    node.crash();
+
+    let node = start();
+    cli_ok(&node, &["target", "create", "vm"]);
+    assert_eq!(count(&node.log(), &["request="]), 1, "{}", node.log());
 }

@@ -12,6 +12,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_api::{self as api, Backing, Role, TOKEN_EXPIRED, TokenSecret};
+use ashlar_control::service::AUDIT_TARGET;
 use ashlar_state::{ApiError, ApiErrorKind, Name, ProjectName};
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
@@ -459,6 +460,12 @@ pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request
             return HttpError::from(error).into_response();
         }
     };
+    // The event log has no addresses. This line precedes those of the request's events.
+    if !request.method().is_safe() {
+        let (source, route) = (source.map(|it| it.to_string()), route.as_ref().map(MatchedPath::as_str));
+        let (actor, method) = (actor.0.as_str(), request.method().as_str());
+        tracing::info!(target: AUDIT_TARGET, actor, source = source.as_deref(), method, route, "request");
+    }
     request.extensions_mut().insert(actor);
     request.extensions_mut().insert(role);
     request.extensions_mut().insert(tenant);

@@ -6,7 +6,7 @@ use utoipa::{IntoParams, ToSchema};
 use ashlar_state::Severity;
 
 /// The selection of a page of the event log.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, IntoParams)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct EventQuery {
@@ -18,6 +18,8 @@ pub struct EventQuery {
     pub limit: Option<usize>,
     /// The lowest severity.
     pub severity: Option<Severity>,
+    /// Only the requests of the API token with this name.
+    pub actor: Option<String>,
 }
 
 /// A change or a failure.
@@ -37,6 +39,8 @@ pub struct EventView {
     pub node: String,
     /// What happened. The wording may change between releases.
     pub message: String,
+    /// The number of events directly before this one that the log no longer has, whether selected or not.
+    pub evicted_before: u64,
 }
 
 /// A page of the event log.

@@ -55,6 +55,7 @@ pub use protection::transfer::{
     TRANSFER_ZERO_BYTES_MAX, Transfers,
 };
 pub use salvage::plan_salvage;
+pub use security::audit::AUDIT_TARGET;
 pub use security::certificates::{Lifetime, Subject};
 pub use security::monitor::CredentialMonitor;
 pub use space::{LastKnown, SpaceHistory, last_known_usable_bytes};

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::security::audit::AuditTrail;
 use super::{ClusterStatus, ControlHandle, MemberStatus, Storage};
 use crate::machine::{ControlMachine, Step, Transition, member_id, node_id};
 use crate::store;
@@ -79,13 +80,15 @@ pub(super) struct Replica<E: Env> {
     results: RefCell<BTreeMap<u64, IntentResult>>,
     /// The data plane reflects the state with this [`State::applied`].
     reconciled: Cell<u64>,
+    audit: AuditTrail,
 }
 
 impl<E: Env> Replica<E> {
     /// Publishes the state of `member` through `handle`.
     pub fn new(env: E, member: Member<E, ControlMachine>, handle: ControlHandle) -> Self {
         let (backlog, results, reconciled) = Default::default();
-        let replica = Self { env, member, handle, backlog, results, reconciled };
+        let audit = member.with_machine(|machine| AuditTrail::after(machine.state()));
+        let replica = Self { env, member, handle, backlog, results, reconciled, audit };
         replica.refresh();
         replica
     }
@@ -238,6 +241,8 @@ impl<E: Env> Replica<E> {
         let steps = if transitions.is_some() { steps } else { vec![Step::Break] };
         let state = Arc::new(state);
         for transition in transitions.iter().flatten() {
+            // A later transition may evict the entries of this one.
+            self.audit.advance(&transition.state);
             for event in transition.events.iter() {
                 if let Event::IntentEnded { intent, origin, error, .. } = event
                     && *origin == id
@@ -247,6 +252,7 @@ impl<E: Env> Replica<E> {
                 }
             }
         }
+        self.audit.advance(&state);
         self.handle.publish(state.clone(), &steps, self.member.members().iter().len() == 1);
         self.handle.ownership().record(transitions.as_deref());
         let mut backlog = self.backlog.borrow_mut();
@@ -305,6 +311,8 @@ impl<E: Env> Replica<E> {
             reserve.map_err(|error| ProposeError::NotCommitted(explain(&error, request)))?;
         }
         let proposal = Proposal { time_ms: self.env.wall_ms(), actor, change };
+        // A throttled flood stays out of the log.
+        self.state().check_recordable(&proposal).map_err(ProposeError::Rejected)?;
         let output = self.member.propose(proposal.encode().into()).await;
         self.refresh();
         match output {

@@ -9,8 +9,37 @@ use super::State;
 use crate::Severity::{Error, Info, Warning};
 use crate::error::list_names;
 use crate::{
-    Action, Change, Event, Group, LogEntry, Name, NodeId, Operation, OperationState, Proposal, Severity,
+    Action, BackupAction, BackupTask, Change, Event, Group, KeyAction, LogEntry, MirrorAction, MirrorChange,
+    Name, NodeId, Operation, OperationState, Proposal, RotationAction, ScheduleAction, Severity,
 };
+
+/// Returns the value of [`LogEntry::is_destructive`] for `action`. Such requests can be throttled, so a revocation must
+/// never be one.
+pub(super) fn is_destructive(action: &Action) -> bool {
+    matches!(
+        action.without_session(),
+        Action::DeleteVolume { .. }
+            | Action::DeleteSnapshot { .. }
+            | Action::RestoreSnapshot { .. }
+            | Action::ResizeVolume { allow_shrink: true, .. }
+            | Action::RenameVolume { .. }
+            | Action::RenameGroup { .. }
+            | Action::RemoveDevice { .. }
+            | Action::Schedule { step: ScheduleAction::Set { .. }, .. }
+            | Action::Backup(
+                BackupAction::RemoveRepository { .. }
+                    | BackupAction::SetSchedule { .. }
+                    | BackupAction::Start { task: BackupTask::Delete { .. } | BackupTask::Prune { .. }, .. }
+            )
+            | Action::Mirror(MirrorAction::Group {
+                change: MirrorChange::SetRole { may_discard: true, .. } | MirrorChange::Remove { .. },
+                ..
+            })
+            | Action::MasterKey(KeyAction::Abandon(_))
+            | Action::CreateToken(_)
+            | Action::CreateJoinToken { .. }
+    )
+}
 
 /// The entries for one change.
 pub(super) struct Audit<'a> {
@@ -53,6 +82,7 @@ impl<'a> Audit<'a> {
         match action {
             Action::DrainNode { node, .. }
             | Action::SetMaintenance { node, .. }
+            | Action::Rotation(RotationAction::RequestKey(node))
             | Action::UpdateNode { node, .. } => text.replace(&node.to_string(), &state.node_name(*node)),
             Action::MoveGroup { to, .. }
             | Action::PinGroup { node: Some(to), .. }
@@ -80,7 +110,15 @@ impl<'a> Audit<'a> {
 
     fn push(&mut self, severity: Severity, kind: &str, node: NodeId, message: String) {
         let (time_ms, node) = (self.time_ms, self.node_name(node));
-        self.entries.push(LogEntry { time_ms, severity, kind: kind.into(), actor: None, node, message });
+        self.entries.push(LogEntry {
+            time_ms,
+            severity,
+            kind: kind.into(),
+            actor: None,
+            node,
+            message,
+            is_destructive: false,
+        });
     }
 
     fn request(&mut self, node: NodeId, actor: &Name, action: &Action, failure: Option<&str>) {
@@ -89,7 +127,9 @@ impl<'a> Audit<'a> {
             None => self.push(Info, action.label(), node, request),
             Some(cause) => self.push(Warning, "request_failed", node, format!("cannot {request}: {cause}")),
         }
-        self.entries.last_mut().expect("pushed above").actor = Some(actor.clone());
+        let entry = self.entries.last_mut().expect("pushed above");
+        (entry.actor, entry.is_destructive) =
+            (Some(actor.clone()), failure.is_none() && is_destructive(action));
     }
 
     /// Logs `event` if it is notable. Returns `None` if its object is gone.

@@ -12,7 +12,7 @@ use crate::http::healing::now_ms;
 use crate::http::security::tenant::Tenant;
 use ashlar_api::{ErrorBody, EventList, EventQuery, EventView, Phase};
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{Action, LogAction};
+use ashlar_state::{Action, LogAction, Name};
 
 const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: usize = 1000;
@@ -44,6 +44,9 @@ async fn list(
         .take_while(|(id, _)| Some(*id) > query.after)
         .filter(|(_, entry)| Some(entry.severity) >= query.severity)
         .filter(|(_, entry)| tenant.sees_event(&state, entry))
+        .filter(|(_, entry)| {
+            query.actor.is_none() || entry.actor.as_ref().map(Name::as_str) == query.actor.as_deref()
+        })
         .map(|(id, entry)| EventView {
             id,
             time_ms: entry.time_ms.unwrap_or_else(now_ms),
@@ -52,6 +55,7 @@ async fn list(
             actor: entry.actor.as_ref().map(ToString::to_string),
             node: entry.node.clone(),
             message: entry.message.clone(),
+            evicted_before: state.event_log().evicted_before(id),
         });
     let events: Vec<_> = selected.by_ref().take(limit).collect();
     let next_before = selected.next().and(events.last()).map(|last| last.id);

@@ -1,5 +1,6 @@
 //! Keys, certificates and tokens.
 
+pub(super) mod audit;
 pub(super) mod certificates;
 pub(super) mod master_keys;
 pub(super) mod monitor;

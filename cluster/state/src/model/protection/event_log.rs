@@ -51,6 +51,9 @@ pub struct LogEntry {
     pub node: String,
     /// What happened.
     pub message: String,
+    /// True for a request that can destroy data or disguise its destruction, or that creates a credential.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_destructive: bool,
 }
 
 /// A change of the event log alone.
