@@ -121,6 +121,16 @@ impl MemoryDisk {
         self.0.borrow().syncs
     }
 
+    /// Returns the node's secret key, as a thief of the disk finds it.
+    ///
+    /// # Panics
+    /// If the disk has none.
+    #[must_use]
+    pub fn node_key(&self) -> [u8; 32] {
+        let record = ashlar_consensus::local_record(&self.0.borrow().records).ok().flatten();
+        record.and_then(|record| Local::decode(&record).ok()).expect("the disk has a local record").key
+    }
+
     /// Returns an independent copy, like that of a data directory.
     #[must_use]
     pub fn duplicate(&self) -> Self {

@@ -21,24 +21,39 @@ const NOT_MEMBER: u8 = 5;
 type Connection = StreamOwned<ClientConnection, TcpStream>;
 
 /// The secrets in the data directory of node 2, and the address of node 1.
-struct Intruder {
-    ca: ClusterCa,
-    key: PrivateKey,
+pub(super) struct Intruder {
+    pub ca: ClusterCa,
+    pub key: PrivateKey,
     address: SocketAddr,
 }
 
 impl Intruder {
-    fn new(stolen: &NodeDir, victim: &Node) -> Self {
+    pub fn new(stolen: &NodeDir, victim: &Node) -> Self {
         let path = stolen.data().join("control.redb");
         let state = ashlar_control::store::read_state(&path).unwrap();
         let cluster = state.cluster().unwrap();
         let ca_key = PrivateKey::from_secret_bytes(*cluster.ca_key.plain().unwrap().expose());
         let record = ashlar_consensus::local_record(&RedbStorage::open(&path).unwrap()).unwrap().unwrap();
         Self {
-            ca: ClusterCa::create(ClusterId(cluster.id.as_u128()), ca_key),
+            ca: ClusterCa::restore(
+                ClusterId(cluster.id.as_u128()),
+                ca_key,
+                Certificate(cluster.ca_certificate.clone()),
+            )
+            .unwrap(),
             key: PrivateKey::from_secret_bytes(record[1..33].try_into().unwrap()),
             address: victim.client.node("a").unwrap().peer_address.unwrap(),
         }
+    }
+
+    /// Returns true if each reactor of `victim` admits node 2 with `key` and a certificate from `issuer`.
+    pub fn is_admitted(&self, victim: &Node, issuer: &ClusterCa, key: &PrivateKey) -> [bool; 3] {
+        let client = Self { ca: self.ca.clone(), key: key.clone(), address: self.address };
+        let certificate = issuer.issue(NodeId(2), &key.public_key()).certificate;
+        DESTINATIONS.map(|preamble| {
+            let (answer, _) = client.greet(victim, preamble, Some(certificate.clone()), &connect_as(2, 0));
+            answer.first() == Some(&ACCEPTED)
+        })
     }
 
     /// Returns a certificate in the name of `node`. It expired in 1970, which peers ignore.

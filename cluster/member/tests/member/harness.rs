@@ -1,7 +1,7 @@
 //! A small state machine, and simulated machines that run members.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,11 +11,12 @@ use ashlar_consensus::codec::{Put, Reader};
 use ashlar_env::{Clock, Spawn};
 use ashlar_member::testing::{self, MemoryDisk};
 use ashlar_member::{
-    Authority, Bytes, Committed, Config, Error, Input, JoinToken, Machine, NewNode, NodeId, Notice, Start,
-    StartError, StateMachine, Token,
+    Authority, Bytes, Committed, Config, Error, Input, JoinToken, KeyRotation, Machine, NewNode, NodeId,
+    Notice, PeerId, PublicKey, RotationStep, Start, StartError, StateMachine, Token,
 };
 use ashlar_sim::{Control, Crash, Profile, Report, Sim, SimEnv};
 use futures_channel::oneshot;
+use futures_lite::FutureExt;
 
 pub type Member = ashlar_member::Member<SimEnv, Ledger>;
 
@@ -24,6 +25,14 @@ const SET_ADDRESS: u8 = 1;
 const ADD_TOKEN: u8 = 2;
 /// A command that no member can decode, but that a leader appends like a faulty one.
 pub const UNDECODABLE_COMMAND: &[u8] = &[3];
+pub const PREPARE_CA: u8 = 4;
+pub const SWITCH_CA: u8 = 5;
+pub const RETIRE_CA: u8 = 6;
+pub const REQUEST_KEY: u8 = 7;
+const CONFIRM: u8 = 8;
+const ANNOUNCE_KEY: u8 = 9;
+const SWITCH_KEY: u8 = 10;
+const RETIRE_KEY: u8 = 11;
 /// A value that makes a snapshot undecodable.
 pub const UNDECODABLE_VALUE: u64 = u64::MAX;
 
@@ -36,6 +45,21 @@ pub struct Ledger {
     keys: BTreeMap<NodeId, [u8; 32]>,
     tokens: BTreeMap<[u8; 32], Token>,
     authority: Option<Authority>,
+    /// The other trusted authority during a rotation.
+    second_authority: Option<Authority>,
+    /// The members that have not confirmed `step`.
+    pub unconfirmed: BTreeSet<NodeId>,
+    step: u64,
+    /// The last command and the second key of each member that is rotating its key.
+    pub rotating: BTreeMap<NodeId, (u8, [u8; 32])>,
+}
+
+pub fn put_authority<'a>(out: &'a mut Vec<u8>, authority: &Authority) -> &'a mut Vec<u8> {
+    out.cluster(authority.cluster).raw(&authority.key.unwrap()).bytes(&authority.certificate)
+}
+
+fn read_authority(r: &mut Reader<'_>) -> Result<Authority, DecodeError> {
+    Ok(Authority { cluster: r.cluster()?, key: Some(r.array()?), certificate: r.bytes(4096)?.into() })
 }
 
 fn read_address(r: &mut Reader<'_>) -> Result<SocketAddr, DecodeError> {
@@ -47,13 +71,49 @@ impl Ledger {
         Self { values: values.into(), ..Self::default() }
     }
 
-    fn execute(&mut self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
+    fn execute(&mut self, proposer: NodeId, r: &mut Reader<'_>) -> Result<(), DecodeError> {
         match r.u8()? {
             APPEND => self.values.push(r.u64()?),
             SET_ADDRESS => _ = self.addresses.insert(r.node()?, read_address(r)?),
+            PREPARE_CA => {
+                self.second_authority = Some(read_authority(r)?);
+                self.begin_step();
+            }
+            SWITCH_CA => {
+                std::mem::swap(&mut self.authority, &mut self.second_authority);
+                self.begin_step();
+            }
+            RETIRE_CA => self.second_authority = None,
+            REQUEST_KEY => _ = self.rotating.insert(r.node()?, (REQUEST_KEY, [0; 32])),
+            CONFIRM => {
+                if r.u64()? == self.step {
+                    self.unconfirmed.remove(&proposer);
+                }
+            }
+            command @ (ANNOUNCE_KEY | SWITCH_KEY | RETIRE_KEY) => {
+                self.rotate_key(proposer, command, r.array()?)
+            }
             _ => _ = self.tokens.insert(r.array()?, Token { expires_at_ms: r.u64()?, used_by: None }),
         }
         Ok(())
+    }
+
+    fn begin_step(&mut self) {
+        (self.step, self.unconfirmed) = (self.step + 1, self.names.keys().copied().collect());
+    }
+
+    fn rotate_key(&mut self, node: NodeId, command: u8, key: [u8; 32]) {
+        match (command, self.rotating.get(&node).copied()) {
+            (ANNOUNCE_KEY, Some((REQUEST_KEY, _))) => {
+                self.rotating.insert(node, (command, key));
+                self.begin_step();
+            }
+            (SWITCH_KEY, Some((ANNOUNCE_KEY, next))) if next == key => {
+                self.rotating.insert(node, (command, self.keys.insert(node, key).unwrap()));
+            }
+            (RETIRE_KEY, Some((SWITCH_KEY, previous))) if previous == key => _ = self.rotating.remove(&node),
+            _ => {}
+        }
     }
 
     fn record(&mut self, node: &NewNode) {
@@ -71,8 +131,8 @@ impl StateMachine for Ledger {
         let mut outputs = Vec::new();
         for committed in batch {
             match &committed.input {
-                Input::Command { data, .. } => {
-                    Reader::all(data, |r| self.execute(r)).unwrap();
+                Input::Command { proposer, data } => {
+                    Reader::all(data, |r| self.execute(*proposer, r)).unwrap();
                     outputs.push(self.values.len());
                 }
                 Input::Notice(Notice::Removed(node)) => {
@@ -95,8 +155,13 @@ impl StateMachine for Ledger {
     }
 
     fn snapshot(&self, out: &mut Vec<u8>) {
-        let Authority { cluster, key, certificate } = self.authority.as_ref().unwrap();
-        out.cluster(*cluster).raw(&key.unwrap()).bytes(certificate).length(self.values.len());
+        put_authority(out, self.authority.as_ref().unwrap()).flag(self.second_authority.is_some());
+        self.second_authority.iter().for_each(|second| _ = put_authority(out, second));
+        out.u64(self.step).length(self.unconfirmed.len());
+        self.unconfirmed.iter().for_each(|node| _ = out.node(*node));
+        out.length(self.rotating.len());
+        self.rotating.iter().for_each(|(node, (command, key))| _ = out.node(*node).u8(*command).raw(key));
+        out.length(self.values.len());
         self.values.iter().for_each(|value| _ = out.u64(*value));
         out.length(self.names.len());
         self.names.iter().for_each(|(node, name)| _ = out.node(*node).bytes(name));
@@ -120,11 +185,11 @@ impl StateMachine for Ledger {
         }
         let ledger = Reader::all(bytes, |r| {
             Ok(Self {
-                authority: Some(Authority {
-                    cluster: r.cluster()?,
-                    key: Some(r.array()?),
-                    certificate: r.bytes(4096)?.into(),
-                }),
+                authority: Some(read_authority(r)?),
+                second_authority: r.flag()?.then(|| read_authority(r)).transpose()?,
+                step: r.u64()?,
+                unconfirmed: list(r, |r| r.node())?,
+                rotating: list(r, |r| Ok((r.node()?, (r.u8()?, r.array()?))))?,
                 values: list(r, |r| r.u64())?,
                 names: list(r, |r| Ok((r.node()?, r.bytes(4096)?.into())))?,
                 addresses: list(r, |r| Ok((r.node()?, read_address(r)?)))?,
@@ -159,6 +224,34 @@ impl Machine for Ledger {
 
     fn public_key(&self, node: NodeId) -> Option<[u8; 32]> {
         self.keys.get(&node).copied()
+    }
+
+    fn ca_certificates(&self) -> [Option<&[u8]>; 2] {
+        [&self.authority, &self.second_authority].map(|it| Some(it.as_ref()?.certificate.as_slice()))
+    }
+
+    fn key_rotation(&self, node: NodeId) -> Option<KeyRotation> {
+        Some(match *self.rotating.get(&node)? {
+            (REQUEST_KEY, _) => KeyRotation::Requested,
+            (ANNOUNCE_KEY, key) if self.unconfirmed.is_empty() => KeyRotation::Confirmed(key),
+            (ANNOUNCE_KEY, key) => KeyRotation::Announced(key),
+            (_, key) => KeyRotation::Retiring(key),
+        })
+    }
+
+    fn unconfirmed_step(&self, node: NodeId) -> Option<u64> {
+        self.unconfirmed.contains(&node).then_some(self.step)
+    }
+
+    fn rotation_command(&self, step: RotationStep, _: u64) -> Bytes {
+        let mut out = Vec::new();
+        match step {
+            RotationStep::Confirm(step) => out.u8(CONFIRM).u64(step),
+            RotationStep::Announce(key) => out.u8(ANNOUNCE_KEY).raw(&key),
+            RotationStep::Switch(key) => out.u8(SWITCH_KEY).raw(&key),
+            RotationStep::Retire(key) => out.u8(RETIRE_KEY).raw(&key),
+        };
+        out.into()
     }
 
     fn can_certify(&self, _: NodeId) -> bool {
@@ -345,6 +438,19 @@ impl Host {
             Ok(())
         });
         async { result.await.expect("no crash") }
+    }
+
+    /// Lets this process take part in rotations.
+    pub fn follow_rotations(&self) {
+        let member = self.member();
+        self.env().spawn(async move {
+            let certify = |key: PublicKey| {
+                let ca = member.with_machine(Machine::authority).unwrap().into_ca().unwrap();
+                std::future::ready(Ok::<_, String>(ca.issue(PeerId(member.id().get()), &key).certificate))
+                    .boxed_local()
+            };
+            match member.follow_rotations(&certify).await {}
+        });
     }
 
     /// Creates a cluster, or restarts.

@@ -5,4 +5,5 @@ mod identity;
 mod join;
 mod lockout;
 mod replication;
+mod rotation;
 mod storage;

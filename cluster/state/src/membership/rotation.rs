@@ -163,3 +163,108 @@ impl Membership {
 }
 
 const SEE_STATUS: &str = "`ashlar cluster ca status` shows the phase, and the next command";
+
+#[cfg(test)]
+mod tests {
+    use super::RotationAction::*;
+    use crate::testing::*;
+    use crate::*;
+
+    fn step(state: &mut State, node: NodeId, action: RotationAction) -> Result<bool, String> {
+        let result = submit(state, node, Action::Rotation(action));
+        assert_eq!(State::decode(&state.encode()).as_ref(), Ok(&*state));
+        result.map(|effects| !effects.events.is_empty()).map_err(|error| error.cause)
+    }
+
+    fn confirm(state: &mut State, nodes: &[NodeId]) {
+        for node in nodes {
+            let number = state.membership().unconfirmed_step(*node).unwrap();
+            assert_eq!(step(state, *node, Confirm(number + 1)), Ok(false));
+            assert_eq!(step(state, *node, Confirm(number)), Ok(true));
+        }
+    }
+
+    fn prepare() -> RotationAction {
+        PrepareCa { certificate: b"next".into(), key: SecretKey::new([7; 32]).into() }
+    }
+
+    fn trusted(state: &State) -> Vec<&str> {
+        state.cluster().unwrap().ca_certificates().map(|der| str::from_utf8(der).unwrap()).collect()
+    }
+
+    fn change_remote(state: &mut State, change: RemoteChange) -> bool {
+        submit(state, N1, Action::Mirror(MirrorAction::Remote { name: name("west"), change })).is_ok()
+    }
+
+    #[test]
+    fn each_phase_of_the_ca_waits_for_all_members_and_remotes() {
+        let mut state = cluster_of(3);
+        let (secret, trust) = (PairSecret(SecretKey::new([1; 32])).into(), RemoteTrust::default());
+        let remote = Remote { addresses: vec!["west:1".into()], ca_certificate: vec![1], secret, trust };
+        assert!(change_remote(&mut state, RemoteChange::Add { remote, replace: false }));
+        let (tag_key, switch) = (state.cluster().unwrap().tag_key(), || SwitchCa { force: false });
+        assert!(step(&mut state, N1, switch()).is_err());
+        assert_eq!(step(&mut state, N1, prepare()), Ok(true));
+        assert!(step(&mut state, N1, prepare()).is_err() && step(&mut state, N1, RetireCa).is_err());
+        assert_eq!(trusted(&state), ["cluster", "next"]);
+        let copy = String::from_utf8(state.without_plain_secrets().encode()).unwrap();
+        assert!(!copy.contains(&"07".repeat(32)) && !copy.contains(&hex::encode(tag_key.unwrap().0)));
+
+        confirm(&mut state, &[N1, N2]);
+        assert!(step(&mut state, N1, SwitchCa { force: true }).unwrap_err().ends_with(": n3"));
+        confirm(&mut state, &[N3]);
+        assert!(step(&mut state, N1, switch()).unwrap_err().ends_with(": west"));
+        assert_eq!(step(&mut state.clone(), N1, SwitchCa { force: true }), Ok(true));
+        let mut cancelled = state.clone();
+        assert_eq!((step(&mut cancelled, N1, CancelCa), trusted(&cancelled)), (Ok(true), vec!["cluster"]));
+        let digest = RemoteTrust::digest(state.cluster().unwrap().ca_certificates());
+        assert!(change_remote(&mut state, RemoteChange::ConfirmAuthorities(digest)));
+        assert_eq!(step(&mut state, N1, switch()), Ok(true));
+        assert_eq!(trusted(&state), ["next", "cluster"]);
+        assert!(state.membership().join_tokens().is_empty() && step(&mut state, N1, CancelCa).is_err());
+        assert_eq!(state.mirrors().unaware_remotes(state.membership()).count(), 0);
+
+        confirm(&mut state, &[N1, N3]);
+        assert!(step(&mut state, N1, RetireCa).unwrap_err().ends_with(": n2"));
+        state.remove_node(N2, TIME_MS);
+        assert_eq!((step(&mut state, N1, RetireCa), trusted(&state)), (Ok(true), vec!["next"]));
+        assert_eq!(state.mirrors().unaware_remotes(state.membership()).count(), 1);
+        assert_eq!(state.cluster().unwrap().tag_key(), tag_key, "an earlier backup recognizes its secrets");
+
+        for (from, is_current) in [([2], false), ([1], true)] {
+            let from = RemoteTrust::digest([&from[..]].into_iter());
+            let change = RemoteChange::SetAuthorities { from, first: vec![1], second: vec![3] };
+            assert_eq!(change_remote(&mut state, change), is_current);
+        }
+    }
+
+    #[test]
+    fn a_node_has_two_keys_only_during_its_rotation() {
+        let mut state = cluster_of(3);
+        let (old, new) = (new_node(N2).public_key, PublicKey([9; 32]));
+        let valid = |state: &State| [old, new].map(|key| state.membership().is_key_of(N2, key));
+        assert_eq!(step(&mut state, N2, AnnounceKey(new)), Ok(false), "nobody has asked for it");
+        assert_eq!(step(&mut state, N1, RequestKey(N2)), Ok(true));
+        for (node, outdated) in [
+            (N1, RequestKey(N2)),
+            (N1, AnnounceKey(new)),
+            (N2, AnnounceKey(new_node(N3).public_key)),
+            (N2, SwitchKey(new)),
+        ] {
+            assert_eq!(step(&mut state, node, outdated), Ok(false));
+        }
+        assert_eq!((step(&mut state, N2, AnnounceKey(new)), valid(&state)), (Ok(true), [true, true]));
+        confirm(&mut state, &[N1, N2, N3]);
+        assert_eq!(step(&mut state, N2, RetireKey(old)), Ok(false));
+        assert_eq!((step(&mut state, N2, SwitchKey(new)), valid(&state)), (Ok(true), [true, true]));
+        assert!(state.membership().join_tokens().is_empty());
+
+        let (mut removed, mut recovered) = (state.clone(), state.clone());
+        removed.remove_node(N2, TIME_MS);
+        step(&mut recovered, N1, prepare()).unwrap();
+        recover_alone(&mut recovered, N1);
+        assert_eq!((valid(&removed), valid(&recovered)), ([false; 2], [false; 2]));
+        assert_eq!(trusted(&recovered), ["recovered"]);
+        assert_eq!((step(&mut state, N2, RetireKey(old)), valid(&state)), (Ok(true), [false, true]));
+    }
+}

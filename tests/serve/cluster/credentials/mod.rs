@@ -1,5 +1,7 @@
 //! Certificates and tokens over time.
 
+mod rotation;
+
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
