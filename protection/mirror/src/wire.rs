@@ -232,7 +232,8 @@ fn is_valid(response: &Response) -> bool {
             .flatten()
             .all(|copy| copy.check().is_ok() && copy.revealed(&KeyRing::default()).is_ok()),
         Response::Changes(page) => page.extents.len() <= PAGE_EXTENTS_MAX,
-        Response::Done | Response::Health(_) | Response::Data(_) => true,
+        Response::Authorities(certificates) => (1..=2).contains(&certificates.len()),
+        Response::Done | Response::Health(_) | Response::Trusted(_) | Response::Data(_) => true,
     }
 }
 

@@ -192,6 +192,22 @@ fn new_targets() -> impl Strategy<Value = Action> {
 }
 
 /// Generates actions on the cluster's identity, nodes and tokens.
+fn rotation_actions() -> impl Strategy<Value = RotationAction> {
+    let (key, next) = (new_node(N1).public_key, PublicKey([9; 32]));
+    prop::sample::select(vec![
+        RotationAction::PrepareCa { certificate: vec![1], key: SecretKey::new([1; 32]).into() },
+        RotationAction::CancelCa,
+        RotationAction::SwitchCa { force: false },
+        RotationAction::RetireCa,
+        RotationAction::RequestKey(N1),
+        RotationAction::AnnounceKey(next),
+        RotationAction::SwitchKey(next),
+        RotationAction::RetireKey(key),
+        RotationAction::Confirm(1),
+        RotationAction::Confirm(2),
+    ])
+}
+
 fn cluster_actions() -> impl Strategy<Value = Action> {
     let hashes = || (0..2_u8).prop_map(|secret| SecretHash::of(&[secret]));
     let nodes = || (1..4_u64).prop_map(NodeId);
@@ -213,6 +229,7 @@ fn cluster_actions() -> impl Strategy<Value = Action> {
             Action::CreateToken(NewToken { id, name, role: Role::Viewer, project: None, hash: SecretHash::of(id.as_bytes()), node, expires_at_ms: None })
         }),
         1 => host_names().prop_map(|token| Action::RevokeToken { token }),
+        2 => rotation_actions().prop_map(Action::Rotation),
         1 => groups().prop_map(|group| Action::OptimizeGroup { group }),
         1 => (groups(), groups()).prop_map(|(group, domain)| Action::JoinDedupDomain { group, domain }),
         2 => (1..3_u64).prop_map(|operation| Action::CancelOperation { operation }),
