@@ -29,6 +29,7 @@ pub(super) fn is_destructive(action: &Action) -> bool {
             | Action::Backup(
                 BackupAction::RemoveRepository { .. }
                     | BackupAction::SetSchedule { .. }
+                    | BackupAction::SetSelectorSchedule { .. }
                     | BackupAction::Start { task: BackupTask::Delete { .. } | BackupTask::Prune { .. }, .. }
             )
             | Action::Mirror(MirrorAction::Group {

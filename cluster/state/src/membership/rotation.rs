@@ -201,7 +201,7 @@ mod tests {
         let mut state = cluster_of(3);
         let (secret, trust) = (PairSecret(SecretKey::new([1; 32])).into(), RemoteTrust::default());
         let remote = Remote { addresses: vec!["west:1".into()], ca_certificate: vec![1], secret, trust };
-        assert!(change_remote(&mut state, RemoteChange::Add { remote, replace: false }));
+        assert!(change_remote(&mut state, RemoteChange::Add { remote, replace: false, quota_bytes: None }));
         let (tag_key, switch) = (state.cluster().unwrap().tag_key(), || SwitchCa { force: false });
         assert!(step(&mut state, N1, switch()).is_err());
         assert_eq!(step(&mut state, N1, prepare()), Ok(true));

@@ -219,7 +219,12 @@ fn change_remote(change: RemoteChange) -> Action {
 
 fn pair(quota_bytes: Option<u64>) -> Action {
     let secret = PairSecret(SecretKey::new([1; 32])).into();
-    let remote = Remote { addresses: vec!["west:1".into()], ca_certificate: vec![1], secret };
+    let remote = Remote {
+        addresses: vec!["west:1".into()],
+        ca_certificate: vec![1],
+        secret,
+        trust: RemoteTrust::default(),
+    };
     change_remote(RemoteChange::Add { remote, replace: false, quota_bytes })
 }
 

@@ -42,7 +42,12 @@ impl Site {
     fn new() -> Self {
         let mut site = Self(storage_cluster_of(1));
         let secret = PairSecret(SecretKey::new([4; 32])).into();
-        let remote = Remote { addresses: vec!["other:1".into()], ca_certificate: vec![1], secret };
+        let remote = Remote {
+            addresses: vec!["other:1".into()],
+            ca_certificate: vec![1],
+            secret,
+            trust: RemoteTrust::default(),
+        };
         let change = RemoteChange::Add { remote, replace: false, quota_bytes: None };
         site.run([Action::Mirror(MirrorAction::Remote { name: name("other"), change })]);
         site.run(["a", "b", "local"].map(|volume| Action::CreateVolume(log_volume(volume))));
