@@ -204,8 +204,9 @@ fn requests() -> Seeds {
             from: "vm@a/boot".parse().expect("a name"),
             name: serde_json::from_value(json!("vm/test")).expect("a name"),
             is_base: false,
+            read_only: false,
         }),
-        Action::RestoreSnapshot { snapshot: "vm@b".parse().expect("a name"), force: false },
+        Action::RestoreSnapshot { snapshot: "vm@b".parse().expect("a name"), volume: None, force: false },
         Action::SetGroupPolicy {
             group: name("vm"),
             compression: Some(Compression::None),

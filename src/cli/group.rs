@@ -37,6 +37,17 @@ pub(crate) enum GroupCommand {
         /// The new name
         to: String,
     },
+    /// Delete a group with all its volumes, snapshots and schedules
+    ///
+    /// Either all or none are deleted. Clones in other groups, and backups in repositories, stay.
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// The group
+        group: String,
+        /// Detach its volumes and snapshots first; no host may have them mounted
+        #[arg(long)]
+        force: bool,
+    },
     /// Make another node the owner of a group; returns when that node serves it
     ///
     /// If the node has no replica, one moves there in the background. Unless the group is pinned, the cluster may
@@ -123,6 +134,33 @@ pub(crate) fn compression_parser() -> impl TypedValueParser<Value = Compression>
     })
 }
 
+/// Joins the first few of `names`, and counts the others.
+pub(super) fn listed(names: &[String]) -> String {
+    const NAMES_MAX: usize = 20;
+    match names.split_at_checked(NAMES_MAX) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+fn delete(name: &str, force: bool, global: &Global) -> Result<(), CliError> {
+    let client = global.client();
+    let group = client.group(name)?;
+    let mut contents = format!("its volumes ({})", listed(&group.volumes));
+    if group.snapshots > 0 {
+        let snapshots: Vec<_> =
+            client.snapshots(Some(name))?.snapshots.into_iter().map(|it| it.name).collect();
+        contents.push_str(&format!(" and snapshots ({})", listed(&snapshots)));
+    }
+    let hosts = if force { " Hosts lose the attached ones at once." } else { "" };
+    output::confirm(
+        global.yes,
+        &format!("Group {name} will be deleted with {contents}, and with its schedules.{hosts}"),
+    )?;
+    client.delete_group(name, force)?;
+    output::show(global.output, &group, |_| format!("deleted group {name} with {contents}"))
+}
+
 pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
@@ -151,6 +189,7 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
                 format!("{}\n`ashlar status` shows when it is served", text(it))
             })
         }
+        GroupCommand::Delete { group, force } => delete(&group, force, global),
         GroupCommand::Show { group } => output::show(global.output, &client.group(&group)?, show_table),
         GroupCommand::Set(Set { group, compress, replicas, ec, min_replicas, failure_domain, dedup }) => {
             let changes_replication = replicas.or(min_replicas).is_some() || failure_domain.is_some();

@@ -31,7 +31,7 @@ pub(crate) enum SnapshotCommand {
     },
     /// List the extents that changed since a snapshot, or between two snapshots
     Diff(Diff),
-    /// Restore a group's volumes to a snapshot; writes that no snapshot contains are lost
+    /// Restore a group's volumes, or one of them, to a snapshot; writes that no snapshot contains are lost
     Restore(Restore),
     /// Delete a snapshot; the volumes are unchanged
     #[command(visible_alias = "rm")]
@@ -51,9 +51,9 @@ pub(crate) struct Diff {
 
 #[derive(Args, Debug)]
 pub(crate) struct Restore {
-    /// The snapshot: GROUP@SNAPSHOT
+    /// The snapshot: GROUP@SNAPSHOT, or GROUP@SNAPSHOT/VOLUME for one volume only
     snapshot: String,
-    /// Restore even if volumes are attached; no host may have them mounted
+    /// Restore even if these volumes are attached; no host may have them mounted
     #[arg(long)]
     force: bool,
 }
@@ -82,8 +82,14 @@ pub(crate) fn run(command: SnapshotCommand, global: &Global) -> Result<(), CliEr
 impl Restore {
     fn run(self, global: &Global) -> Result<(), CliError> {
         let client = global.client();
-        let snapshot = client.snapshot(&self.snapshot)?;
-        let volumes: Vec<&str> = snapshot.volumes.iter().map(|member| member.volume.as_str()).collect();
+        let only = self.snapshot.split_once('/').filter(|(snapshot, _)| snapshot.contains('@'));
+        let snapshot = client.snapshot(only.map_or(self.snapshot.as_str(), |(snapshot, _)| snapshot))?;
+        let volumes: Vec<&str> = match only {
+            Some((_, volume)) => {
+                vec![snapshot.member(volume).map_err(ashlar_client::ClientError::from)?.volume.as_str()]
+            }
+            None => snapshot.volumes.iter().map(|member| member.volume.as_str()).collect(),
+        };
         let action = format!(
             "{} will return to the snapshot ({}); writes that no snapshot contains will be lost.",
             volumes.join(", "),

@@ -23,7 +23,7 @@ pub(crate) enum TargetCommand {
     Attach {
         /// The target
         target: String,
-        /// The volume
+        /// The volume, or GROUP@SNAPSHOT/VOLUME to attach it read-only as it is in a snapshot
         volume: String,
         /// Namespace ID and LUN, from 1; by default the next free number
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
@@ -33,7 +33,7 @@ pub(crate) enum TargetCommand {
     Detach {
         /// The target
         target: String,
-        /// The volume
+        /// The volume, or GROUP@SNAPSHOT/VOLUME
         volume: String,
     },
     /// Allow a host to connect
@@ -260,7 +260,10 @@ fn delete(name: &str, force: bool, global: &Global) -> Result<(), CliError> {
 }
 
 fn attached_message(target: &TargetView, volume: &str) -> String {
-    let nsid = target.namespaces.iter().find(|namespace| namespace.volume == volume).map(|found| found.nsid);
+    // A snapshot with one volume stands for that volume.
+    let is_it =
+        |name: &str| name == volume || (volume.contains('@') && name.starts_with(&format!("{volume}/")));
+    let nsid = target.namespaces.iter().find(|namespace| is_it(&namespace.volume)).map(|found| found.nsid);
     let number = nsid.map(|nsid| format!(" as namespace {nsid}")).unwrap_or_default();
     format!("attached {volume} to {}{number}", target.name)
 }

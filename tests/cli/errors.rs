@@ -234,7 +234,7 @@ fn api_errors() {
         "volume rename logs db",
         "volume resize db --size 32MiB",
         "volume delete db --yes",
-        "volume delete logs --yes",
+        "group delete db --yes",
         "snapshot create logs@monday",
         "group rename logs db",
         "target create vm",

@@ -144,7 +144,7 @@ pub struct UpdateTargetRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AttachVolumeRequest {
-    /// Name of the volume.
+    /// Name of the volume; `group@snapshot/volume` for one in a snapshot.
     pub volume: String,
     /// Namespace id and LUN, from 1; by default the next free number.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -295,10 +295,13 @@ pub struct CreateSnapshotRequest {
     pub name: String,
 }
 
-/// Options for restoring a group to its latest snapshot.
+/// Options for restoring a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreSnapshotRequest {
+    /// The only volume to restore, by its name within the group. The others may stay attached.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
     /// Whether to restore even if volumes are attached. Hosts must not be using them.
     #[serde(default)]
     pub force: bool,
@@ -334,6 +337,9 @@ pub struct CloneVolumeRequest {
     /// Labels of the clone's group, as for a new volume; none are inherited. Not for a clone in the snapshot's group.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+    /// Whether the clone is read-only for hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
     /// Fail unless the clone is encrypted. A clone is encrypted if and only if its source is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypt: bool,
@@ -363,6 +369,27 @@ pub struct SnapshotView {
     /// Bytes shared with volumes or other snapshots; null if unknown.
     #[serde(default)]
     pub shared_bytes: Option<u64>,
+}
+
+impl SnapshotView {
+    /// Looks up the volume that `group@snapshot/name` stands for.
+    ///
+    /// # Errors
+    /// If the snapshot contains no such volume.
+    pub fn member(&self, name: &str) -> Result<&SnapshotVolumeView, ashlar_state::ApiError> {
+        let named = |wanted: &str| self.volumes.iter().find(|it| it.volume == wanted);
+        let found =
+            named(&format!("{}/{name}", self.group)).or_else(|| named(name).filter(|_| name == self.group));
+        found.ok_or_else(|| {
+            let request = format!("find {}/{name}", self.name);
+            ashlar_state::ApiError::new(
+                ashlar_state::ApiErrorKind::NotFound,
+                request,
+                "the snapshot contains no such volume",
+            )
+            .hint(format!("ashlar snapshot show {}", self.name))
+        })
+    }
 }
 
 /// A volume within a snapshot.

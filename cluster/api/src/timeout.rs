@@ -13,7 +13,12 @@ const CLIENT_MARGIN: Duration = Duration::from_secs(30);
 
 /// Returns the server's timeout for a request to `path`.
 pub fn server_timeout(path: &str) -> Duration {
-    if path == "/v1/clones" || path.starts_with("/v1/mirrors/") || path.ends_with("/restore") {
+    let attaches_snapshot = path.starts_with("/v1/targets/") && path.ends_with("/snapshots");
+    if attaches_snapshot
+        || path == "/v1/clones"
+        || path.starts_with("/v1/mirrors/")
+        || path.ends_with("/restore")
+    {
         CHECKPOINT_TIMEOUT
     } else {
         DEFAULT_TIMEOUT

@@ -370,9 +370,9 @@ pub struct TargetView {
 pub struct NamespaceView {
     /// Namespace id and LUN.
     pub nsid: u32,
-    /// Name of the volume.
+    /// Name of the volume; `group@snapshot/volume` for one in a snapshot.
     pub volume: String,
-    /// The volume's UUID.
+    /// The volume's UUID. Each attachment of a snapshot has its own.
     pub volume_id: Uuid,
     /// Size in bytes.
     pub size_bytes: u64,

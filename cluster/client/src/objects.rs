@@ -174,6 +174,27 @@ impl Client {
         self.delete(&format!("/v1/volumes/{}", segment(name)))
     }
 
+    /// `DELETE /v1/groups/{name}`
+    pub fn delete_group(&self, name: &str, force: bool) -> Reply<()> {
+        self.delete(&format!("/v1/groups/{}?force={force}", segment(name)))
+    }
+
+    /// `PUT /v1/groups/{name}/temporaries/{tag}`
+    pub fn begin_temporaries(&self, group: &str, tag: &str, lifetime_seconds: u32) -> Reply<()> {
+        let path = format!("{}?lifetime_seconds={lifetime_seconds}", temporaries_path(group, tag));
+        self.request(Method::PUT, &path, Vec::new()).map(drop)
+    }
+
+    /// `POST /v1/groups/{name}/temporaries/{tag}`
+    pub fn renew_temporaries(&self, group: &str, tag: &str) -> Reply<()> {
+        self.request(Method::POST, &temporaries_path(group, tag), Vec::new()).map(drop)
+    }
+
+    /// `DELETE /v1/groups/{name}/temporaries/{tag}`
+    pub fn end_temporaries(&self, group: &str, tag: &str, keep_volume: bool) -> Reply<()> {
+        self.delete(&format!("{}?keep_volume={keep_volume}", temporaries_path(group, tag)))
+    }
+
     /// `POST /v1/clones`
     pub fn clone_volume(&self, from: &str, name: &str) -> Reply<VolumeView> {
         self.create_clone(&CloneVolumeRequest { from: from.into(), name: name.into(), ..Default::default() })
@@ -268,9 +289,15 @@ impl Client {
     }
 
     /// `POST /v1/snapshots/{name}/restore`
+    ///
+    /// `name` is `group@snapshot`, or `group@snapshot/volume` to restore only that volume.
     pub fn restore_snapshot(&self, name: &str, force: bool) -> Reply<SnapshotView> {
+        let (name, volume) = match name.split_once('/').filter(|(snapshot, _)| snapshot.contains('@')) {
+            Some((snapshot, volume)) => (snapshot, Some(volume.to_owned())),
+            None => (name, None),
+        };
         let path = format!("/v1/snapshots/{}/restore", segment(name));
-        self.send(Method::POST, &path, &RestoreSnapshotRequest { force })
+        self.send(Method::POST, &path, &RestoreSnapshotRequest { volume, force })
     }
 
     /// `DELETE /v1/snapshots/{name}`
@@ -369,9 +396,10 @@ impl Client {
         self.delete(&format!("/v1/targets/{}?force={force}", segment(name)))
     }
 
-    /// `POST /v1/targets/{name}/volumes`
+    /// `POST /v1/targets/{name}/volumes`, or `POST /v1/targets/{name}/snapshots` for a volume of a snapshot
     pub fn attach_volume(&self, target: &str, request: &AttachVolumeRequest) -> Reply<TargetView> {
-        self.send(Method::POST, &format!("/v1/targets/{}/volumes", segment(target)), request)
+        let kind = if request.volume.contains('@') { "snapshots" } else { "volumes" };
+        self.send(Method::POST, &format!("/v1/targets/{}/{kind}", segment(target)), request)
     }
 
     /// `DELETE /v1/targets/{name}/volumes/{volume}`
@@ -451,4 +479,8 @@ impl Client {
         let path = format!("/v1/tokens/{}", segment(name));
         self.parse(&path, &self.request(Method::DELETE, &path, Vec::new())?)
     }
+}
+
+fn temporaries_path(group: &str, tag: &str) -> String {
+    format!("/v1/groups/{}/temporaries/{}", segment(group), segment(tag))
 }

@@ -125,7 +125,7 @@ impl Imports {
                 format!("the import into group {group} has an invalid session")
             })?;
             let is_detached =
-                catalog.volumes_of(group).all(|volume| exports.attachments(volume.id).is_empty());
+                catalog.visible_volumes_of(group).all(|volume| exports.attachments(volume.id).is_empty());
             ensure(is_detached, || format!("the importing group {group} has an attached volume"))?;
         }
         Ok(())

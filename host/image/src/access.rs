@@ -10,32 +10,22 @@ use ashlar_initiator::nvme::HostOptions;
 use ashlar_state::{ApiErrorKind, ChapSecret, NvmeKey, TlsSecret};
 use uuid::Uuid;
 
-use crate::Monitor;
 use crate::error::error;
-use crate::temporary::{Kind, Temporaries};
 
 /// The namespace ID and LUN of the volume.
 pub(crate) const NSID: u32 = 1;
 
-/// The paths to a volume, those through its owner first. Dropping it revokes the access.
-pub(crate) struct Access<'a> {
+/// The paths to a volume, those through its owner first.
+pub(crate) struct Access {
     /// The NVMe/TCP paths: at least one.
     pub(crate) nvme: Vec<HostOptions>,
     pub(crate) iscsi: Vec<InitiatorOptions>,
-    _objects: Temporaries<'a>,
 }
 
-impl<'a> Access<'a> {
-    /// Creates a target and a host, both called `name` within the project of the token.
-    pub(crate) fn grant(
-        client: &'a Client,
-        name: &str,
-        volume: &VolumeView,
-        monitor: &'a dyn Monitor,
-    ) -> Reply<Self> {
-        let name =
-            &client.whoami()?.project.map_or_else(|| name.to_owned(), |project| format!("{project}.{name}"));
-        let mut objects = Temporaries::new(client, monitor);
+impl Access {
+    /// Creates a target and a host, both called `name`, which must be the tag of a registration. The name of `volume`
+    /// may be that of a volume in a snapshot.
+    pub(crate) fn grant(client: &Client, name: &str, volume: &VolumeView) -> Reply<Self> {
         // Any viewer can read the host's names, so each protocol needs a secret.
         let (id, chap) = (Uuid::new_v4(), Uuid::new_v4().to_string());
         let (nqn, iqn) =
@@ -47,10 +37,10 @@ impl<'a> Access<'a> {
             chap_secret: Some(ChapSecret::parse(&chap).expect("a UUID is a valid secret")),
             ..Default::default()
         };
-        objects.create(Kind::Host, name, || client.create_host(&host))?;
+        client.create_host(&host)?;
         let tls = add_tls_key(client, name)?.0;
         let target = CreateTargetRequest { name: name.into(), ..Default::default() };
-        objects.create(Kind::Target, name, || client.create_target(&target))?;
+        client.create_target(&target)?;
         client.allow_host(name, name)?;
         let attachment = AttachVolumeRequest { volume: volume.name.clone(), nsid: Some(NSID) };
         let mut target = client.attach_volume(name, &attachment)?;
@@ -79,7 +69,7 @@ impl<'a> Access<'a> {
             digests: Digests::BOTH,
             ..InitiatorOptions::new(&resolve(address, client), &target.iqn)
         });
-        Ok(Self { nvme: nvme.collect(), iscsi: iscsi.collect(), _objects: objects })
+        Ok(Self { nvme: nvme.collect(), iscsi: iscsi.collect() })
     }
 }
 

@@ -3,17 +3,18 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use ashlar_api::{CloneVolumeRequest, VolumeView};
+use ashlar_api::VolumeView;
 use ashlar_client::{Client, Reply};
-use ashlar_state::ApiErrorKind;
+use ashlar_state::{ApiErrorKind, Name, SnapshotVolumeName};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::access::Access;
 use crate::copy::{Copier, Direction};
 use crate::error::{check_cancelled, error, in_request, io_error};
 use crate::extents::Extents;
-use crate::temporary::{Kind, Temporaries, unique_name};
+use crate::temporary::{Registration, unique_name};
 use crate::{Format, Monitor, qemu};
 
 /// The parameters of [`export()`].
@@ -29,6 +30,8 @@ pub struct ExportOptions {
     pub overwrite: bool,
     /// Reads a detached volume directly instead of from a temporary snapshot.
     pub no_snapshot: bool,
+    /// The time without a sign of this process after which the cluster deletes the temporary objects.
+    pub cleanup_after: Duration,
 }
 
 /// The result of [`export()`].
@@ -54,15 +57,14 @@ pub fn export(client: &Client, options: &ExportOptions, monitor: &dyn Monitor) -
 
 fn run(client: &Client, options: &ExportOptions, monitor: &dyn Monitor) -> Reply<ExportedImage> {
     let format = options.format.unwrap_or_else(|| Format::of_path(&options.file));
-    let tag = unique_name("export");
-    let output = PartialFile::create(&options.file, options.overwrite, &tag)?;
+    let output = PartialFile::create(&options.file, options.overwrite, &unique_name("export"))?;
     let image = if format == Format::Raw {
-        download(client, options, &tag, output.file.as_file(), monitor)?
+        download(client, options, output.file.as_file(), monitor)?
     } else {
         qemu::check_installed(monitor)?;
         let raw = tempfile::tempfile_in(&output.directory)
             .map_err(|cause| io_error("create a scratch file", cause))?;
-        let image = download(client, options, &tag, &raw, monitor)?;
+        let image = download(client, options, &raw, monitor)?;
         qemu::convert((&raw, Format::Raw), (output.file.path(), format), image.size_bytes, monitor)?;
         ExportedImage { format, ..image }
     };
@@ -71,23 +73,29 @@ fn run(client: &Client, options: &ExportOptions, monitor: &dyn Monitor) -> Reply
     Ok(image)
 }
 
-/// Copies the source to the empty file `raw`. `tag` names the temporary objects.
+/// Copies the source to the empty file `raw`.
 fn download(
     client: &Client,
     options: &ExportOptions,
-    tag: &str,
     raw: &File,
     monitor: &dyn Monitor,
 ) -> Reply<ExportedImage> {
-    let mut objects = Temporaries::new(client, monitor);
-    let volume = match (options.source.contains('@'), options.no_snapshot) {
+    let is_snapshot = options.source.contains('@');
+    let source = match (is_snapshot, options.no_snapshot) {
         (true, true) => return Err(error(ApiErrorKind::Invalid, "it is a snapshot", "omit --no-snapshot")),
-        (true, false) => clone_snapshot(client, &options.source, tag, &mut objects)?,
+        (true, false) => volume_in_snapshot(client, &options.source)?,
+        (false, _) => client.volume(&options.source)?,
+    };
+    let group = Name::parse(&source.group).map_err(invalid)?;
+    let objects = Registration::new(client, &group, "export", options.cleanup_after, monitor)?;
+    let tag = &objects.tag;
+    let volume = match (is_snapshot, options.no_snapshot) {
+        (true, _) => source,
         (false, true) => detached_volume(client, &options.source, tag)?,
-        (false, false) => clone_volume(client, &client.volume(&options.source)?, tag, &mut objects)?,
+        (false, false) => take_snapshot(client, &source, tag)?,
     };
     raw.set_len(volume.size_bytes).map_err(|cause| io_error("set the size of the image", cause))?;
-    let access = Access::grant(client, tag, &volume, monitor)?;
+    let access = Access::grant(client, tag, &volume)?;
     let extents = Extents::of_volume(&access.iscsi, &volume, monitor)?;
     let data_bytes = Copier::new(Direction::ToFile, raw, &volume, extents, monitor).run(&access.nvme)?;
     if options.no_snapshot {
@@ -110,46 +118,46 @@ fn detached_volume(client: &Client, name: &str, tag: &str) -> Reply<VolumeView> 
     Ok(volume)
 }
 
-/// Clones the present contents of `volume` through a temporary snapshot.
-fn clone_volume(
-    client: &Client,
-    volume: &VolumeView,
-    tag: &str,
-    objects: &mut Temporaries<'_>,
-) -> Reply<VolumeView> {
-    let snapshot = format!("{}@{tag}", volume.group);
-    let member = volume.name.rsplit('/').next().unwrap_or_default();
-    let created =
-        objects.create(Kind::Snapshot, &snapshot, || client.create_snapshot(&snapshot)).and_then(|view| {
-            // In a snapshot, the name `db` selects the volume `db/db` rather than the volume `db`.
-            let selected = format!("{}/{member}", volume.group);
-            if view.volumes.iter().any(|other| other.volume == selected && other.volume_id != volume.id) {
-                let cause = format!("in a snapshot, its name refers to volume {selected}");
-                return Err(error(ApiErrorKind::Exists, cause, "rename one of them"));
-            }
-            Ok(())
-        });
-    created.and_then(|()| clone_snapshot(client, &format!("{snapshot}/{member}"), tag, objects)).map_err(
-        |mut error| {
-            use ApiErrorKind::{Conflict, Invalid, Limit, NoSpace};
-            if matches!(error.detail.kind, Conflict | Invalid | Limit | NoSpace) {
-                error.detail.hint = "detach the volume from its targets, and specify --no-snapshot".into();
-            }
-            error
-        },
-    )
+/// Takes the temporary snapshot of `volume`, and returns the volume in it.
+fn take_snapshot(client: &Client, volume: &VolumeView, tag: &str) -> Reply<VolumeView> {
+    let snapshot = client.create_snapshot(&format!("{}@{tag}", volume.group)).map_err(|mut error| {
+        use ApiErrorKind::{Conflict, Invalid, Limit, NoSpace};
+        if matches!(error.detail.kind, Conflict | Invalid | Limit | NoSpace) {
+            error.detail.hint = "detach the volume from its targets, and specify --no-snapshot".into();
+        }
+        error
+    })?;
+    let name = volume.name.rsplit('/').next().unwrap_or_default();
+    // In a snapshot, the name `db` selects the volume `db/db` rather than the volume `db`.
+    let member = snapshot.member(name)?;
+    if member.volume_id != volume.id {
+        let cause = format!("in a snapshot, its name refers to volume {}", member.volume);
+        return Err(error(ApiErrorKind::Exists, cause, "rename one of them"));
+    }
+    Ok(VolumeView {
+        name: format!("{}/{name}", snapshot.name),
+        size_bytes: member.size_bytes,
+        ..volume.clone()
+    })
 }
 
-/// Clones into a new group, because a snapshot of the source's group would prevent the clone's deletion.
-fn clone_snapshot(
-    client: &Client,
-    from: &str,
-    tag: &str,
-    objects: &mut Temporaries<'_>,
-) -> Reply<VolumeView> {
-    let request =
-        CloneVolumeRequest { from: from.into(), name: format!("{tag}/clone"), ..Default::default() };
-    objects.create(Kind::Volume, &request.name, || client.create_clone(&request))
+/// Returns the volume that `from` names, with that name and with its size in the snapshot.
+fn volume_in_snapshot(client: &Client, from: &str) -> Reply<VolumeView> {
+    let parsed = SnapshotVolumeName::parse(from).map_err(invalid)?;
+    let snapshot = client.snapshot(&parsed.snapshot.to_string())?;
+    let member = match (&parsed.volume, &snapshot.volumes[..]) {
+        (Some(name), _) => snapshot.member(name.as_str())?,
+        (None, [only]) => only,
+        (None, all) => {
+            let cause = format!("the snapshot contains {} volumes", all.len());
+            return Err(error(ApiErrorKind::Invalid, cause, &format!("specify one of them: {from}/VOLUME")));
+        }
+    };
+    Ok(VolumeView { name: from.to_owned(), size_bytes: member.size_bytes, ..client.volume(&member.volume)? })
+}
+
+fn invalid(cause: ashlar_state::NameError) -> ashlar_client::ClientError {
+    error(ApiErrorKind::Invalid, cause.to_string(), "")
 }
 
 /// An image in a temporary directory next to its destination. It already has its final file name, because a

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use ashlar_api::{CreateVolumeRequest, UpdateVolumeRequest, VolumeView};
 use ashlar_client::{Client, Reply};
@@ -17,7 +17,7 @@ use crate::copy::{Copier, Direction};
 use crate::error::{check_cancelled, error, in_request, io_error};
 use crate::extents::Extents;
 use crate::format::Header;
-use crate::temporary::{Kind, Temporaries, unique_name};
+use crate::temporary::Registration;
 use crate::{Format, Monitor, qemu};
 
 /// The parameters of [`import()`].
@@ -29,6 +29,8 @@ pub struct ImportOptions {
     pub format: Option<Format>,
     /// The directory for the raw copy of an image in another format.
     pub scratch_dir: PathBuf,
+    /// The time without a sign of this process after which the cluster deletes the incomplete volume.
+    pub cleanup_after: Duration,
     /// The writable log-structured volume to create. Its size defaults to the image's.
     pub volume: CreateVolumeRequest,
 }
@@ -53,25 +55,23 @@ fn run(client: &Client, options: &ImportOptions, monitor: &dyn Monitor) -> Reply
     }
 
     // A volume cannot join a group later, so it starts in its final one.
-    let tag = unique_name("import");
+    let mut objects = Registration::new(client, &name.group(), "import", options.cleanup_after, monitor)?;
     let request = CreateVolumeRequest {
-        name: format!("{}/{tag}.partial", name.group()),
+        name: format!("{}/{}.partial", name.group(), objects.tag),
         size_bytes: options.volume.size_bytes.or(Some(file_bytes)),
         ..options.volume.clone()
     };
-    let mut partial = Temporaries::new(client, monitor);
-    let volume = partial.create(Kind::Volume, &request.name, || client.create_volume(&request))?;
+    let volume = client.create_volume(&request)?;
 
     let converted = image.convert(&options.scratch_dir, monitor)?;
     let raw = converted.as_ref().unwrap_or(&image.file);
     let extents = Extents::of_file(raw, file_bytes, &volume)?;
-    let access = Access::grant(client, &tag, &volume, monitor)?;
+    let access = Access::grant(client, &objects.tag, &volume)?;
     Copier::new(Direction::ToVolume { file_bytes }, raw, &volume, extents, monitor).run(&access.nvme)?;
-    drop(access);
     image.check_unchanged()?;
     check_cancelled(monitor)?;
 
-    partial.persist();
+    objects.keeps_volume = true;
     let volume = rename(client, &volume, &name)?;
     if volume.snapshots > 0 {
         monitor.warn(format!("snapshots taken during the import contain only a part of {name}"));
@@ -95,10 +95,11 @@ fn rename(client: &Client, volume: &VolumeView, name: &VolumeName) -> Reply<Volu
     let renamed = client.update_volume(&volume.name, &request).map_err(|mut error| {
         let caveat = if error.outcome_unknown { ", which may have been renamed" } else { "" };
         error.detail.impact = format!("the complete image is in volume {}{caveat}", volume.name);
-        error.detail.hint = "rename it with `ashlar volume rename`, or delete it".into();
+        error.detail.hint = "rename it at once with `ashlar volume rename`, or delete it".into();
         error
     })?;
-    Ok(VolumeView { rounded_up_from_bytes: volume.rounded_up_from_bytes, ..renamed })
+    // Its temporary target is about to be deleted.
+    Ok(VolumeView { rounded_up_from_bytes: volume.rounded_up_from_bytes, attached: Vec::new(), ..renamed })
 }
 
 /// An open image that refers to no other file.

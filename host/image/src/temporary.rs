@@ -1,113 +1,82 @@
-//! The cluster objects that exist only during a transfer.
+//! The cluster objects that exist only during a transfer. The cluster deletes them if this process disappears.
 
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use ashlar_client::{Client, Reply};
-use ashlar_state::ApiErrorKind;
+use ashlar_state::{ApiErrorKind, Name, Temporaries};
 use uuid::Uuid;
 
 use crate::Monitor;
-use crate::error::check_cancelled;
+use crate::error::{check_cancelled, io_error};
 
-/// How long deletions are retried, which covers a failover.
+/// How long the deletion is retried, which covers a failover.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of renewals within one lifetime.
+const RENEWALS_PER_LIFETIME: u32 = 6;
 
 /// Returns a name that starts with `prefix` and that no other object has.
 pub(crate) fn unique_name(prefix: &str) -> String {
     format!("{prefix}-{}", &Uuid::new_v4().simple().to_string()[..12])
 }
 
-/// The type of a temporary object.
-#[derive(Clone, Copy)]
-pub(crate) enum Kind {
-    Host,
-    Snapshot,
-    Target,
-    Volume,
-}
-
-struct Object {
-    kind: Kind,
-    name: String,
-    /// False if the outcome of its creation is unknown, so that it may still appear.
-    is_confirmed: bool,
-}
-
-impl Object {
-    fn delete(&self, client: &Client) -> Reply<()> {
-        match self.kind {
-            Kind::Host => client.delete_host(&self.name),
-            Kind::Snapshot => client.delete_snapshot(&self.name),
-            Kind::Target => client.delete_target(&self.name, true),
-            Kind::Volume => client.delete_volume(&self.name),
-        }
-    }
-
-    fn delete_command(&self) -> String {
-        let verb = match self.kind {
-            Kind::Host => "host remove",
-            Kind::Snapshot => "snapshot delete",
-            Kind::Target => "target delete --force",
-            Kind::Volume => "volume delete",
-        };
-        format!("ashlar {verb} {}", self.name)
-    }
-}
-
-/// Deletes its objects in reverse order when dropped, and warns of those that remain.
-pub(crate) struct Temporaries<'a> {
+/// A set of [`Temporaries`]. It is renewed in the background, and deleted when it is dropped.
+pub(crate) struct Registration<'a> {
     client: &'a Client,
     monitor: &'a dyn Monitor,
-    objects: Vec<Object>,
+    group: String,
+    /// The name of the target and of the host, and a part of the names of the volume and of the snapshot.
+    pub(crate) tag: String,
+    /// True if the volume is to outlive the set.
+    pub(crate) keeps_volume: bool,
+    /// Stops the renewals when it is dropped.
+    _renewals: mpsc::Sender<()>,
 }
 
-impl<'a> Temporaries<'a> {
-    pub(crate) fn new(client: &'a Client, monitor: &'a dyn Monitor) -> Self {
-        Self { client, monitor, objects: Vec::new() }
-    }
-
-    /// Creates an object with `request`, and takes ownership of it unless the request certainly failed.
-    pub(crate) fn create<T>(
-        &mut self,
-        kind: Kind,
-        name: &str,
-        request: impl FnOnce() -> Reply<T>,
-    ) -> Reply<T> {
-        check_cancelled(self.monitor)?;
-        let reply = request();
-        if reply.as_ref().err().is_none_or(|error| error.outcome_unknown) {
-            self.objects.push(Object { kind, name: name.into(), is_confirmed: reply.is_ok() });
-        }
-        reply
-    }
-
-    /// Leaves the objects in the cluster.
-    pub(crate) fn persist(mut self) {
-        self.objects.clear();
-    }
-}
-
-impl Drop for Temporaries<'_> {
-    fn drop(&mut self) {
-        let deadline = Instant::now() + CLEANUP_TIMEOUT;
-        for object in self.objects.iter().rev() {
-            while let Err(error) = object.delete(self.client) {
-                match error.detail.kind {
-                    ApiErrorKind::NotFound if object.is_confirmed => break,
-                    ApiErrorKind::NotFound | ApiErrorKind::Unavailable | ApiErrorKind::Conflict
-                        if Instant::now() < deadline =>
-                    {
-                        std::thread::sleep(RETRY_INTERVAL)
-                    }
-                    _ => {
-                        let (cause, command) = (&error.detail.cause, object.delete_command());
-                        self.monitor
-                            .warn(format!("a temporary object may remain ({cause}); run `{command}`"));
-                        break;
-                    }
+impl<'a> Registration<'a> {
+    /// Registers a set for a transfer of `kind`, such as "import", in `group`.
+    pub(crate) fn new(
+        client: &'a Client,
+        group: &Name,
+        kind: &str,
+        lifetime: Duration,
+        monitor: &'a dyn Monitor,
+    ) -> Reply<Self> {
+        check_cancelled(monitor)?;
+        let (tag, group) =
+            (unique_name(&format!("{}{kind}", Temporaries::tag_prefix(group))), group.to_string());
+        client.begin_temporaries(&group, &tag, lifetime.as_secs().try_into().unwrap_or(u32::MAX))?;
+        let (sender, stopped) = mpsc::channel();
+        let renew = {
+            let (client, group, tag) = (client.clone(), group.clone(), tag.clone());
+            move || {
+                while stopped.recv_timeout(lifetime / RENEWALS_PER_LIFETIME) == Err(RecvTimeoutError::Timeout)
+                {
+                    // If the set expires, the transfer loses its target and fails.
+                    let _ = client.renew_temporaries(&group, &tag);
                 }
             }
+        };
+        let registration = Self { client, monitor, group, tag, keeps_volume: false, _renewals: sender };
+        std::thread::Builder::new().spawn(renew).map_err(|cause| io_error("start a thread", cause))?;
+        Ok(registration)
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        let deadline = Instant::now() + CLEANUP_TIMEOUT;
+        while let Err(error) = self.client.end_temporaries(&self.group, &self.tag, self.keeps_volume) {
+            let is_transient =
+                matches!(error.detail.kind, ApiErrorKind::Unavailable | ApiErrorKind::Conflict);
+            if !is_transient || Instant::now() >= deadline {
+                let (tag, cause) = (&self.tag, &error.detail.cause);
+                return self
+                    .monitor
+                    .warn(format!("the cluster will delete the objects named after {tag} later ({cause})"));
+            }
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 }

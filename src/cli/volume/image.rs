@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use ashlar_config::Bytes;
 use ashlar_image::{ExportOptions, Format, ImportOptions, Monitor};
@@ -32,7 +33,16 @@ pub(crate) struct Import {
     #[arg(long)]
     size: Option<Bytes>,
     #[command(flatten)]
+    cleanup: Cleanup,
+    #[command(flatten)]
     settings: Settings,
+}
+
+#[derive(Args, Debug)]
+struct Cleanup {
+    /// The cluster deletes the temporary objects if it does not hear from this command for so long
+    #[arg(long, default_value = "2m", value_name = "DURATION", value_parser = ashlar_config::duration::parse)]
+    cleanup_after: Duration,
 }
 
 #[derive(Args, Debug)]
@@ -50,6 +60,8 @@ pub(crate) struct Export {
     /// Read the volume itself, which must not be attached to a target; for pass-through volumes and full pools
     #[arg(long)]
     no_snapshot: bool,
+    #[command(flatten)]
+    cleanup: Cleanup,
 }
 
 fn format_parser() -> impl TypedValueParser<Value = Format> {
@@ -59,8 +71,10 @@ fn format_parser() -> impl TypedValueParser<Value = Format> {
 
 impl Import {
     pub(super) fn run(self, global: &Global) -> Result<(), CliError> {
-        let Self { file, name, format, scratch_dir, size, settings } = self;
-        let options = ImportOptions { file, format, scratch_dir, volume: settings.request(name, size)? };
+        let Self { file, name, format, scratch_dir, size, cleanup: Cleanup { cleanup_after }, settings } =
+            self;
+        let options =
+            ImportOptions { file, format, scratch_dir, cleanup_after, volume: settings.request(name, size)? };
         let volume = ashlar_image::import(&global.client(), &options, &Terminal::new()?)?;
         output::show(global.output, &volume, |volume| {
             format!("imported {} to {}{}", options.file.display(), describe(volume), rounding_note(volume))
@@ -70,8 +84,8 @@ impl Import {
 
 impl Export {
     pub(super) fn run(self, global: &Global) -> Result<(), CliError> {
-        let Self { source, file, format, force, no_snapshot } = self;
-        let options = ExportOptions { source, file, format, overwrite: force, no_snapshot };
+        let Self { source, file, format, force, no_snapshot, cleanup: Cleanup { cleanup_after } } = self;
+        let options = ExportOptions { source, file, format, overwrite: force, no_snapshot, cleanup_after };
         let image = ashlar_image::export(&global.client(), &options, &Terminal::new()?)?;
         output::show(global.output, &image, |image| {
             let [size, data] = [image.size_bytes, image.data_bytes].map(|bytes| Bytes::new(bytes).rounded());

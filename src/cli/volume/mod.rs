@@ -84,7 +84,9 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "PATH")]
         image: Option<PathBuf>,
     },
-    /// Delete a volume that is not attached to any target
+    /// Delete a volume that is not attached to any target, also from the snapshots that contain it
+    ///
+    /// The last volume takes its group with it, including its schedules. Clones, and backups in repositories, stay.
     #[command(visible_alias = "rm")]
     Delete {
         /// The volume
@@ -199,6 +201,9 @@ pub(crate) struct CloneArgs {
     from: String,
     /// The new volume: GROUP/NAME with any new or existing group, or NAME in a group of its own
     name: String,
+    /// Refuse writes from hosts
+    #[arg(long)]
+    read_only: bool,
     /// Number of replicas of a new group; by default one per storage node, up to 3
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     replicas: Option<u8>,
@@ -354,6 +359,7 @@ impl CloneArgs {
     fn request(self) -> CloneVolumeRequest {
         CloneVolumeRequest {
             from: self.from,
+            read_only: self.read_only,
             name: self.name,
             replicas: self.replicas,
             node: self.node,
@@ -450,6 +456,22 @@ fn delete(name: &str, global: &Global) -> Result<(), CliError> {
     let volume = client.volume(name)?;
     let effect = match &volume.backing {
         Backing::Image { path } => format!("its image {path} is not modified"),
+        Backing::Log { .. } if volume.snapshots > 0 => {
+            let mut snapshots = client.snapshots(Some(&volume.group))?.snapshots;
+            snapshots.retain(|it| it.volumes.iter().any(|member| member.volume_id == volume.id));
+            let names = |is_only: bool| {
+                let names = snapshots
+                    .iter()
+                    .filter(|it| (it.volumes.len() == 1) == is_only)
+                    .map(|it| it.name.clone());
+                Some(group::listed(&names.collect::<Vec<_>>())).filter(|text| !text.is_empty())
+            };
+            let left =
+                names(false).map(|names| format!(", also in the snapshots {names}")).unwrap_or_default();
+            let deleted =
+                names(true).map(|names| format!("; these snapshots go with it: {names}")).unwrap_or_default();
+            format!("its data is lost{left}{deleted}")
+        }
         Backing::Memory | Backing::Log { .. } => "its data is lost".to_owned(),
         Backing::Null => "it holds no data".to_owned(),
     };

@@ -1,6 +1,10 @@
 //! Clones in other groups on one node: they outlive their template, have their own history, and can be flattened.
+//! Attached snapshots.
+
+use ashlar_nvmeof::wire::Status;
 
 use super::striping::{assert_filled, fill, test_lbas};
+use crate::harness::initiator::Initiator;
 use crate::harness::node::{Host, Node, NodeDir, cli_ok};
 
 #[track_caller]
@@ -83,5 +87,53 @@ fn clones_outlive_their_template_and_its_space_returns() {
     }
     node.wait_until("the space is reclaimed", || {
         node.client.devices().unwrap().devices[0].space.used_bytes == Some(0)
+    });
+}
+
+#[test]
+fn an_attached_snapshot_is_read_only_and_held_until_its_group_is_deleted() {
+    const DATA_PROTECT: u8 = 7;
+    let dir = NodeDir::new();
+    let node = dir.start();
+    run(&node, &format!("device add {} --size 4GiB", dir.path("disk0").display()));
+    run(&node, "volume create vm/disk --size 64MiB --block-size 4096 --lanes 2");
+    let iqn = node.target("t", &["vm/disk"]).iqn;
+    run(&node, "target allow t --any-host");
+    let mut host = node.connect("t");
+    test_lbas().for_each(|lba| fill(&mut host, 1, lba, 0xA1));
+    run(&node, "snapshot create vm@a");
+    test_lbas().for_each(|lba| fill(&mut host, 1, lba, 0xEE));
+    assert_eq!(run(&node, "target attach t vm@a/disk"), "attached vm@a/disk to t as namespace 2\n");
+    run(&node, "volume clone vm@a/disk reader --read-only");
+    run(&node, "target attach t reader");
+    run(&node, "snapshot create vm@b");
+    assert_eq!(node.client.snapshot("vm@b").unwrap().volumes.len(), 1);
+    drop(host);
+    node.crash();
+
+    let node = dir.start();
+    let mut host = node.connect("t");
+    let mut initiator = Initiator::login(&node.iscsi, "iqn.2020-01.test:a", Some(&iqn)).unwrap();
+    for nsid in [2, 3] {
+        assert_eq!(host.write(nsid.into(), 0, &[1; 4096]), Status::WRITE_PROTECTED);
+        initiator.clear_attention(nsid);
+        assert_eq!(initiator.write(nsid, 0, &[1; 4096]).sense.map(|(key, _)| key), Some(DATA_PROTECT));
+        assert_clone(&mut host, nsid.into(), 0xA1);
+    }
+    for (line, cause) in
+        [("snapshot delete vm@a -y", "held by target t"), ("group delete vm -y", "attached to target t")]
+    {
+        let (code, text) = node.cli(&line.split(' ').collect::<Vec<_>>());
+        assert!(code == 4 && text.contains(cause), "{line}: {text}");
+    }
+    run(&node, "target detach t vm@a/disk");
+    run(&node, "target attach t vm@b");
+    let text = run(&node, "group delete vm --force -y");
+    assert!(text.contains("(vm/disk) and snapshots (vm@a, vm@b)"), "{text}");
+    assert_eq!(node.client.target("t").unwrap().namespaces.len(), 1);
+    assert_clone(&mut node.connect("t"), 3, 0xA1);
+    run(&node, "group delete reader --force -y");
+    node.wait_until("nothing is left", || {
+        group_names(&node).is_empty() && node.client.devices().unwrap().devices[0].space.used_bytes == Some(0)
     });
 }

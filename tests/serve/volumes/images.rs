@@ -80,6 +80,7 @@ impl Fixture {
             format: None,
             overwrite: false,
             no_snapshot: false,
+            cleanup_after: std::time::Duration::from_secs(120),
         };
         ashlar_image::export(&self.node.client, &options, &BeforeCopy { hook, is_cancelled: false.into() })
     }
@@ -292,4 +293,29 @@ fn a_full_pool_or_file_system_leaves_nothing() {
     it.run("device add small/disk0 --size 1GiB");
     it.fails("volume import in db", 1, "the pool is full");
     it.assert_only(&["legacy"]);
+}
+
+#[test]
+fn the_cluster_cleans_up_after_a_killed_import_and_export() {
+    let it = Fixture::new();
+    it.write("in", 0, &noise(1 << 20).repeat(16));
+    it.run("volume import in acme.vm/db");
+    let export = start(&it.node, &it.dir.path(""), "volume export acme.vm/db out --cleanup-after 3s");
+    let client = &it.node.client;
+    it.node.wait_until("the export has a snapshot", || {
+        client.group("acme.vm").unwrap().snapshots > 0 || it.dir.path("out").exists()
+    });
+    let _ = kill_process(Pid::from_child(&export), Signal::KILL);
+    let (import, partial) = it.slow_import("in acme.vm/new --cleanup-after 3s");
+    assert!(client.volume(&partial).unwrap().attached[0].target.starts_with("acme.import-"));
+    it.run("snapshot create acme.vm@meanwhile");
+    kill_process(Pid::from_child(&import), Signal::KILL).unwrap();
+    for mut child in [export, import] {
+        child.wait().unwrap();
+    }
+    it.node.wait_until("the temporary objects are gone", || {
+        let counts = client.status().unwrap().counts;
+        (counts.volumes, counts.snapshots, counts.targets, counts.hosts) == (1, 1, 0, 0)
+    });
+    assert_eq!(client.snapshot("acme.vm@meanwhile").unwrap().volumes[0].volume, "acme.vm/db");
 }

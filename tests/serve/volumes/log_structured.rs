@@ -129,13 +129,11 @@ fn snapshots_clones_and_restores_have_the_expected_data() {
     assert_eq!(size(&node, &mut host), (64 * MIB, 64 * MIB));
     drop(host);
 
-    // Delete everything in dependency order.
+    // A clone's origin goes first, and the snapshots with their last volume.
     cli_ok(&node, &["target", "delete", "t", "--force", "--yes"]);
-    assert_rejected(&node, &["volume", "delete", "vm/test", "--yes"], "part of these snapshots: vm@b");
-    cli_ok(&node, &["snapshot", "delete", "vm@b", "--yes"]);
+    let text = cli_ok(&node, &["volume", "delete", "vm/boot", "--yes"]);
+    assert!(text.contains("also in the snapshots vm@b; these snapshots go with it: vm@a"), "{text}");
     cli_ok(&node, &["volume", "delete", "vm/test", "--yes"]);
-    cli_ok(&node, &["snapshot", "delete", "vm@a", "--yes"]);
-    cli_ok(&node, &["volume", "delete", "vm/boot", "--yes"]);
     assert!(node.client.groups().unwrap().groups.is_empty());
     wait_until("the space was not reclaimed", || {
         node.client.devices().unwrap().devices[0].space.used_bytes == Some(0)

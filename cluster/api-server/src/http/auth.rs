@@ -110,6 +110,10 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("GET", "/v1/groups", VIEWER, Own),
     ("GET", "/v1/groups/{name}", VIEWER, Own),
     ("PATCH", "/v1/groups/{name}", OPERATOR, Own),
+    ("DELETE", "/v1/groups/{name}", OPERATOR, Own),
+    ("PUT", "/v1/groups/{name}/temporaries/{tag}", OPERATOR, Own),
+    ("POST", "/v1/groups/{name}/temporaries/{tag}", OPERATOR, Own),
+    ("DELETE", "/v1/groups/{name}/temporaries/{tag}", OPERATOR, Own),
     ("POST", "/v1/groups/{name}/rename", OPERATOR, Own),
     ("POST", "/v1/groups/{name}/move", OPERATOR, Own),
     ("POST", "/v1/groups/{name}/optimize", OPERATOR, Own),
@@ -149,6 +153,7 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("PATCH", "/v1/targets/{name}", OPERATOR, Own),
     ("DELETE", "/v1/targets/{name}", OPERATOR, Own),
     ("POST", "/v1/targets/{name}/volumes", OPERATOR, Own),
+    ("POST", "/v1/targets/{name}/snapshots", OPERATOR, Own),
     ("DELETE", "/v1/targets/{name}/volumes/{volume}", OPERATOR, Own),
     ("POST", "/v1/targets/{name}/hosts", OPERATOR, Own),
     ("DELETE", "/v1/targets/{name}/hosts/{host}", OPERATOR, Own),
@@ -270,14 +275,14 @@ naming! {
     api::ChapRequest { ; chap_secret, mutual_chap_secret, chap_user }
     api::CloneVolumeRequest {
         from, name, dedup;
-        replicas, node, preferred_node, erasure_code, failure_domain, encrypt, compression, labels
+        replicas, node, preferred_node, erasure_code, failure_domain, read_only, encrypt, compression, labels
     }
     api::CreateHostRequest { name; nqn, iqn, chap_secret, mutual_chap_secret, chap_user, limits }
     api::CreateSnapshotRequest { name; }
     api::MoveGroupRequest { ; to }
     api::NvmeKeysRequest { ; dhchap_key, dhchap_ctrl_key, dhchap_hash, dhchap_group, tls_key, compromised }
     api::RenameGroupRequest { to; }
-    api::RestoreSnapshotRequest { ; force }
+    api::RestoreSnapshotRequest { ; volume, force }
     api::SetScheduleRequest { ; interval_seconds, retention }
     api::TestFailoverRequest { group; }
     api::TlsPolicyRequest { ; policy }

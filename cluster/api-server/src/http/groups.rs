@@ -26,7 +26,7 @@ use ashlar_state::{
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
         .routes(routes!(list))
-        .routes(routes!(show, update))
+        .routes(routes!(show, update, delete))
         .routes(routes!(rename))
         .routes(routes!(move_group))
         .routes(routes!(optimize))
@@ -147,6 +147,34 @@ async fn update(
         control.submit(Action::JoinDedupDomain { group: group.clone(), domain }).await?;
     }
     view(&control, &group, &what).await
+}
+
+#[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct DeleteParams {
+    /// Whether to detach its volumes and snapshots instead of refusing.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Delete a group with all its volumes, snapshots and schedules
+///
+/// Either all or none are deleted. Clones in other groups, and backups in repositories, stay.
+#[utoipa::path(
+    delete, path = "/v1/groups/{name}", operation_id = "delete_group",
+    tag = "groups",
+    params(("name" = String, Path, description = "Name of the group"), DeleteParams),
+    responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn delete(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiQuery(params): ApiQuery<DeleteParams>,
+) -> Result<StatusCode, HttpError> {
+    let group = parse(Name::parse(&name), &format!("delete group {name}"))?;
+    control.submit(Action::DeleteGroup { group, force: params.force }).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Rename a group with all its volumes and snapshots

@@ -108,6 +108,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(groups::routes())
         .merge(snapshots::routes())
         .merge(protection::schedules::routes())
+        .merge(protection::temporaries::routes())
         .merge(protection::events::routes())
         .merge(protection::backup::routes())
         .merge(protection::mirror::routes::routes())

@@ -192,7 +192,7 @@ fn engine_ids(
     Ok((state.groups()[&name.group].id, found.1.id))
 }
 
-/// Restore a group's volumes to one of its snapshots
+/// Restore a group's volumes, or one of them, to one of its snapshots
 #[utoipa::path(
     post, path = "/v1/snapshots/{name}/restore", operation_id = "restore_snapshot",
     tag = "snapshots", request_body = RestoreSnapshotRequest,
@@ -206,11 +206,12 @@ async fn restore(
 ) -> Result<Json<SnapshotView>, HttpError> {
     let what = format!("restore snapshot {name}");
     let name = parse(SnapshotName::parse(&name), &what)?;
+    let volume = optional(request.volume.as_deref(), Name::parse, &what)?;
     // Outside the command queue, because it may take minutes.
     let (group, snapshot) = engine_ids(&control, &name, &what)?;
     let prepared = control.prepare_restore(group, snapshot).await;
     prepared.map_err(|reason| reason.into_error(&what))?;
-    let action = Action::RestoreSnapshot { snapshot: name.clone(), force: request.force };
+    let action = Action::RestoreSnapshot { snapshot: name.clone(), volume, force: request.force };
     let applied = control.submit(action).await?;
     view(&control, &applied.state, &name, &what).await
 }
@@ -311,7 +312,7 @@ async fn clone(
     let name = parse(VolumeName::parse(&request.name), &what)?;
     let node = named_node(&control, request.node.as_deref(), &what)?;
     let id = VolumeId(Uuid::new_v4());
-    let plain = NewVolume::thin(id, name);
+    let plain = NewVolume { read_only: request.read_only, ..NewVolume::thin(id, name) };
     let new = NewVolume {
         replicas: request.replicas,
         compression: request.compression,

@@ -22,7 +22,9 @@ use ashlar_api::{
 };
 use ashlar_client::connect_help::ConnectHelp;
 use ashlar_control::service::{ControlHandle, Scope, host_view, target_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Iqn, Name, NewTarget, Nqn, VolumeName};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Iqn, Name, NewTarget, Nqn, SnapshotVolumeName, VolumeId, VolumeName,
+};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -30,6 +32,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(show, update, delete))
         .routes(routes!(connect_help))
         .routes(routes!(attach))
+        .routes(routes!(attach_snapshot))
         .routes(routes!(detach))
         .routes(routes!(allow))
         .routes(routes!(deny))
@@ -219,13 +222,37 @@ async fn attach(
     Ok((StatusCode::CREATED, view(&control, &target, &what).await?))
 }
 
-/// Detach a volume
+/// Attach a volume of a snapshot, read-only
+///
+/// Neither the snapshot nor the volume can be deleted until it is detached.
+#[utoipa::path(
+    post, path = "/v1/targets/{name}/snapshots", operation_id = "attach_snapshot",
+    tag = "targets", request_body = AttachVolumeRequest,
+    params(("name" = String, Path, description = "Name of the target")),
+    responses(
+        (status = 201, body = TargetView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn attach_snapshot(
+    Caller(control): Caller,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(request): ApiJson<AttachVolumeRequest>,
+) -> Result<(StatusCode, Json<TargetView>), HttpError> {
+    let what = format!("attach {} to target {name}", request.volume);
+    let target = parse(Name::parse(&name), &what)?;
+    let from = parse(SnapshotVolumeName::parse(&request.volume), &what)?;
+    control.attach_snapshot(target.clone(), from, VolumeId(Uuid::new_v4()), request.nsid).await?;
+    Ok((StatusCode::CREATED, view(&control, &target, &what).await?))
+}
+
+/// Detach a volume, or a volume of a snapshot
 #[utoipa::path(
     delete, path = "/v1/targets/{name}/volumes/{volume}", operation_id = "detach_volume",
     tag = "targets",
     params(
         ("name" = String, Path, description = "Name of the target"),
-        ("volume" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")
+        ("volume" = String, Path, description = "Name of the volume or `group@snapshot/volume`, with `/` encoded as `%2F`")
     ),
     responses((status = 204), (status = 404, body = ErrorBody))
 )]
@@ -235,8 +262,11 @@ async fn detach(
 ) -> Result<StatusCode, HttpError> {
     let what = format!("detach volume {volume} from target {name}");
     let target = parse(Name::parse(&name), &what)?;
-    let volume = parse(VolumeName::parse(&volume), &what)?;
-    control.submit(Action::DetachVolume { target, volume }).await?;
+    let action = match volume.contains('@') {
+        true => Action::DetachSnapshot { target, from: parse(SnapshotVolumeName::parse(&volume), &what)? },
+        false => Action::DetachVolume { target, volume: parse(VolumeName::parse(&volume), &what)? },
+    };
+    control.submit(action).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

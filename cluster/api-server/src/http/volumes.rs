@@ -267,6 +267,9 @@ async fn flatten(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Res
 }
 
 /// Delete a volume that is not attached
+///
+/// It also leaves every snapshot that contains it, and a snapshot without volumes is deleted. The last volume deletes its
+/// group, with its schedules. Clones, and backups in repositories, stay.
 #[utoipa::path(
     delete, path = "/v1/volumes/{name}", operation_id = "delete_volume",
     tag = "volumes",

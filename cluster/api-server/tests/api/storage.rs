@@ -196,7 +196,6 @@ fn snapshots_from_creation_to_deletion() {
     expect_error(client.create_snapshot("vm@a"), 4, "with that name");
     expect_error(client.create_snapshot("vm"), 2, "GROUP@SNAPSHOT");
     expect_error(client.create_snapshot("none@a"), 3, "no group none");
-    expect_error(client.delete_volume("vm/boot"), 4, "it is part of these snapshots: vm@a");
     client.create_snapshot("db@x").unwrap();
     client.create_snapshot("vm@b").unwrap();
     let names = |group| {

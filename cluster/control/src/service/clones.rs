@@ -1,7 +1,7 @@
-//! The steps that create a clone.
+//! The steps that create a clone, or attach a snapshot.
 
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Backing, NewClone, NewVolume, NodeId, SnapshotVolumeName, VolumeId,
+    Action, ApiError, ApiErrorKind, Backing, Name, NewClone, NewVolume, NodeId, SnapshotVolumeName, VolumeId,
 };
 use uuid::Uuid;
 
@@ -24,6 +24,22 @@ impl ControlHandle {
         cloned.map_err(|error| ApiError { request, ..error })
     }
 
+    /// Exports `from` through `target`, read-only. `id` is a new UUID for the attachment.
+    pub async fn attach_snapshot(
+        &self,
+        target: Name,
+        from: SnapshotVolumeName,
+        id: VolumeId,
+        nsid: Option<u32>,
+    ) -> Result<Applied, ApiError> {
+        let (state, action) = (self.state(), Action::AttachSnapshot { target, from: from.clone(), id, nsid });
+        let (group, snapshot) =
+            state.find_snapshot(&from.snapshot).map_err(|it| it.into_error(action.describe()))?;
+        // Outside the command queue, because it may take minutes.
+        self.persist_snapshot(group.id, snapshot.id).await.map_err(|it| it.into_error(action.describe()))?;
+        self.submit(action).await
+    }
+
     async fn clone_in_steps(
         &self,
         from: SnapshotVolumeName,
@@ -43,7 +59,8 @@ impl ControlHandle {
             let persisted = self.persist_snapshot(state.groups()[group].id, snapshot.id).await;
             persisted.map_err(|reason| reason.into_error(request))?;
             if is_local {
-                let clone = NewClone { id: new.id, from, name: new.name, is_base: false };
+                let clone =
+                    NewClone { id: new.id, from, name: new.name, is_base: false, read_only: new.read_only };
                 return self.submit(Action::CloneVolume(clone)).await;
             }
             let id = VolumeId(Uuid::new_v5(&new.id.0, b"base"));

@@ -16,6 +16,7 @@ use super::healer::Healer;
 use super::ownership::publish_lease;
 use super::peer::Peers;
 use super::protection::scheduler::run_schedules;
+use super::protection::temporaries::expire_temporaries;
 use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
 use super::security::certificates::{Lifetime, follow_rotations, renew_peer_certificate};
@@ -141,6 +142,7 @@ impl<E: Env> ControlPlane<E> {
                 .or(follow_rotations(replica, Lifetime(config.member.certificate_lifetime)))
                 .or(run_schedules(replica, data_plane.storage()))
                 .or(maintain_block_stores(replica))
+                .or(expire_temporaries(replica))
                 .await {}
         };
         let services = async {

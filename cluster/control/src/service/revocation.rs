@@ -28,6 +28,9 @@ impl Revocation {
         let volumes_of = |target: &Target| target.namespaces.values().copied().collect::<Vec<_>>();
         let volumes: Vec<_> = match action {
             Action::DetachVolume { volume, .. } => state.volume(volume).map(|it| it.id).into_iter().collect(),
+            // The attachment of a snapshot is log-structured.
+            Action::DetachSnapshot { .. } => Vec::new(),
+            Action::DeleteGroup { group, force: true } => state.volumes_of(group).map(|it| it.id).collect(),
             Action::DeleteTarget { target, .. }
             | Action::DenyHost { target, .. }
             | Action::SetAnyHost { target, any_host: false } => {

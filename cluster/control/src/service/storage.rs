@@ -14,7 +14,7 @@
 //! | create a snapshot | `create_snapshot` | `delete_snapshot` | |
 //! | delete a snapshot | | | `delete_snapshot` |
 //! | restore a snapshot | `restore_snapshot` | | |
-//! | clone a volume | `clone_volume` | `delete_volume` | |
+//! | clone a volume, attach a snapshot | `clone_volume` | `delete_volume` | |
 //! | change a group's policy | | | `set_policy` |
 //! | any change of the revision | | | `await_recorded`, first |
 //!
@@ -325,7 +325,7 @@ pub trait Storage {
     /// Durably creates a volume that reads as zeros.
     fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>>;
 
-    /// Deletes a volume of a group that remains. Idempotent.
+    /// Deletes a volume of a group that remains, also from its snapshots. Idempotent.
     fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()>;
 
     /// Deletes the chunks and fences of a group with `lanes` lanes that no longer belong on this node. Idempotent.
@@ -360,8 +360,13 @@ pub trait Storage {
         self.persist_snapshot(group, snapshot)
     }
 
-    /// Durably restores the contents and sizes of the volumes in a snapshot.
-    fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>>;
+    /// Durably restores the contents and sizes of the volumes in a snapshot, or of `only` one.
+    fn restore_snapshot(
+        &self,
+        group: GroupId,
+        snapshot: u64,
+        only: Option<VolumeId>,
+    ) -> LocalBoxFuture<'_, Result<(), Reason>>;
 
     /// Durably creates a clone.
     fn clone_volume(&self, new: LogClone) -> LocalBoxFuture<'_, Result<(), Reason>>;
@@ -406,15 +411,19 @@ pub(super) async fn prepare(
             let group = after.groups()[&snapshot.group].id;
             storage.create_snapshot(group).await.map(|made| *id = Some(made))
         }
-        Action::RestoreSnapshot { snapshot, .. } => match after.find_snapshot(snapshot) {
-            Ok((group, found)) => storage.restore_snapshot(group.id, found.id).await,
-            Err(reason) => Err(reason),
-        },
-        Action::CloneVolume(new) => {
-            let clone = &after.volumes()[&new.id];
+        Action::RestoreSnapshot { snapshot, volume, .. } => {
+            match after.catalog().find_restored(snapshot, volume.as_ref()) {
+                Ok((found, only)) => {
+                    storage.restore_snapshot(after.groups()[&snapshot.group].id, found.id, only).await
+                }
+                Err(reason) => Err(reason),
+            }
+        }
+        Action::CloneVolume(NewClone { id, .. }) | Action::AttachSnapshot { id, .. } => {
+            let clone = &after.volumes()[id];
             let origin = clone.origin.expect("a clone has an origin");
             let group = after.groups()[&clone.group()].id;
-            storage.clone_volume(LogClone { group, origin, volume: new.id, is_base: new.is_base }).await
+            storage.clone_volume(LogClone { group, origin, volume: *id, is_base: clone.is_base() }).await
         }
         _ => Ok(()),
     };
@@ -457,7 +466,9 @@ pub(super) async fn undo(storage: &dyn Storage, state: &State, expected: &State,
         Action::AddDevice(new) if state.local_devices().all(|device| device.id != new.id) => {
             storage.close_device(new.id).await
         }
-        Action::CreateVolume(NewVolume { id, .. }) | Action::CloneVolume(NewClone { id, .. }) => {
+        Action::CreateVolume(NewVolume { id, .. })
+        | Action::CloneVolume(NewClone { id, .. })
+        | Action::AttachSnapshot { id, .. } => {
             let volume = &expected.volumes()[id];
             let group = &expected.groups()[&volume.group()];
             // The tombstones of a group also stand for its first volume.

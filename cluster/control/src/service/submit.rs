@@ -99,7 +99,8 @@ impl<'a, E: Env> Submitter<'a, E> {
             Ok(applied) if applied.events.is_empty() => tracing::debug!(request, "nothing to change"),
             // Every checkpoint submits a lane update, and usage reports may follow.
             Ok(applied)
-                if ["update_lane", "report_usage", "mirror_step", "report_operation"].contains(&label) =>
+                if ["update_lane", "report_usage", "mirror_step", "report_operation", "temporaries"]
+                    .contains(&label) =>
             {
                 tracing::debug!(request, change = applied.state.applied(), "control state changed");
             }

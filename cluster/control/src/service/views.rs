@@ -67,7 +67,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
     let mut groups = std::collections::BTreeMap::new();
     for (nsid, id) in &target.namespaces {
         let volume = &state.volumes()[id];
-        let (group, name) = (volume.group(), volume.name.to_string());
+        let (group, name) = (volume.group(), state.catalog().exported_name(volume));
         namespaces.push(NamespaceView {
             nsid: *nsid,
             volume: name,

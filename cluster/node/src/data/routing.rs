@@ -224,7 +224,7 @@ impl<P: Platform> Routing<P> {
         let limits = Limits { volume_bytes: limits.volume_bytes.div_ceil(stripes.parts()), ..*limits };
         let branch = |key| {
             let handle = Forwarded::new(env.clone(), *boot, Rc::clone(hosts), key, info, limits);
-            if !volume.is_base() {
+            if !volume.is_parent() {
                 handle.set_access_lease(access_lease.clone());
             }
             Branch::<P> { key, handle, route: Cell::new(None) }

@@ -98,7 +98,7 @@ impl VolumeSpec {
             ),
             group_epoch: group.has_lanes().then_some(group.epoch),
             parent: volume.parent.map(|base| VolumeId(base.0)),
-            is_base: volume.is_base(),
+            is_base: volume.is_parent(),
         })
     }
 }

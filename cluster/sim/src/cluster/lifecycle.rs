@@ -188,7 +188,9 @@ pub fn restore_and_deletion(test: &str, seed: u64) -> Measured {
             gateway.state().is_some_and(|it| it.node_name(it.groups()[&target].owner) != owner.name.as_str())
         })
         .await;
-        script.submit(Action::RestoreSnapshot { snapshot: snapshot.clone(), force: false }).await;
+        script
+            .submit(Action::RestoreSnapshot { snapshot: snapshot.clone(), volume: None, force: false })
+            .await;
         script
             .submit(Action::AttachVolume { target: target.clone(), volume: volume.clone(), nsid: Some(1) })
             .await;

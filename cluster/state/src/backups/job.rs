@@ -113,6 +113,13 @@ impl Backups {
     /// Records the outcome of a job in the series of its group.
     pub(crate) fn record_end(&mut self, catalog: &Catalog, operation: &Operation, job: &BackupJob) {
         let (Some(group), report) = (job.task.source(), &operation.report) else { return };
+        // The group may have been deleted during the job.
+        if catalog
+            .group_by_id(group)
+            .is_none_or(|(name, _)| catalog.visible_volumes_of(name).next().is_none())
+        {
+            return;
+        }
         // A backup protects the data as of its snapshot, however long the upload took.
         let snapshot =
             catalog.group_by_id(group).and_then(|(_, group)| group.snapshot(job.snapshot.as_ref()?));

@@ -210,6 +210,14 @@ impl Backups {
         Ok(old)
     }
 
+    /// Drops the schedules and the records of a deleted group. Its backups stay in their repositories.
+    pub(crate) fn forget_group(&mut self, group: GroupId) {
+        let with_series = self.repositories.iter().filter(|(_, it)| it.series.contains_key(&group));
+        for name in with_series.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            self.repositories.get_mut(&name).expect("listed above").series.remove(&group);
+        }
+    }
+
     /// Changes a series. Also drops those of deleted groups, once they are the majority.
     fn update_series(
         &mut self,

@@ -36,7 +36,7 @@ impl Catalog {
     pub fn base_of<'a>(&'a self, from: &'a SnapshotVolumeName) -> Option<&'a Volume> {
         let (snapshot, source) = self.find_in_snapshot(from).ok()?;
         let origin = Some(Origin { snapshot: snapshot.id, volume: source.id });
-        self.volumes_of(&from.snapshot.group).find(|volume| volume.is_base() && volume.origin == origin)
+        self.volumes_of(&from.snapshot.group).find(|volume| volume.is_parent() && volume.origin == origin)
     }
 
     /// Returns the volumes that inherit from `base`.
@@ -73,11 +73,22 @@ impl Catalog {
         groups
     }
 
-    /// Returns the bases of `node` that have neither a snapshot nor a clone any more. They never get a clone
-    /// again.
+    /// Returns the name under which a target lists `volume`: `group@snapshot/volume` for the attachment of a snapshot.
+    pub fn exported_name(&self, volume: &Volume) -> String {
+        let source =
+            volume.origin.filter(|_| volume.is_attachment).and_then(|it| self.volumes.get(&it.volume));
+        match (&volume.base_of, source) {
+            (Some(snapshot), Some(source)) => {
+                format!("{}@{snapshot}/{}", volume.group(), name_in_group(&source.name))
+            }
+            _ => volume.name.to_string(),
+        }
+    }
+
+    /// Returns the bases of `node` that have no clone and never get one, including all attachments of snapshots.
     pub fn unused_bases(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
         let bases = self.index.bases.get(&node).map(|id| &self.volumes[id]);
-        bases.filter(|base| !self.has_origin(base) && self.index.children.count(&base.id) == 0)
+        bases.filter(|base| !self.is_clonable(base) && self.index.children.count(&base.id) == 0)
     }
 
     /// Returns true if `node` has a base.
@@ -85,16 +96,19 @@ impl Catalog {
         self.index.bases.count(&node) > 0
     }
 
-    /// Returns true if `volume` is a clone of a snapshot of its own group that still exists.
-    fn has_origin(&self, volume: &Volume) -> bool {
+    /// Returns true if `volume` is a base for clones, and its origin is still in an existing snapshot.
+    fn is_clonable(&self, volume: &Volume) -> bool {
         let snapshots = &self.groups[&volume.group()].snapshots;
-        volume.origin.is_some_and(|origin| snapshots.contains_key(&origin.snapshot))
+        let exists = |origin: Origin| {
+            snapshots.get(&origin.snapshot).is_some_and(|it| it.volumes.contains_key(&origin.volume))
+        };
+        volume.is_parent() && volume.origin.is_some_and(exists)
     }
 
     /// Checks that a new volume can inherit from its parent, if it has one.
     pub(super) fn check_parent(&self, new: &NewVolume) -> Result<(), Reason> {
         let Some(parent) = new.parent else { return Ok(()) };
-        let Some(base) = self.volumes.get(&parent).filter(|it| it.is_base() && self.has_origin(it)) else {
+        let Some(base) = self.volumes.get(&parent).filter(|it| self.is_clonable(it)) else {
             return Err(Reason::new(ApiErrorKind::NotFound, "its snapshot has been deleted"));
         };
         if new.backing != (Backing::Log { thick: false })
@@ -118,7 +132,7 @@ impl Catalog {
             let cause = format!("it holds the shared data of these clones: {}", list_names(clones));
             return Err(Reason::new(ApiErrorKind::InUse, cause).hint("delete or flatten them first"));
         }
-        if volume.is_base() && self.has_origin(volume) {
+        if self.is_clonable(volume) {
             return Err(Reason::new(ApiErrorKind::InUse, "it is deleted together with its snapshot"));
         }
         Ok(())
@@ -126,6 +140,20 @@ impl Catalog {
 
     /// Adds a clone or a base to the group of its snapshot.
     pub(crate) fn clone_volume(&mut self, tombstones: &Tombstones, new: &NewClone, time_ms: u64) -> Outcome {
+        if new.is_base && self.base_of(&new.from).is_some() {
+            return Ok(Vec::new());
+        }
+        self.add_clone(tombstones, new, false, time_ms)
+    }
+
+    /// Adds a clone, a base or the attachment of a snapshot, even if its source has a base.
+    pub(crate) fn add_clone(
+        &mut self,
+        tombstones: &Tombstones,
+        new: &NewClone,
+        is_attachment: bool,
+        time_ms: u64,
+    ) -> Outcome {
         let (snapshot, source) = self.find_in_snapshot(&new.from)?;
         let group = &new.from.snapshot.group;
         if new.name.group() != *group {
@@ -135,9 +163,6 @@ impl Catalog {
             )
             .hint(format!("name it {group}/{}", name_in_group(&new.name))));
         }
-        if new.is_base && self.base_of(&new.from).is_some() {
-            return Ok(Vec::new());
-        }
         self.check_new(tombstones, new.id, &new.name)?;
         let clone = Volume {
             id: new.id,
@@ -146,12 +171,13 @@ impl Catalog {
             block_size_bytes: source.block_size_bytes,
             // The origin's reservation covers the shared blocks, but not the clone's own writes.
             backing: Backing::Log { thick: false },
-            read_only: new.is_base,
+            read_only: new.is_base || new.read_only,
             created_ms: time_ms,
             reservation: None,
             origin: Some(Origin { snapshot: snapshot.id, volume: source.id }),
             parent: source.parent,
             base_of: new.is_base.then(|| snapshot.name.clone()),
+            is_attachment,
             limits: QosLimits::default(),
             failure: None,
             identity: crate::DiskIdentity::default(),
@@ -170,20 +196,19 @@ impl Catalog {
     pub(crate) fn check_clones(&self) -> Result<(), String> {
         for volume in self.volumes.values() {
             let (name, is_clone) = (&volume.name, volume.origin.is_some() || volume.parent.is_some());
-            let snapshots = &self.groups[&volume.group()].snapshots;
-            // A clone may outlive its snapshot.
-            let has_source = |origin: Origin| {
-                snapshots.get(&origin.snapshot).is_none_or(|it| it.volumes.contains_key(&origin.volume))
-            };
-            ensure(volume.origin.is_none_or(has_source) && (!is_clone || volume.backing.is_log()), || {
-                format!("volume {name} is a clone whose origin does not exist")
+            // A clone may outlive its snapshot and its source, so its origin need not exist.
+            ensure(!is_clone || volume.backing.is_log(), || {
+                format!("the clone {name} is not log-structured")
             })?;
-            let is_base = |id| self.volumes.get(&id).is_some_and(Volume::is_base);
+            let is_base = |id| self.volumes.get(&id).is_some_and(Volume::is_parent);
             ensure(volume.parent.is_none_or(is_base), || {
                 format!("the parent of volume {name} is not a base")
             })?;
             ensure(self.ancestors_of(volume).nth(ANCESTORS_MAX).is_none(), || {
                 format!("volume {name} has too many ancestors")
+            })?;
+            ensure(!volume.is_attachment || volume.is_base(), || {
+                format!("the attachment {name} has no snapshot")
             })?;
             let is_immutable = || volume.read_only && volume.origin.is_some();
             ensure(!volume.is_base() || is_immutable(), || format!("the base {name} can change"))?;

@@ -54,6 +54,7 @@ impl Catalog {
                 origin: None,
                 parent: None,
                 base_of: None,
+                is_attachment: false,
                 limits: Default::default(),
                 failure: None,
                 identity: Default::default(),

@@ -134,6 +134,9 @@ impl Catalog {
             | Action::RenameVolume { volume, .. }
             | Action::ResizeVolume { volume, .. }
             | Action::SetVolumeLimits { volume, .. } => Some(volume.group()),
+            Action::AttachSnapshot { from, .. } => Some(from.snapshot.group.clone()),
+            Action::DeleteGroup { group, .. } => Some(group.clone()),
+            Action::Temporaries { group, step, .. } => step.is_final().then(|| group.clone()),
             Action::CloneVolume(new) => Some(new.from.snapshot.group.clone()),
             Action::CreateSnapshot { snapshot, .. }
             | Action::DeleteSnapshot { snapshot }

@@ -1,11 +1,13 @@
 //! Snapshots and their schedules.
 
+use std::collections::BTreeSet;
+
 use super::Catalog;
 use crate::error::{list_names, not_found};
 use crate::tombstones::Tombstones;
 use crate::{
     ApiErrorKind, Event, Group, Name, NodeId, Reason, RecoveryPoint, SNAPSHOTS_PER_GROUP_MAX, Schedule,
-    Snapshot, SnapshotName, SnapshotVolumeName, Volume, name_in_group,
+    Snapshot, SnapshotName, SnapshotVolumeName, Volume, VolumeId, name_in_group,
 };
 
 impl Catalog {
@@ -75,15 +77,35 @@ impl Catalog {
         Ok(())
     }
 
-    /// Checks that no snapshot prevents the deletion of `volume`.
-    pub(crate) fn check_in_no_snapshot(&self, volume: &Volume) -> Result<(), Reason> {
-        let group = volume.group();
-        let snapshots = self.groups[&group].snapshots_of(volume.id);
-        let names: Vec<String> = snapshots.map(|snapshot| format!("{group}@{}", snapshot.name)).collect();
-        let Some(first) = names.first() else { return Ok(()) };
-        let hint = format!("delete them first: ashlar snapshot delete {first}");
-        Err(Reason::new(ApiErrorKind::InUse, format!("it is part of these snapshots: {}", list_names(names)))
-            .hint(hint))
+    /// Removes `volumes` from the snapshots of the group `name`, and deletes those that become empty.
+    pub(crate) fn remove_from_snapshots(&mut self, name: &Name, volumes: &[VolumeId]) -> Vec<Event> {
+        let (volumes, mut emptied): (BTreeSet<_>, _) = (volumes.iter().collect(), Vec::new());
+        self.update_group(name, |group| {
+            for (id, snapshot) in &group.snapshots.clone() {
+                match snapshot.volumes.keys().filter(|it| volumes.contains(it)).count() {
+                    0 => {}
+                    count if count == snapshot.volumes.len() => emptied.push(*id),
+                    _ => group
+                        .snapshots
+                        .get_mut(id)
+                        .expect("it is listed")
+                        .volumes
+                        .retain(|it, _| !volumes.contains(it)),
+                }
+            }
+        });
+        emptied.into_iter().map(|id| self.remove_snapshot(name, id)).collect()
+    }
+
+    /// Looks up the snapshot `name`, and the volume in it if a restore is limited to `only` one.
+    pub fn find_restored(
+        &self,
+        name: &SnapshotName,
+        only: Option<&Name>,
+    ) -> Result<(&Snapshot, Option<VolumeId>), Reason> {
+        let Some(volume) = only.cloned() else { return Ok((self.find_snapshot(name)?.1, None)) };
+        let from = SnapshotVolumeName { snapshot: name.clone(), volume: Some(volume) };
+        self.find_in_snapshot(&from).map(|(snapshot, volume)| (snapshot, Some(volume.id)))
     }
 
     /// Checks that the snapshot `name` can be added with the number `id` from the engine, and returns that number.
@@ -142,13 +164,13 @@ impl Catalog {
         Event::SnapshotDeleted { group: name.clone(), group_id: self.groups[name].id, snapshot: id }
     }
 
-    /// Returns the volumes of the snapshot `id` of the group `name` to their sizes in it.
-    pub(crate) fn roll_back(&mut self, name: &Name, id: u64) -> Event {
-        let volumes = self.groups[name].snapshots[&id].volumes.clone();
-        for (volume, size_bytes) in &volumes {
-            self.update_volume(*volume, |volume| volume.size_bytes = *size_bytes);
+    /// Returns `volumes` to their sizes in the snapshot `id` of the group `name`.
+    pub(crate) fn roll_back(&mut self, name: &Name, id: u64, volumes: Vec<VolumeId>) -> Event {
+        for volume in &volumes {
+            let size_bytes = self.groups[name].snapshots[&id].volumes[volume];
+            self.update_volume(*volume, |volume| volume.size_bytes = size_bytes);
         }
-        Event::SnapshotRestored { group: name.clone(), snapshot: id, volumes: volumes.into_keys().collect() }
+        Event::SnapshotRestored { group: name.clone(), snapshot: id, volumes }
     }
 
     /// Returns the groups that have a schedule, ordered by owner and then by name.

@@ -135,6 +135,7 @@ impl Catalog {
             origin: None,
             parent: new.parent,
             base_of: None,
+            is_attachment: false,
             limits: new.limits,
             failure: None,
             identity: new.identity.clone(),

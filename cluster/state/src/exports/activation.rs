@@ -149,7 +149,7 @@ impl<'a> Activation<'a> {
         if self.exports.targets[target].nsid_of(volume.id).is_some() {
             return true;
         }
-        let outcome = self.exports.attach_volume(self.site.catalog, target, &volume.name, Some(nsid));
+        let outcome = self.exports.attach_volume(self.site.catalog, target, volume, Some(nsid));
         self.step(&format!("attach volume {} to target {target}", volume.name), outcome)
     }
 

@@ -12,7 +12,7 @@ use crate::model::event::Outcome;
 use crate::model::export::target::serial;
 use crate::{
     Access, ApiErrorKind, Backing, DISCOVERY_NQN, Event, Iqn, LISTEN_PER_TARGET_MAX, Map,
-    NAMESPACES_PER_TARGET_MAX, Name, NewTarget, Nqn, Reason, TARGETS_MAX, Target, TlsPolicy, VolumeName,
+    NAMESPACES_PER_TARGET_MAX, Name, NewTarget, Nqn, Reason, TARGETS_MAX, Target, TlsPolicy, Volume,
 };
 
 /// Maximum number of deleted targets that are remembered.
@@ -121,7 +121,7 @@ impl Exports {
     ) -> Outcome {
         let target = self.find_target(name)?;
         if !force && let Some(volume) = target.namespaces.values().next() {
-            let volume = &catalog.volumes()[volume].name;
+            let volume = catalog.exported_name(&catalog.volumes()[volume]);
             let others = target.namespaces.len() - 1;
             let which = if others == 0 {
                 format!("volume {volume} is")
@@ -170,10 +170,10 @@ impl Exports {
         &mut self,
         catalog: &Catalog,
         target_name: &Name,
-        name: &VolumeName,
+        volume: &Volume,
         nsid: Option<u32>,
     ) -> Outcome {
-        let volume = catalog.find_volume(name)?.id;
+        let (name, volume) = (&volume.name, volume.id);
         let target = self.find_target(target_name)?;
         if let Some(present) = target.nsid_of(volume) {
             return if nsid.is_none_or(|wanted| wanted == present) {
@@ -198,7 +198,7 @@ impl Exports {
             }
             Some(wanted) => {
                 if let Some(other) = target.namespaces.get(&wanted) {
-                    let other = &catalog.volumes()[other].name;
+                    let other = catalog.exported_name(&catalog.volumes()[other]);
                     return Err(Reason::new(
                         ApiErrorKind::InUse,
                         format!("namespace ID {wanted} is used by volume {other}"),
@@ -231,9 +231,9 @@ impl Exports {
         &mut self,
         catalog: &Catalog,
         target_name: &Name,
-        name: &VolumeName,
+        volume: &Volume,
     ) -> Outcome {
-        let volume = catalog.find_volume(name)?.id;
+        let (name, volume) = (&volume.name, volume.id);
         let Some(nsid) = self.find_target(target_name)?.nsid_of(volume) else {
             return Err(Reason::new(
                 ApiErrorKind::NotFound,

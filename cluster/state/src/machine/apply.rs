@@ -153,6 +153,9 @@ impl State {
                 let is_new = |target: &&Target| volume.is_some_and(|id| target.nsid_of(id).is_none());
                 *nsid = self.exports.targets().get(target).filter(is_new).and_then(Target::next_nsid);
             }
+            Action::AttachSnapshot { target, nsid: nsid @ None, .. } => {
+                *nsid = self.exports.targets().get(target).and_then(Target::next_nsid);
+            }
             Action::SetReservation { volume, generation: generation @ 0, .. } => {
                 let saved = self.catalog.volumes().get(volume).and_then(|volume| volume.reservation.as_ref());
                 *generation = saved.map_or(0, |saved| saved.generation).saturating_add(1);
@@ -245,10 +248,13 @@ impl State {
             Action::SetVolumeLimits { volume, change } => self.catalog.set_volume_limits(volume, change),
             Action::CreateSnapshot { snapshot, id } => self.create_snapshot(snapshot, *id, time_ms),
             Action::DeleteSnapshot { snapshot } => self.delete_snapshot(snapshot),
-            Action::RestoreSnapshot { snapshot, force } => self.restore_snapshot(snapshot, *force),
+            Action::RestoreSnapshot { snapshot, volume, force } => {
+                self.restore_snapshot(snapshot, volume.as_ref(), *force)
+            }
             Action::Schedule { group, step } => self.apply_schedule(group, step, time_ms),
 
             // Commands for groups and their placement.
+            Action::DeleteGroup { group, force } => self.destroy_group(group, *force),
             Action::RenameGroup { group, to } => self.rename_group(group, to),
             Action::SetGroupLabels { group, labels } => {
                 self.mirrors.check_own_labels(group).and_then(|()| self.catalog.change_labels(group, labels))
@@ -292,11 +298,15 @@ impl State {
                 self.exports.delete_target(&self.catalog, self.applied, target, *force)
             }
             Action::AttachVolume { target, volume, nsid } => {
-                self.exports.attach_volume(&self.catalog, target, volume, *nsid)
+                self.exports.attach_volume(&self.catalog, target, self.catalog.find_volume(volume)?, *nsid)
             }
             Action::DetachVolume { target, volume } => {
-                self.exports.detach_volume(&self.catalog, target, volume)
+                self.exports.detach_volume(&self.catalog, target, self.catalog.find_volume(volume)?)
             }
+            Action::AttachSnapshot { target, from, id, nsid } => {
+                self.attach_snapshot(target, &crate::NewClone::base(*id, from.clone()), *nsid, time_ms)
+            }
+            Action::DetachSnapshot { target, from } => self.detach_snapshot(target, from),
             Action::SetAnaState { target, group, state } => {
                 self.exports.set_ana_state(&self.catalog, target, group, *state)
             }
@@ -325,6 +335,7 @@ impl State {
             Action::MasterKey(action) => self.apply_key_action(action, time_ms),
             Action::Rotation(action) => self.apply_rotation(action, time_ms),
             Action::Mirror(action) => self.apply_mirror(action, time_ms),
+            Action::Temporaries { group, tag, step } => self.apply_temporaries(group, tag, *step, time_ms),
             Action::Recovery(action) => self.apply_recovery(action, time_ms),
             #[cfg(any(test, feature = "testing"))]
             Action::Announce { message } => {

@@ -19,6 +19,7 @@ pub(super) fn is_destructive(action: &Action) -> bool {
     matches!(
         action.without_session(),
         Action::DeleteVolume { .. }
+            | Action::DeleteGroup { .. }
             | Action::DeleteSnapshot { .. }
             | Action::RestoreSnapshot { .. }
             | Action::ResizeVolume { allow_shrink: true, .. }

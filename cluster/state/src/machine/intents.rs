@@ -91,10 +91,12 @@ impl State {
         let may_invalidate = matches!(
             action,
             Action::AttachVolume { .. }
+                | Action::DeleteGroup { .. }
                 | Action::DeleteSnapshot { .. }
                 | Action::DeleteVolume { .. }
                 | Action::RenameGroup { .. }
                 | Action::RenameVolume { .. }
+                | Action::Temporaries { .. }
         );
         let is_busy = || {
             self.catalog
@@ -315,6 +317,7 @@ impl State {
             .map(|it| it.id);
         let tombstone = match action {
             Action::AddDevice(new) => Tombstone::Device { device: new.id },
+            Action::AttachSnapshot { id, .. } => Tombstone::Volume { group: group?, volume: *id },
             Action::CloneVolume(new) => Tombstone::Volume { group: group?, volume: new.id },
             Action::CreateSnapshot { .. } => Tombstone::UnlistedSnapshots { group: group? },
             Action::CreateVolume(new) if new.backing.is_log() => {

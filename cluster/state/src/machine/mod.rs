@@ -85,6 +85,8 @@ pub struct State {
     pub(crate) mirrors: Mirrors,
     pub(crate) backups: Backups,
     pub(crate) projects: Projects,
+    /// The sets of temporary objects, by tag.
+    temporaries: crate::Map<crate::Name, crate::Temporaries>,
 }
 
 /// The node from which a state is seen. It is not replicated, so it does not affect equality.

@@ -9,8 +9,9 @@ use crate::exports::activation::Site;
 use crate::model::event::Outcome;
 use crate::{
     Action, ApiErrorKind, BackupAction, BackupJob, BackupProblems, BackupTask, Event, ExportChange,
-    ImportAction, ImportPurpose, MirrorAction, MirrorChange, MirrorRole, Name, Operation, OperationKind,
-    OperationState, ProjectName, Reason, Schedule, ScheduleAction, Severity, Snapshot, SnapshotName, Volume,
+    ImportAction, ImportPurpose, Map, MirrorAction, MirrorChange, MirrorRole, Name, Operation, OperationKind,
+    OperationState, ProjectName, Reason, Schedule, ScheduleAction, Severity, Snapshot, SnapshotName,
+    Temporaries, TemporariesStep, Volume, VolumeName,
 };
 
 /// Maximum number of snapshots that one action deletes. The owner's intents wait while it releases them.
@@ -22,7 +23,13 @@ impl State {
         // A hold is derived from the records of its feature, so it cannot outlive them.
         let id = self.catalog.groups().get(group).map(|group| group.id);
         let job = id.and_then(|id| Backups::holder_of(&self.operations, id, snapshot));
-        job.or_else(|| self.mirrors.holder_of(group, snapshot))
+        let target = || {
+            let (target, _) = self
+                .attached_snapshots(group)
+                .find(|(_, it)| it.origin.is_some_and(|it| it.snapshot == snapshot.id))?;
+            Some(format!("target {target}, to which it is attached"))
+        };
+        job.or_else(|| self.mirrors.holder_of(group, snapshot)).or_else(target)
     }
 
     pub(super) fn check_not_held(&self, group: &Name, snapshot: &Snapshot) -> Result<(), Reason> {
@@ -107,7 +114,7 @@ impl State {
     }
 
     /// Returns true if an operator may not apply `action` to an importing group. Bases are exempt, because they
-    /// belong to the clones in other groups.
+    /// belong to the clones in other groups, or to attached snapshots.
     fn conflicts_with_import(&self, action: &Action) -> bool {
         match action {
             Action::CloneVolume(new) => !new.is_base,
@@ -116,6 +123,7 @@ impl State {
             Action::DeleteVolume { volume } => !self.catalog.volume(volume).is_some_and(Volume::is_base),
             Action::AttachVolume { .. }
             | Action::CreateVolume(_)
+            | Action::DeleteGroup { .. }
             | Action::FlattenVolume { .. }
             | Action::RenameGroup { .. }
             | Action::RenameVolume { .. } => true,
@@ -211,8 +219,9 @@ impl State {
     }
 
     /// Suspends all imports and mirrors after a rollback of the control state.
-    pub(super) fn suspend_imports(&mut self) -> Vec<Event> {
+    pub(crate) fn suspend_imports(&mut self) -> Vec<Event> {
         self.mirrors.suspend_all();
+        self.forget_temporaries();
         let mut events = self.imports.suspend_all();
         for group in self.mirrors.all().clone().keys() {
             // No transfer begins or ends, so the time is not used.
@@ -437,6 +446,123 @@ fn not_allowed() -> Reason {
     Reason::new(ApiErrorKind::Invalid, "an import cannot make this change")
 }
 
+const TEMPORARY_SETS_MAX: usize = 4096;
+
+const LIFETIME_SECONDS: std::ops::RangeInclusive<u32> = 1..=86_400;
+
+/// The [sets of temporary objects](Temporaries).
+impl State {
+    /// Returns the sets of temporary objects by tag.
+    pub fn temporaries(&self) -> &Map<Name, Temporaries> {
+        &self.temporaries
+    }
+
+    pub(super) fn apply_temporaries(
+        &mut self,
+        group: &Name,
+        tag: &Name,
+        step: TemporariesStep,
+        time_ms: u64,
+    ) -> Outcome {
+        let volume = check_tag(group, tag)?;
+        let current = self.temporaries.get(tag).cloned();
+        if current.as_ref().is_some_and(|it| it.group != *group) {
+            return Err(tag_in_use());
+        }
+        match (step, current) {
+            (TemporariesStep::Begin { lifetime_seconds }, None) => {
+                self.check_new_temporaries(tag, &volume, lifetime_seconds)?;
+                self.temporaries
+                    .insert(tag.clone(), Temporaries { group: group.clone(), lifetime_seconds, renewals: 0 });
+                Ok(vec![Event::TemporariesChanged])
+            }
+            (TemporariesStep::Begin { .. }, Some(_)) => Err(tag_in_use()),
+            (TemporariesStep::Renew, Some(set)) => {
+                self.temporaries
+                    .insert(tag.clone(), Temporaries { renewals: set.renewals.wrapping_add(1), ..set });
+                Ok(vec![Event::TemporariesChanged])
+            }
+            (TemporariesStep::Renew, None) => Err(Reason::new(ApiErrorKind::NotFound, "they have expired")),
+            (TemporariesStep::End { keep_volume }, _) => {
+                Ok(self.delete_temporaries(tag, &volume, keep_volume))
+            }
+            (TemporariesStep::Expire { renewals }, Some(set)) if set.renewals == renewals => {
+                let message = format!(
+                    "the temporary objects of {tag} were deleted, because its client was silent for {} s",
+                    set.lifetime_seconds
+                );
+                self.log(Severity::Warning, "temporaries_expired", message, time_ms);
+                Ok(self.delete_temporaries(tag, &volume, false))
+            }
+            (TemporariesStep::Expire { .. }, _) => Ok(Vec::new()),
+        }
+    }
+
+    /// Checks that a new set fits, and would adopt no existing object.
+    fn check_new_temporaries(
+        &self,
+        tag: &Name,
+        volume: &VolumeName,
+        lifetime_seconds: u32,
+    ) -> Result<(), Reason> {
+        if !LIFETIME_SECONDS.contains(&lifetime_seconds) {
+            return Err(Reason::new(ApiErrorKind::Invalid, "their lifetime must be from 1 s to 1 day"));
+        }
+        if self.temporaries.len() >= TEMPORARY_SETS_MAX {
+            return Err(Reason::new(
+                ApiErrorKind::Limit,
+                format!("{TEMPORARY_SETS_MAX} imports and exports are in progress"),
+            ));
+        }
+        let is_used = self.exports.targets().contains_key(tag)
+            || self.exports.hosts().contains_key(tag)
+            || self.catalog.volume(volume).is_some()
+            || self.catalog.groups().get(&volume.group()).is_some_and(|it| it.snapshot(tag).is_some());
+        if is_used { Err(tag_in_use()) } else { Ok(()) }
+    }
+
+    /// Deletes a set with its objects. One that an operator has put to another use refuses that, and stays.
+    fn delete_temporaries(&mut self, tag: &Name, volume: &VolumeName, keep_volume: bool) -> Vec<Event> {
+        let (group, mut events) = (volume.group(), Vec::new());
+        if self.temporaries.remove(tag).is_some() {
+            // The devices then reveal an earlier copy of the state, in which the set would expire.
+            self.history.revise();
+            events.push(Event::TemporariesChanged);
+        }
+        events.extend(self.exports.delete_target(&self.catalog, self.applied, tag, true).unwrap_or_default());
+        events.extend(self.exports.delete_host(tag).unwrap_or_default());
+        if self.imports.get(&group).is_none() {
+            let snapshot = SnapshotName { group, snapshot: tag.clone() };
+            events.extend(self.delete_snapshot(&snapshot).unwrap_or_default());
+            if !keep_volume {
+                events.extend(self.delete_volume(volume).unwrap_or_default());
+            }
+        }
+        events
+    }
+
+    /// Drops all sets after a rollback of the control state, and leaves their objects. In the lost history, a
+    /// temporary volume may have become an ordinary one.
+    fn forget_temporaries(&mut self) {
+        self.temporaries = Map::default();
+    }
+}
+
+/// Checks that `tag` names only objects of the project of `group`, and returns the name of its volume.
+fn check_tag(group: &Name, tag: &Name) -> Result<VolumeName, Reason> {
+    let prefix = Temporaries::tag_prefix(group);
+    if tag.as_str().strip_prefix(prefix).is_none_or(|rest| rest.contains('.')) {
+        let cause = format!("the tag must begin with \"{prefix}\", and have no further dot");
+        return Err(Reason::new(ApiErrorKind::Invalid, cause));
+    }
+    Temporaries::volume_name(group, tag)
+        .map_err(|error| Reason::new(ApiErrorKind::Invalid, error.to_string()))
+}
+
+fn tag_in_use() -> Reason {
+    Reason::new(ApiErrorKind::Exists, "that name is in use").hint("choose a random one")
+}
+
 #[cfg(test)]
 mod tests {
     use std::ops::RangeInclusive;
@@ -512,7 +638,7 @@ mod tests {
     fn pruning_waits_for_intents_and_imports() {
         let mut state = scheduled(1, 1..=2);
         let snapshot = snapshot_name("v1@auto-19700101T010000Z");
-        submit(&mut state, N1, Action::RestoreSnapshot { snapshot, force: false }).unwrap();
+        submit(&mut state, N1, Action::RestoreSnapshot { snapshot, volume: None, force: false }).unwrap();
         assert_eq!(prune(&mut state), [1, 2]);
         finish_all(&mut state);
         assert_eq!(prune(&mut state.clone()), [2]);

@@ -392,11 +392,12 @@ impl State {
         self.catalog.visible_volumes_of(group)
     }
 
-    /// Returns the local node's bases that have neither a snapshot nor a clone any more. They never get a clone
-    /// again.
+    /// Returns the local node's bases that have neither a snapshot nor a clone any more, and the attachments of
+    /// snapshots that have been detached. They are never used again.
     pub fn unused_bases(&self) -> impl Iterator<Item = &Volume> {
         // A group that a recovered state lacks may be a clone.
-        let mut bases = self.catalog.unused_bases(self.local_node()).peekable();
+        let bases = self.catalog.unused_bases(self.local_node());
+        let mut bases = bases.filter(|it| self.exports.attachments(it.id).is_empty()).peekable();
         let are_known = bases.peek().is_some() && self.lists_all_groups();
         bases.filter(move |_| are_known)
     }

@@ -350,7 +350,8 @@ impl State {
         let is_wanted = |volume: &VolumeId| self.tombstones.check_not_deleted(volume.0).is_ok();
         unlisted.volumes.retain(|volume, _| is_wanted(volume));
         unlisted.snapshots.retain(|id, volumes| {
-            !self.tombstones.is_deleted_snapshot(group, *id) && volumes.keys().all(is_wanted)
+            volumes.retain(|volume, _| is_wanted(volume));
+            !self.tombstones.is_deleted_snapshot(group, *id) && !volumes.is_empty()
         });
         let mut events = self.catalog.list_found(&name, &unlisted, time_ms)?;
         if !events.is_empty() {

@@ -13,7 +13,8 @@ use crate::model::storage::volume::check_backing;
 use crate::placer::new_group::Plan;
 use crate::{
     Action, ApiErrorKind, Backing, DedupRole, Device, DeviceState, DiskIdentity, Event, Group, Name,
-    NewDevice, NewVolume, NodeId, OperationKind, Reason, SnapshotName, VolumeId, VolumeName,
+    NewClone, NewDevice, NewVolume, NodeId, OperationKind, Origin, Reason, SnapshotName, SnapshotVolumeName,
+    Volume, VolumeId, VolumeName,
 };
 
 impl State {
@@ -228,45 +229,50 @@ impl State {
         Ok(events)
     }
 
-    /// Deletes a volume, unless a clone, a target, a mirror or a snapshot needs it. The last one deletes its
-    /// group.
-    pub(super) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
-        let volume = self.catalog.volume(name).map_or_else(|| self.catalog.find_volume(name), Ok)?;
-        let id = volume.id;
-        self.catalog.check_unused_base(volume)?;
-        if let Some((target, _)) = self.exports.attachments(id).first() {
-            return Err(Reason::new(ApiErrorKind::InUse, format!("it is attached to target {target}"))
-                .hint(format!("ashlar target detach {target} {name}")));
+    /// Exports a volume of a snapshot, through a hidden clone that lasts as long as the attachment.
+    pub(super) fn attach_snapshot(
+        &mut self,
+        target: &Name,
+        new: &NewClone,
+        nsid: Option<u32>,
+        time_ms: u64,
+    ) -> Outcome {
+        let (snapshot, source) = self.catalog.find_in_snapshot(&new.from)?;
+        let origin = Some(Origin { snapshot: snapshot.id, volume: source.id });
+        if self.attached_snapshots(&source.group()).any(|(to, it)| to == target && it.origin == origin) {
+            return Err(Reason::new(ApiErrorKind::Exists, "it is already attached"));
         }
-        if self.catalog.visible_volumes_of(&name.group()).all(|other| other.id == id) {
-            self.mirrors.check_not_primary(&name.group())?;
-        }
-        self.catalog.check_in_no_snapshot(&self.catalog.volumes()[&id])?;
-        let volume = self.catalog.remove_volume(id);
-        let group = name.group();
-        let group_id = self.catalog.groups()[&group].id;
-        let mut events = vec![Event::VolumeDeleted { volume: Box::new(volume), group_id }];
-        if self.catalog.volumes_of(&group).next().is_none() {
-            events.extend(self.delete_group(&group));
-            events.extend(self.fail_waiting_intents(&group, "its group was deleted"));
-        }
-        events.extend(self.hide_group_if_deleted(&group));
+        let mut catalog = self.catalog.clone();
+        let mut events = catalog.add_clone(&self.tombstones, new, true, time_ms)?;
+        events.extend(self.exports.attach_volume(&catalog, target, &catalog.volumes()[&new.id], nsid)?);
+        self.catalog = catalog;
         Ok(events)
     }
 
-    /// Frees the name of a group that has only bases left.
-    fn hide_group_if_deleted(&mut self, name: &Name) -> Vec<Event> {
-        let Some(group) = self.catalog.groups().get(name) else { return Vec::new() };
-        if self.catalog.visible_volumes_of(name).next().is_some() {
-            return Vec::new();
+    /// Ends the attachment of a volume of a snapshot. Its owner then deletes it as an unused base.
+    pub(super) fn detach_snapshot(&mut self, target: &Name, from: &SnapshotVolumeName) -> Outcome {
+        let namespaces = self.exports.find_target(target)?.namespaces.values();
+        // By name, because a recovery may have found the snapshot to be lost.
+        let (exact, prefix) = (from.to_string(), format!("{from}/"));
+        let mut found = namespaces.map(|id| &self.catalog.volumes()[id]).filter(|it| {
+            let name = self.catalog.exported_name(it);
+            it.is_attachment && (name == exact || name.starts_with(&prefix))
+        });
+        let hint = format!("ashlar target show {target}");
+        match (found.next(), found.next()) {
+            (Some(_), Some(_)) if from.volume.is_none() => {
+                Err(Reason::new(ApiErrorKind::Invalid, "several of its volumes are attached; specify one")
+                    .hint(hint))
+            }
+            (Some(attachment), _) => self.exports.detach_volume(&self.catalog, target, attachment),
+            (None, _) => Err(Reason::new(ApiErrorKind::NotFound, "it is not attached").hint(hint)),
         }
-        // Its data still counts for the quota of its project.
-        let prefix =
-            self.tenancy().project_of(name.as_str()).map(|(it, _)| format!("{it}.")).unwrap_or_default();
-        let hidden =
-            Name::parse(&format!("{prefix}deleted-{:016x}", group.id.0)).expect("it is a valid name");
-        // If an operator has taken that name, the group keeps its own.
-        self.rename_group(name, &hidden).unwrap_or_default()
+    }
+
+    /// Returns the attachments of the snapshots of `group` that are still attached, each with its target.
+    pub fn attached_snapshots<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = (&'a Name, &'a Volume)> {
+        let attachments = self.catalog.volumes_of(group).filter(|it| it.is_attachment);
+        attachments.filter_map(|it| Some((self.exports.attachments(it.id).first()?.0, it)))
     }
 
     /// Refuses an action that would expose or endanger the contents of a block store.
@@ -284,7 +290,7 @@ impl State {
             | Action::RenameVolume { .. }
             | Action::ResizeVolume { .. }
             | Action::Schedule { .. } => true,
-            Action::DeleteVolume { .. } => participants.next().is_some(),
+            Action::DeleteGroup { .. } | Action::DeleteVolume { .. } => participants.next().is_some(),
             Action::SetGroupPolicy { group, replicas, erasure_code, failure_domain, .. } => {
                 let store = &self.catalog.groups()[group];
                 let (policy, domain) = self.placer().requested_layout(
@@ -317,17 +323,23 @@ impl State {
         Ok(vec![self.catalog.add_snapshot(name, id, is_scheduled, time_ms)])
     }
 
-    /// Deletes a snapshot, unless a backup or a mirror holds it.
+    /// Deletes a snapshot, unless a backup, a mirror or a target holds it.
     pub(super) fn delete_snapshot(&mut self, name: &SnapshotName) -> Outcome {
         let (_, snapshot) = self.catalog.find_snapshot(name)?;
         self.check_not_held(&name.group, snapshot)?;
         Ok(vec![self.catalog.remove_snapshot(&name.group, snapshot.id)])
     }
 
-    /// Restores a snapshot. Without `force`, none of its volumes may be attached.
-    pub(super) fn restore_snapshot(&mut self, name: &SnapshotName, force: bool) -> Outcome {
-        let (_, snapshot) = self.catalog.find_snapshot(name)?;
-        let attached = snapshot.volumes.keys().find_map(|volume| {
+    /// Restores a snapshot, or `only` one of its volumes. Without `force`, none of these may be attached.
+    pub(super) fn restore_snapshot(
+        &mut self,
+        name: &SnapshotName,
+        only: Option<&Name>,
+        force: bool,
+    ) -> Outcome {
+        let (snapshot, only) = self.catalog.find_restored(name, only)?;
+        let volumes = only.map_or_else(|| snapshot.volumes.keys().copied().collect(), |volume| vec![volume]);
+        let attached = volumes.iter().find_map(|volume| {
             let (target, _) = *self.exports.attachments(*volume).first()?;
             Some((&self.catalog.volumes()[volume].name, target))
         });
@@ -342,7 +354,99 @@ impl State {
                 "ashlar target detach {target} {volume}; or unmount it on every host and retry with --force"
             )));
         }
-        Ok(vec![self.catalog.roll_back(&name.group, snapshot.id)])
+        Ok(vec![self.catalog.roll_back(&name.group, snapshot.id, volumes)])
+    }
+}
+
+/// The deletion of volumes and groups.
+impl State {
+    /// Deletes a volume, unless a clone or a target needs it. It leaves the snapshots that contain it, even those that
+    /// a backup or a mirror holds. The last volume deletes its group.
+    pub(super) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
+        let volume = self.catalog.volume(name).map_or_else(|| self.catalog.find_volume(name), Ok)?;
+        let (id, group) = (volume.id, name.group());
+        self.catalog.check_unused_base(volume)?;
+        self.check_detached(volume)?;
+        let is_version = |it: &Volume| it.origin.is_some_and(|origin| origin.volume == id);
+        if let Some((_, attachment)) = self.attached_snapshots(&group).find(|(_, it)| is_version(it)) {
+            self.check_detached(attachment)?;
+        }
+        if self.catalog.visible_volumes_of(&group).all(|other| other.id == id) {
+            self.mirrors.check_not_primary(&group)?;
+        }
+        Ok(self.remove_volumes(&group, &[id]))
+    }
+
+    /// Deletes all volumes of a group. With `force`, they and its snapshots are detached first.
+    pub(super) fn destroy_group(&mut self, name: &Name, force: bool) -> Outcome {
+        self.catalog.find_group(name)?;
+        let ids: Vec<_> = self.catalog.visible_volumes_of(name).map(|volume| volume.id).collect();
+        if ids.is_empty() {
+            self.catalog.check_created(name)?;
+            return Err(Reason::new(
+                ApiErrorKind::InUse,
+                "it only holds data that clones in other groups share",
+            )
+            .hint(format!(
+                "it goes when they are deleted or flattened; `ashlar group show {name}` lists them"
+            )));
+        }
+        self.mirrors.check_not_primary(name)?;
+        let mut events = Vec::new();
+        for volume in self.catalog.volumes_of(name) {
+            if !force {
+                self.check_detached(volume).map_err(|reason| {
+                    let cause = reason.cause.replacen("it is", &format!("volume {} is", volume.name), 1);
+                    Reason::new(reason.kind, cause)
+                        .hint("detach it, or unmount it on every host and retry with --force")
+                })?;
+            }
+            let targets: Vec<_> =
+                self.exports.attachments(volume.id).into_iter().map(|(it, _)| it.clone()).collect();
+            for target in targets {
+                events.extend(
+                    self.exports.detach_volume(&self.catalog, &target, volume).expect("it is attached"),
+                );
+            }
+        }
+        events.extend(self.remove_volumes(name, &ids));
+        Ok(events)
+    }
+
+    fn check_detached(&self, volume: &Volume) -> Result<(), Reason> {
+        let Some((target, _)) = self.exports.attachments(volume.id).first().copied() else { return Ok(()) };
+        let name = self.catalog.exported_name(volume);
+        let subject = if volume.is_attachment { name.as_str() } else { "it" };
+        Err(Reason::new(ApiErrorKind::InUse, format!("{subject} is attached to target {target}"))
+            .hint(format!("ashlar target detach {target} {name}")))
+    }
+
+    /// Deletes the volumes `ids` of `group`, which nothing needs.
+    fn remove_volumes(&mut self, group: &Name, ids: &[VolumeId]) -> Vec<Event> {
+        let group_id = self.catalog.groups()[group].id;
+        let mut events = self.catalog.remove_from_snapshots(group, ids);
+        for id in ids {
+            events.push(Event::VolumeDeleted { volume: Box::new(self.catalog.remove_volume(*id)), group_id });
+        }
+        if self.catalog.visible_volumes_of(group).next().is_some() {
+            return events;
+        }
+        self.backups.forget_group(group_id);
+        if self.catalog.volumes_of(group).next().is_none() {
+            events.extend(self.delete_group(group));
+            events.extend(self.fail_waiting_intents(group, "its group was deleted"));
+            return events;
+        }
+        // Only bases remain, so the name is freed. If an operator has taken the hidden one, the group keeps its own.
+        self.catalog.set_schedule(group, None);
+        self.catalog.update_group(group, |it| it.labels = crate::Labels::default());
+        // Its data still counts for the quota of its project.
+        let prefix =
+            self.tenancy().project_of(group.as_str()).map(|(it, _)| format!("{it}.")).unwrap_or_default();
+        let hidden =
+            Name::parse(&format!("{prefix}deleted-{:016x}", group_id.0)).expect("it is a valid name");
+        events.extend(self.rename_group(group, &hidden).unwrap_or_default());
+        events
     }
 }
 

@@ -65,6 +65,8 @@ pub(super) struct StoredState {
     mirrors: Mirrors,
     #[serde(default, skip_serializing_if = "Backups::is_unused")]
     backups: Backups,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    temporaries: Map<Name, crate::Temporaries>,
     #[serde(default, skip_serializing_if = "MasterKeys::is_unused")]
     master_keys: MasterKeys,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
@@ -111,6 +113,7 @@ impl StoredState {
             mirrors,
             backups,
             projects,
+            temporaries,
         } = state;
         Self {
             format_version: membership.cluster_version(),
@@ -135,6 +138,7 @@ impl StoredState {
             imports: imports.clone(),
             mirrors: mirrors.clone(),
             backups: backups.clone(),
+            temporaries: temporaries.clone(),
             master_keys: master_keys.clone(),
             deleted_targets: exports.deleted_targets().clone(),
             portals: exports.portals().clone(),
@@ -186,6 +190,7 @@ impl StoredState {
             mirrors: self.mirrors,
             backups: self.backups,
             projects: self.projects,
+            temporaries: self.temporaries,
         }
     }
 }

@@ -63,7 +63,7 @@ impl Mirrors {
     }
 
     /// Names the mirror that has `snapshot` as a recovery point.
-    /// A paused primary releases them, because they prevent the deletion of its volumes.
+    /// A paused primary releases them, so that an operator can free their space.
     pub(crate) fn holder_of(&self, group: &Name, snapshot: &Snapshot) -> Option<String> {
         let mirror = self.all().get(group)?;
         let is_released = mirror.is_paused && mirror.role == MirrorRole::Primary;

@@ -8,6 +8,10 @@ impl Action {
         match self {
             Action::AddDevice(new) => format!("add device {}", new.path),
             Action::AllowHost { target, host } => format!("allow host {host} on target {target}"),
+            Action::AttachSnapshot { target, from, .. } => format!("attach {from} to target {target}"),
+            Action::DetachSnapshot { target, from } => format!("detach {from} from target {target}"),
+            Action::DeleteGroup { group, .. } => format!("delete group {group}"),
+            Action::Temporaries { tag, step, .. } => step.describe(tag),
             Action::AttachVolume { target, volume, .. } => {
                 format!("attach volume {volume} to target {target}")
             }
@@ -78,6 +82,9 @@ impl Action {
             Action::ResizeVolume { volume, size_bytes, .. } => {
                 format!("resize volume {volume} to {size_bytes} bytes")
             }
+            Action::RestoreSnapshot { snapshot, volume: Some(volume), .. } => {
+                format!("restore {snapshot}/{volume}")
+            }
             Action::RestoreSnapshot { snapshot, .. } => format!("restore snapshot {snapshot}"),
             Action::Log(_) => "update the event log".to_owned(),
             Action::Schedule { group, step } => step.describe(group),
@@ -125,6 +132,10 @@ impl Action {
         match self {
             Action::AddDevice(_) => "add_device",
             Action::AllowHost { .. } => "allow_host",
+            Action::AttachSnapshot { .. } => "attach_snapshot",
+            Action::DetachSnapshot { .. } => "detach_snapshot",
+            Action::DeleteGroup { .. } => "delete_group",
+            Action::Temporaries { .. } => "temporaries",
             Action::AttachVolume { .. } => "attach_volume",
             Action::Recovery(step) => step.label(),
             Action::NvmeSecurity { step } => step.label(),

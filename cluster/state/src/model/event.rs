@@ -136,6 +136,8 @@ pub enum Event {
         /// The group.
         group: Name,
     },
+    /// A set of temporary objects has begun, was renewed, or has ended.
+    TemporariesChanged,
     /// An import has begun, has a new session, or was suspended.
     ImportChanged {
         /// The group, which need not exist.

@@ -95,6 +95,13 @@ impl Tenancy<'_> {
             Action::DeleteSnapshot { snapshot } | Action::RestoreSnapshot { snapshot, .. } => {
                 own(&snapshot.group)
             }
+            Action::DeleteGroup { group, .. } => {
+                own(group)?;
+                let volumes = self.catalog.volumes_of(group);
+                let mut attachments = volumes.flat_map(|volume| self.exports.attachments(volume.id));
+                let is_linked = attachments.any(|(target, _)| own_target(target).is_err());
+                unless(is_linked, "detach a volume from a target that is not the project's alone")
+            }
             Action::RenameGroup { group, to: other } | Action::JoinDedupDomain { group, domain: other } => {
                 own(group).and(own(other))
             }
@@ -127,7 +134,11 @@ impl Tenancy<'_> {
             Action::AttachVolume { target, volume, .. } | Action::DetachVolume { target, volume } => {
                 own(&volume.group()).and_then(|()| own_target(target))
             }
-            Action::AllowHost { target, host: other }
+            Action::AttachSnapshot { target, from, .. } | Action::DetachSnapshot { target, from } => {
+                own(&from.snapshot.group).and_then(|()| own_target(target))
+            }
+            Action::Temporaries { group: other, tag: target, .. }
+            | Action::AllowHost { target, host: other }
             | Action::DenyHost { target, host: other }
             | Action::SetAnaState { target, group: other, .. } => {
                 own(other).and_then(|()| own_target(target))

@@ -44,12 +44,18 @@ fn snapshot(text: &str) -> Action {
 }
 
 fn restore(text: &str) -> Action {
-    Action::RestoreSnapshot { snapshot: snapshot_name(text), force: false }
+    Action::RestoreSnapshot { snapshot: snapshot_name(text), volume: None, force: false }
 }
 
 fn clone(from: &str, to: &str) -> Action {
     let from = SnapshotVolumeName::parse(from).unwrap();
-    Action::CloneVolume(NewClone { id: VolumeId(id_of(to)), from, name: volume_name(to), is_base: false })
+    Action::CloneVolume(NewClone {
+        id: VolumeId(id_of(to)),
+        from,
+        name: volume_name(to),
+        is_base: false,
+        read_only: false,
+    })
 }
 
 fn rename(group: &str, to: &str) -> Action {

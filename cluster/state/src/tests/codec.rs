@@ -34,6 +34,7 @@ fn sample() -> State {
                 from: "vm@a".parse().unwrap(),
                 name: volume_name("vm/test"),
                 is_base: false,
+                read_only: false,
             }),
             Action::DrainDevice { device: id_of("/dev/nvme1n1") },
         ],
@@ -154,12 +155,13 @@ fn commands_round_trip() {
             ..new_volume("db")
         }),
         Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: Some(u64::MAX) },
-        Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), force: true },
+        Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), volume: None, force: true },
         Action::CloneVolume(NewClone {
             id: VolumeId(id_of("c")),
             from: "db@a/db".parse().unwrap(),
             name: volume_name("db/c"),
             is_base: false,
+            read_only: false,
         }),
         Action::SetGroupPolicy {
             group: name("db"),

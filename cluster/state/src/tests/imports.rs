@@ -20,7 +20,7 @@ fn snapshot(text: &str) -> Action {
 }
 
 fn restore() -> Action {
-    Action::RestoreSnapshot { snapshot: snapshot_name("v1@a"), force: false }
+    Action::RestoreSnapshot { snapshot: snapshot_name("v1@a"), volume: None, force: false }
 }
 
 fn attach() -> Action {

@@ -205,7 +205,12 @@ fn nothing_invalidates_a_restore_that_may_have_started() {
     let snapshot = snapshot_name("v2@a");
     perform(&mut state, N1, Action::CreateTarget(new_target("t")));
     perform(&mut state, N1, create_snapshot("v2@a"));
-    submit(&mut state, N1, Action::RestoreSnapshot { snapshot: snapshot.clone(), force: false }).unwrap();
+    submit(
+        &mut state,
+        N1,
+        Action::RestoreSnapshot { snapshot: snapshot.clone(), volume: None, force: false },
+    )
+    .unwrap();
     let cancel = Change::Cancel { intent: state.intents.last_id() };
     assert_eq!(propose(&mut state, N1, cancel).unwrap_err().kind, ApiErrorKind::Conflict);
     for action in [

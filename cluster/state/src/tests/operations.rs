@@ -61,6 +61,7 @@ fn busy_cluster() -> State {
             from,
             name: clone.clone(),
             is_base: false,
+            read_only: false,
         }),
         Action::AddDevice(spare.clone()),
         Action::Backup(BackupAction::SetRepository { repository: name("r"), id, location }),

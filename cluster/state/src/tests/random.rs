@@ -140,12 +140,19 @@ fn storage_actions() -> impl Strategy<Value = Action> {
             .prop_map(|(snapshot, id)| Action::CreateSnapshot { snapshot, id: Some(id) }),
         2 => snapshots().prop_map(|snapshot| Action::DeleteSnapshot { snapshot }),
         2 => (snapshots(), any::<bool>())
-            .prop_map(|(snapshot, force)| Action::RestoreSnapshot { snapshot, force }),
+            .prop_map(|(snapshot, force)| Action::RestoreSnapshot { snapshot, volume: None, force }),
+        3 => (target_names(), snapshots(), ids()).prop_map(|(target, snapshot, id)| {
+            let from = SnapshotVolumeName { snapshot, volume: None };
+            Action::AttachSnapshot { target, from, id: VolumeId(id), nsid: None }
+        }),
+        2 => (target_names(), snapshots()).prop_map(|(target, snapshot)| {
+            Action::DetachSnapshot { target, from: SnapshotVolumeName { snapshot, volume: None } }
+        }),
         4 => clones.prop_map(|(id, (snapshot, volume), name)| {
             Action::CloneVolume(NewClone {
                 id: VolumeId(id),
                 from: SnapshotVolumeName { snapshot, volume },
-                name, is_base: false })
+                name, is_base: false, read_only: false })
         }),
         1 => (groups(), prop::option::of(compressions()))
             .prop_map(|(group, compression)| set_compression(group.as_str(), compression)),
@@ -238,13 +245,16 @@ fn cluster_actions() -> impl Strategy<Value = Action> {
 
 pub(super) fn actions() -> impl Strategy<Value = Action> {
     prop_oneof![
-        14 => storage_actions(),
+        16 => storage_actions(),
         6 => cluster_actions(),
         6 => new_volumes(),
         2 => new_hosts(),
         2 => new_targets(),
         2 => chap_actions(),
-        1 => volume_names().prop_map(|volume| Action::DeleteVolume { volume }),
+        1 => prop_oneof![
+            3 => volume_names().prop_map(|volume| Action::DeleteVolume { volume }),
+            1 => (groups(), any::<bool>()).prop_map(|(group, force)| Action::DeleteGroup { group, force }),
+        ],
         1 => (target_names(), any::<bool>()).prop_map(|(target, force)| Action::DeleteTarget { target, force }),
         1 => host_names().prop_map(|host| Action::DeleteHost { host }),
         4 => (target_names(), volume_names(), prop::option::of(0u32..4))
@@ -347,14 +357,13 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::SnapshotCreated { group, snapshot } => {
             state.groups()[group].snapshots.last_key_value().unwrap().0 == snapshot
         }
-        Event::SnapshotDeleted { group, group_id, snapshot } => {
-            let group = &state.groups()[group];
-            group.id == *group_id && !group.snapshots.contains_key(snapshot)
+        Event::SnapshotDeleted { group_id, snapshot, .. } => {
+            state.group_by_id(*group_id).is_none_or(|(_, group)| !group.snapshots.contains_key(snapshot))
         }
         Event::SnapshotRestored { group, snapshot, volumes } => {
             let snapshot = &state.groups()[group].snapshots[snapshot];
-            let as_held = |(id, size): (&VolumeId, &u64)| state.volumes()[id].size_bytes == *size;
-            snapshot.volumes.iter().all(as_held) && snapshot.volumes.keys().eq(volumes)
+            let as_held = |id: &VolumeId| state.volumes()[id].size_bytes == snapshot.volumes[id];
+            volumes.iter().all(as_held) && (volumes.len() == 1 || snapshot.volumes.keys().eq(volumes))
         }
         Event::DiscoveryChanged { generation } => state.exports().discovery_generation() == *generation,
         Event::HostChanged { host } => state.hosts().contains_key(host),
@@ -375,6 +384,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.volumes()[volume].reservation.as_ref().unwrap().generation == *generation
         }
         Event::TargetDeleted { target: name, .. } => target(name).is_none(),
+        Event::TemporariesChanged => true,
         Event::BackupsChanged | Event::MirrorChanged | Event::MasterKeysChanged | Event::RotationChanged => {
             true
         }
@@ -407,6 +417,13 @@ fn some_snapshot(state: &State, pick: usize) -> Option<SnapshotName> {
         of.snapshots.values().map(name).collect::<Vec<_>>()
     });
     nth(pick, all)
+}
+
+fn some_member(state: &State, pick: usize) -> Option<SnapshotVolumeName> {
+    let snapshot = some_snapshot(state, pick)?;
+    let held = &state.find_snapshot(&snapshot).ok()?.1.volumes;
+    let volume = &state.volumes()[nth(pick / 5, held.keys())?].name;
+    Some(SnapshotVolumeName { snapshot, volume: Some(name(name_in_group(volume))) })
 }
 
 /// Rewrites 3 of 4 generated actions to use existing names and unique UUIDs. Otherwise almost all commands
@@ -452,17 +469,24 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
             let origins = state.volumes_of(&snapshot.group).filter_map(|it| Some(it.origin?.snapshot));
             *id = Some(origins.fold(last.map_or(0, |(last, _)| *last), u64::max) + 1 + pick as u64 % 3);
         }
-        Action::DeleteSnapshot { snapshot } | Action::RestoreSnapshot { snapshot, .. } => {
-            *snapshot = some_snapshot(state, pick)?;
+        Action::DeleteSnapshot { snapshot } => *snapshot = some_snapshot(state, pick)?,
+        Action::RestoreSnapshot { snapshot, volume, .. } => {
+            let from = some_member(state, pick)?;
+            (*snapshot, *volume) = (from.snapshot, from.volume.filter(|_| pick.is_multiple_of(3)));
         }
+        Action::AttachSnapshot { target, from, id, .. } => {
+            (*target, *from, *id) = (a_target()?, some_member(state, pick)?, VolumeId(fresh));
+        }
+        Action::DetachSnapshot { target, from } => {
+            let (to, attachment) =
+                nth(pick, state.groups().keys().flat_map(|it| state.attached_snapshots(it)))?;
+            (*target, *from) = (to.clone(), state.catalog().exported_name(attachment).parse().unwrap());
+        }
+        Action::DeleteGroup { group, .. } => *group = a_volume()?.group(),
         Action::CloneVolume(new) => {
             new.id = VolumeId(fresh);
-            let name = some_snapshot(state, pick)?;
-            let held = &state.groups()[&name.group].snapshot(&name.snapshot)?.volumes;
-            let volume = &state.volumes()[nth(pick / 5, held.keys())?].name;
-            new.from.volume = Some(Name::parse(name_in_group(volume)).unwrap());
-            new.name = volume_name(&format!("{}/{}", name.group, ["x", "y", "z"][pick / 3 % 3]));
-            new.from.snapshot = name;
+            new.from = some_member(state, pick)?;
+            new.name = volume_name(&format!("{}/{}", new.from.snapshot.group, ["x", "y", "z"][pick / 3 % 3]));
         }
         Action::SetGroupPolicy { group, compression, .. } => {
             *group = nth(pick, state.log_volumes())?.group();
@@ -527,7 +551,7 @@ fn generated_sequences_cover_every_action() {
         }
     }
     let rare: Vec<_> = successes.iter().filter(|(_, count)| **count < 10).collect();
-    assert!(rare.is_empty() && successes.len() == 50, "{rare:?} of {successes:?}");
+    assert!(rare.is_empty() && successes.len() == 53, "{rare:?} of {successes:?}");
 }
 
 proptest! {

@@ -151,10 +151,11 @@ impl Bench {
                 failure_domain: domain.filter(|_| self.pick(3) == 0),
                 ..log_volume(volume.as_str())
             }),
+            5 if index == 0 => Action::DeleteGroup { group, force: false },
             4 | 5 => Action::DeleteVolume { volume },
             6 => Action::CreateSnapshot { snapshot, id: None },
             7 | 8 => Action::DeleteSnapshot { snapshot },
-            9 => Action::RestoreSnapshot { snapshot, force: true },
+            9 => Action::RestoreSnapshot { snapshot, volume: None, force: true },
             10 => Action::RenameVolume { volume, to: volume_name(&format!("g{}/0", self.pick(3))) },
             11 => Action::MoveGroup { group, to: node },
             // The nodes have too few devices for more replicas.

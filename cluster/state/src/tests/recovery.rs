@@ -101,7 +101,7 @@ fn flattening_continues_after_a_reinstallation_and_a_recovery() {
     let (id, from, volume) = (VolumeId(id_of("clone")), "db@a/db".parse().unwrap(), volume_name("db/clone"));
     for action in [
         Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: None },
-        Action::CloneVolume(NewClone { id, from, name: volume.clone(), is_base: false }),
+        Action::CloneVolume(NewClone { id, from, name: volume.clone(), is_base: false, read_only: false }),
         Action::FlattenVolume { volume },
     ] {
         perform(&mut state, N1, action);

@@ -37,6 +37,7 @@ fn costs(mut state: State) -> Vec<(&'static str, u64)> {
         from: "db@a".parse().unwrap(),
         name: volume_name("db/c"),
         is_base: false,
+        read_only: false,
     };
     let group = GroupId::from_first_volume(id);
     let actions = [
@@ -52,7 +53,7 @@ fn costs(mut state: State) -> Vec<(&'static str, u64)> {
         Action::SetVolumeLimits { volume: volume(), change },
         Action::ResizeVolume { volume: volume(), size_bytes: 2 << 20, allow_shrink: false },
         Action::CreateSnapshot { snapshot: snapshot(), id: None },
-        Action::RestoreSnapshot { snapshot: snapshot(), force: false },
+        Action::RestoreSnapshot { snapshot: snapshot(), volume: None, force: false },
         Action::CloneVolume(clone),
         Action::DeleteVolume { volume: volume_name("db/c") },
         Action::DeleteSnapshot { snapshot: snapshot() },

@@ -12,7 +12,7 @@ fn delete_snapshot(text: &str) -> Action {
 }
 
 fn restore(text: &str, force: bool) -> Action {
-    Action::RestoreSnapshot { snapshot: snapshot_name(text), force }
+    Action::RestoreSnapshot { snapshot: snapshot_name(text), volume: None, force }
 }
 
 fn clone(from: &str, to: &str) -> Action {
@@ -21,6 +21,7 @@ fn clone(from: &str, to: &str) -> Action {
         from: from.parse().unwrap(),
         name: volume_name(to),
         is_base: false,
+        read_only: false,
     })
 }
 
@@ -124,30 +125,29 @@ fn snapshots_per_group_are_limited() {
     );
 }
 
+/// Returns the number of volumes in each snapshot of `group`.
+fn sizes_of_snapshots(state: &State, group: &str) -> Vec<usize> {
+    state.groups()[&name(group)].snapshots.values().map(|it| it.volumes.len()).collect()
+}
+
 #[test]
-fn volume_in_a_snapshot_cannot_be_deleted() {
+fn deleted_volume_leaves_its_snapshots() {
     let mut state = volumes();
     run(
         &mut state,
         [
             create_snapshot("vm@a", 1),
-            create_snapshot("vm@b", 2),
             Action::CreateVolume(log_volume("vm/later")),
+            create_snapshot("vm@b", 2),
         ],
     );
-    assert_fails(
-        &mut state,
-        delete("vm/boot"),
-        ApiErrorKind::InUse,
-        "it is part of these snapshots: vm@a, vm@b",
-        "ashlar snapshot delete vm@a",
-    );
-    run(&mut state, [delete("vm/later"), delete_snapshot("vm@a")]);
-    expect_error(&mut state, delete("vm/boot"));
-    let events = run(&mut state, [delete_snapshot("vm@b")]);
+    assert!(matches!(run(&mut state, [delete("vm/boot")])[..], [Event::VolumeDeleted { .. }]));
+    assert_eq!(sizes_of_snapshots(&state, "vm"), [1, 2]);
+    let events = run(&mut state, [delete("vm/data")]);
     let group_id = state.groups()[&name("vm")].id;
-    assert_eq!(events, [Event::SnapshotDeleted { group: name("vm"), group_id, snapshot: 2 }]);
-    run(&mut state, [delete("vm/boot"), delete("vm/data")]);
+    assert_eq!(events[0], Event::SnapshotDeleted { group: name("vm"), group_id, snapshot: 1 });
+    assert_eq!(sizes_of_snapshots(&state, "vm"), [1]);
+    run(&mut state, [delete("vm/later")]);
     assert_fails(&mut state, delete_snapshot("vm@b"), ApiErrorKind::NotFound, "no group vm", "");
     assert_fails(
         &mut state,
@@ -186,8 +186,6 @@ fn restore_resets_the_volumes_of_the_snapshot() {
 #[test]
 fn restoring_attached_volumes_requires_force() {
     let mut state = volumes();
-    let attach =
-        |volume: &str| Action::AttachVolume { target: name("t"), volume: volume_name(volume), nsid: None };
     run(
         &mut state,
         [Action::CreateTarget(new_target("t")), attach("db"), create_snapshot("vm@a", 1), attach("vm/data")],
@@ -356,11 +354,9 @@ fn a_group_is_renamed_with_its_volumes_snapshots_and_bases() {
 fn decode_rejects_inconsistent_snapshots() {
     let mut state = volumes();
     run(&mut state, [create_snapshot("vm@a", 1), clone("vm@a/boot", "vm/test")]);
-    let [boot, none] = ["vm/boot", "vm/none"].map(|it| format!(r#""volume":"{}""#, id_of(it)));
     let text = String::from_utf8(state.encode()).unwrap();
     for (from, to, cause) in [
         ("\"snapshots\":{\"1\":{\"id\":1", "\"snapshots\":{\"1\":{\"id\":2", "is stored under the key 1"),
-        (boot.as_str(), none.as_str(), "origin does not exist"),
         ("\"state\":\"active\"", "\"state\":\"draining\"", "wrong number of drain operations"),
         ("\"state\":\"active\"", "\"state\":\"failed\"", "failure recorded: false"),
         ("\"path\":\"/d\"", "\"path\":\"d\"", "absolute"),
@@ -372,4 +368,166 @@ fn decode_rejects_inconsistent_snapshots() {
             other => panic!("{to}: {other:?}"),
         }
     }
+}
+
+fn attach(volume: &str) -> Action {
+    Action::AttachVolume { target: name("t"), volume: volume_name(volume), nsid: None }
+}
+
+fn attach_snapshot(from: &str) -> Action {
+    Action::AttachSnapshot { target: name("t"), from: from.parse().unwrap(), id: id(from), nsid: None }
+}
+
+fn delete_group(group: &str, force: bool) -> Action {
+    Action::DeleteGroup { group: name(group), force }
+}
+
+#[test]
+fn one_volume_is_restored_while_the_others_are_attached() {
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("vm@a", 1), resize("vm/data", 2 << 20), resize("vm/boot", 4 << 20)]);
+    run(&mut state, [Action::CreateTarget(new_target("t")), attach("vm/data")]);
+    let restore = |volume| Action::RestoreSnapshot {
+        snapshot: snapshot_name("vm@a"),
+        volume: Some(name(volume)),
+        force: false,
+    };
+    assert_fails(&mut state, restore("data"), ApiErrorKind::InUse, "attached", "detach t vm/data");
+    assert_fails(&mut state, restore("none"), ApiErrorKind::NotFound, "no such volume", "boot");
+    let events = run(&mut state, [restore("boot")]);
+    assert_eq!(
+        events,
+        [Event::SnapshotRestored { group: name("vm"), snapshot: 1, volumes: vec![id("vm/boot")] }]
+    );
+    assert_eq!(["vm/boot", "vm/data"].map(|it| state.volumes()[&id(it)].size_bytes), [1 << 20, 2 << 20]);
+}
+
+#[test]
+fn clones_outlive_their_source_in_a_snapshot_that_stays() {
+    let mut state = volumes();
+    run(
+        &mut state,
+        [create_snapshot("vm@a", 1), clone("vm@a/boot", "vm/test"), create_base("vm@a/boot", "base")],
+    );
+    run(&mut state, [inherit("base", "one"), delete("vm/boot")]);
+    assert_eq!((state.unused_bases().count(), state.catalog().clones_of(&name("vm"), 1).count()), (0, 2));
+    assert_fails(&mut state, inherit("base", "late"), ApiErrorKind::NotFound, "has been deleted", "");
+    run(&mut state, [delete("one")]);
+    assert_eq!(state.unused_bases().count(), 1);
+}
+
+#[test]
+fn attached_snapshot_is_held_hidden_and_leaves_nothing() {
+    use ApiErrorKind::*;
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("vm@a", 1)]);
+    assert_fails(&mut state, attach_snapshot("vm@a/boot"), NotFound, "no target t", "");
+    run(
+        &mut state,
+        [Action::CreateTarget(new_target("t")), attach_snapshot("vm@a/boot"), create_snapshot("vm@b", 2)],
+    );
+    let attachment = state.volumes()[&id("vm@a/boot")].clone();
+    assert!(attachment.read_only && !state.is_listed(&attachment));
+    assert_eq!(state.catalog().exported_name(&attachment), "vm@a/boot");
+    assert_eq!((sizes_of_snapshots(&state, "vm"), state.unused_bases().count()), (vec![2, 2], 0));
+    assert_fails(&mut state, attach_snapshot("vm@a/boot"), Exists, "already attached", "");
+    assert_fails(&mut state, delete_snapshot("vm@a"), InUse, "held by target t", "");
+    assert_fails(&mut state, delete("vm/boot"), InUse, "vm@a/boot is attached", "detach t vm@a/boot");
+    assert_fails(&mut state, inherit("vm@a/boot", "copy"), NotFound, "", "");
+    // A replica's snapshots can be attached too.
+    let import = ImportAction::Begin { group: name("vm"), purpose: ImportPurpose::Replica };
+    run(&mut state, [Action::Import(import), attach_snapshot("vm@b/data")]);
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+
+    let detach = |from: &str| Action::DetachSnapshot { target: name("t"), from: from.parse().unwrap() };
+    assert_fails(&mut state, detach("vm@a/data"), NotFound, "not attached", "");
+    run(&mut state, [detach("vm@a/boot"), detach("vm@b")]);
+    assert_eq!(state.unused_bases().count(), 2);
+    let deletion = delete_base(&state, "vm@a/boot");
+    run(&mut state, [deletion]);
+}
+
+#[test]
+fn group_is_deleted_at_once_and_its_clones_survive() {
+    use ApiErrorKind::*;
+    let mut state = volumes();
+    let schedule = ScheduleAction::Set {
+        interval_seconds: 60,
+        retention: Retention { last: 1, ..Retention::default() },
+    };
+    run(&mut state, [create_snapshot("vm@a", 1), create_base("vm@a/boot", "base"), inherit("base", "one")]);
+    run(
+        &mut state,
+        [Action::Schedule { group: name("vm"), step: schedule }, Action::CreateTarget(new_target("t"))],
+    );
+    run(&mut state, [attach_snapshot("vm@a/data"), attach("db")]);
+    assert_fails(&mut state, delete_group("vm", false), InUse, "vm@a/data is attached", "--force");
+    assert_fails(&mut state, delete_group("db", false), InUse, "volume db is attached", "--force");
+    run(&mut state, [attach("vm/boot"), delete_group("vm", true), delete_group("db", true)]);
+    assert!(state.targets()[&name("t")].namespaces.is_empty() && state.schedules().next().is_none());
+    let hidden = state.volumes()[&id("base")].group();
+    assert_eq!(state.groups().keys().collect::<Vec<_>>(), [&hidden, &name("one")]);
+    assert_fails(&mut state, delete_group(hidden.as_str(), true), InUse, "clones", "flattened");
+}
+
+fn temporaries(tag: &str, step: TemporariesStep) -> Action {
+    Action::Temporaries { group: name("db"), tag: name(tag), step }
+}
+
+/// Registers the set `tag` in group `db`, and creates all its objects.
+fn with_temporaries() -> State {
+    let mut state = volumes();
+    run(
+        &mut state,
+        [
+            temporaries("t", TemporariesStep::Begin { lifetime_seconds: 60 }),
+            Action::CreateVolume(log_volume("db/t.partial")),
+            create_snapshot("db@t", 1),
+            Action::CreateHost(new_host("t")),
+            Action::CreateTarget(new_target("t")),
+            Action::AllowHost { target: name("t"), host: name("t") },
+            attach("db/t.partial"),
+            attach_snapshot("db@t/db"),
+        ],
+    );
+    state
+}
+
+#[test]
+fn temporary_objects_expire_unless_they_are_renewed() {
+    let mut state = with_temporaries();
+    run(&mut state, [temporaries("t", TemporariesStep::Renew)]);
+    assert_eq!(run(&mut state, [temporaries("t", TemporariesStep::Expire { renewals: 0 })]), []);
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+    run(&mut state, [temporaries("t", TemporariesStep::Expire { renewals: 1 })]);
+    assert!(state.targets().is_empty() && state.hosts().is_empty() && state.temporaries().is_empty());
+    assert_eq!((state.catalog().visible_volume_count(), sizes_of_snapshots(&state, "db")), (3, vec![]));
+    assert_fails(&mut state, temporaries("t", TemporariesStep::Renew), ApiErrorKind::NotFound, "expired", "");
+}
+
+#[test]
+fn expiry_spares_what_is_not_temporary() {
+    let expire = || temporaries("t", TemporariesStep::Expire { renewals: 0 });
+    let rename = Action::RenameVolume { volume: volume_name("db/t.partial"), to: volume_name("db/done") };
+    let keep = temporaries("t", TemporariesStep::End { keep_volume: true });
+    for change in [Some(rename), Some(keep), None] {
+        let mut state = with_temporaries();
+        match change {
+            Some(action) => drop(run(&mut state, [action])),
+            None => drop(state.suspend_imports()),
+        }
+        run(&mut state, [expire()]);
+        assert!(state.volumes().contains_key(&id("db/t.partial")));
+    }
+
+    let (mut state, begin) = (volumes(), TemporariesStep::Begin { lifetime_seconds: 60 });
+    run(&mut state, [Action::CreateTarget(new_target("t"))]);
+    assert_fails(&mut state, temporaries("t", begin), ApiErrorKind::Exists, "in use", "");
+    assert_fails(&mut state, temporaries("acme.t", begin), ApiErrorKind::Invalid, "must begin", "");
+    let foreign = Action::Temporaries {
+        group: name("acme.db"),
+        tag: name("t"),
+        step: TemporariesStep::End { keep_volume: false },
+    };
+    assert_fails(&mut state, foreign, ApiErrorKind::Invalid, "acme.", "");
 }

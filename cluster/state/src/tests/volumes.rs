@@ -54,6 +54,7 @@ fn create_sets_every_field() {
         origin: None,
         parent: None,
         base_of: None,
+        is_attachment: false,
         limits: QosLimits::default(),
         failure: None,
         identity: DiskIdentity::default(),

@@ -190,6 +190,7 @@ impl Creation<'_> {
         let (name, preferred_node) = (name.to_owned(), self.preferred_node.map(str::to_owned));
         let created = match snapshot {
             Some(from) => self.client.create_clone(&CloneVolumeRequest {
+                read_only: false,
                 from,
                 name,
                 replicas,

@@ -162,7 +162,9 @@ impl Job {
             BackupTask::Create { backup, group, full, .. } => {
                 control.state().check_backup_encryption(&self.record.repository, *group)?;
                 let name = self.record.snapshot.as_ref().unwrap_or(&backup.snapshot);
-                let source = SnapshotSource::take(control, *group, name, *full).await?;
+                // A snapshot that an operator has named is gone if all its volumes were deleted.
+                let is_own = matches!(self.record.task, BackupTask::Create { snapshot: None, .. });
+                let source = SnapshotSource::take(control, *group, name, is_own, *full).await?;
                 self.open_for_writing()
                     .await?
                     .back_up(source.manifest(&self.record, backup)?, &source, progress)

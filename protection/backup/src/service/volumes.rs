@@ -55,16 +55,17 @@ pub(super) struct SnapshotSource<'a> {
 }
 
 impl<'a> SnapshotSource<'a> {
-    /// Returns the snapshot `name`, and first takes it if it does not exist.
+    /// Returns the snapshot `name`, and first takes it if it `is_own` and does not exist.
     pub async fn take(
         control: &'a ControlHandle,
         group: GroupId,
         name: &Name,
+        is_own: bool,
         is_full: bool,
     ) -> Result<Self> {
         let state = control.state();
         let (group_name, record) = find_group(&state, group)?;
-        if record.snapshot(name).is_none() {
+        if is_own && record.snapshot(name).is_none() {
             let snapshot = SnapshotName { group: group_name.clone(), snapshot: name.clone() };
             create(control, Action::CreateSnapshot { snapshot, id: None }).await?;
         }
@@ -76,7 +77,8 @@ impl<'a> SnapshotSource<'a> {
     pub fn manifest(&self, job: &BackupJob, backup: &SnapshotName) -> Result<Manifest> {
         let (state, mut volumes) = (self.control.state(), Vec::new());
         for (id, size_bytes) in &self.snapshot.volumes {
-            let volume = state.volumes().get(id).ok_or_else(|| deleted("snapshot"))?;
+            let volume =
+                state.volumes().get(id).ok_or_else(|| Error::Unavailable("a volume was deleted".into()))?;
             volumes.push(Volume {
                 id: id.0,
                 name: moved(&volume.name, &backup.group)?,
@@ -147,15 +149,14 @@ impl Source for SnapshotSource<'_> {
 
     fn read(&self, volume: Uuid, extents: Vec<Extent>) -> LocalBoxFuture<'_, Result<Vec<u8>>> {
         Box::pin(async move {
-            Ok(self
-                .control
-                .read_snapshot(self.group, VolumeId(volume), self.snapshot.id, views(&extents))
-                .await?)
+            let read =
+                self.control.read_snapshot(self.group, VolumeId(volume), self.snapshot.id, views(&extents));
+            read.await.map_err(|reason| retry_on(ApiErrorKind::NotFound, reason))
         })
     }
 }
 
-/// Leaves an error of `kind` to the next attempt, which sees the deleted base or the suspended import in the state.
+/// Leaves an error of `kind` to the next attempt, which sees the deleted base or volume, or the suspended import, in the state.
 fn retry_on(kind: ApiErrorKind, reason: Reason) -> Error {
     if reason.kind == kind { Error::Unavailable(reason.cause) } else { reason.into() }
 }

@@ -25,6 +25,9 @@ const BACKOFF_STEPS_MAX: u32 = 5;
 /// Consecutive errors that are not reported, because every failover of a node causes some.
 const TOLERATED_ERRORS: u32 = 3;
 
+/// The start of the name of a snapshot that retains discarded writes.
+const DISCARDED_PREFIX: &str = "discarded-";
+
 /// Returns the newest recovery point that both sides have.
 pub(crate) fn common_point<'a>(own: &'a Mirror, other: &Side) -> Option<&'a RecoveryPoint> {
     own.progress.points.iter().rfind(|point| other.points.contains(&point.name))

@@ -8,9 +8,9 @@ use ashlar_state::{
     TransferCursor, Volume, VolumeId, VolumeName,
 };
 
-use super::{Worker, common_point};
+use super::{DISCARDED_PREFIX, Worker, common_point};
 use crate::service::{PlantedBug, failed_step};
-use crate::wire::{Request, Response, Side, invalid_response, point_suffix};
+use crate::wire::{Request, Response, Side, invalid_response};
 
 impl Worker<'_> {
     /// Receives the newest point of the primary, or takes over from it.
@@ -38,7 +38,7 @@ impl Worker<'_> {
         let is_offered =
             |it: &IncomingPoint| it.base.iter().chain([&it.name]).all(|name| other.points.contains(name));
         let incoming = match self.own.progress.incoming.clone().filter(is_offered) {
-            Some(incoming) => incoming,
+            Some(incoming) => self.resume_transfer(incoming).await?,
             None => self.begin_transfer(&other, newest).await?,
         };
         if incoming.cursor.is_none() {
@@ -93,6 +93,21 @@ impl Worker<'_> {
         let time_ms = asked_ms.saturating_sub(age_ms);
         let incoming = IncomingPoint { name: name.clone(), time_ms, base: base_name, layout, cursor: None };
         self.record(|it| (it.is_dirty, it.incoming) = (true, Some(incoming.clone()))).await?;
+        Ok(incoming)
+    }
+
+    /// Drops the volumes from an interrupted transfer that the primary has deleted since it began.
+    async fn resume_transfer(&mut self, mut incoming: IncomingPoint) -> Result<IncomingPoint, Reason> {
+        let request = Request::Layout { id: self.own.id, point: incoming.name.clone(), base: None };
+        let Response::Layout { layout, .. } = self.service.remotes.call(&self.own.remote, request).await?
+        else {
+            return Err(invalid_response());
+        };
+        incoming.retain_volumes(|volume| layout.volumes.iter().any(|it| it.key == volume.key));
+        if incoming.layout.volumes.is_empty() {
+            return Err(invalid_response());
+        }
+        self.record(|progress| progress.incoming = Some(incoming.clone())).await?;
         Ok(incoming)
     }
 
@@ -160,13 +175,9 @@ impl Worker<'_> {
         let names: Vec<_> =
             layout.volumes.iter().map(|it| (self.own.volume_id(it.key), it.name_in(self.group))).collect();
         let is_wanted = |id| names.iter().any(|(wanted, _)| *wanted == id);
-        let state = self.service.control.state();
-        let group = state.find_group(self.group)?;
-        let is_deletable = |id| group.snapshots_of(id).all(|it| point_suffix(&it.name).is_some());
-        if self.volumes().iter().any(|it| !is_wanted(it.id) && is_deletable(it.id)) {
-            // A volume outlives its snapshots. Until the next one, the volumes themselves are the complete point.
+        if self.volumes().iter().any(|it| !is_wanted(it.id) && !self.is_retained(it.id)) {
+            // The previous point is about to lose a volume. Until the next one, the volumes themselves are the point.
             self.record(|progress| progress.points.clear()).await?;
-            self.delete_unused_snapshots().await?;
         }
         self.delete_volumes_except(&is_wanted).await?;
         for (id, to) in names {
@@ -191,11 +202,24 @@ impl Worker<'_> {
         .await
     }
 
-    /// Deletes the volumes that are not wanted. One that a snapshot still contains is renamed instead.
+    /// Returns true if a snapshot has discarded writes of the volume `id`, or is being read by a test failover or a host.
+    fn is_retained(&self, id: VolumeId) -> bool {
+        let state = self.service.control.state();
+        let pin = state.mirrors().all().get(self.group).and_then(|it| it.pin.as_ref());
+        let pinned =
+            pin.filter(|(_, until_ms)| self.service.runtime.now_ms() < *until_ms).map(|(name, _)| name);
+        let mut snapshots =
+            state.groups().get(self.group).into_iter().flat_map(|group| group.snapshots_of(id));
+        let mut attached = state.attached_snapshots(self.group).filter_map(|(_, it)| it.origin);
+        snapshots.any(|it| it.name.as_str().starts_with(DISCARDED_PREFIX) || pinned == Some(&it.name))
+            || attached.any(|origin| origin.volume == id)
+    }
+
+    /// Deletes the volumes that are not wanted. One that [is retained](Self::is_retained) is renamed instead.
     async fn delete_volumes_except(&self, is_wanted: &dyn Fn(VolumeId) -> bool) -> Result<(), Reason> {
         for Volume { id, name: volume, .. } in self.volumes().into_iter().filter(|it| !is_wanted(it.id)) {
             let to = self.spare_name("deleted", id);
-            if self.service.control.state().find_group(self.group)?.snapshots_of(id).next().is_none() {
+            if !self.is_retained(id) {
                 self.submit(Action::DeleteVolume { volume }).await?;
             } else if volume != to {
                 self.submit(Action::RenameVolume { volume, to }).await?;
@@ -210,8 +234,12 @@ impl Worker<'_> {
         self.record(|progress| progress.incoming = None).await?;
         if let Some(point) = self.own.progress.points.first().filter(|_| self.own.progress.is_dirty) {
             self.service.control.prepare_restore(self.group_id()?, point.snapshot).await?;
-            self.submit(Action::RestoreSnapshot { snapshot: self.snapshot_name(&point.name), force: false })
-                .await?;
+            self.submit(Action::RestoreSnapshot {
+                snapshot: self.snapshot_name(&point.name),
+                volume: None,
+                force: false,
+            })
+            .await?;
         }
         Ok(())
     }

@@ -8,13 +8,24 @@ use ashlar_state::{
     State,
 };
 
-use super::{Worker, common_point};
+use super::{DISCARDED_PREFIX, Worker, common_point};
 use crate::service::{MirrorService, PlantedBug};
 use crate::wire::{Side, point_name, point_suffix};
 
 impl Worker<'_> {
     /// Takes a recovery point when one is due, and releases those that the other side has superseded.
     pub(super) async fn publish(&mut self) -> Result<(), Reason> {
+        let state = self.service.control.state();
+        if self
+            .own
+            .progress
+            .points
+            .iter()
+            .any(|it| state.catalog().snapshot_of_point(self.group, it).is_none())
+        {
+            // The snapshot was deleted with its last volume. A new epoch drops its point.
+            self.claim().await?;
+        }
         let Some(other) = self.recent_side() else { return Ok(()) };
         if let Some(common) = self.own.progress.points.iter().rposition(|it| other.points.contains(&it.name))
         {
@@ -114,7 +125,7 @@ impl Worker<'_> {
             if !self.own.may_discard {
                 return self.report_divergence(&other).await;
             }
-            let name = format!("discarded-{}", point_suffix(&last.name).unwrap_or_default());
+            let name = format!("{DISCARDED_PREFIX}{}", point_suffix(&last.name).unwrap_or_default());
             self.ensure_snapshot(&Name::parse(&name).expect("it is a valid name")).await?;
             let text = format!("the discarded writes are retained in snapshot {}@{name}", self.group);
             self.log(Severity::Warning, "mirror_discarded", &text).await;

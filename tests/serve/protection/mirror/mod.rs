@@ -1,6 +1,7 @@
 //! Asynchronous mirroring between two clusters of one node each.
 
 mod access;
+mod deletion;
 mod encryption;
 mod site;
 mod site_failover;
@@ -191,6 +192,7 @@ fn replica_follows_the_layout_of_the_group() {
 
     a.node().wait_until("the previous point is deleted", || a.snapshots("mirror-").len() == 1);
     a.refuses(&format!("snapshot delete {} -y", a.snapshots("mirror-")[0]), "held by the mirror");
+    // Without a common point, the next transfer is a full one.
     a.run("mirror pause vm");
     for snapshot in a.snapshots("") {
         a.run(&format!("snapshot delete {snapshot} -y"));

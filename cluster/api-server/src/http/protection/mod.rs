@@ -4,3 +4,4 @@ pub(super) mod backup;
 pub(super) mod events;
 pub(super) mod mirror;
 pub(super) mod schedules;
+pub(super) mod temporaries;

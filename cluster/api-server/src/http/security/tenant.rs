@@ -32,6 +32,8 @@ const PLAIN_PARAMETERS: &[&str] = &[
     "before",
     "extents_max",
     "force",
+    "keep_volume",
+    "lifetime_seconds",
     "limit",
     "names",
     "newest_first",

@@ -136,7 +136,12 @@ impl Storage for FakeStorage {
         })
     }
 
-    fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+    fn restore_snapshot(
+        &self,
+        group: GroupId,
+        snapshot: u64,
+        _: Option<VolumeId>,
+    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.act(move |engine| {
             assert!(
                 engine.snapshots.contains(&(group, snapshot)) && engine.settled.contains(&(group, snapshot))

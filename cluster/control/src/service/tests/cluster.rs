@@ -211,7 +211,7 @@ fn interrupted_restore_is_not_repeated() {
             cluster.crash(1);
             cluster.start(1, Startup::Normal);
         };
-        let restore = Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), force: false };
+        let restore = Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), volume: None, force: false };
         let error = zip(control.submit(restore), restart).await.0.unwrap_err();
         assert!(error.impact.contains("may have been restored"), "{error:?}");
         cluster.converge().await;

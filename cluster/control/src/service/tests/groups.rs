@@ -111,7 +111,7 @@ fn restore_is_not_repeated_by_the_next_owner() {
             }
             cluster.crash(2);
         };
-        let restore = Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), force: false };
+        let restore = Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), volume: None, force: false };
         let error = zip(control.submit(restore), crash).await.0.unwrap_err();
         assert!(error.impact.contains("may have been restored"), "{error:?}");
         control.submit(snapshot("db@b")).await.unwrap();

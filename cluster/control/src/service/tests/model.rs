@@ -192,7 +192,12 @@ impl Storage for Model {
     fn persist_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.io(|_| Ok(()))
     }
-    fn restore_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+    fn restore_snapshot(
+        &self,
+        _: GroupId,
+        _: u64,
+        _: Option<VolumeId>,
+    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.io(|_| {
             self.restores.set(self.restores.get() + 1);
             Ok(())

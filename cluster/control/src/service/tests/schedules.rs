@@ -7,6 +7,7 @@ use crate::service::*;
 use ashlar_state::testing::{id_of, log_volume, name, snapshot_name};
 use ashlar_state::{
     Action, BackupAction, BackupLocation, BackupTask, Group, Retention, ScheduleAction, State,
+    TemporariesStep,
 };
 
 const INTERVAL_MS: u64 = 20_000;
@@ -134,5 +135,27 @@ fn held_snapshot_expires_only_after_its_release() {
             control.state().operations().values().rfind(|it| it.kind.backup().is_some()).unwrap().id;
         control.submit(Action::CancelOperation { operation }).await.unwrap();
         wait_until(env, "it is pruned", || periods(&control) == [first + 2, first + 3]).await;
+    });
+}
+
+#[test]
+fn temporary_objects_last_while_they_are_renewed_and_expire_under_another_leader() {
+    simulate(1, async |cluster| {
+        let leader = cluster.process(0).control.cluster_status().await.unwrap().leader.unwrap();
+        let leader = (0..3).find(|index| node_id(&cluster, *index) == leader).unwrap();
+        let control = cluster.process((leader + 1) % 3).control;
+        let submit = async |step| {
+            control.submit(Action::Temporaries { group: name("db"), tag: name("t"), step }).await
+        };
+        submit(TemporariesStep::Begin { lifetime_seconds: 10 }).await.unwrap();
+        control.submit(Action::CreateVolume(log_volume("db/t.partial"))).await.unwrap();
+        for _ in 0..5 {
+            sleep_ms(&cluster.env, 8000).await;
+            submit(TemporariesStep::Renew).await.unwrap();
+        }
+        assert_eq!(control.state().volumes().len(), 1);
+        cluster.crash(leader);
+        control.wait_for_state(|state| state.volumes().is_empty().then_some(())).await;
+        assert_eq!(logged(&control.state(), "temporaries_expired"), 1);
     });
 }

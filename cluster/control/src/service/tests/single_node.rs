@@ -143,7 +143,12 @@ impl Storage for Recorder {
     fn persist_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.answer("persist_snapshot", ())
     }
-    fn restore_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+    fn restore_snapshot(
+        &self,
+        _: GroupId,
+        _: u64,
+        _: Option<VolumeId>,
+    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.answer("restore_snapshot", ())
     }
     fn clone_volume(&self, _: LogClone) -> LocalBoxFuture<'_, Result<(), Reason>> {
@@ -357,6 +362,7 @@ fn engine_actions() -> Vec<(Action, &'static str, Option<&'static str>)> {
         from: "db@a/db".parse().unwrap(),
         name: volume_name("db/clone"),
         is_base: false,
+        read_only: false,
     };
     vec![
         (Action::AddDevice(new_device("/d1")), "add_device", Some("close_device")),
@@ -366,7 +372,11 @@ fn engine_actions() -> Vec<(Action, &'static str, Option<&'static str>)> {
             "create_snapshot",
             Some("delete_snapshot"),
         ),
-        (Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), force: false }, "restore_snapshot", None),
+        (
+            Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), volume: None, force: false },
+            "restore_snapshot",
+            None,
+        ),
         (Action::CloneVolume(clone), "clone_volume", Some("delete_volume")),
     ]
 }

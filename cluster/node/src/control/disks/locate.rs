@@ -427,6 +427,7 @@ mod tests {
             origin: None,
             parent: None,
             base_of: None,
+            is_attachment: false,
             limits: QosLimits::default(),
             failure: None,
             identity,

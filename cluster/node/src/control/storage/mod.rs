@@ -541,8 +541,13 @@ impl<P: Platform> Storage for NodeStorage<P> {
         Box::pin(self.snapshots.prepare_restore(group, snapshot))
     }
 
-    fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        Box::pin(self.snapshots.restore(group, snapshot, None))
+    fn restore_snapshot(
+        &self,
+        group: GroupId,
+        snapshot: u64,
+        only: Option<VolumeId>,
+    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.snapshots.restore(group, snapshot, only.map(|id| ashlar_env::units::VolumeId(id.0))))
     }
 
     fn clone_volume(&self, new: LogClone) -> LocalBoxFuture<'_, Result<(), Reason>> {

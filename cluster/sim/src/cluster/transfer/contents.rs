@@ -175,7 +175,11 @@ impl Model<'_> {
             2 | 3 => {
                 let Some(version) = bed.choose(versions) else { return };
                 importer
-                    .change(Action::RestoreSnapshot { snapshot: version.name.clone(), force: false })
+                    .change(Action::RestoreSnapshot {
+                        snapshot: version.name.clone(),
+                        volume: None,
+                        force: false,
+                    })
                     .await;
                 self.live = version.image.clone();
                 bed.env.marks().hit("transfer: restored");

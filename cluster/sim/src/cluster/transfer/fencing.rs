@@ -175,7 +175,7 @@ pub fn restore_after_host(seed: u64) -> Result<Report, Failure> {
         let (bed, snapshot) = (&stage.bed, SnapshotName::parse("g@s").expect("a valid name"));
         perform(bed, Action::CreateSnapshot { snapshot: snapshot.clone(), id: None }).await;
         // This checkpoints the snapshot, so that the second restore has nothing else to wait for.
-        let restore = Action::RestoreSnapshot { snapshot, force: true };
+        let restore = Action::RestoreSnapshot { snapshot, volume: None, force: true };
         perform(bed, restore.clone()).await;
         let began = bed.now();
         let next = async |_: &Cell<bool>| {

@@ -159,17 +159,24 @@ impl Tenant {
         }
     }
 
-    /// Restores `snapshot`, and checks its volumes. They get new namespace IDs, which their former hosts do not use.
+    /// Restores `snapshot` or one of its volumes, and checks them. They get new namespace IDs, which their former hosts
+    /// do not use.
     async fn restore(&mut self, snapshot: &SnapshotName) {
-        let members: Vec<_> =
+        let mut members: Vec<_> =
             self.snapshots[snapshot].iter().map(|(name, it)| (name.clone(), it.size_bytes)).collect();
+        let mut volume = None;
+        if members.len() > 1 && self.random_below(2) == 0 {
+            members = Vec::from_iter(self.choose(members));
+            volume = Name::parse(ashlar_state::name_in_group(&members[0].0)).ok();
+            self.env().marks().hit("clones: one volume restored");
+        }
         let mut origins = Vec::new();
         for (name, _) in &members {
             origins.push(self.detach(name).await.origin);
         }
         let sizes =
             members.iter().map(|(name, size_bytes)| (Object::Volume(name.clone()), Some(*size_bytes)));
-        let restore = Action::RestoreSnapshot { snapshot: snapshot.clone(), force: false };
+        let restore = Action::RestoreSnapshot { snapshot: snapshot.clone(), volume, force: false };
         self.operator.repeat(sizes.collect(), restore).await;
         let number =
             |name: &SnapshotName| name.snapshot.as_str()[1..].parse::<u32>().expect("it is numbered");

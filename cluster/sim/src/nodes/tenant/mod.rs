@@ -453,9 +453,11 @@ impl Tenant {
         volume.model.add_extent(end - 4..end);
     }
 
-    /// Deletes a volume that no snapshot holds, even if hosts are using it.
+    /// Deletes a volume that is not the last one of a snapshot, even if hosts are using it.
     async fn delete_volume(&mut self) {
-        let is_free = |name: &&VolumeName| self.snapshots.values().all(|images| !images.contains_key(*name));
+        let is_free = |name: &&VolumeName| {
+            self.snapshots.values().all(|images| images.len() > 1 || !images.contains_key(*name))
+        };
         let name = self.choose(self.volumes.keys().filter(is_free)).cloned();
         let Some(name) = name.filter(|_| self.volumes.len() > 1) else { return };
         self.remove_volume(name).await;
@@ -463,6 +465,11 @@ impl Tenant {
 
     async fn remove_volume(&mut self, name: VolumeName) {
         self.detach(&name).await;
+        for images in self.snapshots.values_mut() {
+            if images.remove(&name).is_some() {
+                self.operator.env.marks().hit("tenant: volume deleted from a snapshot");
+            }
+        }
         self.operator.delete(Object::Volume(name.clone()), Action::DeleteVolume { volume: name }).await;
     }
 
@@ -530,7 +537,13 @@ impl Tenant {
         let from = SnapshotVolumeName::parse(&format!("{snapshot}/{short_name}")).expect("a valid name");
         if *group == snapshot.group {
             let id = VolumeId(self.operator.new_id());
-            let clone = Action::CloneVolume(NewClone { id, from, name: name.clone(), is_base: false });
+            let clone = Action::CloneVolume(NewClone {
+                id,
+                from,
+                name: name.clone(),
+                is_base: false,
+                read_only: false,
+            });
             self.operator.change(Object::Volume(name.clone()), Some(size_bytes), clone).await;
         } else {
             self.clone_into_other_group(from, &name, size_bytes).await;

@@ -51,6 +51,7 @@ impl Action {
         matches!(
             self,
             Self::AddDevice(_)
+                | Self::AttachSnapshot { .. }
                 | Self::CloneVolume(_)
                 | Self::CreateSnapshot { .. }
                 | Self::CreateVolume(_)
@@ -93,6 +94,7 @@ impl Action {
     pub(crate) fn created_id(&self) -> Option<Uuid> {
         match self {
             Self::AddDevice(new) => Some(new.id),
+            Self::AttachSnapshot { id, .. } => Some(id.0),
             Self::CloneVolume(new) => Some(new.id.0),
             Self::CreateVolume(new) => Some(new.id.0),
             _ => None,

@@ -18,7 +18,7 @@ pub const CLEARED_TOMBSTONES_MAX: usize = 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Tombstone {
-    /// Delete a snapshot. Snapshots sort first, because a volume cannot be deleted while one contains it.
+    /// Delete a snapshot. Snapshots sort first, so that a deleted volume need not be removed from them.
     Snapshot {
         /// The group.
         group: GroupId,

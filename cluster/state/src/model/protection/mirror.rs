@@ -154,6 +154,18 @@ impl IncomingPoint {
         self.cursor.is_some_and(|cursor| cursor.volumes >= self.layout.volumes.len())
     }
 
+    /// Drops the volumes that are not wanted, and leaves the cursor at the same data of the others.
+    pub fn retain_volumes(&mut self, is_wanted: impl Fn(&MirroredVolume) -> bool) {
+        let volumes = &mut self.layout.volumes;
+        if let Some(cursor) = &mut self.cursor {
+            if !volumes.get(cursor.volumes).is_some_and(&is_wanted) {
+                cursor.offset_bytes = 0;
+            }
+            cursor.volumes = volumes.iter().take(cursor.volumes).filter(|it| is_wanted(it)).count();
+        }
+        volumes.retain(is_wanted);
+    }
+
     /// Returns the position of the cursor in the address ranges of all volumes.
     pub(crate) fn progress(&self) -> OperationProgress {
         let cursor = self.cursor.unwrap_or_default();

@@ -8,4 +8,5 @@ pub(crate) mod mirror;
 pub(crate) mod remote;
 pub(crate) mod retention;
 pub(crate) mod schedule;
+pub(crate) mod temporaries;
 pub(crate) mod time;

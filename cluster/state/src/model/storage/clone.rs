@@ -14,13 +14,25 @@ impl NewClone {
     /// Returns the request for a base of `from`.
     pub fn base(id: VolumeId, from: SnapshotVolumeName) -> Self {
         let name = format!("{}/base-{}", from.snapshot.group, id.0.simple());
-        Self { id, from, name: VolumeName::parse(&name).expect("a group and a name"), is_base: true }
+        Self {
+            id,
+            from,
+            name: VolumeName::parse(&name).expect("a group and a name"),
+            is_base: true,
+            read_only: true,
+        }
     }
 }
 
 impl Volume {
-    /// Returns true for a hidden volume that exists only for the clones in other groups.
+    /// Returns true for a hidden volume that exists only for the clones in other groups, or as the
+    /// [attachment](Volume::is_attachment) of a snapshot.
     pub fn is_base(&self) -> bool {
         self.base_of.is_some()
+    }
+
+    /// Returns true for a base that clones read, and hosts do not.
+    pub fn is_parent(&self) -> bool {
+        self.is_base() && !self.is_attachment
     }
 }

@@ -19,15 +19,15 @@ pub struct Snapshot {
     pub name: Name,
     /// Creation time, in milliseconds since 1970 UTC.
     pub created_ms: u64,
-    /// Its volumes, with their sizes in bytes at snapshot time. They cannot be deleted while the snapshot
-    /// exists.
+    /// Its volumes, with their sizes in bytes at snapshot time. A deleted volume leaves the snapshot, which
+    /// is deleted with its last one.
     pub volumes: BTreeMap<VolumeId, u64>,
     /// True if the group's current schedule has taken it, and will delete it.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_scheduled: bool,
 }
 
-/// The source of a clone: a volume in a snapshot of the same group. If the snapshot is deleted, the engine
+/// The source of a clone: a volume in a snapshot of the same group. If either is deleted, the engine
 /// retains its blocks for as long as the clone needs them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

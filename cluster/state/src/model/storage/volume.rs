@@ -99,6 +99,10 @@ pub struct Volume {
     /// The name of its origin snapshot, if the volume is a [base](Volume::is_base).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base_of: Option<Name>,
+    /// True for a base that one target exports to hosts, in place of its origin. It has no clones, and is deleted once
+    /// it is detached.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_attachment: bool,
     /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

@@ -302,7 +302,7 @@ fn delete_with_crash(k: u64) -> bool {
         }
         let report = lane.check().await.unwrap();
         assert!(report.is_valid() && report.blocks == 4 + 3, "crash at {k}: {report:?}");
-        assert_eq!(read(&lane, clone, 12 << 10, 512).await[0], 2);
+        assert_eq!(read(&lane, clone, 0, 512).await[0], 2);
         lane.restore(snapshots[0]).await.unwrap();
         assert_eq!(read(&lane, 2, 0, 512).await[0], 1);
     });
