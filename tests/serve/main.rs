@@ -10,6 +10,7 @@ mod diagnostics;
 mod harness;
 mod manual;
 mod process;
+mod projects;
 mod protection;
 mod protocols;
 mod volumes;

@@ -69,6 +69,8 @@ fn other_addresses_than_loopback_require_https() {
         get health https://192.0.2.7:7070/healthz
         get metrics https://192.0.2.7:7070/metrics
         get metrics-with-token --output /dev/null --header "$token" https://192.0.2.7:7070/metrics
+        "$0" project create acme >/dev/null; confined=$("$0" token create --role viewer --project acme)
+        get metrics-confined --header "Authorization: Bearer $confined" https://192.0.2.7:7070/metrics
         get metrics-on-loopback --output /dev/null http://127.0.0.1:7070/metrics
         get plain --header "$token" http://192.0.2.7:7070/v1/volumes
         kill $node; wait $node"#;
@@ -82,6 +84,7 @@ fn other_addresses_than_loopback_require_https() {
         "health 200",
         "metrics 401",
         "metrics-with-token 200",
+        "metrics-confined 403",
         "metrics-on-loopback 200",
         "plain 400",
     ] {

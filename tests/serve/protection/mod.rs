@@ -1,5 +1,5 @@
 //! Tests of data protection: snapshot schedules, backup and asynchronous mirroring.
 
 mod contexts;
-mod mirror;
+pub mod mirror;
 mod monitoring;

@@ -338,6 +338,27 @@ fn errors_within_a_project_name_nothing_outside_it() {
     );
 }
 
+#[test]
+fn the_key_of_a_tenant_opens_no_foreign_target() {
+    let state = &mut with_quota(0);
+    let secure = |step| Action::NvmeSecurity { step };
+    for (byte, text) in [(1, "acme.x"), (2, "lab.x")] {
+        let change =
+            NvmeKeyChange { tls: Some(TlsSecret::from_random(&[byte; 32]).into()), ..Default::default() };
+        perform_all(
+            state,
+            [
+                Action::CreateHost(new_host(text)),
+                secure(NvmeSecurityAction::SetKeys(name(text), change.into())),
+                Action::CreateTarget(NewTarget { any_host: true, ..new_target(text) }),
+                secure(NvmeSecurityAction::SetTlsPolicy(name(text), TlsPolicy::Required)),
+            ],
+        );
+    }
+    let holders = |target| state.tenancy().key_holders_of(&state.targets()[&name(target)]);
+    assert_eq!([holders("acme.x"), holders("lab.x")], [None, Some(vec![&state.hosts()[&name("lab.x")]])]);
+}
+
 /// Generates submissions, and `None` for the completion of the oldest intent.
 fn steps() -> impl Strategy<Value = Option<Action>> {
     let volumes = || prop::sample::select(vec!["acme.a", "acme.a/x", "acme.b", "c"]);

@@ -3,7 +3,7 @@
 mod access;
 mod deletion;
 mod encryption;
-mod site;
+pub mod site;
 mod site_failover;
 
 use ashlar_api::Health;
