@@ -260,6 +260,21 @@ fn remote_cannot_widen_a_copy_in_use_or_reach_other_groups() {
 }
 
 #[test]
+fn activation_needs_consent_for_the_names_of_a_project() {
+    let (mut east, mut west) = Site::pair(true);
+    let project = ProjectName::parse("acme").unwrap();
+    let step = ProjectAction::Create { limits: ProjectLimits::default(), adopt: false };
+    west.run([Action::Project { project: project.clone(), step }]);
+    east.run([Action::CreateTarget(new_target("acme.t")), attach("acme.t", "a", 1)]);
+    east.run([Action::CreateHost(new_host("acme.h")), allow("t", "acme.h")]);
+    west.fetch(&east);
+    assert_eq!(west.promote("a").matches("belongs to a project").count(), 2);
+    let change = RemoteChange::SetLimits { quota_bytes: None, projects: Some([project].into()) };
+    west.run([Action::Mirror(MirrorAction::Remote { name: name("other"), change })]);
+    assert_eq!(west.promote("a"), "");
+}
+
+#[test]
 fn copied_tls_key_opens_no_other_target() {
     let (mut east, mut west) = Site::pair(true);
     let step = |step| Action::NvmeSecurity { step };
