@@ -43,7 +43,7 @@ fn a_tenant_works_within_its_quota() {
     site.node().wait_until("the usage is reported", || stored_bytes() > 4 << 20);
     tenant.expect("snapshot create acme.db@more", 4, "exceeds its quota of 4 MiB");
     tenant.expect("backup create acme.db --repository r", 0, "");
-    tenant.expect(&format!("volume export acme.db {output}"), 0, "");
+    tenant.expect(&format!("volume export acme.db@s {output}"), 0, "");
     assert!(std::fs::read(&output).unwrap() == data);
     let status = tenant.send("GET /v1/status").1;
     assert!(status.contains("project acme exceeds its quota"), "{status}");

@@ -16,6 +16,9 @@ pub const REFUSED: &[&str] = &[
     "GET /v1/master-key",
     "POST /v1/master-key/rotate",
     "POST /v1/master-key/abandon",
+    "GET /v1/cluster/rotation",
+    "POST /v1/cluster/ca/rotation",
+    "POST /v1/nodes/{name}/rotate-key",
     "GET /v1/plan",
     "GET /v1/cluster/join-tokens",
     "POST /v1/cluster/join-tokens",
@@ -28,6 +31,8 @@ pub const REFUSED: &[&str] = &[
     "DELETE /v1/groups/{name}/pin",
     "POST /v1/backup/repositories",
     "DELETE /v1/backup/repositories/{name}",
+    "PUT /v1/backup/repositories/{name}/schedules",
+    "DELETE /v1/backup/repositories/{name}/schedules",
     "PUT /v1/backup/repositories/{name}/schedules/{group}",
     "DELETE /v1/backup/repositories/{name}/schedules/{group}",
     "GET /v1/devices",
@@ -59,6 +64,7 @@ pub const OWN: &[(&str, &str)] = &[
     ("GET /v1/load", "acme.db"),
     ("GET /v1/nodes", "nvme_addresses"),
     ("GET /v1/nodes/test", "nvme_addresses"),
+    ("GET /v1/cluster/ca", "CERTIFICATE"),
     ("GET /v1/projects", "quota_bytes"),
     ("GET /v1/projects/~", "quota_bytes"),
     // Objects that an admin has created, and linked to foreign ones.
@@ -95,6 +101,7 @@ pub const OWN: &[(&str, &str)] = &[
     (r#"POST /v1/mirrors/$replica/test {"group":"$drill"}"#, "acme.drill"),
     ("GET /v1/backup/repositories", "acme.db"),
     ("GET /v1/backup/repositories/r/backups", "acme.db@s"),
+    ("GET /v1/backup/repositories/r/backups?selector=app=db", "acme.db@s"),
     ("GET /v1/backup/repositories/r/backups?group=$db", "acme.db@s"),
     (r#"POST /v1/backup/repositories/r/jobs {"type":"verify","backup":"$db@s"}"#, "acme.db@s"),
     (r#"POST /v1/backup/repositories/r/jobs {"type":"restore","backup":"$db@s","to":"$back"}"#, "acme.back"),
@@ -112,6 +119,7 @@ pub const OWN: &[(&str, &str)] = &[
     (r#"POST /v1/snapshots {"name":"$v@2"}"#, "acme.v@2"),
     ("GET /v1/snapshots/$v@1/diff?to=$v@2", "extents"),
     ("POST /v1/snapshots/$v@2/restore {}", "acme.v@2"),
+    (r#"POST /v1/snapshots/$v@2/restore {"volume":"acme.v"}"#, "acme.v@2"),
     (r#"POST /v1/clones {"from":"$v@1","name":"$c","dedup":"$pool"}"#, r#""origin":"acme.v@1""#),
     (r#"PATCH /v1/groups/$c {"dedup":"$pool","compression":"lz4","labels":{"a":"b"}}"#, "lz4"),
     ("POST /v1/volumes/$c/flatten", "acme.c"),
@@ -136,11 +144,18 @@ pub const OWN: &[(&str, &str)] = &[
     (r#"POST /v1/targets/$t2/volumes {"volume":"$w"}"#, "acme.w"),
     (r#"POST /v1/targets/$t2/hosts {"host":"$h2"}"#, "acme.h2"),
     (r#"PUT /v1/targets/$t2/ana/$w {"state":"non-optimized"}"#, "non-optimized"),
+    (r#"POST /v1/targets/$t2/snapshots {"volume":"$v@1"}"#, "acme.v@1"),
+    ("DELETE /v1/targets/$t2/volumes/$v@1", ""),
     ("DELETE /v1/targets/$t2/hosts/$h2", ""),
     ("DELETE /v1/targets/$t2/volumes/$w", ""),
     ("DELETE /v1/targets/$t2?force=true", ""),
     ("DELETE /v1/hosts/$h2", ""),
     ("DELETE /v1/volumes/$w", ""),
+    ("PUT /v1/groups/$v/temporaries/$tag?lifetime_seconds=600", ""),
+    ("POST /v1/groups/$v/temporaries/$tag", ""),
+    ("DELETE /v1/groups/$v/temporaries/$tag?keep_volume=true", ""),
+    ("DELETE /v1/groups/$v?force=true", ""),
+    ("GET /v1/events?actor=secret-token", r#""events":[]"#),
     ("GET /v1/events?limit=1000", "create volume acme.new"),
 ];
 
@@ -167,6 +182,8 @@ pub const FAILING: &[(&str, u16, &str)] = &[
         403,
         "encryption",
     ),
+    (r#"POST /v1/backup/repositories/r/jobs {"type":"repair","group":"$db"}"#, 403, "delete backups"),
+    ("DELETE /v1/groups/$heir?force=true", 403, "not the project's alone"),
     ("GET /v1/volumes?unknown=1", 403, "query"),
     // The closest names, and the causes of these errors, are foreign.
     ("GET /v1/volumes/$secret-db", 404, "volume list"),
@@ -182,6 +199,7 @@ pub const PLAIN_PATHS: &[&str] = &["nodes", "repositories"];
 
 /// The texts in queries and bodies that name no object of a project. `OPERATION KEY` applies to one operation only.
 pub const PLAIN_TEXTS: &[&str] = &[
+    "actor",
     "chap_secret",
     "chap_user",
     "command",
@@ -205,4 +223,5 @@ pub const PLAIN_TEXTS: &[&str] = &[
     "POST /v1/groups/{name}/move to",
     // A name within the group of the path.
     "GET /v1/snapshots/{name}/diff volume",
+    "POST /v1/snapshots/{name}/restore volume",
 ];

@@ -56,8 +56,19 @@ impl State {
 
     /// Returns the projects, with their usage and the rules of quotas and confinement.
     pub fn tenancy(&self) -> Tenancy<'_> {
-        let Self { projects, tokens, intents, catalog, operations, exports, imports, mirrors, .. } = self;
-        Tenancy { projects, tokens, intents, catalog, operations, exports, imports, mirrors }
+        let Self {
+            projects,
+            tokens,
+            intents,
+            catalog,
+            operations,
+            exports,
+            imports,
+            mirrors,
+            temporaries,
+            ..
+        } = self;
+        Tenancy { projects, tokens, intents, catalog, operations, exports, imports, mirrors, temporaries }
     }
 
     /// Returns the view that decides on placement.

@@ -8,12 +8,15 @@ use std::collections::BTreeSet;
 use super::{Tenancy, within};
 use crate::{
     Action, ApiErrorKind, BackupAction, BackupTask, Host, Iqn, MirrorAction, MirrorChange, MoveCause, Name,
-    NvmeSecurityAction, Operation, OperationKind, ProjectName, Reason, Volume,
+    NvmeSecurityAction, Operation, OperationKind, ProjectName, Reason, TemporariesStep, Volume,
 };
 
 /// Maximum number of running backup jobs from which a confined token can start no further one. The limit of the
 /// cluster is shared by all projects.
 const BACKUP_JOBS_MAX: usize = 32;
+
+/// Likewise for the sets of temporary objects.
+const TEMPORARY_SETS_MAX: usize = 32;
 
 impl ProjectName {
     /// Refuses the name `object` unless it is within this project. The error depends on nothing else.
@@ -137,8 +140,17 @@ impl Tenancy<'_> {
             Action::AttachSnapshot { target, from, .. } | Action::DetachSnapshot { target, from } => {
                 own(&from.snapshot.group).and_then(|()| own_target(target))
             }
-            Action::Temporaries { group: other, tag: target, .. }
-            | Action::AllowHost { target, host: other }
+            Action::Temporaries { group, tag, step } => {
+                own(group).and_then(|()| own_target(tag))?;
+                let is_new = matches!(step, TemporariesStep::Begin { .. });
+                if is_new && within(self.temporaries, project).count() >= TEMPORARY_SETS_MAX {
+                    let cause =
+                        format!("{TEMPORARY_SETS_MAX} imports and exports of project {project} are running");
+                    return Err(Reason::new(ApiErrorKind::Limit, cause).hint("retry when one has ended"));
+                }
+                Ok(())
+            }
+            Action::AllowHost { target, host: other }
             | Action::DenyHost { target, host: other }
             | Action::SetAnaState { target, group: other, .. } => {
                 own(other).and_then(|()| own_target(target))

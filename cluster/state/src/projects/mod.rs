@@ -22,7 +22,7 @@ use crate::tokens::Tokens;
 use crate::{
     Action, ApiErrorKind, Event, Host, Map, MirrorAction, MirrorChange, Name, NewToken,
     PROJECT_OBJECTS_DEFAULT, PROJECTS_MAX, Project, ProjectAction, ProjectLimits, ProjectName, ProjectUsage,
-    Reason, RemoteChange, Role, Target,
+    Reason, RemoteChange, Role, Target, Temporaries,
 };
 
 /// The projects by name.
@@ -111,6 +111,7 @@ pub struct Tenancy<'a> {
     pub(crate) exports: &'a Exports,
     pub(crate) imports: &'a Imports,
     pub(crate) mirrors: &'a Mirrors,
+    pub(crate) temporaries: &'a Map<Name, Temporaries>,
 }
 
 impl<'a> Tenancy<'a> {

@@ -46,6 +46,7 @@ impl<'a> Tenancy<'a> {
             Action::CreateSnapshot { snapshot, .. } | Action::RestoreSnapshot { snapshot, .. } => {
                 snapshot.group.clone()
             }
+            Action::AttachSnapshot { from, .. } => from.snapshot.group.clone(),
             Action::CreateTarget(new) => new.name.clone(),
             Action::CreateHost(new) => new.name.clone(),
             Action::RenameGroup { group, to } => return self.check_transfer(group, to),
@@ -128,6 +129,7 @@ impl<'a> Tenancy<'a> {
                 Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => {
                     request(new.id, new.size_bytes.unwrap_or(0));
                 }
+                Action::AttachSnapshot { .. } => growth.bases += 1,
                 Action::CloneVolume(new) if new.is_base => growth.bases += 1,
                 Action::CloneVolume(new) if catalog.volume(&new.name).is_none() => {
                     if let Ok((snapshot, source)) = catalog.find_in_snapshot(&new.from) {
@@ -139,9 +141,11 @@ impl<'a> Tenancy<'a> {
                         request(volume.id, *size_bytes);
                     }
                 }
-                Action::RestoreSnapshot { snapshot, .. } => {
-                    if let Ok((_, snapshot)) = catalog.find_snapshot(snapshot) {
-                        snapshot.volumes.iter().for_each(|(id, size_bytes)| request(*id, *size_bytes));
+                Action::RestoreSnapshot { snapshot, volume, .. } => {
+                    if let Ok((snapshot, only)) = catalog.find_restored(snapshot, volume.as_ref()) {
+                        let restored =
+                            snapshot.volumes.iter().filter(|(id, _)| only.is_none_or(|it| it == **id));
+                        restored.for_each(|(id, size_bytes)| request(*id, *size_bytes));
                     }
                 }
                 Action::CreateSnapshot { snapshot, .. } => {
@@ -177,7 +181,7 @@ impl<'a> Tenancy<'a> {
         for (what, used, before, after, limit) in [
             ("volumes", usage.volumes, queued.volumes, all.volumes, objects_max),
             ("snapshots", usage.snapshots, queued.snapshots, all.snapshots, project.snapshots_max()),
-            ("sources of clones", usage.bases, queued.bases, all.bases, project.snapshots_max()),
+            ("cloned or attached snapshots", usage.bases, queued.bases, all.bases, project.snapshots_max()),
             ("targets", usage.targets, queued.targets, all.targets, objects_max),
             ("hosts", usage.hosts, queued.hosts, all.hosts, objects_max),
         ] {

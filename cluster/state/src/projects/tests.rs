@@ -185,6 +185,25 @@ fn the_numbers_of_objects_are_limited() {
         refused(state, action, ApiErrorKind::Limit);
     }
     perform_all(state, [Action::DeleteHost { host: name("acme.a") }, Action::CreateHost(new_host("acme.b"))]);
+
+    let attach = |number: u32| Action::AttachSnapshot {
+        target: name("acme.a"),
+        from: SnapshotVolumeName::parse(&format!("acme.a@{}", number % 10)).unwrap(),
+        id: VolumeId(id_of(&format!("attachment-{number}"))),
+        nsid: None,
+    };
+    perform_all(state, (0..10).map(attach));
+    refused(state, attach(10), ApiErrorKind::Limit);
+
+    let begin = |number: u32| Action::Temporaries {
+        group: name("acme.a"),
+        tag: name(&format!("acme.tag-{number}")),
+        step: TemporariesStep::Begin { lifetime_seconds: 60 },
+    };
+    perform_all(state, (0..31).map(begin));
+    state.tenancy().confine(&acme(), &begin(31)).unwrap();
+    perform(state, N1, begin(31));
+    assert_eq!(state.tenancy().confine(&acme(), &begin(32)).unwrap_err().kind, ApiErrorKind::Limit);
 }
 
 #[test]

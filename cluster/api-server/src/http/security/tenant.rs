@@ -28,6 +28,7 @@ const HIDDEN: &str = "(hidden)";
 /// The query parameters that name an object, and those that at most filter a list. A confined token may send no other.
 const NAMING_PARAMETERS: &[&str] = &["group", "to", "volume"];
 const PLAIN_PARAMETERS: &[&str] = &[
+    "actor",
     "after",
     "before",
     "extents_max",
