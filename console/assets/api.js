@@ -17,12 +17,18 @@ export const role = () => session?.role;
 /** Returns true if the user has at least this role. The node enforces it; the console only hides actions. */
 export const may = (required) => ROLES.indexOf(role()) >= ROLES.indexOf(required);
 
+/** Returns the project to which the token is confined, or null. */
+export const project = () => session?.project ?? null;
+
+/** Returns the text with which the names of the user's objects must start. */
+export const prefix = () => (project() ? `${project()}.` : "");
+
 export async function signIn(token) {
   if (!/^[!-~]+$/.test(token)) throw new Error("The token is malformed.");
-  const { role } = await request("GET", "/v1/whoami", undefined, token).catch((error) => {
+  const { role, project } = await request("GET", "/v1/whoami", undefined, token).catch((error) => {
     throw error.status === 401 ? new Error("The token is not valid, or has been revoked.") : error;
   });
-  session = { token, role };
+  session = { token, role, project };
   sessionStorage.setItem("session", JSON.stringify(session));
 }
 
@@ -38,7 +44,10 @@ export function signOut(reason = null) {
 export const url = (parts, ...values) => String.raw(parts, ...values.map(encodeURIComponent));
 
 /** Returns the body of the response. Throws an error that may have a `status`, an `impact` and a `hint`. */
-export async function request(method, path, body, token = session.token) {
+export const request = async (...parameters) => (await exchange(...parameters)).reply;
+
+/** Like `request`, but also returns the number of items in all pages of a list. */
+export async function exchange(method, path, body, token = session?.token) {
   let response, reply;
   try {
     response = await fetch(path, {
@@ -54,7 +63,7 @@ export async function request(method, path, body, token = session.token) {
     const impact = method === "GET" ? "" : "the change may have been applied; check before you retry";
     throw Object.assign(new Error("The node does not answer."), { impact });
   }
-  if (response.ok) return reply;
+  if (response.ok) return { reply, total: Number(response.headers.get("x-total-count")) };
   if (response.status === 401 && token === session?.token) signOut("Your token is no longer valid.");
   const {
     request: what = `${method} ${path}`,
@@ -68,6 +77,7 @@ export async function request(method, path, body, token = session.token) {
 /** The last reply to a GET request, which is repeated while the page shows it. */
 class Resource {
   data = null;
+  total = 0;
   error = null;
   receivedMs = 0;
   isUsed = true;
@@ -93,11 +103,13 @@ class Resource {
     this.#isLoading = true;
     this.#dueMs = Infinity;
     try {
-      this.data = await request("GET", this.path);
+      ({ reply: this.data, total: this.total } = await exchange("GET", this.path));
       this.error = null;
       this.receivedMs = Date.now();
     } catch (error) {
       this.error = error;
+      // The object was deleted, so its last state must not offer actions.
+      if (error.status === 404) this.data = null;
     }
     // A slow node is asked less often. A resource that expired during the request stays due.
     const endMs = performance.now();

@@ -1,116 +1,128 @@
-// Live charts of host I/O, from the differences between samples of cumulative counters.
+// Charts of host I/O, from the load history that the nodes keep.
 
 import { use } from "./api.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
-import { card, loaded, notices } from "./widgets.js";
+import { card, chooser, loaded, note } from "./widgets.js";
 
-const WINDOW_S = 300;
-const WINDOW_S_MIN = 60;
-// A longer interval between samples, as in a hidden tab, is drawn as a gap.
-const INTERVAL_S_MAX = 30;
 const HEIGHT_PX = 150;
+const REFRESH_MS = 5000;
+const RANGES = [
+  ["hour", "Last hour"],
+  ["recent", "Last 5 minutes"],
+];
+// The fields are those of reads and of writes.
 const CHARTS = [
-  { key: "iops", title: "IOPS", unit: format.number, scaleMin: 10 },
-  { key: "throughput", title: "Throughput", unit: format.throughput, scaleMin: 1e6 },
-  { key: "latency", title: "Mean latency", unit: format.latency, scaleMin: 100 },
+  { id: "iops", title: "IOPS", fields: ["read_iops", "write_iops"], unit: format.number, scaleMin: 10 },
+  {
+    id: "throughput",
+    title: "Throughput",
+    fields: ["read_bytes_per_second", "written_bytes_per_second"],
+    unit: format.throughput,
+    scaleMin: 1e6,
+  },
+  {
+    id: "latency",
+    title: "Mean latency",
+    fields: ["read_latency_us", "write_latency_us"],
+    unit: format.latency,
+    scaleMin: 100,
+  },
 ];
 
-let points = [];
-let previous = null;
+let range = "hour";
+// The history that the charts of the current page show.
+let history = null;
 const plots = new Map();
 
-const useLoad = () => use("/v1/load/total", 2000);
-
-function counters({ io, read_latency: read, write_latency: write }) {
-  const timed = ({ buckets }) => buckets.reduce((sum, bucket) => sum + bucket.count, 0);
-  const latencies = [read.total_us, write.total_us, timed(read), timed(write)];
-  return [io.reads, io.writes, io.read_bytes, io.written_bytes, ...latencies];
+/** Formats one field of a point. A rate that lacks a gateway is a lower bound. */
+function valueOf(point, field, unit) {
+  if (!point?.rates) return "unknown";
+  if (point.rates[field] === null) return point.is_partial ? "unknown" : "idle";
+  return (point.is_partial && unit !== format.latency ? "\u2265 " : "") + unit(point.rates[field]);
 }
 
-/** Returns [read, write] for each chart, or null if the samples are not comparable. */
-export function rates(before, after) {
-  const seconds = (after.uptime_ms - before.uptime_ms) / 1000;
-  const earlier = counters(before);
-  const deltas = counters(after).map((value, index) => value - earlier[index]);
-  // A node that reports again adds all its past I/O to the sums.
-  const hasSameNodes = String(before.unreported_nodes) === String(after.unreported_nodes);
-  const hasShrunk = after.volumes < before.volumes || deltas.some((delta) => delta < 0);
-  if (!hasSameNodes || hasShrunk || seconds <= 0 || seconds > INTERVAL_S_MAX) return null;
-  const [reads, writes, readBytes, writtenBytes, readUs, writeUs, timedReads, timedWrites] = deltas;
-  return {
-    iops: [reads / seconds, writes / seconds],
-    throughput: [readBytes / seconds, writtenBytes / seconds],
-    latency: [timedReads ? readUs / timedReads : null, timedWrites ? writeUs / timedWrites : null],
-  };
+function gapNote({ gaps, points }) {
+  const nodes = [...new Set(gaps.map((gap) => gap.node))];
+  const text =
+    nodes.length > 0 ? `Shaded: the I/O through ${format.names(nodes)} is unknown.` : "Shaded: no data.";
+  return points.some((point) => point.is_partial || !point.rates) && note(text);
 }
 
-/** Records the newest sample. Runs on every page, so that navigation leaves no gaps. */
-export function sample() {
-  const { data, receivedMs } = useLoad();
-  if (!data || data === previous) return;
-  const time = receivedMs / 1000;
-  points = points.filter((point) => point.time > time - WINDOW_S && point.time < time);
-  points.push({ time, rates: previous && rates(previous, data) });
-  previous = data;
-}
-
-/** Returns the frames of the charts, which `drawCharts` fills once they are in the document. */
-export function charts() {
-  const load = useLoad();
-  const current = load.isStale ? null : points.at(-1)?.rates;
-  const chart = ({ key, title, unit }) => {
-    const value = (index) => (current?.[key][index] === null ? "idle" : unit(current?.[key][index]));
-    const entry = (name, index) => h(`span.${name}`, {}, `${name} `, h("strong", {}, value(index)));
+/** Returns the frames of the charts of the history at `path`, which `drawCharts` fills once they are in the document. */
+export function charts(path) {
+  const [shown, recent] = [range, "recent"].map((it) => use(`${path}?range=${it}`, REFRESH_MS));
+  const current = recent.isStale ? null : recent.data.points.at(-1);
+  history = shown.data;
+  const chart = ({ id, title, fields, unit }) => {
+    const entry = (name, index) =>
+      h(`span.${name}`, {}, `${name} `, h("strong", {}, valueOf(current, fields[index], unit)));
     const label = `Chart: ${title}`;
     return card(title, [
       h("p.legend", {}, ["read", "write"].map(entry)),
-      h("div.plot", { id: key, "data-key": key, "data-opaque": true, role: "img", "aria-label": label }),
+      h("div.plot", { id, "data-key": id, "data-opaque": true, role: "img", "aria-label": label }),
     ]);
   };
-  return loaded(load, ({ unreported_nodes: missing }) => [
-    h("div.columns.three", {}, CHARTS.map(chart)),
-    missing.length > 0 &&
-      notices([`The charts lack the I/O of nodes that do not report: ${missing.join(", ")}.`]),
+  const period = chooser("Period", RANGES, range, (value) => (range = value));
+  return h("section.stack.charts", { "aria-label": "Host I/O" }, [
+    h("header", {}, h("div.wrap", {}, h("h2", {}, "Host I/O"), history && gapNote(history)), period),
+    loaded(shown, () => h("div.columns.three", {}, CHARTS.map(chart))),
   ]);
 }
 
-function createPlot(element, { unit, scaleMin }) {
+/** Shades the intervals that are unknown or incomplete. */
+function shadeGaps(plot, color) {
+  const { ctx, bbox } = plot;
+  const x = (ms) => Math.round(plot.valToPos(ms / 1000, "x", true));
+  ctx.save();
+  ctx.fillStyle = color;
+  for (const { start_ms, rates, is_partial } of history?.points ?? []) {
+    const [left, right] = [-0.5, 0.5].map((side) => x(start_ms + side * history.interval_ms));
+    const [from, to] = [Math.max(left, bbox.left), Math.min(right, bbox.left + bbox.width)];
+    if (is_partial || !rates) ctx.fillRect(from, bbox.top, to - from, bbox.height);
+  }
+  ctx.restore();
+}
+
+function createPlot(element, { fields, unit, scaleMin }) {
   const color = (name) => getComputedStyle(element).getPropertyValue(`--${name}`).trim();
   const font = `11px ${getComputedStyle(element).fontFamily}`;
   const axis = { stroke: () => color("muted"), font, ticks: { show: false } };
+  // A value between two gaps has no line.
+  const isolated = ({ data }, series) =>
+    data[series].flatMap((value, at, all) =>
+      value != null && (all[at - 1] ?? all[at + 1]) == null ? [at] : [],
+    );
   const line = (name) => ({
     stroke: () => color(name),
     fill: () => `${color(name)}18`,
     width: 2,
-    points: { show: false },
+    points: { show: false, filter: isolated, size: 4, fill: () => color(name) },
   });
   const tip = h("div.tip", { hidden: true });
-  const showTip = ({ cursor: { idx }, data }) => {
-    const [time, ...values] = data.map((series) => series[idx]);
-    const [read, write] = values.map((value) => (value == null ? "-" : unit(value)));
-    tip.hidden = idx == null;
-    tip.textContent = `${format.clock(time * 1000)}  read ${read}  write ${write}`;
+  const showTip = ({ cursor: { idx } }) => {
+    const point = history?.points[idx];
+    const [read, write] = fields.map((field) => valueOf(point, field, unit));
+    tip.hidden = !point;
+    tip.textContent = `${format.clock(point?.start_ms)}  read ${read}  write ${write}`;
   };
   element.append(tip);
   const options = {
     width: element.clientWidth,
     height: HEIGHT_PX,
-    padding: [8, 22, 0, 0],
+    padding: [8, 16, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false } },
-    hooks: { setCursor: [showTip] },
-    scales: {
-      x: { range: () => [Math.min(points[0].time, points.at(-1).time - WINDOW_S_MIN), points.at(-1).time] },
-      y: { range: (_, __, max) => [0, Math.max(max * 1.15, scaleMin)] },
-    },
+    hooks: { setCursor: [showTip], drawClear: [(plot) => shadeGaps(plot, `${color("muted")}1c`)] },
+    scales: { y: { range: (_, __, max) => [0, Math.max(max * 1.15, scaleMin)] } },
     axes: [
       {
         ...axis,
         size: 22,
-        space: 80,
+        space: 50,
+        incrs: [60, 120, 300, 600, 900, 1800],
         grid: { show: false },
-        values: (_, all) => all.map((s) => format.clock(s * 1000)),
+        values: (_, all) => all.map((s) => format.clock(s * 1000).slice(0, 5)),
       },
       {
         ...axis,
@@ -125,20 +137,20 @@ function createPlot(element, { unit, scaleMin }) {
 }
 
 export function drawCharts() {
+  const { theme } = document.documentElement.dataset;
   for (const chart of CHARTS) {
-    const element = document.getElementById(chart.key);
-    if (plots.get(chart)?.root.isConnected === false) {
-      plots.get(chart).destroy();
+    const element = document.getElementById(chart.id);
+    if (plots.get(chart)?.plot.root.isConnected === false) {
+      plots.get(chart).plot.destroy();
       plots.delete(chart);
     }
     if (!element) continue;
-    if (!plots.has(chart)) plots.set(chart, createPlot(element, chart));
-    const plot = plots.get(chart);
+    const drawn = plots.get(chart) ?? { plot: createPlot(element, chart) };
+    const { plot } = drawn;
+    plots.set(chart, { plot, history, theme });
     if (plot.width !== element.clientWidth) plot.setSize({ width: element.clientWidth, height: HEIGHT_PX });
-    const version = `${points.at(-1).time} ${document.documentElement.dataset.theme}`;
-    if (plot.root.dataset.version === version) continue;
-    plot.root.dataset.version = version;
-    const series = (index) => points.map((point) => point.rates?.[chart.key][index] ?? null);
-    plot.setData([points.map((point) => point.time), series(0), series(1)]);
+    if (drawn.history === history && drawn.theme === theme) continue;
+    const series = (field) => history.points.map((point) => point.rates?.[field] ?? null);
+    plot.setData([history.points.map((point) => point.start_ms / 1000), ...chart.fields.map(series)]);
   }
 }

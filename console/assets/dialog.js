@@ -1,9 +1,12 @@
 // Modal forms. The browser's dialog element confines the focus, restores it, and closes on Escape.
 
-import { refresh } from "./api.js";
+import { refresh, request, role, url } from "./api.js";
 import { h, patch } from "./dom.js";
-import { actions, empty, errorNotice, select } from "./widgets.js";
+import { count } from "./format.js";
+import { actions, empty, errorNotice, note, progress, select } from "./widgets.js";
 
+const FOLLOW_MS = 500;
+const SUGGESTIONS_MAX = 20;
 const TOAST_MS = 6000;
 const UNITS = { MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 };
 let toastTimer;
@@ -17,32 +20,38 @@ export function toast(text) {
 
 /**
  * Opens a dialog with the result of `body`, which may be asynchronous. The form cannot be submitted before that
- * is shown. `submit` receives the values of the fields, and returns a message. Without it, the dialog only informs.
+ * is shown. `submit` receives the values of the fields and a function that shows its progress, and returns a
+ * message. Without it, the dialog only informs. `danger` marks a button that destroys something.
  */
-export async function openDialog({ title, body, confirm, submit, wide }) {
-  const content = h("div.stack", {}, empty("Loading\u2026"));
-  const problem = h("div", {});
+export async function openDialog({ title, body, confirm, submit, wide, danger }) {
+  const content = h("fieldset.stack", {}, empty("Loading\u2026"));
+  const outcome = h("div", { role: "status" });
   const close = h("button", { type: "button", onclick: () => dialog.close() }, submit ? "Cancel" : "Close");
-  const button = h("button.primary", { disabled: true }, confirm);
+  const button = h(danger ? "button.primary.danger" : "button.primary", { disabled: true }, confirm);
   const heading = h("h2", {}, title);
-  const form = h("form.stack", { onsubmit }, heading, content, problem, actions(close, submit && button));
+  const form = h("form.stack", { onsubmit }, heading, content, outcome, actions(close, submit && button));
   const dialog = h(wide ? "dialog.wide" : "dialog", { "aria-label": title }, form);
   const focusField = () => (content.querySelector("input, select") ?? close).focus({ preventScroll: true });
 
   async function onsubmit(event) {
     event.preventDefault();
-    button.disabled = true;
+    const values = Object.fromEntries(new FormData(form));
+    button.disabled = content.disabled = true;
     // Closing the dialog does not cancel a request that was sent.
     patch(close, "Close");
-    patch(problem, empty("Working\u2026"));
+    close.focus();
+    patch(outcome, empty("Working\u2026"));
+    const show = (...state) =>
+      patch(outcome, h("div.device", {}, state, note("This continues if you close the dialog.")));
     try {
-      toast(await submit(Object.fromEntries(new FormData(form))));
+      toast(await submit(values, show));
       dialog.close();
     } catch (error) {
-      if (!dialog.open) openDialog({ title, body: () => errorNotice(error) });
-      patch(problem, errorNotice(error));
-      button.disabled = false;
+      if (!dialog.open && role()) openDialog({ title, body: () => errorNotice(error) });
+      patch(outcome, errorNotice(error));
+      button.disabled = content.disabled = false;
       focusField();
+      outcome.scrollIntoView({ block: "nearest" });
     }
     refresh();
   }
@@ -54,10 +63,57 @@ export async function openDialog({ title, body, confirm, submit, wide }) {
     patch(content, await body());
     button.disabled = false;
     focusField();
+    // A suggested name is usually continued.
+    const { value, type } = document.activeElement;
+    if (type === "text") document.activeElement.setSelectionRange(value.length, value.length);
   } catch (error) {
     patch(content, errorNotice(error));
   }
 }
+
+/**
+ * Polls `path` until `describe` returns null for its reply, and returns that reply. Until then, it passes the
+ * descriptions to `show`. The work goes on while a node is unavailable, and so does the polling.
+ */
+export async function follow(path, show, describe) {
+  for (refresh(); ; await new Promise((resolve) => setTimeout(resolve, FOLLOW_MS))) {
+    const reply = await request("GET", path).catch((error) => {
+      if (error.status < 500) throw error;
+      show(`The progress is unknown. ${error.message}`);
+    });
+    if (!reply) continue;
+    const state = describe(reply);
+    if (state === null) return reply;
+    show(state);
+  }
+}
+
+/** Shows the progress of an operation until it ends, and returns its last state. Throws if it fails. */
+export async function followOperation({ id }, show) {
+  const describe = (it) =>
+    it.ended_ms == null
+      ? [h("p", {}, `Operation ${id}: ${it.description}`), progress(it), it.remark && note(it.remark)]
+      : null;
+  const ended = await follow(url`/v1/operations/${id}`, show, describe);
+  if (["done", "partial"].includes(ended.state)) return ended;
+  throw new Error(`Cannot ${ended.description}: ${ended.failure ?? `it was ${ended.state}`}.`);
+}
+
+function effectList(tone, heading, effects) {
+  const items = effects.flat().filter(Boolean);
+  const list = h(
+    "ul",
+    {},
+    items.map((effect) => h("li", {}, effect)),
+  );
+  return items.length > 0 && h(`div.notice.${tone}`, {}, h("strong", {}, heading), list);
+}
+
+/** Lists what an action destroys. It comes first in its dialog. */
+export const destroys = (...losses) => effectList("bad", "This permanently destroys", losses);
+
+/** Lists the effects of an action that disrupt hosts, or that the user may not expect. */
+export const caution = (...effects) => effectList("warn", "Before you continue", effects);
 
 function field(label, control, help) {
   return h("label.field", {}, h("span", {}, label), control, help && h("small", {}, help));
@@ -68,16 +124,47 @@ export function textField(label, name, { help, ...attributes } = {}) {
   return field(label, h("input", { ...defaults, ...attributes }), help);
 }
 
-export const selectField = (label, name, options, help) => field(label, select({ name }, options), help);
+export const selectField = (label, name, options, help, attributes) =>
+  field(label, select({ name, ...attributes }, options), help);
 
-/** Returns a list without a default, so that Enter alone grants no access. */
-export function choiceField(label, name, options, help) {
-  return field(label, select({ name, required: true }, [["", "Choose\u2026"], ...options]), help);
+/** Returns a field that accepts only `name`, so that data is not destroyed by a stray click or key. */
+export function confirmField(name) {
+  const oninput = ({ target }) => target.setCustomValidity(target.value === name ? "" : `Type ${name}`);
+  return textField(["Type ", h("code", {}, name), " to confirm"], "confirmation", { oninput });
+}
+
+/** Returns a check box, which is off. A `required` one must be checked. */
+export function checkField(label, name, { help, required } = {}) {
+  const box = h("input", { type: "checkbox", name, required });
+  return h("label.check", {}, box, h("span", {}, label, help && h("small", {}, help)));
+}
+
+/** Returns a field for the name of an item of the API's `list`, which suggests the names that match the input. */
+export function lookupField(label, name, list, help) {
+  const suggestions = h("datalist", { id: `suggested-${name}` });
+  let latest;
+  async function suggest(text) {
+    latest = text;
+    const path = url`/v1/${list}?search=${text}&limit=${SUGGESTIONS_MAX}`;
+    // The name can still be typed if there are no suggestions.
+    const items = (await request("GET", path).catch(() => null))?.[list] ?? [];
+    if (text === latest)
+      patch(
+        suggestions,
+        items.map((it) => h("option", { value: it.name })),
+      );
+  }
+  suggest("");
+  const oninput = ({ target }) => suggest(target.value);
+  return [
+    textField(label, name, { help, list: suggestions.id, placeholder: `Search ${list}`, oninput }),
+    suggestions,
+  ];
 }
 
 /** Returns a number with a unit, which `sizeBytes` reads. */
-export function sizeField(label, help) {
-  const amount = h("input", { name: "size", type: "number", min: 0, step: "any", required: true });
+export function sizeField(label, help, required = true) {
+  const amount = h("input", { name: "size", type: "number", min: 0, step: "any", required });
   const unit = select(
     { name: "unit", "aria-label": "Unit" },
     Object.keys(UNITS).map((name) => [name]),
@@ -87,3 +174,13 @@ export function sizeField(label, help) {
 }
 
 export const sizeBytes = ({ size, unit }) => Math.ceil(Number(size) * UNITS[unit]);
+
+/** Returns a list of replica counts and erasure codes, which `redundancyOf` reads. */
+export function redundancyField(ifDefault, help) {
+  const replicas = [1, 2, 3, 4].map((n) => [n, count(n, "replica")]);
+  const codes = ["2+1", "4+2", "8+3"].map((code) => [code, `Erasure code ${code}`]);
+  return selectField("Redundancy", "redundancy", [["", ifDefault], ...replicas, ...codes], help);
+}
+
+export const redundancyOf = (value) =>
+  value.includes("+") ? { erasure_code: value } : { replicas: Number(value) || null };

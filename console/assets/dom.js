@@ -1,6 +1,6 @@
 // Builds and updates the document. A string can only become a text node or an attribute value.
 
-const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit"];
+const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown"];
 // Control characters, and those that reorder text, could make one name look like another.
 const UNPRINTABLE = /[\u0000-\u0008\u000b-\u001f\u007f\u202a-\u202e\u2066-\u2069]/g;
 

@@ -40,5 +40,10 @@ export const time = orUnknown((ms) => {
   return `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())} ${clock(ms)}`;
 });
 
-export const count = (n, noun) => `${n} ${noun}${n === 1 ? "" : "s"}`;
+/** Joins names, and abbreviates a long list. */
+export function names(all, max = 10) {
+  return all.slice(0, max).join(", ") + (all.length > max ? ` and ${all.length - max} more` : "");
+}
+
+export const count = (n, noun) => `${n.toLocaleString("en")} ${noun}${n === 1 ? "" : "s"}`;
 export const words = (identifier) => identifier.replaceAll("_", " ");

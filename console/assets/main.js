@@ -1,17 +1,17 @@
 // The frame of the console: sign-in, navigation, the theme and the rendering loop.
 
-import { poll, role, signIn, signOut, useStatus } from "./api.js";
-import { drawCharts, sample } from "./charts.js";
+import { poll, project, role, signIn, signOut, useStatus } from "./api.js";
+import { drawCharts } from "./charts.js";
 import { textField } from "./dialog.js";
 import { h, patch, redraw } from "./dom.js";
 import { eventsPage, operationsPage } from "./views/activity.js";
 import { nodesPage } from "./views/nodes.js";
 import { overviewPage } from "./views/overview.js";
-import { protectionPage } from "./views/protection.js";
+import { protectionPage, repositoryPage } from "./views/protection.js";
 import { sitesPage } from "./views/sites.js";
 import { targetPage, targetsPage } from "./views/targets.js";
-import { volumePage, volumesPage } from "./views/volumes.js";
-import { action, actions, badge, chooser, code, errorNotice, note } from "./widgets.js";
+import { groupPage, groupsPage, volumePage, volumesPage } from "./views/volumes.js";
+import { action, actions, badge, chooser, code, errorNotice, link, note } from "./widgets.js";
 
 const TICK_MS = 1000;
 const THEMES = [
@@ -28,25 +28,41 @@ const PAGES = [
     icon: "M3 5c0-3 14-3 14 0S3 8 3 5v10c0 3 14 3 14 0V5M3 10c0 3 14 3 14 0",
   },
   {
+    title: "Groups",
+    list: groupsPage,
+    item: groupPage,
+    icon: "M10 2l8 4-8 4-8-4zM2 10l8 4 8-4M2 14l8 4 8-4",
+  },
+  {
     title: "Targets",
     list: targetsPage,
     item: targetPage,
     icon: "M7 2v4m6-4v4M4 6h12v2a6 6 0 0 1-12 0zm6 8v4",
   },
-  { title: "Nodes", list: nodesPage, icon: "M3 2h14v6H3zm0 10h14v6H3zm3-7h1M6 15h1" },
-  { title: "Protection", list: protectionPage, icon: "M10 2l7 3c0 7-2 10-7 13-5-3-7-6-7-13zM7 9l2 3 4-4" },
+  { title: "Nodes", list: nodesPage, isClusterWide: true, icon: "M3 2h14v6H3zm0 10h14v6H3zm3-7h1M6 15h1" },
+  {
+    title: "Protection",
+    list: protectionPage,
+    item: repositoryPage,
+    icon: "M10 2l7 3c0 7-2 10-7 13-5-3-7-6-7-13zM7 9l2 3 4-4",
+  },
   { title: "Sites", list: sitesPage, icon: "M3 6h14l-3-3m3 11H3l3 3" },
   { title: "Operations", list: operationsPage, icon: "M2 10a8 8 0 0 1 16 0 8 8 0 0 1-16 0m8-4v4l3 2" },
   { title: "Events", list: eventsPage, icon: "M3 5h1m3 0h10M3 10h1m3 0h10M3 15h1m3 0h10" },
 ].map((page) => ({ ...page, id: page.title.toLowerCase() }));
 
+const pages = () => PAGES.filter((page) => !(page.isClusterWide && project()));
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 const theme = () => localStorage.getItem("theme") ?? "system";
 const brand = () => h("div.brand", {}, h("img", { src: "/console/icon.svg", alt: "" }), "Ashlar");
-const closeDialogs = () => document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
 const focusHeading = () => document.querySelector("h1").focus();
 
 let signInProblem = null;
+
+function closeDialogs() {
+  document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
+  document.querySelector(".menu")?.remove();
+}
 
 function signInForm() {
   async function onsubmit(event) {
@@ -74,7 +90,7 @@ function signInForm() {
 /** Parses an address of the form #PAGE or #PAGE?name=NAME. */
 function route() {
   const [id, query] = location.hash.slice(1).split("?");
-  const page = PAGES.find((page) => page.id === id) ?? PAGES[0];
+  const page = pages().find((page) => page.id === id) ?? PAGES[0];
   return { page, name: (page.item && new URLSearchParams(query).get("name")) || null };
 }
 
@@ -96,7 +112,6 @@ function frame() {
   const status = useStatus();
   const health = status.isStale ? "unknown" : status.data.health;
   document.title = `${name ?? page.title} - Ashlar (${health})`;
-  sample();
   const entry = ({ id, title, icon }) => {
     const image = h("svg", { viewBox: "0 0 20 20", "aria-hidden": "true" }, h("path", { d: icon }));
     return h("a", { href: `#${id}`, "aria-current": id === page.id && "page" }, image, title);
@@ -104,17 +119,28 @@ function frame() {
   const sidebar = [
     h("button.skip", { onclick: focusHeading }, "Skip to content"),
     brand(),
-    h("nav", { "aria-label": "Pages" }, PAGES.map(entry)),
+    h("nav", { "aria-label": "Pages" }, pages().map(entry)),
     status.data && note(`Node ${status.data.node.name}, version ${status.data.node.version}`),
   ];
   const controls = actions(
     h("span.note", { id: "health", role: "status" }, "Cluster ", badge(health)),
     h("span.note", { id: "role" }, "Role ", h("strong", {}, role())),
+    project() && h("span.note", { id: "project" }, "Project ", h("strong", {}, project())),
     chooser("Theme", THEMES, theme(), (value) => localStorage.setItem("theme", value)),
     action("Sign out", () => signOut(), { role: "viewer" }),
   );
   const main = [
-    h("header", {}, h("h1", { tabindex: -1 }, name ?? page.title), controls),
+    h(
+      "header",
+      {},
+      h(
+        "div.title",
+        {},
+        name && link(`#${page.id}`, page.title),
+        h("h1", { tabindex: -1 }, name ?? page.title),
+      ),
+      controls,
+    ),
     h("div.stack", { "data-key": location.hash }, content(page, name)),
   ];
   return h("div.frame", {}, h("aside", {}, sidebar), h("main.stack", {}, main));

@@ -8,6 +8,12 @@ macro_rules! embed {
 
 /// The relative path and the contents of every file.
 pub static ASSETS: &[(&str, &str)] = embed![
+    "actions/backups.js",
+    "actions/mirrors.js",
+    "actions/nodes.js",
+    "actions/snapshots.js",
+    "actions/targets.js",
+    "actions/volumes.js",
     "api.js",
     "charts.js",
     "dialog.js",
@@ -15,6 +21,7 @@ pub static ASSETS: &[(&str, &str)] = embed![
     "format.js",
     "icon.svg",
     "index.html",
+    "lists.js",
     "main.js",
     "style.css",
     "vendor/uPlot.iife.min.js",

@@ -13,7 +13,7 @@ import time
 
 # Only a failing test waits this long.
 TIMEOUT_SECONDS = 180
-TAB, ENTER, ESCAPE = "\ue004", "\ue007", "\ue00c"
+TAB, ENTER, ESCAPE, DOWN = "\ue004", "\ue007", "\ue00c", "\ue015"
 
 
 def wait(what, condition):
@@ -154,4 +154,9 @@ class Browser:
         ]
 
     def screenshot(self, path):
-        path.write_bytes(base64.b64decode(self.devtools("Page.captureScreenshot")["data"]))
+        """Saves a picture of the whole page, or of the viewport if a dialog is open."""
+        options = {}
+        if not self.texts("dialog"):
+            clip = self.devtools("Page.getLayoutMetrics")["cssContentSize"] | {"scale": 1}
+            options = {"captureBeyondViewport": True, "clip": clip}
+        path.write_bytes(base64.b64decode(self.devtools("Page.captureScreenshot", **options)["data"]))

@@ -2,109 +2,58 @@
 """Tests the web console with Chromium, over HTTPS, against a cluster of 3 nodes and a paired one.
 
 ASHLAR names the binary. The cases run in order, and each builds on the previous ones. If ASHLAR_SCREENSHOTS
-names a directory, it receives a picture of the end of each case.
+names a directory, it receives a picture of each page and dialog.
 """
 
 import contextlib
 import http.client
-import json
-import os
+import random
 import re
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 from urllib.parse import quote
 
-from browser import ENTER, ESCAPE, TAB, TIMEOUT_SECONDS, chromium, named, process, wait
+from browser import DOWN, ENTER, TAB, TIMEOUT_SECONDS, chromium, named, wait
+from harness import User, running_cluster
 
-ROOT = Path(__file__).resolve().parents[2]
 HOSTILE = "\"'><img/src=x/onerror=alert(1)><script>alert(2)</script>"
-PAGES = ["overview", "volumes", "targets", "nodes", "protection", "sites", "operations", "events"]
+PAGES = ["overview", "volumes", "groups", "targets", "nodes", "protection", "sites", "operations", "events"]
+DETAILS = [("volumes", "vm/boot"), ("groups", "vm"), ("targets", "t1"), ("protection", "vault")]
+DESTROYS = "permanently destroys"
+# Counts the pixels of the chart arguments[0] that have the colour of writes in the light theme.
+WRITE_PIXELS = """
+    const canvas = document.querySelector(arguments[0] + " canvas");
+    if (!canvas) return 0;
+    const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height * 0.8);
+    return data.filter((red, at) => at % 4 === 0 && red > 200 && data[at + 2] < 50 && data[at + 3] > 200).length"""
 
 
-class Cluster:
-    """A cluster of scripts/local-cluster."""
-
-    def __init__(self, directory):
-        self.directory = directory
-
-    def control(self, *words):
-        command = [ROOT / "scripts/local-cluster", self.directory, *words]
-        done = subprocess.run(
-            command, check=True, stdout=subprocess.PIPE, text=True, timeout=2 * TIMEOUT_SECONDS
-        )
-        return done.stdout.strip()
-
-    def cli(self, words, *more):
-        return self.control("ashlar", *words.split(), *more)
-
-    def query(self, words):
-        return json.loads(self.cli(f"{words} --output json"))
-
-    def await_health(self):
-        wait("the voters", lambda: all(node["voter"] for node in self.query("status")["nodes"]))
-        self.control("wait")
-
-    def address_options(self):
-        return [f"--address={address}" for address in self.control("address", "api").split()]
-
-
-@contextlib.contextmanager
-def running_cluster(directory, nodes, *options):
-    cluster = Cluster(directory)
-    cluster.control("create", "--nodes", str(nodes), "--placement", "fixed", *options)
-    try:
-        cluster.control("start")
-        cluster.await_health()
-        yield cluster
-    finally:
-        cluster.control("kill")
-    # Fails if a node has panicked.
-    cluster.control("stop")
-
-
-class Cases:
+class Cases(User):
     def __init__(self, page, cluster, directory):
-        self.page, self.cluster, self.directory = page, cluster, directory
-        self.address = cluster.control("address", "api", "a")
-        self.url = f"https://{self.address}/"
+        super().__init__(page)
+        self.cluster, self.directory = cluster, directory
+        self.address, self.url = cluster.address(), cluster.console_url()
         roles = ["viewer", "operator", "admin"]
         self.tokens = {role: cluster.cli(f"token create web-{role} --role {role}") for role in roles}
 
-    def sign_in(self, role):
-        if self.page.texts("#role"):
-            self.page.click(named("Sign out"))
-        self.page.fill("[name=token]", self.tokens[role])
-        self.page.press(ENTER)
-        self.page.see("#role", role)
+    def become(self, role):
+        self.sign_in(self.tokens[role], role)
 
-    def go(self, section, name=None):
-        self.page.click(f'nav a[href="#{section}"]')
-        self.page.see("h1", section.capitalize())
-        if name:
-            self.page.click(f'a[href="#{section}?name={quote(name, safe="")}"]')
-            self.page.see("h1", name)
+    def volume(self, name):
+        return self.cluster.api("GET", f"volumes/{quote(name, safe='')}")
 
-    def submit(self, button, **fields):
-        self.page.click("button" + named(button))
-        for name, value in fields.items():
-            self.page.fill(f"dialog [name={name}]", value)
-        self.page.click("dialog .primary")
+    def attached(self):
+        return {it["volume"]: it["nsid"] for it in self.cluster.api("GET", "targets/t1")["namespaces"]}
 
-    def perform(self, button, **fields):
-        self.submit(button, **fields)
-        self.await_success()
+    def attach(self, volume):
+        self.cluster.api("POST", "targets/t1/volumes", {"volume": volume})
+        return self.attached()[volume]
 
-    def await_success(self):
-        self.page.see_no("dialog:not(:has([role=alert]))")
-        assert not self.page.texts("dialog"), "the request failed"
-
-    def dismiss(self):
-        self.page.press(ESCAPE)
-        self.page.see_no("dialog")
+    def device_states(self):
+        return {Path(it["path"]).name: it["state"] for it in self.cluster.api("GET", "devices")["devices"]}
 
     def http(self, method, path, **headers):
         with contextlib.closing(
@@ -129,9 +78,10 @@ class Cases:
         self.page.see("[role=alert]", "not valid")
 
     def case_sign_in(self):
-        self.sign_in("operator")
+        self.become("operator")
         self.page.see(named("Health"), "Healthy", "3 of 3 nodes up")
-        self.page.see(named("Used capacity"), "of 12 GiB")
+        self.page.see(named("Raw capacity used"), "of 12 GiB")
+        self.page.see(".tiles > :first-child", "Usable free space", "GiB", "3 replicas")
         # A forged request has only the credentials that the browser adds by itself.
         assert (
             self.page.run("return fetch('/v1/whoami', {credentials: 'include'}).then((it) => it.status)")
@@ -152,15 +102,23 @@ class Cases:
         self.page.see("button:focus", "Create volume")
         assert self.cluster.query("group show vm")["compression"] == "lz4"
 
-    def case_resize_snapshot_and_clone(self):
-        self.perform("Resize vm/boot", size="1.5")
-        self.submit("Resize vm/boot", size="1")
-        self.page.see("dialog [role=alert]", "Cannot")
+    def case_menu_by_keyboard(self):
+        self.page.press(TAB * 2 + ENTER)
+        self.page.see(".menu :focus", "Attach")
+        self.picture("menu")
+        self.page.press(DOWN + ENTER)
+        self.page.see("dialog h2", "Resize vm/boot")
         self.dismiss()
+        self.page.see(named("Actions for vm/boot") + ":focus")
+
+    def case_resize_snapshot_and_clone(self):
+        self.perform(("vm/boot", "Resize"), size="1.5")
+        self.submit(("vm/boot", "Resize"), size="1")
+        self.see_error("Cannot", "Hint")
         assert self.cluster.query("volume show vm/boot")["size_bytes"] == 3 << 29
         self.go("volumes", "vm/boot")
         self.perform("Snapshot vm/boot", name="first")
-        self.perform("Clone vm@first", name="vm/copy")
+        self.perform(("vm@first", "Clone"), name="vm/copy")
         self.page.see("tr", "vm@first", "vm/copy")
         assert self.cluster.query("volume show vm/copy")["origin"] == "vm@first"
 
@@ -169,49 +127,96 @@ class Cases:
         self.perform("Create target", name="t1")
         self.perform("Add host", name="h1", nqn=f"nqn.2014-08.org.example:{HOSTILE}")
         self.go("volumes")
-        self.perform("Attach vm/boot", target="t1")
+        self.perform(("vm/boot", "Attach"), target="t1")
         self.go("targets", "t1")
         self.perform("Allow host", host="h1")
-        self.page.see(named("Target"), "h1")
+        self.page.see(named("Allowed hosts"), "h1")
         for address in self.cluster.control("address", "nvme").split():
             host, port = address.split(":")
             self.page.see("pre", f"nvme connect -t tcp -a {host} -s {port} -n nqn.2026-11.io.ashlar:t1")
 
     def case_charts_show_io_through_another_node(self):
         self.cluster.cli("target allow t1 --any-host")
-        self.go("overview")
-        disk = f"iscsi://{self.cluster.control('address', 'iscsi', 'b')}/iqn.2026-11.io.ashlar:t1/1"
-        commands = ["-c", "write -q 0 4k", "-c", "sleep 100"] * (10 * TIMEOUT_SECONDS)
-        with process(["qemu-io", "-f", "raw", *commands, disk]):
-            for title in ["IOPS", "Throughput", "Mean latency"]:
-                wait(title, lambda: re.search("[1-9]", "".join(self.page.texts(f"{named(title)} .write"))))
-                self.page.see(f"{named(title)} canvas")
+        self.page.fill(named("Theme"), "light")
+        with self.cluster.writer("b"):
+            for place in [["overview"], ["volumes", "vm/boot"]]:
+                self.go(*place)
+                for title in ["IOPS", "Throughput", "Mean latency"]:
+                    wait(
+                        title, lambda: re.search("[1-9]", "".join(self.page.texts(f"{named(title)} .write")))
+                    )
+        self.go("volumes", "vm/copy")
+        self.page.see(named("IOPS") + " .write", "write 0")
+        assert self.page.run(WRITE_PIXELS, named("Mean latency")) == 0
 
-    def case_rates_need_comparable_samples(self):
-        def sample(seconds, count, unreported=()):
-            latency = {"total_us": 50 * count, "buckets": [{"count": count}]}
-            io = {"reads": count, "writes": 2 * count, "read_bytes": 512 * count, "written_bytes": 0}
-            latencies = {"read_latency": latency, "write_latency": {"total_us": 0, "buckets": []}}
-            return {
-                "uptime_ms": 1000 * seconds,
-                "volumes": 1,
-                "io": io,
-                "unreported_nodes": unreported,
-                **latencies,
-            }
+    def case_another_console_has_the_history_on_opening(self):
+        self.page.open(self.cluster.console_url("c") + "#volumes?name=vm%2Fboot")
+        self.become("viewer")
+        self.page.fill(named("Theme"), "light")
+        wait("the past writes", lambda: self.page.run(WRITE_PIXELS, named("Mean latency")))
+        self.page.open(self.url)
 
-        def rates(*samples):
-            return self.page.run(
-                "return import('/console/charts.js').then((it) => it.rates(...arguments))", *samples
-            )
+    def case_restore_a_volume_and_a_group(self):
+        copy = self.attach("vm/copy")
+        for lun in [1, copy]:
+            self.cluster.io(lun, "write -P 1 0 64k")
+        self.cluster.api("POST", "snapshots", {"name": "vm@ones"})
+        for lun in [1, copy]:
+            self.cluster.io(lun, "write -P 2 0 64k")
+        self.go("volumes", "vm/boot")
+        says = [DESTROYS, "All writes to vm/boot that", "Still attached: vm/boot."]
+        self.perform(("vm@ones", "Restore this volume"), says, force=True, confirmation="vm/boot")
+        self.cluster.io(1, "read -P 1 0 64k")
+        self.cluster.io(copy, "read -P 2 0 64k")
+        self.go("groups", "vm")
+        self.perform(("vm@ones", "Restore the group"), ["vm/boot, vm/copy"], force=True, confirmation="vm")
+        self.cluster.io(copy, "read -P 1 0 64k")
 
-        assert rates(sample(1, 10), sample(3, 30)) == {
-            "iops": [10, 20],
-            "throughput": [5120, 0],
-            "latency": [50, None],
-        }
-        for earlier in [sample(1, 10, ["b"]), sample(1, 40), sample(5, 10)]:
-            assert rates(earlier, sample(3, 30)) is None, earlier
+    def case_attach_a_snapshot_and_delete_it(self):
+        self.cluster.io(1, "write -P 3 0 64k")
+        self.perform(("vm@ones", "Attach read-only"), volume="vm/boot", target="t1")
+        self.cluster.io(self.attached()["vm@ones/boot"], "read -P 1 0 64k", read_only=True)
+        self.go("targets", "t1")
+        self.perform("Detach vm@ones/boot")
+        self.go("groups", "vm")
+        self.perform(("vm@ones", "Delete"), [DESTROYS, "vm/boot, vm/copy"])
+        assert self.cluster.names("snapshots") == ["vm@first"]
+
+    def case_detach_and_delete_a_volume(self):
+        self.cluster.api("POST", "snapshots", {"name": "vm@both"})
+        self.go("volumes", "vm/copy")
+        self.open("Delete vm/copy")
+        self.see_error("attached to target t1", "detach it first")
+        self.perform("Detach vm/copy", ["Unmount it first"])
+        assert list(self.attached()) == ["vm/boot"]
+        self.submit("Delete vm/copy", [DESTROYS, "1.5 GiB", "in 1 snapshot"], confirmation="vm/boot")
+        self.page.see("dialog [name=confirmation]:focus:invalid")
+        self.dismiss()
+        self.perform("Delete vm/copy", confirmation="vm/copy")
+        self.page.see("h1", "Volumes")
+        assert self.cluster.names("volumes") == ["vm/boot"]
+
+    def case_search_paging_labels_and_deleting_a_group(self):
+        for number in range(30):
+            self.cluster.api("POST", "volumes", {"name": f"many/d{number:02}", "size_bytes": 1 << 20})
+        self.page.see(".pager", "1 to 25 of 31 volumes")
+        self.picture("page volumes paged")
+        self.page.click(named("Next page of volumes"))
+        self.page.see(".pager", "26 to 31 of 31 volumes")
+        self.page.see("tr", "vm/boot", "ok", "2 replicas")
+        self.page.fill(named("Search volumes"), "D1")
+        expected = [f"many/d1{digit}" for digit in range(10)]
+        wait("the matches", lambda: self.page.texts("td[data-label=Name]") == expected)
+        self.go("groups")
+        self.perform(("vm", "Edit labels"), labels="app=web, tier=gold")
+        assert self.volume("vm/boot")["labels"] == {"app": "web", "tier": "gold"}
+        self.perform(("many", "Delete"), [DESTROYS, "30 volumes", "and 20 more"], confirmation="many")
+        assert self.cluster.names("groups") == ["vm"]
+        self.cluster.api("POST", "volumes", {"name": "db", "size_bytes": 1 << 24})
+        self.go("volumes")
+        self.page.fill(named("Search volumes"), "app=web")
+        wait("the selection", lambda: self.page.texts("td[data-label=Name]") == ["vm/boot"])
+        self.page.fill(named("Search volumes"), "")
 
     def case_hostile_names_are_text(self):
         def see_text(selector):
@@ -233,54 +238,170 @@ class Cases:
         )
         wait("the report of the violation", self.page.errors)
 
-    def case_roles_and_revocation(self):
+    def case_revocation(self):
         self.page.see(named("Node b"), "b.disk")
-        assert not self.page.texts(named("Drain b"))
-        self.sign_in("viewer")
-        self.go("volumes")
-        self.page.see("tr", "vm/boot")
         assert self.page.texts("main button") == ["Sign out"]
+        self.become("viewer")
         self.cluster.cli("token revoke web-viewer --yes")
         self.page.see(".sign-in [role=alert]", "no longer valid")
         assert "ashlar_" not in self.page.run("return JSON.stringify(sessionStorage)")
-        self.sign_in("admin")
+        self.become("admin")
 
     def case_events(self):
         self.go("events")
-        self.page.see("tr", "create volume vm/boot", "web-operator")
+        self.page.see("tr", "delete group many", "web-operator")
 
-    def case_schedules_and_backups(self):
+    def case_back_up_and_restore(self):
         self.cluster.cli("schedule set vm --keep-daily 7")
-        self.cluster.cli("backup repository add vault --create", self.directory.joinpath("vault").as_uri())
-        self.cluster.cli("backup create vm@first")
+        self.cluster.cli("backup repository add vault", self.directory.joinpath("vault").as_uri())
+        self.go("groups", "vm")
+        self.perform(("vm@both", "Back up"))
         self.go("protection")
         self.page.see(named("Snapshot schedules") + " tr", "vm", "7 daily")
+        self.perform("Back up", group="vm")
         self.page.see(named("Backups") + " tr:has(.good)", "vm", "vault")
-        self.page.click(named("List backups vault"))
-        self.page.see("dialog tr", "vm@", "1.5 GiB")
-        self.dismiss()
+        self.go("protection", "vault")
+        self.page.see("tr", "vm@both", "1.5 GiB")
+        self.perform(("vm@both", "Verify"))
+        self.perform(("vm@both", "Restore"), ["Nothing is overwritten"], to="again")
+        self.cluster.io(self.attach("again/boot"), "read -P 3 0 64k")
+        assert self.cluster.api("GET", "groups/again")["compression"] == "lz4"
+        self.cluster.api("DELETE", "groups/again?force=true")
         self.go("operations")
-        self.page.see(named("Operations") + " tr", "create backup vm@first", "done")
+        self.page.see(named("Operations") + " tr", "create backup vm@both", "done")
 
-    def case_paired_cluster(self):
+    def case_a_damaged_backup(self):
+        # The byte at offset 36 is the kind of an object, and 4 is a pack of data.
+        files = [it for it in (self.directory / "vault").rglob("*") if it.is_file()]
+        for pack in [it for it in files if it.read_bytes()[36:37] == b"\4"]:
+            pack.unlink()
+        self.go("protection", "vault")
+        self.submit(("vm@both", "Verify"))
+        self.see_error("Cannot")
+        self.page.see("tr", "vm@both", "damaged")
+        self.submit(("vm@both", "Restore"), ["damaged object"], to="rest", redundancy="1", skip=True)
+        self.see_error("rest/boot lacks", "byte ranges 0 to")
+        assert self.cluster.api("GET", "groups/rest")["replicas"] == 1
+        self.cluster.api("DELETE", "groups/rest")
+        self.perform(("vm@both", "Delete"), [DESTROYS], confirmation="vm")
+        backups = self.cluster.api("GET", "backup/repositories/vault/backups")["backups"]
+        assert len(backups) == 1 and backups[0]["name"] != "vm@both"
+
+    def case_progress_and_cancellation(self):
+        (self.directory / "slow").mkdir()
+        self.cluster.cli(
+            "backup repository add slow --bandwidth 64KiB", self.directory.joinpath("slow").as_uri()
+        )
+        noise = self.directory / "noise"
+        noise.write_bytes(random.randbytes(16 << 20))
+        self.cluster.io(self.attach("db"), f"write -s {noise} 0 16M")
+        self.go("groups")
+        self.submit(("db", "Back up"), repository="slow")
+        self.page.see("dialog [role=status]", "create backup db@", "continues")
+        self.picture("dialog progress")
+        self.dismiss()
+        number = self.cluster.api("GET", "operations")["operations"][-1]["id"]
+        self.go("operations")
+        self.submit(f"Cancel operation {number}")
+        self.page.see("dialog [role=alert]", "cancelled")
+        assert self.cluster.api("GET", f"operations/{number}")["state"] == "cancelled"
+        self.dismiss()
+        self.cluster.api("DELETE", "targets/t1/volumes/db")
+
+    def case_site_failover_and_back(self):
+        def roles(cluster):
+            return [it["role"] for it in cluster.api("GET", "mirrors")["mirrors"]]
+
+        def visit(cluster):
+            self.page.open(cluster.console_url() + "#sites")
+
         with running_cluster(self.directory / "west", 1) as west:
             token = self.cluster.cli("remote token west", *self.cluster.address_options())
             west.cli("remote add east", token, *west.address_options())
-            self.cluster.cli("mirror enable vm --to west --interval 1h")
+            for group in ["db", "vm"]:
+                self.cluster.cli(f"mirror enable {group} --to west --interval 1h")
             self.go("sites")
             self.page.see(named("Paired clusters") + " tr:has(.good)", "west")
-            wait("the lag", lambda: re.match(r"\d", "".join(self.page.texts("td[data-label=Lag]"))))
-        self.page.see(named("Paired clusters") + " tr", "west", "unreachable")
+            wait(
+                "the lags",
+                lambda: len(re.findall(r"^\d", "\n".join(self.page.texts("td[data-label=Lag]")), re.M)) == 2,
+            )
+            self.perform(("db", "Pause"))
+            assert self.cluster.api("GET", "mirrors/db")["state"] == "paused"
+            self.perform(("db", "Resume"))
+            self.perform(("db", "Synchronize"))
+            self.picture("page sites mirrored")
+            self.cluster.io(1, "write -P 4 0 64k")
+            self.perform(
+                ("cluster west", "Fail over groups"),
+                ["volumes of vm are"],
+                label="app=web",
+                confirmation="west",
+            )
+            assert roles(self.cluster) == ["primary", "replica"] and not self.attached()
 
-    def case_every_page_fits_a_phone(self):
-        self.page.resize(380, 800)
-        for section in PAGES:
-            self.go(section)
-            wait("the data", lambda: "Loading" not in self.page.texts("main")[0])
-            self.page.see_no("[role=alert]")
-            assert not re.search(r"\b(undefined|NaN|null)\b|\[object", self.page.texts("main")[0]), section
-            assert self.page.run("return document.documentElement.scrollWidth") <= 380, section
+            visit(west)
+            self.sign_in(west.cli("token create web --role operator"), "operator")
+            self.perform(("vm", "Activate"), ["t1"])
+            assert west.api("GET", "targets/t1")["namespaces"][0]["volume"] == "vm/boot"
+            self.perform(("db", "Test failover"))
+            assert "db-test" in west.names("groups")
+
+            west.control("kill")
+            visit(self.cluster)
+            self.page.see(named("Paired clusters") + " tr", "west", "unreachable")
+            self.perform(
+                ("cluster west", "Promote groups"),
+                ["Promoted here: vm.", "will be missing"],
+                confirmation="west",
+            )
+            self.cluster.io(self.attached()["vm/boot"], "read -P 4 0 64k")
+            west.control("start")
+            visit(west)
+            self.perform(("vm", "Demote"), ["overwritten"], confirmation="vm")
+            assert roles(west) == ["replica", "replica"]
+            visit(self.cluster)
+            self.tour("page", 1360)
+        for group in ["db", "vm"]:
+            self.cluster.cli(f"mirror disable {group} --yes")
+        self.cluster.cli("remote remove west --yes")
+
+    def tour(self, prefix, width, check=lambda: None):
+        self.page.resize(width, 900)
+        for place in [[section] for section in PAGES] + DETAILS:
+            self.go(*place)
+            self.await_data()
+            assert self.page.run("return document.documentElement.scrollWidth") <= width, place
+            check()
+            self.picture(" ".join([prefix, *place]))
         self.page.resize(1360, 900)
+
+    def case_a_viewer_has_no_action_and_every_page_fits_a_phone(self):
+        def check():
+            assert set(self.page.texts("main button")) <= {"Sign out", "Copy", "Refresh", "Older"}
+
+        self.sign_in(self.cluster.cli("token create phone --role viewer"), "viewer")
+        self.tour("phone", 380, check)
+
+    def case_a_project_sees_only_its_own(self):
+        self.cluster.api("POST", "projects", {"name": "acme", "quota_bytes": 3 << 30})
+        self.sign_in(self.cluster.cli("token create tenant --role operator --project acme"), "operator")
+        self.go("volumes")
+        self.open("Create volume")
+        self.page.see("dialog [name=name]:focus")
+        self.page.press(f"data{TAB}1{ENTER}")
+        self.await_success()
+        wait("only its volume", lambda: self.page.texts("td[data-label=Name]") == ["acme.data"])
+        self.submit(("acme.data", "Resize"), size="4")
+        self.see_error("quota")
+        assert not self.page.texts('nav a[href="#nodes"]')
+        for place in [["volumes", "acme.data"], *([it] for it in reversed(PAGES) if it != "nodes")]:
+            self.go(*place)
+            self.await_data()
+            assert "vm/" not in self.page.texts("main")[0], place
+        self.page.see(named("Quota left"), "2 GiB")
+        self.cluster.api("DELETE", "groups/acme.data")
+        self.become("admin")
 
     def case_themes(self):
         for theme in ["light", "dark"]:
@@ -288,34 +409,80 @@ class Cases:
             red = re.search(r"\d+", self.page.run("return getComputedStyle(document.body).backgroundColor"))
             assert (int(red[0]) > 128) == (theme == "light")
 
+    def case_add_replace_and_drain_disks(self):
+        first, second = (str(self.cluster.directory / name) for name in ["first.disk", "second.disk"])
+        self.page.fill(named("Theme"), "light")
+        self.go("nodes")
+        self.submit(("node b", "Add disk"), path=first)
+        self.see_error("Cannot add")
+        self.perform(("node b", "Add disk"), path=first, size="1")
+        assert self.device_states()["first.disk"] == "active"
+        self.perform((first, "Replace"), ["stay online"], path=second, size="1")
+        assert [self.device_states()[name] for name in ["first.disk", "second.disk"]] == ["removed", "active"]
+        self.page.see(".device", "first.disk", "drained")
+        self.picture("page nodes drained disk")
+        self.perform((first, "Remove from the list"))
+        self.perform((second, "Drain"))
+        assert "first.disk" not in self.device_states() and self.device_states()["second.disk"] == "removed"
+
+    def case_maintenance_with_a_lost_disk(self):
+        spare = self.cluster.directory / "spare.disk"
+        self.cluster.api("POST", "devices", {"node": "c", "path": str(spare), "size_bytes": 1 << 30})
+        self.cluster.await_health()
+        with self.cluster.writer("c"):
+            wait("the host", lambda: self.cluster.api("GET", "nodes/c/sole-paths")["paths"])
+            self.perform(("node c", "Start maintenance"), ["lose their only path", "t1"], accepted=True)
+        node = self.cluster.api("GET", "nodes/c")
+        assert node["maintenance_until_ms"] and node["owned_groups"] == 0
+        self.cluster.control("stop", "c")
+        spare.unlink()
+        self.cluster.control("start", "c")
+        self.perform((str(spare), "Abandon"), [DESTROYS], confirmation="c")
+        assert "spare.disk" not in self.device_states()
+        self.perform(("node c", "End maintenance"))
+        assert not self.cluster.api("GET", "nodes/c").get("maintenance_until_ms")
+
     def case_a_drain_shows_its_plan_first(self):
+        self.cluster.api("DELETE", "groups/db")
         self.cluster.await_health()
         node = max(self.cluster.query("group show vm")["replica_nodes"])
-        self.go("nodes")
-        self.page.click(named(f"Drain {node}"))
+        self.open((f"node {node}", "Drain"))
         self.page.see("dialog td[data-label=From]", node)
+        self.picture("dialog drain node")
         assert not self.cluster.query(f"node show {node}")["draining"]
         self.page.click("dialog .primary")
         self.await_success()
         self.page.see(named(f"Node {node}"), "draining", "0 replicas")
-        self.perform(f"End drain {node}")
-        self.page.see(named(f"Drain {node}"))
+        self.perform((f"node {node}", "End drain"))
+        assert not self.cluster.query(f"node show {node}")["draining"]
 
-    def case_a_killed_node_is_shown(self):
+    def case_remove_a_host_and_a_target(self):
+        self.go("targets", "t1")
+        self.perform("Deny h1")
+        assert self.cluster.api("GET", "targets/t1")["hosts"] == []
+        self.perform("Delete t1", [DESTROYS, "lose vm/boot"], confirmation="t1")
+        self.perform(("host h1", "Remove"), [DESTROYS])
+        assert self.cluster.names("targets") + self.cluster.names("hosts") == []
+
+    def case_a_killed_node_shows_its_last_known_values(self):
+        self.go("nodes")
         self.cluster.await_health()
         self.page.see("#health", "ok")
         self.cluster.control("kill", "c")
-        self.page.see(named("Node c"), "unreachable", "Used: unknown")
+        self.page.see(named("Node c"), "unreachable", "as of", "ago")
+        self.picture("page nodes one down")
         self.go("overview")
         self.page.see(named("Health"), "Degraded", "2 of 3 nodes up")
         self.page.see(named("Warnings"), "node c")
-        self.page.see(named("Used capacity"), "unknown")
-        self.page.see(".notice", "do not report: c")
+        self.page.see(named("Usable free space"), "with all nodes, as of")
+        self.page.see(named("Raw capacity used"), "iB of", "as of")
+        self.page.see(named("Host I/O"), "c is unknown")
+        self.page.see(named("IOPS") + " .write", "unknown")
 
     def case_sign_in_without_a_quorum(self):
         self.cluster.control("kill", "b")
         self.page.see(named("Warnings"), "quorum")
-        self.sign_in("operator")
+        self.become("operator")
         self.page.see(named("Health"), "Unavailable")
 
     def case_data_of_a_dead_node_is_stale(self):
@@ -344,8 +511,7 @@ def run_case(cases, name):
         )
         raise
     finally:
-        if directory := os.environ.get("ASHLAR_SCREENSHOTS"):
-            cases.page.screenshot(Path(directory, f"{name}.png"))
+        cases.picture(name)
 
 
 def main():

@@ -1,9 +1,23 @@
 // Operations with their progress, and the event log.
 
-import { use, useStatus } from "../api.js";
+import { lostData } from "../actions/backups.js";
+import { may, project, request, url, use, useStatus } from "../api.js";
+import { caution, openDialog } from "../dialog.js";
 import { redraw } from "../dom.js";
 import { count, duration } from "../format.js";
-import { action, badge, card, chooser, explained, loaded, progress, table, time } from "../widgets.js";
+import { List } from "../lists.js";
+import {
+  action,
+  actions,
+  badge,
+  card,
+  chooser,
+  explained,
+  loaded,
+  progress,
+  table,
+  time,
+} from "../widgets.js";
 
 const SEVERITIES = [
   ["info", "All events"],
@@ -11,6 +25,9 @@ const SEVERITIES = [
   ["error", "Errors"],
 ];
 
+const CANCELLABLE = ["backup", "restore", "verify_backup", "prune_backups", "check", "optimize", "flatten"];
+
+const operationList = new List("operations");
 let severity = "info";
 // The value of `before` for each page after the first, up to the one that is shown.
 let cursors = [];
@@ -32,6 +49,20 @@ export function backgroundWork({ rebuild, scrub }) {
   return table(rows.filter(Boolean), columns, "No rebuild, move or scrub is reported.");
 }
 
+function cancel({ id, kind, description }) {
+  openDialog({
+    title: `Cancel operation ${id}`,
+    body: () =>
+      caution(
+        `This stops: ${description}.`,
+        kind === "restore" && "The volumes restored so far are deleted.",
+      ),
+    confirm: "Cancel operation",
+    danger: true,
+    submit: () => request("DELETE", url`/v1/operations/${id}`).then(() => `Cancelling operation ${id}`),
+  });
+}
+
 function operationTable({ operations }) {
   const isRunning = (it) => it.ended_ms == null;
   const rows = operations.toSorted((a, b) => isRunning(b) - isRunning(a) || b.id - a.id);
@@ -39,17 +70,25 @@ function operationTable({ operations }) {
     Number: (it) => it.id,
     Operation: (it) => it.description,
     Node: (it) => it.nodes.join(", "),
-    State: (it) => explained(it.state, it.failure ?? it.remark),
+    State: (it) => explained(it.state, it.loss ? lostData(it.loss).join("; ") : (it.failure ?? it.remark)),
     Progress: (it) => (isRunning(it) ? progress(it) : `ended after ${duration(it.ended_ms - it.started_ms)}`),
     Started: (it) => time(it.started_ms),
+    Actions:
+      may("operator") &&
+      ((it) =>
+        actions(
+          isRunning(it) &&
+            CANCELLABLE.includes(it.kind) &&
+            action("Cancel", () => cancel(it), { subject: `operation ${it.id}` }),
+        )),
   };
-  return table(rows, columns, "No recent operations.");
+  return operationList.local(rows, "description", columns, "No recent operations.");
 }
 
 export function operationsPage() {
   return [
-    card("Rebuilds, moves and scrubs", loaded(useStatus(), backgroundWork)),
-    card("Operations", loaded(use("/v1/operations", 2000), operationTable)),
+    !project() && card("Rebuilds, moves and scrubs", loaded(useStatus(), backgroundWork)),
+    card("Operations", loaded(use("/v1/operations", 2000), operationTable), operationList.searchBox()),
   ];
 }
 
@@ -57,7 +96,10 @@ export function eventTable({ events }) {
   const columns = {
     Time: (event) => time(event.time_ms),
     Severity: (event) => badge(event.severity),
-    Event: (event) => event.message,
+    Event: ({ message, evicted_before: evicted }) => [
+      message,
+      evicted > 0 && note(`The log no longer has the ${count(evicted, "event")} before this one.`),
+    ],
     Token: (event) => event.actor ?? "-",
     Node: (event) => event.node ?? "-",
   };

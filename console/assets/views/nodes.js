@@ -1,121 +1,120 @@
-// The map of failure domains, nodes and devices, and drains.
+// The map of failure domains, nodes and devices.
 
-import { request, url, use, useStatus } from "../api.js";
-import { openDialog } from "../dialog.js";
+import * as dialogs from "../actions/nodes.js";
+import { use, useStatus } from "../api.js";
 import { h } from "../dom.js";
-import { bytes, count, duration } from "../format.js";
+import { bytes, count, time } from "../format.js";
+import { List } from "../lists.js";
 import {
-  Filter,
-  action,
   actions,
   badge,
   bar,
   card,
   chooser,
   empty,
-  facts,
+  item,
   loaded,
+  menu,
   note,
   notices,
-  table,
+  progress,
+  spaceOf,
+  tags,
 } from "../widgets.js";
 import { backgroundWork } from "./activity.js";
 
 const NODES_MAX = 100;
-const filter = new Filter();
+const list = new List("nodes");
 let chosenLabel = null;
 
-function planSummary(plan) {
-  const risks = {
-    "Group at risk": (it) => it.group,
-    "Replicas left": (it) => it.replicas_left,
-    Reason: (it) => it.reason,
-  };
-  const moves = {
-    Group: (it) => it.group,
-    From: (it) => it.from ?? "-",
-    To: (it) => it.to ?? "-",
-    Data: (it) => bytes(it.bytes),
-  };
-  return [
-    note("Nothing has changed yet. A drain would have these effects."),
-    notices(plan.warnings),
-    plan.at_risk.length > 0 && h("div.notice.warn", {}, table(plan.at_risk, risks)),
-    facts({
-      "Data to copy": bytes(plan.bytes),
-      "Estimated time": duration(plan.duration_ms),
-      "Assumed rate per node": `${bytes(plan.bandwidth_bytes)}/s`,
-    }),
-    table(plan.nodes, {
-      Node: (it) => it.name,
-      "Used now": (it) => `${it.before_percent} %`,
-      Afterwards: (it) => `${it.after_percent} %`,
-      Receives: (it) => bytes(it.received_bytes),
-      Sends: (it) => bytes(it.sent_bytes),
-    }),
-    table(plan.moves, moves, "No replica would move."),
-  ];
+const adminItem = (label, open, subject, danger) =>
+  item(label, () => open(subject), { role: "admin", danger });
+
+function deviceMenu(device) {
+  const isInService = ["active", "failed"].includes(device.state);
+  return menu(
+    device.path,
+    isInService && [
+      adminItem("Replace", dialogs.replaceDevice, device),
+      adminItem("Drain", dialogs.drainDevice, device),
+    ],
+    device.state === "removed"
+      ? adminItem("Remove from the list", dialogs.forgetDevice, device)
+      : device.fault && adminItem("Abandon", dialogs.abandonDevice, device, true),
+  );
 }
 
-function drain({ name }) {
-  openDialog({
-    title: `Drain node ${name}`,
-    wide: true,
-    body: async () => planSummary(await request("GET", url`/v1/plan?change=drain&node=${name}`)),
-    confirm: "Start drain",
-    submit: () => request("PUT", url`/v1/nodes/${name}/drain`).then(() => `Draining node ${name}`),
-  });
+function nodeMenu(node) {
+  return menu(
+    `node ${node.name}`,
+    node.state === "up" && node.roles.includes("storage") && adminItem("Add disk", dialogs.addDevice, node),
+    node.maintenance_until_ms
+      ? adminItem("End maintenance", dialogs.endMaintenance, node)
+      : adminItem("Start maintenance", dialogs.startMaintenance, node),
+    node.draining
+      ? adminItem("End drain", dialogs.cancelDrain, node)
+      : adminItem("Drain", dialogs.drain, node),
+  );
 }
 
-function cancelDrain({ name }) {
-  openDialog({
-    title: `End the drain of node ${name}`,
-    body: () => note("The node will accept replicas again."),
-    confirm: "End drain",
-    submit: () =>
-      request("DELETE", url`/v1/nodes/${name}/drain`).then(() => `Node ${name} accepts replicas again`),
-  });
+function drainProgress({ operation }) {
+  const { data, isStale } = use(`/v1/operations/${operation}`, 2000);
+  return progress(isStale ? {} : data);
 }
 
 function deviceRow(device, node) {
   // The recorded state of a device remains "active" while it or its node is missing.
   const observed = node.state !== "up" ? "unknown" : device.fault ? "unavailable" : device.state;
-  const used = device.space.used_bytes;
-  return h("div.device", {}, [
-    h("header", {}, h("code", {}, device.path), badge(device.state === "failed" ? "failed" : observed)),
+  const state = { failed: "failed", removed: "drained" }[device.state] ?? observed;
+  const used = device.space.used_bytes ?? device.last_known?.space.used_bytes;
+  const usage = [
     bar(`Used space of ${device.path}`, used, device.size_bytes),
-    note(`Used: ${bytes(used)} of ${bytes(device.size_bytes)}`),
+    note(`Size ${bytes(device.size_bytes)}, used `, spaceOf(device, "used_bytes")),
+  ];
+  return h("div.device", {}, [
+    h(
+      "header",
+      {},
+      h("code", {}, device.path),
+      actions(badge(state), node.state === "up" && deviceMenu(device)),
+    ),
+    device.state === "removed"
+      ? note("It may be unplugged.")
+      : device.operation
+        ? drainProgress(device)
+        : usage,
     node.state === "up" && device.fault && note(device.fault),
   ]);
 }
 
 function nodeCard(node) {
   const deviceRows = ({ devices }) => {
-    const own = devices.filter((device) => device.node === node.name && device.state !== "removed");
+    const own = devices.filter((device) => device.node === node.name);
     return own.length > 0 ? own.map((device) => deviceRow(device, node)) : note("No devices.");
   };
   const states = [node.state, node.draining && "draining", node.maintenance_until_ms && "maintenance"];
   const labels = Object.entries(node.labels).map(([key, value]) => `${key}=${value}`);
-  const tags = [node.leader ? "leader" : node.voter && "voter", ...node.roles, ...labels].filter(Boolean);
-  const [verb, open] = node.draining ? ["End drain", cancelDrain] : ["Drain", drain];
+  const traits = [node.leader ? "leader" : node.voter && "voter", ...node.roles, ...labels].filter(Boolean);
   return h("article.card", { "aria-label": `Node ${node.name}` }, [
-    h("header", {}, h("h3", {}, node.name), actions(states.filter(Boolean).map(badge))),
     h(
-      "div.wrap",
+      "header",
       {},
-      tags.map((tag) => h("span.tag", {}, tag)),
+      h("h3", {}, node.name),
+      actions(states.filter(Boolean).map(badge), node.state !== "removed" && nodeMenu(node)),
     ),
+    tags(traits),
     h("div.stack", {}, node.fault && notices([node.fault]), loaded(use("/v1/devices"), deviceRows)),
     h("footer", {}, [
       note(`${count(node.replicas, "replica")}, serves ${count(node.owned_groups, "group")}`),
-      node.state !== "removed" && action(verb, () => open(node), { role: "admin", subject: node.name }),
+      node.down_since_ms && note(`Down since ${time(node.down_since_ms)}`),
+      node.maintenance_until_ms && note(`In maintenance until ${time(node.maintenance_until_ms)}`),
     ]),
   ]);
 }
 
 function domainMap(nodes, label) {
   const nameOf = ({ labels }) => (Object.hasOwn(labels, label) ? `${label} ${labels[label]}` : `No ${label}`);
-  const shown = new Set(filter.apply(nodes).slice(0, NODES_MAX));
+  const shown = new Set(list.filter(nodes).slice(0, NODES_MAX));
   const domain = ([name, members]) => {
     const up = members.filter((node) => node.state === "up").length;
     const cards = members.filter((node) => shown.has(node)).map(nodeCard);
@@ -138,7 +137,7 @@ export function nodesPage() {
     const options = ["", ...labels].map((name) => [name, `Failure domain: ${name || "node"}`]);
     const grouping = chooser("Failure domain", options, label, (value) => (chosenLabel = value));
     return [
-      h("div.wrap", {}, grouping, filter.input("Filter nodes")),
+      h("div.wrap", {}, grouping, list.searchBox()),
       domainMap(status.nodes, label),
       status.rebuild && card("Rebuild", backgroundWork(status)),
     ];

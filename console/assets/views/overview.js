@@ -1,10 +1,22 @@
-// The overview: health, warnings, capacity, data reduction and host I/O.
+// The overview of the cluster or of a project: free space, health, warnings and host I/O.
 
-import { use, useStatus } from "../api.js";
+import { project, url, use, useStatus } from "../api.js";
 import { charts } from "../charts.js";
 import { h } from "../dom.js";
 import { bytes, count, ratio } from "../format.js";
-import { badge, bar, card, facts, link, loaded, note, notices, problemsFirst, table } from "../widgets.js";
+import {
+  age,
+  badge,
+  bar,
+  card,
+  facts,
+  link,
+  loaded,
+  note,
+  notices,
+  problemsFirst,
+  table,
+} from "../widgets.js";
 import { backgroundWork, eventTable } from "./activity.js";
 import { remoteTable } from "./sites.js";
 
@@ -26,41 +38,61 @@ function reduction(space) {
   return ratio(space.logical_bytes / saved.reduce((rest, value) => rest - value, space.logical_bytes));
 }
 
-function summary(status, isStale) {
-  const { health, nodes, leader, capacity, space, counts, warnings } = status;
-  const singlePoints = status.single_points_of_failure.map((line) => note(line));
+function healthTile({ health, nodes, leader }, isStale) {
   const [tone, word] = isStale ? ["plain", "Unknown"] : HEALTH[health];
   const members = nodes.filter((node) => node.state !== "removed");
   const up = members.filter((node) => node.state === "up");
-  const used = capacity.used_bytes;
+  const detail = `${up.length} of ${count(members.length, "node")} up, ${leader ? `leader ${leader}` : "no leader"}`;
+  return card("Health", [figure(word, tone), note(detail)]);
+}
+
+function warningCard({ warnings }) {
+  const rest =
+    warnings.length > WARNINGS_MAX && note(`${warnings.length - WARNINGS_MAX} more; see "ashlar status".`);
+  return warnings.length > 0 && card("Warnings", [notices(warnings.slice(0, WARNINGS_MAX)), rest]);
+}
+
+const share = (used, total) => figure([bytes(used), " ", h("small", {}, `of ${bytes(total)}`)]);
+const ageNote = ({ last_known: last }) => last && h("p.note.old", {}, age(last.age_ms));
+
+function freeSpaceTile({ capacity, last_known: last }) {
+  const [now, withAll] = [capacity.usable_free_bytes, last?.usable_free_bytes];
+  const isLower = withAll != null && withAll !== now;
+  return card("Usable free space", [
+    figure(bytes(now)),
+    note(`For new volumes with ${count(capacity.default_replicas, "replica")}`),
+    isLower && h("p.note.old", {}, `${bytes(withAll)} with all nodes, ${age(last.age_ms)}`),
+  ]);
+}
+
+function summary(status, isStale) {
+  const { capacity, counts, last_known: last } = status;
+  const singlePoints = status.single_points_of_failure.map((line) => note(line));
+  const used = capacity.used_bytes ?? last?.used_bytes;
   const tiles = [
-    card("Health", [
-      figure(word, tone),
-      note(
-        `${up.length} of ${count(members.length, "node")} up, ${leader ? `leader ${leader}` : "no leader"}`,
-      ),
+    freeSpaceTile(status),
+    healthTile(status, isStale),
+    card("Raw capacity used", [
+      share(used, capacity.device_bytes),
+      bar("Share of the raw capacity", used, capacity.device_bytes),
+      capacity.used_bytes == null && ageNote(status),
     ]),
-    card("Used capacity", [
-      figure([bytes(used), " ", h("small", {}, `of ${bytes(capacity.device_bytes)}`)]),
-      bar("Used capacity", used, capacity.device_bytes),
-    ]),
-    card("Data reduction", [figure(reduction(space)), note(`Host data: ${bytes(space.logical_bytes)}`)]),
     card("Volumes", [
-      figure(counts.volumes),
+      figure(counts.volumes.toLocaleString("en")),
       note(`${bytes(capacity.provisioned_bytes)} provisioned, ${count(counts.snapshots, "snapshot")}`),
     ]),
   ];
-  const rest =
-    warnings.length > WARNINGS_MAX && note(`${warnings.length - WARNINGS_MAX} more; see "ashlar status".`);
   return [
     h("div.tiles", {}, tiles),
-    warnings.length > 0 && card("Warnings", [notices(warnings.slice(0, WARNINGS_MAX)), rest]),
+    warningCard(status),
     singlePoints.length > 0 && card("Single points of failure", singlePoints),
   ];
 }
 
-function spaceFacts({ space, capacity }) {
+function spaceFacts({ space: current, capacity, last_known: last }) {
+  const space = last?.space ?? current;
   return facts({
+    "Data reduction": reduction(space),
     "Host data": bytes(space.logical_bytes),
     "Saved by compression": bytes(space.compression_saved_bytes),
     "Saved by deduplication": bytes(space.deduplicated_bytes),
@@ -83,11 +115,54 @@ function nodeTable({ nodes }) {
   });
 }
 
+function projectSummary(status, own) {
+  const { quota_bytes: quota, provisioned_bytes: provisioned, stored_bytes: stored } = own;
+  const usage = (label, used) =>
+    card(
+      label,
+      quota == null
+        ? figure(bytes(used))
+        : [share(used, quota), bar(`Share of the quota: ${label}`, used, quota)],
+    );
+  const left = card("Quota left", [
+    figure(quota == null ? "No quota" : bytes(stored > quota ? 0 : Math.max(quota - provisioned, 0))),
+    note(`For new volumes of project ${own.name}`),
+  ]);
+  const limits = facts({
+    Volumes: `${own.volumes} of ${own.objects_max}`,
+    Snapshots: `${own.snapshots} of ${own.snapshots_max}`,
+    Targets: `${own.targets} of ${own.objects_max}`,
+    Hosts: `${own.hosts} of ${own.objects_max}`,
+  });
+  const health = healthTile(status.data ?? { nodes: [] }, status.isStale);
+  return [
+    h(
+      "div.tiles",
+      {},
+      left,
+      health,
+      usage("Provisioned", provisioned),
+      usage("Stored, with snapshots", stored),
+    ),
+    status.data && warningCard(status.data),
+    card("Objects", limits),
+  ];
+}
+
+const recentEvents = () =>
+  card("Recent events", loaded(use("/v1/events?limit=5"), eventTable), link("#events", "All events"));
+
 export function overviewPage() {
   const status = useStatus();
+  if (project()) {
+    return [
+      loaded(use(url`/v1/projects/${project()}`), (own) => projectSummary(status, own)),
+      recentEvents(),
+    ];
+  }
   const remotes = use("/v1/remotes", 10_000);
   const details = [
-    card("Space", loaded(status, spaceFacts)),
+    card("Space", loaded(status, spaceFacts), status.data && ageNote(status.data)),
     card("Nodes", loaded(status, nodeTable), link("#nodes", "All nodes")),
   ];
   const hasRemotes = remotes.error || remotes.data?.remotes.length > 0;
@@ -96,10 +171,10 @@ export function overviewPage() {
       summary(data, status.isStale),
       data.rebuild && card("Rebuild", backgroundWork(data)),
     ]),
-    charts(),
+    charts("/v1/load/history"),
     h("div.columns", {}, details),
     hasRemotes && card("Paired clusters", loaded(remotes, remoteTable), link("#sites", "Mirrors")),
-    card("Recent events", loaded(use("/v1/events?limit=5"), eventTable), link("#events", "All events")),
+    recentEvents(),
   ];
   return sections.map((section) => h("div.stack", {}, section));
 }

@@ -1,74 +1,39 @@
 // Targets, hosts and connection instructions.
 
-import { request, url, use } from "../api.js";
-import { choiceField, openDialog, textField, toast } from "../dialog.js";
-import { h } from "../dom.js";
-import { bytes, duration } from "../format.js";
 import {
-  Filter,
+  addHost,
+  allowHost,
+  createTarget,
+  deleteTarget,
+  denyHost,
+  detach,
+  removeHost,
+} from "../actions/targets.js";
+import { may, url, use } from "../api.js";
+import { toast } from "../dialog.js";
+import { h } from "../dom.js";
+import { bytes, duration, names } from "../format.js";
+import { List } from "../lists.js";
+import {
   action,
+  actions,
   card,
   chooser,
   code,
   facts,
-  link,
+  item,
   loaded,
+  menu,
   note,
   notices,
+  objectLink,
   table,
 } from "../widgets.js";
 
-const targetFilter = new Filter();
-const hostFilter = new Filter();
+const [targets, hosts, namespaces] = ["targets", "hosts", "volumes"].map((it) => new List(it));
 let chosenSystem = null;
 
-function createTarget() {
-  openDialog({
-    title: "Create target",
-    body: () => textField("Name", "name", { help: "A new target admits no host until you allow one." }),
-    confirm: "Create",
-    submit: ({ name }) => request("POST", "/v1/targets", { name }).then(() => `Created target ${name}`),
-  });
-}
-
-function addHost() {
-  openDialog({
-    title: "Add host",
-    body: () => [
-      textField("Name", "name"),
-      textField("Host NQN", "nqn", {
-        required: false,
-        help: "For NVMe/TCP. On Linux, see /etc/nvme/hostnqn.",
-      }),
-      textField("Initiator IQN", "iqn", {
-        required: false,
-        help: "For iSCSI. On Linux, see /etc/iscsi/initiatorname.iscsi.",
-      }),
-    ],
-    confirm: "Add",
-    async submit({ name, nqn, iqn }) {
-      await request("POST", "/v1/hosts", { name, nqn: nqn.trim() || null, iqn: iqn.trim() || null });
-      return `Added host ${name}`;
-    },
-  });
-}
-
-function allowHost(target) {
-  openDialog({
-    title: `Allow a host on ${target.name}`,
-    async body() {
-      const { hosts } = await request("GET", "/v1/hosts");
-      const options = hosts.filter(({ name }) => !target.hosts.includes(name)).map(({ name }) => [name]);
-      if (options.length === 0) throw new Error("There is no further host. Add one on the Targets page.");
-      return choiceField("Host", "host", options, "It gets access to all volumes of the target.");
-    },
-    confirm: "Allow",
-    submit: ({ host }) =>
-      request("POST", url`/v1/targets/${target.name}/hosts`, { host }).then(() => `Allowed ${host}`),
-  });
-}
-
-const allowed = (target) => (target.any_host ? "any host" : target.hosts.join(", ") || "no host");
+const allowed = (target) => (target.any_host ? "any host" : names(target.hosts) || "no host");
 
 function nvmeKeys({ dhchap, tls, rotating }) {
   const method = dhchap?.bidirectional ? "bidirectional DH-HMAC-CHAP" : "DH-HMAC-CHAP";
@@ -77,12 +42,22 @@ function nvmeKeys({ dhchap, tls, rotating }) {
 
 export function targetsPage() {
   const targetColumns = {
-    Name: (target) => link(url`#targets?name=${target.name}`, target.name),
+    Name: (target) => objectLink("targets", target.name),
     NQN: (target) => code(target.nqn),
     Volumes: (target) => target.namespaces.length,
     "Allowed hosts": allowed,
     Connections: (target) =>
       target.unreported_nodes?.length ? `at least ${target.connections}` : target.connections,
+    Actions:
+      may("operator") &&
+      ((target) =>
+        actions(
+          menu(
+            `target ${target.name}`,
+            item("Allow host", () => allowHost(target)),
+            item("Delete", () => deleteTarget(target), { danger: true }),
+          ),
+        )),
   };
   const hostColumns = {
     Name: (host) => host.name,
@@ -90,21 +65,28 @@ export function targetsPage() {
     IQN: (host) => code(host.iqn ?? "-"),
     CHAP: (host) => host.chap,
     "NVMe keys": nvmeKeys,
-    Targets: (host) => host.targets.join(", ") || "-",
+    Targets: (host) => names(host.targets) || "-",
+    Actions:
+      may("operator") &&
+      ((host) =>
+        actions(
+          menu(
+            `host ${host.name}`,
+            item("Remove", () => removeHost(host), { danger: true }),
+          ),
+        )),
   };
   return [
     card(
       "All targets",
-      loaded(use("/v1/targets"), ({ targets }) =>
-        table(targetFilter.apply(targets), targetColumns, "No targets found."),
-      ),
-      targetFilter.input("Filter targets"),
+      targets.fetched("/v1/targets", () => targetColumns),
+      targets.searchBox(),
       action("Create target", createTarget, { primary: true }),
     ),
     card(
       "Hosts",
-      loaded(use("/v1/hosts"), ({ hosts }) => table(hostFilter.apply(hosts), hostColumns, "No hosts found.")),
-      hostFilter.input("Filter hosts"),
+      hosts.fetched("/v1/hosts", () => hostColumns),
+      hosts.searchBox(),
       action("Add host", addHost),
     ),
   ];
@@ -161,26 +143,45 @@ function connectedHosts({ controllers, sessions, unreported_nodes = [] }) {
 
 export function targetPage(name) {
   const help = use(url`/v1/targets/${name}/connect-help`, 10_000);
+  const button = (label, subject, run) => actions(action(label, run, { subject }));
   const columns = {
-    Volume: (it) => link(url`#volumes?name=${it.volume}`, it.volume),
+    Volume: (it) =>
+      it.volume.includes("@")
+        ? [it.volume, " ", h("span.tag", {}, "read-only snapshot")]
+        : objectLink("volumes", it.volume),
     "Namespace and LUN": (it) => it.nsid,
     Size: (it) => bytes(it.size_bytes),
+    Actions: may("operator") && ((it) => button("Detach", it.volume, () => detach(it.volume, [name]))),
   };
-  return loaded(use(url`/v1/targets/${name}`), (target) => [
-    card(
-      "Target",
-      facts({
-        NQN: code(target.nqn),
-        IQN: code(target.iqn),
-        "Allowed hosts": allowed(target),
-        TLS: target.tls,
-      }),
-      action("Allow host", () => allowHost(target)),
-    ),
-    h("div.columns", {}, [
-      card("Attached volumes", table(target.namespaces, columns, "Attach one on the Volumes page.")),
-      card("Connected hosts", connectedHosts(target)),
-    ]),
-    card("Connect a host", loaded(help, instructions)),
-  ]);
+  return loaded(use(url`/v1/targets/${name}`), (target) => {
+    const hostColumns = {
+      Host: (host) => host,
+      Actions: may("operator") && ((host) => button("Deny", host, () => denyHost(target, host))),
+    };
+    const anyHost = target.any_host && "Any host may connect.";
+    return [
+      card(
+        "Target",
+        facts({ NQN: code(target.nqn), IQN: code(target.iqn), TLS: target.tls }),
+        action("Delete", () => deleteTarget(target), { subject: name, danger: true }),
+      ),
+      card(
+        "Attached volumes",
+        namespaces.local(target.namespaces, "volume", columns, "Attach one on the Volumes page."),
+        namespaces.searchBox(),
+      ),
+      h("div.columns", {}, [
+        card(
+          "Allowed hosts",
+          [
+            anyHost && target.hosts.length > 0 && note(anyHost),
+            table(target.hosts, hostColumns, anyHost || "No host may connect."),
+          ],
+          action("Allow host", () => allowHost(target)),
+        ),
+        card("Connected hosts", connectedHosts(target)),
+      ]),
+      card("Connect a host", loaded(help, instructions)),
+    ];
+  });
 }

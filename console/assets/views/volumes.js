@@ -1,190 +1,98 @@
-// Volumes and their snapshots: create, resize, snapshot, clone and attach.
+// Volumes and groups, with their snapshots.
 
-import { request, url, use } from "../api.js";
-import { choiceField, openDialog, selectField, sizeBytes, sizeField, textField } from "../dialog.js";
+import { snapshotActions } from "../actions/snapshots.js";
+import { createVolume, groupActions, isLogStructured, volumeActions } from "../actions/volumes.js";
+import { may, project, url, use } from "../api.js";
+import { charts } from "../charts.js";
 import { h } from "../dom.js";
-import { bytes, count } from "../format.js";
+import { bytes, count, names } from "../format.js";
+import { List } from "../lists.js";
 import {
-  Filter,
   action,
   actions,
   badge,
   card,
   explained,
   facts,
-  link,
+  labelTags,
   loaded,
   note,
+  notices,
+  objectLink,
+  spaceOf,
   table,
   time,
+  wrap,
 } from "../widgets.js";
 
-const filter = new Filter();
-const snapshotFilter = new Filter();
-const isLogStructured = (volume) => volume.backing.type === "log";
+const SEARCH_HELP = "Name, or KEY=VALUE";
+// The exclusive space of snapshots is expensive to compute.
+const SNAPSHOTS_MS = 20_000;
+const [volumes, groupVolumes, groups, snapshots] = ["volumes", "volumes", "groups", "snapshots"].map(
+  (it) => new List(it),
+);
 
-function create() {
-  const replicas = [1, 2, 3, 4].map((n) => [n, count(n, "replica")]);
-  const codes = ["2+1", "4+2", "8+3"].map((code) => [code, `Erasure code ${code}`]);
-  openDialog({
-    title: "Create volume",
-    body: () => [
-      textField("Name", "name", {
-        help: "NAME, or GROUP/NAME. The volumes of a group are snapshotted together.",
-      }),
-      sizeField("Size"),
-      selectField(
-        "Redundancy",
-        "redundancy",
-        [["", "Default"], ...replicas, ...codes],
-        "By default that of the group, or up to 3 replicas.",
-      ),
-      selectField(
-        "Compression",
-        "compression",
-        [["", "Default"], ["none"], ["lz4"], ["zstd"]],
-        "By default that of the group, or none.",
-      ),
-      selectField(
-        "Encryption",
-        "encryption",
-        [["", "Default"], ["encrypted"]],
-        "By default that of the group, or none. Needs a master key, and cannot be changed later.",
-      ),
-    ],
-    confirm: "Create",
-    async submit({ name, redundancy, compression, encryption, ...size }) {
-      const policy = redundancy.includes("+")
-        ? { erasure_code: redundancy }
-        : { replicas: Number(redundancy) || null };
-      const body = { name, size_bytes: sizeBytes(size), compression: compression || null, ...policy };
-      if (encryption) body.encrypt = true;
-      return `Created ${(await request("POST", "/v1/volumes", body)).name}`;
-    },
-  });
+const attachments = ({ attached }) =>
+  attached.length > 0 ? wrap(attached.map(({ target }) => objectLink("targets", target))) : "-";
+
+const policy = (group) =>
+  group.erasure_code ? `erasure code ${group.erasure_code}` : count(group.replicas, "replica");
+
+/** Returns a function that renders a property of the group `name` from `resource`, which `find` looks up. */
+function fromGroup(resource, find) {
+  return (name, render) => {
+    if (!resource.data && !resource.error) return "\u2026";
+    const group = resource.isStale ? null : find(resource.data, name);
+    return group ? render(group) : "unknown";
+  };
 }
 
-function resize({ name, size_bytes }) {
-  openDialog({
-    title: `Resize ${name}`,
-    body: () => sizeField("New size", `Currently ${bytes(size_bytes)}. The console only grows volumes.`),
-    confirm: "Resize",
-    async submit(size) {
-      const resized = await request("PATCH", url`/v1/volumes/${name}`, { size_bytes: sizeBytes(size) });
-      return `Resized ${name} to ${bytes(resized.size_bytes)}`;
-    },
-  });
-}
+const redundancy = (volume, ofGroup) => (isLogStructured(volume) ? ofGroup(volume.group, policy) : "none");
+const health = (volume, ofGroup) =>
+  volume.fault ? explained("unavailable", volume.fault) : ofGroup(volume.group, (it) => badge(it.health));
 
-function snapshot({ group }) {
-  openDialog({
-    title: `Snapshot group ${group}`,
-    body: () =>
-      textField("Snapshot name", "name", {
-        help: "The snapshot is crash-consistent across all volumes of the group.",
-      }),
-    confirm: "Create snapshot",
-    submit: async ({ name }) =>
-      `Created ${(await request("POST", "/v1/snapshots", { name: `${group}@${name}` })).name}`,
-  });
-}
-
-function clone(volume, snapshot) {
-  const from = `${snapshot.name}/${volume.name.split("/").at(-1)}`;
-  openDialog({
-    title: `Clone ${from}`,
-    body: () =>
-      textField("Name of the clone", "name", { help: `${volume.group}/NAME, or any other name for a clone in a new group.` }),
-    confirm: "Clone",
-    submit: async ({ name }) => `Created ${(await request("POST", "/v1/clones", { from, name })).name}`,
-  });
-}
-
-function attach({ name }) {
-  openDialog({
-    title: `Attach ${name}`,
-    async body() {
-      const { targets } = await request("GET", "/v1/targets");
-      if (targets.length === 0) throw new Error("There is no target yet. Create one on the Targets page.");
-      const option = (it) => [
-        it.name,
-        `${it.name} (${it.any_host ? "any host" : count(it.hosts.length, "host")})`,
-      ];
-      return choiceField(
-        "Target",
-        "target",
-        targets.map(option),
-        "Its hosts get access to the volume at once.",
-      );
-    },
-    confirm: "Attach",
-    async submit({ target }) {
-      await request("POST", url`/v1/targets/${target}/volumes`, { volume: name });
-      return `Attached ${name} to ${target}`;
-    },
-  });
-}
-
-function volumeActions(volume) {
-  const button = (label, open) => action(label, () => open(volume), { subject: volume.name });
-  return actions(
-    button("Resize", resize),
-    isLogStructured(volume) && button("Snapshot", snapshot),
-    button("Attach", attach),
-  );
-}
-
-function attachments({ attached }) {
-  const links = attached.map(({ target }) => link(url`#targets?name=${target}`, target));
-  return links.length > 0 ? h("div.wrap", {}, links) : "-";
-}
-
-function redundancy(volume, group) {
-  if (!isLogStructured(volume)) return "none";
-  if (!group) return "unknown";
-  return group.erasure_code ? `erasure code ${group.erasure_code}` : count(group.replicas, "replica");
-}
-
-const health = (volume, group) => explained(volume.fault ? "unavailable" : group?.health, volume.fault);
-
-export function volumesPage() {
-  const listed = use("/v1/groups");
-  const groups = new Map(listed.isStale ? [] : listed.data.groups.map((group) => [group.name, group]));
-  const columns = {
-    Name: (volume) => link(url`#volumes?name=${volume.name}`, volume.name),
-    Health: (volume) => health(volume, groups.get(volume.group)),
+function volumeColumns(rows) {
+  const needed = [...new Set(rows.map((volume) => volume.group))];
+  const find = (data, name) => data.groups.find((group) => group.name === name);
+  const ofGroup = rows.length > 0 && fromGroup(use(url`/v1/groups?names=${needed}`), find);
+  return {
+    Name: (volume) => objectLink("volumes", volume.name),
+    Health: (volume) => health(volume, ofGroup),
     Size: (volume) => bytes(volume.size_bytes),
-    Written: (volume) => bytes(volume.space.logical_bytes),
-    Redundancy: (volume) => redundancy(volume, groups.get(volume.group)),
+    Written: (volume) => spaceOf(volume, "logical_bytes"),
+    Redundancy: (volume) => redundancy(volume, ofGroup),
     Node: (volume) => volume.node,
     Snapshots: (volume) => volume.snapshots,
     Targets: attachments,
-    Actions: volumeActions,
+    Actions: may("operator") && ((volume) => actions(volumeActions(volume))),
   };
+}
+
+export function volumesPage() {
   return card(
     "All volumes",
-    loaded(use("/v1/volumes"), ({ volumes }) => table(filter.apply(volumes), columns, "No volumes found.")),
-    filter.input("Filter volumes"),
-    action("Create volume", create, { primary: true }),
+    volumes.fetched("/v1/volumes", volumeColumns, { hasLabels: true }),
+    volumes.searchBox(SEARCH_HELP),
+    action("Create volume", createVolume, { primary: true }),
   );
 }
 
-function snapshotCard(volume) {
-  const holdsVolume = (it) => it.volumes.some(({ volume_id }) => volume_id === volume.id);
-  const columns = {
+/** Lists the snapshots of `group`, or those that contain its `volume`. */
+function snapshotCard(group, volume) {
+  const columns = () => ({
     Name: (it) => it.name,
     Created: (it) => time(it.created_ms),
+    Volumes: !volume && ((it) => it.volumes.length),
     "Exclusive space": (it) => bytes(it.exclusive_bytes),
-    Clones: (it) => it.clones.join(", ") || "-",
-    Actions: (it) => actions(action("Clone", () => clone(volume, it), { subject: it.name })),
-  };
-  const list = ({ snapshots }) => {
-    const rows = snapshotFilter.apply(snapshots).filter(holdsVolume).reverse();
-    return table(rows, columns, "No snapshots found. A clone starts from one.");
-  };
-  // The exclusive space is expensive to compute.
-  const snapshots = use(url`/v1/snapshots?group=${volume.group}`, 20_000);
-  return card("Snapshots", loaded(snapshots, list), snapshotFilter.input("Filter snapshots"));
+    Clones: (it) => names(it.clones) || "-",
+    Actions: may("operator") && ((it) => actions(snapshotActions(it, volume))),
+  });
+  const path = url`/v1/snapshots?newest_first=true&group=${group}` + (volume ? url`&volume=${volume}` : "");
+  return card(
+    "Snapshots",
+    snapshots.fetched(path, columns, { intervalMs: SNAPSHOTS_MS }),
+    snapshots.searchBox(),
+  );
 }
 
 function placement({ replicas, reasons }) {
@@ -205,29 +113,79 @@ function placement({ replicas, reasons }) {
   ];
 }
 
+const labels = (it) => (Object.keys(it.labels).length > 0 ? labelTags(it.labels) : "-");
+
 export function volumePage(name) {
   return loaded(use(url`/v1/volumes/${name}`), (volume) => {
-    const resource = use(url`/v1/groups/${volume.group}`);
-    const group = resource.isStale ? null : resource.data;
+    const ofGroup = fromGroup(use(url`/v1/groups/${volume.group}`), (group) => group);
     const details = facts({
-      Health: health(volume, group),
+      Health: health(volume, ofGroup),
       Size: bytes(volume.size_bytes),
-      Written: bytes(volume.space.logical_bytes),
-      Group: volume.group,
+      Written: spaceOf(volume, "logical_bytes"),
+      Group: objectLink("groups", volume.group),
       Node: volume.node,
-      Redundancy: redundancy(volume, group),
-      Compression: group?.compression ?? "unknown",
+      Redundancy: redundancy(volume, ofGroup),
+      Compression: ofGroup(volume.group, (group) => group.compression),
       Encrypted: volume.encrypted ? "yes" : "no",
       "Block size": bytes(volume.block_size_bytes),
       Access: volume.read_only ? "read-only" : "read and write",
       Targets: attachments(volume),
-      "Cloned from": volume.origin ?? "-",
+      "Cloned from": volume.origin ?? false,
       Created: time(volume.created_ms),
+      Labels: labels(volume),
     });
     return [
-      card("Volume", details, volumeActions(volume)),
-      isLogStructured(volume) && snapshotCard(volume),
-      card("Placement", loaded(use(url`/v1/volumes/${name}/explanation`, 10_000), placement)),
+      card("Volume", [details, notices(volume.warnings ?? [])], volumeActions(volume, true)),
+      charts(url`/v1/volumes/${name}/load`),
+      isLogStructured(volume) && snapshotCard(volume.group, name),
+      !project() && card("Placement", loaded(use(url`/v1/volumes/${name}/explanation`, 10_000), placement)),
+    ];
+  });
+}
+
+export function groupsPage() {
+  const columns = () => ({
+    Name: (group) => objectLink("groups", group.name),
+    Health: (group) => badge(group.health),
+    Volumes: (group) => group.volumes.length,
+    Size: (group) => bytes(group.size_bytes),
+    Redundancy: policy,
+    Node: (group) => group.owner,
+    Snapshots: (group) => group.snapshots,
+    Labels: labels,
+    Actions: may("operator") && ((group) => actions(groupActions(group))),
+  });
+  const ifEmpty = "No groups yet. A group is created with its first volume.";
+  return card(
+    "All groups",
+    groups.fetched("/v1/groups", columns, { hasLabels: true, ifEmpty }),
+    groups.searchBox(SEARCH_HELP),
+  );
+}
+
+export function groupPage(name) {
+  return loaded(use(url`/v1/groups/${name}`), (group) => {
+    const details = facts({
+      Health: badge(group.health),
+      Size: bytes(group.size_bytes),
+      Written: spaceOf(group, "logical_bytes"),
+      "On devices": spaceOf(group, "physical_bytes"),
+      Redundancy: policy(group),
+      "Failure domain": group.failure_domain,
+      Node: group.owner,
+      Compression: group.compression,
+      Encrypted: group.encrypted ? "yes" : "no",
+      "Dedup domain": group.dedup ?? false,
+      Labels: labels(group),
+    });
+    return [
+      card("Group", [details, notices(group.warnings ?? [])], groupActions(group, true)),
+      card(
+        "Volumes",
+        groupVolumes.fetched(url`/v1/volumes?group=${name}`, volumeColumns),
+        groupVolumes.searchBox(),
+      ),
+      snapshotCard(name),
     ];
   });
 }
