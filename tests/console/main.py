@@ -253,7 +253,7 @@ class Cases(User):
 
     def case_back_up_and_restore(self):
         self.cluster.cli("schedule set vm --keep-daily 7")
-        self.cluster.cli("backup repository add vault", self.directory.joinpath("vault").as_uri())
+        self.cluster.cli("backup repository add vault --create", self.directory.joinpath("vault").as_uri())
         self.go("groups", "vm")
         self.perform(("vm@both", "Back up"))
         self.go("protection")
@@ -290,7 +290,7 @@ class Cases(User):
     def case_progress_and_cancellation(self):
         (self.directory / "slow").mkdir()
         self.cluster.cli(
-            "backup repository add slow --bandwidth 64KiB", self.directory.joinpath("slow").as_uri()
+            "backup repository add slow --create --bandwidth 64KiB", self.directory.joinpath("slow").as_uri()
         )
         noise = self.directory / "noise"
         noise.write_bytes(random.randbytes(16 << 20))

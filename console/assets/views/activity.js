@@ -14,6 +14,7 @@ import {
   chooser,
   explained,
   loaded,
+  note,
   progress,
   table,
   time,
