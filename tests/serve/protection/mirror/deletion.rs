@@ -21,7 +21,7 @@ fn backup_and_mirror_stay_incremental_and_the_space_returns() {
     let before = contents.clone();
     a.write(&mut contents, "data", MIB, 8192, 5);
     a.write(&mut contents, "log", 0, 4096, 7);
-    a.run(&format!("backup repository add r file://{}", a.dir.path("vault").display()));
+    a.run(&format!("backup repository add r --create file://{}", a.dir.path("vault").display()));
     let ((first, full_bytes), with_old) = (back_up(&a), contents.clone());
     a.run("mirror sync vm");
 
@@ -62,7 +62,7 @@ fn backup_and_mirror_stay_incremental_and_the_space_returns() {
 #[test]
 fn transfer_and_backup_continue_without_a_volume_that_is_deleted_meanwhile() {
     let (mut a, b, mut contents) = Site::mirrored_pair();
-    let repository = format!("backup repository add r file://{}", a.dir.path("vault").display());
+    let repository = format!("backup repository add r --create file://{}", a.dir.path("vault").display());
     a.write(&mut contents, "log", 0, 4096, 7);
     interrupt_transfer(&a, &b, &mut contents, 3);
     a.run(&format!("{repository} --bandwidth 1KiB"));
