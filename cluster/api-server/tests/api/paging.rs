@@ -21,7 +21,7 @@ fn lists_are_searched_and_paged() {
         let response = server.json("POST", &format!("/v1/{list}"), &body.to_string());
         assert!(response.starts_with("HTTP/1.1 201"), "{response}");
     };
-    create("devices", json!({ "path": "/dev/nvme1n1" }));
+    create("devices", json!({ "path": "/dev/nvme1n1", "size_bytes": 1_u64 << 40 }));
     for name in ["a-db", "b-web", "c-DB", "d-db"] {
         create(
             "volumes",
