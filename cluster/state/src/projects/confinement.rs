@@ -216,6 +216,7 @@ impl Tenancy<'_> {
             | Action::ReportUsage { .. }
             | Action::RevokeJoinToken { .. }
             | Action::RevokeToken { .. }
+            | Action::Rotation(_)
             | Action::SetListen { .. }
             | Action::SetMaintenance { .. }
             | Action::SetPortals { .. }
