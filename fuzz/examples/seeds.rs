@@ -183,6 +183,7 @@ fn requests() -> Seeds {
             iqn: None,
             listen: Default::default(),
             any_host: false,
+            read_only: false,
         }),
         Action::CreateHost(NewHost {
             id: uuid(4),

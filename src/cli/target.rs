@@ -112,6 +112,9 @@ pub(crate) struct Create {
     /// Allow any host that can reach the target
     #[arg(long)]
     any_host: bool,
+    /// Let hosts only read the volumes of this target; cannot be changed later
+    #[arg(long)]
+    read_only: bool,
     /// Which connections use TLS; by default optional, which means those of hosts that have a TLS key
     #[arg(long, value_name = "POLICY", value_parser = one_of(&TlsPolicy::ALL, TlsPolicy::as_str))]
     tls: Option<TlsPolicy>,
@@ -186,6 +189,7 @@ impl Create {
             iqn: self.iqn,
             listen: self.listen,
             any_host: self.any_host,
+            read_only: self.read_only,
         }
     }
 }
@@ -303,7 +307,8 @@ fn list_table(list: &TargetList) -> String {
 fn show_table(target: &TargetView) -> String {
     let namespaces = target.namespaces.iter().map(|namespace| {
         let size = Bytes::new(namespace.size_bytes).rounded();
-        format!("{}: {} ({size})", namespace.nsid, namespace.volume)
+        let access = if target.read_only { ", read-only" } else { "" };
+        format!("{}: {} ({size}{access})", namespace.nsid, namespace.volume)
     });
     let groups = target
         .groups

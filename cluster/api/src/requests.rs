@@ -125,6 +125,9 @@ pub struct CreateTargetRequest {
     /// Whether any host may connect. Unless this is set, a new target admits no host.
     #[serde(default)]
     pub any_host: bool,
+    /// Whether hosts can only read the volumes through this target. Cannot be changed later.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
 }
 
 /// An update of a target. Omitted fields are unchanged.

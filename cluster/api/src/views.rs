@@ -331,6 +331,9 @@ pub struct TargetView {
     pub namespaces: Vec<NamespaceView>,
     /// Whether every host may connect.
     pub any_host: bool,
+    /// Whether hosts can only read its volumes; absent if they can write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
     /// Names of the hosts that may connect.
     pub hosts: Vec<String>,
     /// Configured listen addresses; empty means every address the node listens on.

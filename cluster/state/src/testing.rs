@@ -91,6 +91,7 @@ pub fn new_target(text: &str) -> NewTarget {
         iqn: None,
         listen: Default::default(),
         any_host: false,
+        read_only: false,
     }
 }
 

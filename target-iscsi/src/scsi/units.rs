@@ -37,6 +37,14 @@ pub struct MappedUnit<V> {
     pub state: Arc<UnitState>,
 }
 
+impl<V: Volume> MappedUnit<V> {
+    /// Returns the volume's current geometry. It is also read-only if only this target exports it so.
+    pub(super) fn info(&self) -> VolumeInfo {
+        let info = self.volume.info();
+        VolumeInfo { read_only: info.read_only || self.unit.volume.read_only, ..info }
+    }
+}
+
 /// The logical units of a target.
 pub struct Units<V> {
     shared: Arc<Shared>,
@@ -208,7 +216,7 @@ impl<V: Volume> Units<V> {
             return 0;
         }
         let Some(unit) = self.find(request.lun) else { return 0 };
-        let info = unit.volume.info();
+        let info = unit.info();
         match table::find(&request.cdb, Some(&info)) {
             Found::Command(entry) => wanted(entry, request, &info),
             Found::NoAction | Found::NoCode => 0,
@@ -240,7 +248,7 @@ impl<V: Volume> Units<V> {
         unit: Option<&MappedUnit<V>>,
         data: Data,
     ) -> Result<Step<V>, Failure> {
-        let info = unit.map(|unit| unit.volume.info());
+        let info = unit.map(MappedUnit::info);
         let entry = match table::find(&request.cdb, info.as_ref()) {
             Found::Command(entry) => entry,
             Found::NoAction if unit.is_some() => return Err(Sense::cdb_bit(1, 4).into()),

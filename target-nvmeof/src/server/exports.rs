@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ashlar_env::counts::VolumeCounter;
 use ashlar_env::units::VolumeId;
-use ashlar_env::volume::Volume;
+use ashlar_env::volume::{Volume, VolumeInfo};
 use ashlar_target_common::stats::VolumeStats;
 
 use crate::view::{AnaState, Targets};
@@ -34,6 +34,15 @@ pub struct Export<V> {
     /// The volume's I/O counters on this reactor.
     pub counter: Rc<VolumeCounter>,
     ana: AnaState,
+    read_only: bool,
+}
+
+impl<V: Volume> Export<V> {
+    /// Returns the volume's current geometry. It is also read-only if only this subsystem exports it so.
+    pub fn info(&self) -> VolumeInfo {
+        let info = self.volume.info();
+        VolumeInfo { read_only: info.read_only || self.read_only, ..info }
+    }
 }
 
 impl<V: Volume> Exports<V> {
@@ -64,7 +73,8 @@ impl<V: Volume> Exports<V> {
                 let volume = open(namespace.volume.id)?;
                 let ana = subsystem.ana_groups.get(&namespace.ana_group).copied();
                 let counter = self.stats.counter(namespace.volume.id);
-                Some((nsid, Export { volume, counter, ana: ana.unwrap_or(AnaState::Optimized) }))
+                let (ana, read_only) = (ana.unwrap_or(AnaState::Optimized), namespace.volume.read_only);
+                Some((nsid, Export { volume, counter, ana, read_only }))
             });
             *namespaces.by_id.borrow_mut() = by_id.collect();
             if namespaces.by_id.borrow().len() < subsystem.namespaces.len() {

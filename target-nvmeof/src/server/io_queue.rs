@@ -181,7 +181,7 @@ impl<V: Volume> IoQueue<V> {
             }
             Arrival::Single | Arrival::Held => {}
         }
-        let info = self.namespaces.with(sqe.nsid.get(), |export| export.volume.info());
+        let info = self.namespaces.with(sqe.nsid.get(), |export| export.info());
         self.addressed[usize::from(slot.0)] = info.as_ref().ok().map(|info| info.id);
         let direction = info.and_then(|info| {
             let direction = transfer(&sqe, &info, self.max_transfer_bytes)?;

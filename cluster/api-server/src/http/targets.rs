@@ -134,6 +134,7 @@ async fn create(
         iqn: Some(iqn.unwrap_or_else(|| Iqn::of_target(&name))),
         listen: request.listen.into_iter().collect(),
         any_host: request.any_host,
+        read_only: request.read_only,
     };
     control.submit(Action::CreateTarget(new)).await?;
     Ok((StatusCode::CREATED, view(&control, &name, &what).await?))

@@ -98,6 +98,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         serial: target.serial.clone(),
         namespaces,
         any_host: live.open_to_all || target.access.any_host,
+        read_only: target.read_only,
         hosts: target.access.hosts.iter().map(ToString::to_string).collect(),
         listen: target.listen.iter().copied().collect(),
         node: node.map(|node| state.node_name(node)),

@@ -200,6 +200,7 @@ impl<'a> Activation<'a> {
             iqn: Some(Iqn::of_copied_target(name, self.site.cluster)),
             listen: BTreeSet::new(),
             any_host: false,
+            read_only: wanted.read_only,
         };
         let admitted = (self.site.check_name)(name)
             .and_then(|()| self.exports.admit(&Action::CreateTarget(new.clone())));
@@ -257,6 +258,9 @@ impl<'a> Activation<'a> {
         use TlsPolicy::{Off, Optional, Required};
         if matches!((target.tls, wanted.tls), (Off | Optional, Required) | (Off, Optional)) {
             return Some("its TLS policy is weaker than that of the original".to_owned());
+        }
+        if wanted.read_only && !target.read_only {
+            return Some("it accepts writes, unlike the original".to_owned());
         }
         if wanted.any_host {
             return None;

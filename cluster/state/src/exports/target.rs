@@ -96,6 +96,7 @@ impl Exports {
                 namespaces: BTreeMap::new(),
                 last_nsid: before.as_ref().map(|deleted| deleted.last_nsid),
                 no_write_cache: before.is_some_and(|deleted| deleted.no_write_cache),
+                read_only: new.read_only,
                 access: Access { any_host: new.any_host, hosts: BTreeSet::new() },
                 tls: TlsPolicy::default(),
                 listen: new.listen.clone(),

@@ -152,6 +152,7 @@ impl Mirrors {
                 hosts: target.access.hosts.clone(),
                 tls: target.tls,
                 any_host: target.access.any_host,
+                read_only: target.read_only,
                 has_listen: !target.listen.is_empty(),
             });
             entry.volumes.insert(nsid, mirror.volume_key(volume));

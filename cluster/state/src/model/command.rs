@@ -174,6 +174,9 @@ pub struct NewTarget {
     pub listen: BTreeSet<SocketAddr>,
     /// Whether every host may connect.
     pub any_host: bool,
+    /// See [`Target::read_only`](crate::Target::read_only).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
 }
 
 /// A host to be added.

@@ -194,7 +194,15 @@ fn chap_actions() -> impl Strategy<Value = Action> {
 fn new_targets() -> impl Strategy<Value = Action> {
     (ids(), target_names(), prop::option::of(0..3), any::<bool>()).prop_map(|(id, name, nqn, any_host)| {
         let nqn = nqn.map(|i| Nqn::parse(&format!("nqn.2014-08.org.example:{i}")).unwrap());
-        Action::CreateTarget(NewTarget { id, name, nqn, iqn: None, listen: BTreeSet::new(), any_host })
+        Action::CreateTarget(NewTarget {
+            id,
+            name,
+            nqn,
+            iqn: None,
+            listen: BTreeSet::new(),
+            any_host,
+            read_only: false,
+        })
     })
 }
 

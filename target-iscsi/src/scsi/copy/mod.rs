@@ -132,6 +132,9 @@ fn resolve<V: Volume>(
 ) -> Result<Option<Resolved<V>>, Failure> {
     let from = find(units, own, list, segment.source)?;
     let to = find(units, own, list, segment.destination)?;
+    if to.unit.volume.read_only {
+        return Err(Sense::new(Key::DataProtect, Asc::WRITE_PROTECTED).into());
+    }
     if to.state.write_protect.load(std::sync::atomic::Ordering::Relaxed) {
         return Err(Sense::new(Key::DataProtect, Asc::SOFTWARE_PROTECTED).into());
     }

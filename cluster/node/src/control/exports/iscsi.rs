@@ -51,7 +51,7 @@ fn target(
 ) -> Target {
     let numbers = port_group_numbers(state, target, state.local_node());
     let units = target.namespaces.iter().filter_map(|(&number, id)| {
-        let volume = *volumes.get(&VolumeId(id.0))?;
+        let volume = super::exported(target, volumes.get(&VolumeId(id.0))?);
         let stored = state.volumes().get(id)?;
         let port_group = *numbers.get(&state.groups().get(&stored.group())?.ana_group_id)?;
         let shares_space = matches!(stored.backing, Backing::Log { thick: false });
@@ -227,6 +227,7 @@ mod tests {
             iqn: Some(Iqn::parse("iqn.2026-11.io.ashlar:vm").unwrap()),
             listen: Default::default(),
             any_host: false,
+            read_only: false,
         };
         let listen = (1..=4).map(|last| ([127, 0, 0, last], 3260).into()).collect();
         state_of(vec![
@@ -314,6 +315,7 @@ mod tests {
                 iqn: None,
                 listen,
                 any_host: false,
+                read_only: false,
             };
             let attach = Action::AttachVolume { target, volume: VolumeName::parse("a").unwrap(), nsid: None };
             for action in [Action::CreateTarget(new), attach] {

@@ -370,6 +370,11 @@ impl<P: Platform> Exports<P> {
     }
 }
 
+/// Returns `volume` as the hosts of `target` see it.
+fn exported(target: &ashlar_state::Target, volume: &VolumeInfo) -> VolumeInfo {
+    VolumeInfo { read_only: volume.read_only || target.read_only, ..*volume }
+}
+
 fn local_slot(state: &State) -> u16 {
     state.node().map_or(0, |node| node.slot)
 }

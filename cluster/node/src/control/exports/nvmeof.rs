@@ -30,7 +30,7 @@ pub(super) async fn targets(
 ) -> Targets {
     let subsystems = state.local_targets().map(|target| {
         let namespaces = target.namespaces.iter().filter_map(|(&nsid, id)| {
-            let volume = *volumes.get(&VolumeId(id.0))?;
+            let volume = super::exported(target, volumes.get(&VolumeId(id.0))?);
             let group = state.volumes().get(id)?.group();
             let ana_group = target.ana_group_id(state.groups().get(&group)?);
             Some((nsid, Namespace { volume, ana_group }))

@@ -284,6 +284,7 @@ impl<'a> Tenancy<'a> {
             iqn: Some(Iqn::of_target(&target)),
             listen: BTreeSet::new(),
             any_host: true,
+            read_only: false,
         };
         operators[0].create(Object::Target(target.clone()), Action::CreateTarget(new)).await;
         Self { bed, host_pool, operators, target, volumes: Vec::new(), last_host: Cell::new(0) }

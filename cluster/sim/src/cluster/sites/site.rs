@@ -232,6 +232,7 @@ impl<'a> Site<'a> {
                 iqn: Some(iqn.clone()),
                 listen: BTreeSet::new(),
                 any_host: true,
+                read_only: false,
             })
         };
         self.submit_until(&create, &|state| state.targets().contains_key(&target)).await;

@@ -265,6 +265,7 @@ impl Tenant {
             iqn: Some(Iqn::of_target(&self.name)),
             listen: BTreeSet::new(),
             any_host: self.plan.any_host,
+            read_only: false,
         };
         self.operator.create(Object::Target(self.name.clone()), Action::CreateTarget(new)).await;
     }

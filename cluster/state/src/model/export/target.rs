@@ -113,6 +113,9 @@ pub struct Target {
     /// [`State::has_volatile_cache`](crate::State::has_volatile_cache).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_write_cache: bool,
+    /// Whether hosts can only read its volumes. Fixed when the target is created.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
     /// Access control.
     pub access: Access,
     /// Which connections use TLS.

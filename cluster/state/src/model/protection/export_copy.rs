@@ -33,6 +33,9 @@ pub struct TargetCopy {
     pub tls: TlsPolicy,
     /// Whether the original admits any host. That is reported, but never applied.
     pub any_host: bool,
+    /// Whether hosts can only read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
     /// Whether the original is restricted to some addresses, which mean nothing in another cluster.
     pub has_listen: bool,
 }
