@@ -142,6 +142,11 @@ impl Client {
         self.get(&with_selector("/v1/volumes", selector))
     }
 
+    /// `GET /v1/volumes?id=UUID`
+    pub fn volume_by_id(&self, id: impl std::fmt::Display) -> Reply<Option<VolumeView>> {
+        Ok(self.get::<VolumeList>(&format!("/v1/volumes?id={}", segment(&id.to_string())))?.volumes.pop())
+    }
+
     /// `GET /v1/volumes/{name}`
     pub fn volume(&self, name: &str) -> Reply<VolumeView> {
         self.get(&format!("/v1/volumes/{}", segment(name)))

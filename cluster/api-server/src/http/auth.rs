@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use ashlar_api::{self as api, Backing, Role, TOKEN_EXPIRED, TokenSecret};
 use ashlar_control::service::AUDIT_TARGET;
-use ashlar_state::{ApiError, ApiErrorKind, Name, ProjectName};
+use ashlar_state::{ApiError, ApiErrorKind, MirrorRole, Name, ProjectName};
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
@@ -135,7 +135,7 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("PUT", "/v1/backup/repositories/{name}/schedules", ADMIN, Refused),
     ("DELETE", "/v1/backup/repositories/{name}/schedules", ADMIN, Refused),
     ("PUT", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN, Refused),
-    ("DELETE", "/v1/backup/repositories/{name}/schedules/{group}", ADMIN, Refused),
+    ("DELETE", "/v1/backup/repositories/{name}/schedules/{group}", OPERATOR, Shared),
     ("POST", "/v1/backup/repositories/{name}/jobs", OPERATOR, Shared),
     ("GET", "/v1/devices", VIEWER, Refused),
     ("POST", "/v1/devices", ADMIN, Refused),
@@ -178,7 +178,7 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("GET", "/v1/mirrors", VIEWER, Own),
     ("POST", "/v1/mirrors", ADMIN, Refused),
     ("GET", "/v1/mirrors/{group}", VIEWER, Own),
-    ("DELETE", "/v1/mirrors/{group}", ADMIN, Refused),
+    ("DELETE", "/v1/mirrors/{group}", OPERATOR, Own),
     ("POST", "/v1/mirrors/{group}/commands", OPERATOR, Own),
     ("POST", "/v1/mirrors/{group}/test", OPERATOR, Own),
     ("POST", link::PATH, Access::Remote, Refused),
@@ -335,7 +335,9 @@ impl RequestBody for api::ReopenVolumeRequest {
 impl RequestBody for api::CreateTargetRequest {
     fn reach(&self) -> Reach<'_> {
         match self {
-            Self { name, nqn: None, iqn: None, listen, any_host: false } if listen.is_empty() => {
+            Self { name, nqn: None, iqn: None, listen, any_host: false, read_only: _ }
+                if listen.is_empty() =>
+            {
                 Ok(vec![name])
             }
             // Other projects' hosts would discover it.
@@ -432,6 +434,16 @@ pub fn authorize_body(
     }
     if let Some(effect) = body.admin_effect().filter(|_| role != Some(Role::Admin)) {
         let cause = format!("only the admin role may {effect}");
+        return Err(ApiError::new(ApiErrorKind::Forbidden, what, cause).hint("use an admin token"));
+    }
+    Ok(())
+}
+
+/// Checks that a caller with `role` may end the `side` of a mirror. Whoever may delete a group must be able to end its
+/// mirror, which leaves the replica intact. Ending the other side would unprotect that.
+pub fn authorize_mirror_end(role: Role, side: MirrorRole, what: &str) -> Result<(), ApiError> {
+    if role != Role::Admin && side != MirrorRole::Primary {
+        let cause = "only the admin role may end a mirror anywhere but on its primary";
         return Err(ApiError::new(ApiErrorKind::Forbidden, what, cause).hint("use an admin token"));
     }
     Ok(())

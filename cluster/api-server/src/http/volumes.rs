@@ -57,6 +57,8 @@ list_params! {
         selector: Option<String>,
         /// The group whose volumes are listed; by default all groups.
         group: Option<String>,
+        /// Only the volume with this UUID.
+        id: Option<String>,
     }
 }
 
@@ -73,12 +75,12 @@ async fn list(
 ) -> Result<(TotalCount, Json<VolumeList>), HttpError> {
     let selector = optional(params.selector.as_deref(), Selector::parse, "list volumes")?;
     let group = optional(params.group.as_deref(), Name::parse, "list volumes")?;
+    let id = params.id.as_deref().map(Uuid::try_parse).transpose();
+    let id = id.map_err(|_| ApiError::new(ApiErrorKind::Invalid, "list volumes", "the id is not a UUID"))?;
     let state = control.state();
-    let by_name = state
-        .catalog()
-        .volume_names()
-        .values()
-        .map(|id| &state.volumes()[id])
+    let all = id.is_none().then(|| state.catalog().volume_names().values().map(|id| &state.volumes()[id]));
+    let by_name = (all.into_iter().flatten())
+        .chain(id.and_then(|id| state.volumes().get(&VolumeId(id))))
         .filter(|it| state.is_listed(it) && tenant.sees(it.name.as_str()))
         .filter(|it| group.as_ref().is_none_or(|group| *group == it.group()))
         .filter(|it| {

@@ -60,6 +60,8 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
         ) => Some(Role::Operator),
         (_, "backup") if path.contains("/jobs") => Some(Role::Operator),
         (_, "mirrors") if path.ends_with("/commands") || path.ends_with("/test") => Some(Role::Operator),
+        ("DELETE", "backup") if path.contains("/schedules/") => Some(Role::Operator),
+        ("DELETE", "mirrors") => Some(Role::Operator),
         _ => Some(Role::Admin),
     }
 }

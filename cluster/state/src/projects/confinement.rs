@@ -169,6 +169,8 @@ impl Tenancy<'_> {
                     | NvmeSecurityAction::ClearTls(host),
             } => own(host),
 
+            // Without a schedule, no backup expires.
+            Action::Backup(BackupAction::SetSchedule { group, schedule: None, .. }) => own(group),
             Action::Backup(BackupAction::Start { task, .. }) => self.confine_job(project, task),
             Action::CancelOperation { operation } => self.find_operation(project, *operation).map(drop),
             // Only the node composes these.

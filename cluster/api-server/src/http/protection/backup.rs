@@ -72,14 +72,22 @@ async fn repositories(
     Extension(tenant): Extension<Tenant>,
 ) -> Json<RepositoryList> {
     let mut list = repository_list(&control.state());
-    for repository in list.repositories.iter_mut().filter(|_| tenant.project().is_some()) {
-        (repository.url, repository.endpoint) = (String::new(), None);
-        repository.groups.retain(|it| tenant.sees(&it.group));
-        // Any other selector may name the labels of another project.
-        let groups = &repository.groups;
-        repository.selectors.retain(|it| groups.iter().any(|group| group.selectors.contains(&it.selector)));
-    }
+    list.repositories.iter_mut().for_each(|repository| reduce(repository, &tenant));
     Json(list)
+}
+
+/// Removes what a confined token may not know.
+fn reduce(repository: &mut RepositoryView, tenant: &Tenant) {
+    if tenant.project().is_none() {
+        return;
+    }
+    (repository.url, repository.endpoint) = (String::new(), None);
+    repository.groups.retain(|it| tenant.sees(&it.group));
+    // `backup=NAME` is on offer to all. Any other selector may name the labels of another project.
+    let is_offer = |selector: &str| selector.starts_with("backup=") && !selector.contains(',');
+    let groups = &repository.groups;
+    let is_used = |selector: &String| groups.iter().any(|group| group.selectors.contains(selector));
+    repository.selectors.retain(|it| is_offer(&it.selector) || is_used(&it.selector));
 }
 
 /// Add a backup repository, or change how it is accessed
@@ -186,9 +194,12 @@ async fn set_schedule(
 )]
 async fn remove_schedule(
     Caller(control): Caller,
+    Extension(tenant): Extension<Tenant>,
     ApiPath(names): ApiPath<(String, String)>,
 ) -> Result<Json<RepositoryView>, HttpError> {
-    Ok(change_schedule(&control, names, None).await?)
+    let Json(mut repository) = change_schedule(&control, names, None).await?;
+    reduce(&mut repository, &tenant);
+    Ok(Json(repository))
 }
 
 async fn change_schedule(

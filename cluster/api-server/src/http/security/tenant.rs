@@ -33,6 +33,7 @@ const PLAIN_PARAMETERS: &[&str] = &[
     "before",
     "extents_max",
     "force",
+    "id",
     "keep_volume",
     "lifetime_seconds",
     "limit",

@@ -8,13 +8,15 @@ use ashlar_api::{
     UpdateRemoteRequest,
 };
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{Name, REMOTE_ADDRESSES_MAX};
+use ashlar_state::{Name, REMOTE_ADDRESSES_MAX, Role};
+use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::{Extension, Json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::{MirrorHandle, link};
+use crate::http::auth::{Actor, authorize_mirror_end};
 use crate::http::error::HttpError;
 use crate::http::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use crate::http::parse;
@@ -194,6 +196,8 @@ async fn show_mirror(
 }
 
 /// End this cluster's side of a mirror, and leave an ordinary group
+///
+/// Anywhere but on the primary, this needs the admin role.
 #[utoipa::path(
     delete, path = "/v1/mirrors/{group}", tag = "mirror",
     params(("group" = String, Path, description = "Name of the group")),
@@ -201,10 +205,17 @@ async fn show_mirror(
 )]
 async fn disable_mirror(
     Extension(service): Extension<MirrorHandle>,
-    Caller(control): Caller,
+    State(control): State<ControlHandle>,
+    Extension(role): Extension<Role>,
+    Extension(Actor(actor)): Extension<Actor>,
     ApiPath(group): ApiPath<String>,
 ) -> Result<StatusCode, HttpError> {
     let group = parse(Name::parse(&group), "find a group")?;
+    if let Some(side) = control.state().mirrors().all().get(&group).map(|mirror| mirror.role) {
+        authorize_mirror_end(role, side, &format!("disable the mirror of group {group}"))?;
+    }
+    // Not confined, because a project may not submit the single steps. The group is the caller's.
+    let control = control.acting_as(actor);
     let job = service.call(move |it| async move { it.with_control(control).disable(&group).await });
     job.await??;
     Ok(StatusCode::NO_CONTENT)
