@@ -28,10 +28,10 @@ struct Identity {
 }
 
 impl Identity {
-    fn host(&self, state_dir: &Path) -> Result<LinuxHost, CliError> {
+    fn id(&self, state_dir: &Path) -> Result<HostId, CliError> {
         // A managed Docker plugin receives its unset variables as empty ones.
         let specified = self.host_id.as_deref().filter(|id| !id.is_empty());
-        Ok(LinuxHost::new(specified.map_or_else(|| HostId::load(state_dir), str::parse)?))
+        Ok(specified.map_or_else(|| HostId::load(state_dir), str::parse)?)
     }
 }
 
@@ -54,14 +54,24 @@ pub(super) struct HostArgs {
 }
 
 impl HostArgs {
-    /// Returns this machine, with the identity in `state_dir` unless another was specified.
-    pub fn host(&self, state_dir: &Path) -> Result<LinuxHost, CliError> {
+    /// Returns the identity in `state_dir`, unless another was specified.
+    pub fn id(&self, state_dir: &Path) -> Result<HostId, CliError> {
+        self.identity.id(state_dir)
+    }
+
+    /// Returns the directory with the keys of this machine.
+    pub fn keys(&self, state_dir: &Path) -> KeyDirectory {
         let path = self.key_dir.clone().unwrap_or_else(|| state_dir.join("keys"));
-        Ok(self
-            .identity
-            .host(state_dir)?
-            .with_gateways(self.gateways)
-            .with_keys(KeyDirectory { path, is_required: self.key_dir.is_some() }))
+        KeyDirectory { path, is_required: self.key_dir.is_some() }
+    }
+
+    /// Returns this machine with the identity `id`.
+    pub fn host_as(&self, id: HostId, state_dir: &Path) -> LinuxHost {
+        LinuxHost::new(id).with_gateways(self.gateways).with_keys(self.keys(state_dir))
+    }
+
+    fn host(&self, state_dir: &Path) -> Result<LinuxHost, CliError> {
+        Ok(self.host_as(self.id(state_dir)?, state_dir))
     }
 }
 
@@ -104,6 +114,9 @@ pub(crate) struct Connect {
     /// Let other hosts connect with --shared too; they must coordinate their writes
     #[arg(long)]
     shared: bool,
+    /// Refuse writes, and let other hosts connect with --read-only too
+    #[arg(long, conflicts_with = "shared")]
+    read_only: bool,
     /// Fence off a user that is still connected, and detach the volume from other targets
     #[arg(long)]
     force: bool,
@@ -122,11 +135,16 @@ impl Connect {
         let (record, _lock) = (self.local.record()?, self.local.lock()?);
         fs::write(&record, id.to_string()).map_err(|error| Error::io("write", &record, error))?;
         let host = self.host.host(&self.local.state_dir)?;
-        let access = if self.shared { Access::Shared } else { Access::Exclusive };
+        let access = match (self.shared, self.read_only) {
+            (true, _) => Access::Shared,
+            (_, true) => Access::ReadOnly,
+            _ => Access::Exclusive,
+        };
         let takeover =
             if self.force { Takeover::Force } else { Takeover::After(self.takeover.takeover_delay) };
-        let (_, device) = global.cluster().attach(name, &host, access, takeover, self.host.transport)?;
-        let result = json!({ "volume": name, "device": device, "host": host.id().name() });
+        let cluster = global.cluster();
+        let (_, device) = cluster.attach(name, &host, access, takeover, self.host.transport)?;
+        let result = json!({ "volume": name, "device": device, "host": cluster.qualify(&host.id().name())? });
         output::show(global.output, &result, |_| device.display().to_string())
     }
 }
@@ -148,7 +166,7 @@ impl Disconnect {
         let (name, record, cluster) = (&self.local.volume, self.local.record()?, global.cluster());
         let recorded = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok());
         let id = recorded.map_or_else(|| self.local.look_up(global), Ok)?;
-        let host = self.identity.host(&self.local.state_dir)?;
+        let host = LinuxHost::new(self.identity.id(&self.local.state_dir)?);
         // The holder of the lock may be waiting for this device.
         match self.force {
             true => host.disconnect(id, true)?,
@@ -174,7 +192,7 @@ pub(super) struct DockerPlugin {
     /// The node that should serve this machine's volumes; by default the one that has an address of this machine
     #[arg(long)]
     node: Option<String>,
-    /// Prepend this to Docker's volume names, and hide all other volumes from Docker
+    /// Prepend this to Docker's volume names; installations that share a cluster need different prefixes
     #[arg(long, env = "ASHLAR_PREFIX", hide_env_values = true)]
     prefix: Option<String>,
     #[command(flatten)]

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use ashlar_attach::{KeyKind, KeySeed};
 use ashlar_csi::proto::Map;
-use ashlar_csi::{Controller, Node, NodeSettings};
+use ashlar_csi::{Controller, DEFAULT_PREFIX, Machine, Node, NodeSettings};
 use clap::{Args, ValueEnum};
 
 use super::Global;
@@ -18,20 +19,34 @@ enum Mode {
     Node,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum HostKeys {
+    None,
+    Dhchap,
+    Tls,
+}
+
 #[derive(Args, Debug)]
 pub(super) struct Csi {
     /// Socket to listen on: a path, or unix://PATH
     #[arg(long, env = "CSI_ENDPOINT", hide_env_values = true, value_name = "SOCKET", value_parser = endpoint)]
     endpoint: PathBuf,
-    /// The services to provide; the node service needs root privileges
+    /// The services to provide; the controller needs an operator token, and the node service root and a viewer token
     #[arg(long, value_enum, default_value = "all")]
     mode: Mode,
     /// Directory with the identity of this machine
     #[arg(long, default_value = "/var/lib/ashlar-csi", value_name = "DIR")]
     state_dir: PathBuf,
     /// Prepend this to the names of new volumes; orchestrators that share a cluster need different prefixes
-    #[arg(long, env = "ASHLAR_PREFIX", hide_env_values = true, default_value = "csi-")]
+    #[arg(long, env = "ASHLAR_PREFIX", hide_env_values = true, default_value = DEFAULT_PREFIX)]
     prefix: String,
+    /// As the controller, give each machine an NVMe key of its own
+    #[arg(long, env = "ASHLAR_HOST_KEYS", hide_env_values = true, value_enum, default_value = "none")]
+    #[arg(value_name = "KIND", requires_ifs = [("dhchap", "key_seed_file"), ("tls", "key_seed_file")])]
+    host_keys: HostKeys,
+    /// File with at least 32 random characters, from which all controllers derive these keys
+    #[arg(long, env = "ASHLAR_KEY_SEED_FILE", hide_env_values = true, value_name = "FILE")]
+    key_seed_file: Option<PathBuf>,
     /// The node that gets the first replica of volumes created for this machine; ignored if there is none
     #[arg(long)]
     node: Option<String>,
@@ -48,16 +63,31 @@ pub(super) struct Csi {
 impl Csi {
     pub fn run(self, global: &Global) -> Result<(), CliError> {
         let (cluster, segments) = (global.cluster(), Map::from_iter(self.topology));
-        let controller = (self.mode != Mode::Node)
-            .then(|| Controller::new(cluster.clone(), self.prefix, segments.clone()));
-        let host = (self.mode != Mode::Controller).then(|| self.host.host(&self.state_dir)).transpose()?;
-        let settings = NodeSettings {
-            transport: self.host.transport,
-            storage_node: self.node,
-            segments,
-            no_staging: self.no_staging,
+        let kind = match self.host_keys {
+            HostKeys::None => None,
+            HostKeys::Dhchap => Some(KeyKind::Dhchap),
+            HostKeys::Tls => Some(KeyKind::Tls),
         };
-        let node = host.map(|host| Arc::new(Node::new(cluster, Arc::new(host), settings)));
+        let (mut controller, mut node) = (None, None);
+        if self.mode != Mode::Node {
+            let service = Controller::new(cluster.clone(), self.prefix, segments.clone());
+            controller = Some(match kind.zip(self.key_seed_file) {
+                Some((kind, path)) => service.with_host_keys(kind, KeySeed::read(&path)?),
+                None => service,
+            });
+        }
+        if self.mode != Mode::Controller {
+            let (name, seed) = (self.host.id(&self.state_dir)?, KeySeed::load(&self.state_dir)?);
+            let machine = Machine { id: seed.node_id(&name), seed, keys: self.host.keys(&self.state_dir) };
+            let host = Arc::new(self.host.host_as(machine.id.host(), &self.state_dir));
+            let settings = NodeSettings {
+                transport: self.host.transport,
+                storage_node: self.node,
+                segments,
+                no_staging: self.no_staging,
+            };
+            node = Some(Arc::new(Node::new(cluster, host, machine, settings)));
+        }
         run_driver(&self.endpoint, |listener, stop| {
             ashlar_csi::serve(controller, node, listener, async move { _ = stop.recv().await })
         })

@@ -174,7 +174,7 @@ const TABLE: &[Row] = &[
     ),
     row(
         "ashlar-attach",
-        &["ashlar-api", "ashlar-client", "ashlar-config", "ashlar-state", "ashlar-tls"],
+        &["ashlar-api", "ashlar-client", "ashlar-config", "ashlar-crypto", "ashlar-state", "ashlar-tls"],
         &[],
         false,
     ),

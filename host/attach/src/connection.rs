@@ -4,11 +4,15 @@ use std::net::SocketAddr;
 
 use uuid::Uuid;
 
+use crate::Access;
+
 /// The target of one publication. It is never valid again once the host has been fenced off.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connection {
     /// The volume's UUID, which is also that of its namespace.
     pub volume_id: Uuid,
+    /// The kind of access.
+    pub access: Access,
     /// The subsystem NQN.
     pub nqn: String,
     /// The iSCSI target name.

@@ -1,7 +1,8 @@
 //! The NVMe keys of a machine, as files in one directory.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use ashlar_state::{DhchapSecret, NvmeKey, TlsSecret};
@@ -62,6 +63,37 @@ impl KeyDirectory {
         };
         Err(Error::new(ErrorKind::Invalid, format!("read the keys in {}", self.path.display()), cause))
     }
+
+    /// Adds the keys whose files do not exist. An existing file may be newer, after a rotation.
+    pub fn add(&self, keys: &HostKeys) -> Result<()> {
+        let files = [
+            (HOST_KEY_FILE, keys.dhchap.as_ref().map(NvmeKey::expose)),
+            (CONTROLLER_KEY_FILE, keys.controller.as_ref().map(NvmeKey::expose)),
+            (TLS_KEY_FILE, keys.tls.as_ref().map(NvmeKey::expose)),
+        ];
+        let mut present = files.into_iter().filter_map(|(name, text)| Some((name, text?)));
+        present.try_for_each(|(name, text)| create_secret(&self.path, name, &text))
+    }
+}
+
+/// Creates a file that only its owner can read, atomically and durably, unless it exists.
+pub(crate) fn create_secret(directory: &Path, name: &str, text: &str) -> Result<()> {
+    let (path, temporary) = (directory.join(name), directory.join(format!("{name}.new")));
+    let create = || {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        let directory = File::open(directory)?;
+        directory.lock()?;
+        if path.try_exists()? {
+            return Ok(());
+        }
+        let mut file =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        writeln!(file, "{text}")?;
+        file.sync_all()?;
+        fs::rename(&temporary, &path)?;
+        directory.sync_all()
+    };
+    create().map_err(|error| Error::io("create", &path, error))
 }
 
 fn read_if_present<K: NvmeKey>(path: &Path) -> Result<Option<K>> {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::{fmt, fs};
 
-use ashlar_state::{IQN_PREFIX, NQN_PREFIX, Name};
+use ashlar_state::{IQN_PREFIX, NAME_CHARS_MAX, NQN_PREFIX, Name};
 use uuid::Uuid;
 
 use crate::{Error, ErrorKind, Result};
@@ -19,7 +19,7 @@ const FOREIGN_NAME_BYTES_MAX: usize = 1024;
 /// Number of characters of an invalid name that precede its hash.
 const READABLE_CHARS: usize = 64;
 
-fn hash(text: &str) -> Uuid {
+pub(crate) fn hash(text: &str) -> Uuid {
     Uuid::new_v5(&NAMESPACE, text.as_bytes())
 }
 
@@ -48,6 +48,16 @@ pub fn object_name(name: &str) -> Result<String> {
     };
     let readable: String = name.chars().take(READABLE_CHARS).enumerate().map(replace).collect();
     Ok(format!("{readable}--{}", hash(name).simple()))
+}
+
+/// Prepends the prefix of a project to a valid name. A result that is too long ends with `--HASH`.
+pub(crate) fn qualified(prefix: &str, name: &str) -> String {
+    let full = format!("{prefix}{name}");
+    if full.len() <= NAME_CHARS_MAX {
+        return full;
+    }
+    let suffix = format!("--{}", hash(&full).simple());
+    format!("{full:.0$}{suffix}", NAME_CHARS_MAX - suffix.len())
 }
 
 /// The identity under which a machine uses volumes. Two machines that share one are not fenced from each other.
@@ -85,7 +95,7 @@ impl HostId {
             .parse()
     }
 
-    /// Returns the name of its host object in the cluster.
+    /// Returns the name of its host object in the cluster, without the prefix of a project.
     pub fn name(&self) -> String {
         object_name(&self.0).expect("the length was checked on construction")
     }
@@ -131,9 +141,23 @@ pub enum Access {
     Exclusive,
     /// Other hosts may have shared access too. They must coordinate their writes.
     Shared,
+    /// The target refuses writes. Other hosts may read too, but none may write.
+    ReadOnly,
 }
 
-/// The contents of the name of a publication's target: `exclusive-VOLUME-HOST-NONCE` or `shared-VOLUME-HOST-NONCE`.
+impl Access {
+    const ALL: [Self; 3] = [Self::Exclusive, Self::Shared, Self::ReadOnly];
+
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Exclusive => "exclusive",
+            Self::Shared => "shared",
+            Self::ReadOnly => "readonly",
+        }
+    }
+}
+
+/// The contents of the name of a publication's target: `[PROJECT.]ACCESS-VOLUME-HOST-NONCE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Claim {
     pub access: Access,
@@ -145,19 +169,17 @@ impl Claim {
     /// Parses a target's name, NQN or IQN. Returns `None` for a target that does not belong to a publication.
     pub fn parse(name: &str) -> Option<Self> {
         let name = name.strip_prefix(NQN_PREFIX).or(name.strip_prefix(IQN_PREFIX)).unwrap_or(name);
+        // An IQN has a suffix if the project's name has characters that iSCSI lacks.
+        let name = name.split(':').next()?.rsplit('.').next()?;
         let [access, volume, host, nonce] = name.split('-').collect::<Vec<_>>()[..] else { return None };
-        let access = match access {
-            "exclusive" => Access::Exclusive,
-            "shared" => Access::Shared,
-            _ => return None,
-        };
+        let access = Access::ALL.into_iter().find(|it| it.as_str() == access)?;
         u64::from_str_radix(nonce, 16).ok()?;
         Some(Self { access, volume_id: volume.parse().ok()?, host_key: u64::from_str_radix(host, 16).ok()? })
     }
 
-    /// Returns a target name that has never been used.
-    pub fn new_target_name(&self) -> String {
-        let access = if self.access == Access::Exclusive { "exclusive" } else { "shared" };
-        format!("{access}-{}-{:016x}-{}", self.volume_id.simple(), self.host_key, nonce())
+    /// Returns a target name that has never been used. `prefix` is that of the project.
+    pub fn new_target_name(&self, prefix: &str) -> String {
+        let (access, volume) = (self.access.as_str(), self.volume_id.simple());
+        format!("{prefix}{access}-{volume}-{:016x}-{}", self.host_key, nonce())
     }
 }

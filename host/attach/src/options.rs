@@ -1,16 +1,25 @@
 //! Volume options, as `docker volume create -o` and a StorageClass specify them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use ashlar_config::Bytes;
-use ashlar_state::{Compression, ErasureCode, FailureDomain, Name, REPLICAS_MAX, SnapshotVolumeName};
+use ashlar_config::{Bytes, duration};
+use ashlar_state::{
+    Compression, ErasureCode, FailureDomain, Labels, Name, QosChange, REPLICAS_MAX, Retention,
+    SnapshotVolumeName,
+};
 
 use crate::{Error, ErrorKind, Result};
 
-const KEYS: &str = "size, replicas, ec, compress, dedup, encrypt, failure-domain, fs, snapshot and transport";
-/// Maximum length of a value, in bytes. A volume in a snapshot has the longest name.
-const VALUE_BYTES_MAX: usize = 400;
+const KEYS: &str = "size, replicas, ec, compress, dedup, encrypt, failure-domain, fs, snapshot, transport, iops-max, \
+                    iops-burst, bandwidth-max, bandwidth-burst, snapshot-every, snapshot-keep, backup and labels";
+/// The label by which the schedule that the option `backup` names selects its groups.
+pub(crate) const BACKUP_LABEL: &str = "backup";
+/// Maximum length of a value, in bytes. A list of labels is the longest.
+const VALUE_BYTES_MAX: usize = 4096;
+/// The prefixes of the labels that only drivers set.
+const RESERVED_LABELS: [&str; 2] = ["ashlar.io/", "kubernetes.io/"];
 
 /// A file system that the drivers can create, mount and grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,7 +99,7 @@ fn choose<T: Copy>(subject: &str, text: &str, all: &[T], name: impl Fn(&T) -> St
     })
 }
 
-/// The properties of a new volume. `None` selects the default, and matches any existing volume.
+/// The properties of a volume. `None` selects the default, and matches any existing volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeOptions {
     /// The minimum size; by default 1 GiB, or that of the snapshot.
@@ -113,6 +122,16 @@ pub struct VolumeOptions {
     pub snapshot: Option<String>,
     /// The protocol. The cluster does not store it.
     pub transport: Option<Transport>,
+    /// The QoS limits.
+    pub limits: QosChange,
+    /// The interval of the snapshot schedule; 0 removes the schedule.
+    pub snapshot_interval_seconds: Option<u64>,
+    /// The scheduled snapshots to retain.
+    pub snapshot_retention: Retention,
+    /// The value of the label `backup`, which a backup schedule must select, unless it is `none`.
+    pub backup: Option<String>,
+    /// Labels of the volume's group.
+    pub labels: BTreeMap<String, String>,
 }
 
 impl VolumeOptions {
@@ -122,14 +141,16 @@ impl VolumeOptions {
         for (key, value) in pairs {
             options.set(key.as_ref(), value.as_ref())?;
         }
-        if options.replicas.is_some() && options.erasure_code.is_some() {
-            return Err(Error::new(
-                ErrorKind::Invalid,
-                "use the options",
-                "replicas and ec exclude each other",
-            ));
-        }
-        Ok(options)
+        options.labels.extend(options.backup.clone().map(|name| (BACKUP_LABEL.to_owned(), name)));
+        let has_schedule = options.snapshot_interval_seconds.is_some_and(|seconds| seconds > 0);
+        let cause = if options.replicas.is_some() && options.erasure_code.is_some() {
+            "replicas and ec exclude each other"
+        } else if has_schedule == options.snapshot_retention.is_empty() {
+            "snapshot-every and snapshot-keep need each other"
+        } else {
+            return Ok(options);
+        };
+        Err(Error::new(ErrorKind::Invalid, "use the options", cause))
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<()> {
@@ -137,6 +158,7 @@ impl VolumeOptions {
             Error::new(ErrorKind::Invalid, format!("use the option `{key:.80}`"), cause)
         };
         let text = |parsed: std::result::Result<String, _>| parsed.map(Some).map_err(|error| invalid(&error));
+        let bytes = || or_none(value, |it| it.parse::<Bytes>().map(Bytes::get)).map_err(|it| invalid(&it));
         if value.len() > VALUE_BYTES_MAX {
             return Err(invalid(&"its value is too long"));
         }
@@ -160,8 +182,55 @@ impl VolumeOptions {
             "fs" => self.file_system = Some(value.parse()?),
             "snapshot" => self.snapshot = text(SnapshotVolumeName::parse(value).map(String::from))?,
             "transport" => self.transport = Some(value.parse()?),
+            "iops-max" => self.limits.iops_max = or_none(value, str::parse).map_err(|it| invalid(&it))?,
+            "iops-burst" => self.limits.iops_burst = or_none(value, str::parse).map_err(|it| invalid(&it))?,
+            "bandwidth-max" => self.limits.bandwidth_max_bytes = bytes()?,
+            "bandwidth-burst" => self.limits.bandwidth_burst_bytes = bytes()?,
+            "snapshot-every" => {
+                // Less than a second must not mean `none`.
+                let seconds = or_none(value, |it| duration::parse(it).map(|time| time.as_secs().max(1)));
+                self.snapshot_interval_seconds = seconds.map_err(|it| invalid(&it))?;
+            }
+            "snapshot-keep" => self.snapshot_retention = retention(value).map_err(|it| invalid(&it))?,
+            "backup" => self.backup = text(Name::parse(value).map(String::from))?,
+            "labels" => self.labels = labels(value).map_err(|it| invalid(&it))?,
             _ => return Err(invalid(&"it is unknown").hint(format!("the options are {KEYS}"))),
         }
         Ok(())
     }
+}
+
+/// Parses a number, or `none` as 0.
+fn or_none<E>(
+    text: &str,
+    parse: impl FnOnce(&str) -> std::result::Result<u64, E>,
+) -> std::result::Result<Option<u64>, E> {
+    if text == "none" { Ok(Some(0)) } else { parse(text).map(Some) }
+}
+
+/// Splits `KEY=VALUE,KEY=VALUE`.
+fn pairs(text: &str) -> std::result::Result<Vec<(&str, &str)>, String> {
+    let pairs: Option<_> = text.split(',').map(|pair| pair.trim().split_once('=')).collect();
+    pairs.ok_or_else(|| "it must be a list of KEY=VALUE, separated by commas".to_owned())
+}
+
+/// Parses rules such as `hourly=24,daily=7`.
+fn retention(text: &str) -> std::result::Result<Retention, String> {
+    let mut rules = serde_json::Map::new();
+    for (period, count) in pairs(text)? {
+        let count: u32 = count.parse().map_err(|_| format!("`{count:.40}` is not a count"))?;
+        rules.insert(period.to_owned(), count.into());
+    }
+    serde_json::from_value(rules.into()).map_err(|error| error.to_string())
+}
+
+fn labels(text: &str) -> std::result::Result<BTreeMap<String, String>, String> {
+    let map: BTreeMap<_, _> =
+        pairs(text)?.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    if let Some(prefix) =
+        RESERVED_LABELS.iter().find(|prefix| map.keys().any(|key| key.starts_with(**prefix)))
+    {
+        return Err(format!("keys that start with `{prefix}` are reserved"));
+    }
+    Labels::try_from(map).map(|labels| labels.to_map()).map_err(|error| error.to_string())
 }

@@ -5,14 +5,14 @@
 use std::fmt;
 
 use ashlar_api::{SnapshotView, VolumeView};
-use ashlar_attach::{Cluster, object_name};
+use ashlar_attach::{Cluster, is_automatic_snapshot, object_name};
 use uuid::Uuid;
 
 use crate::error::{Error, Result};
 use crate::request::required;
 
 /// Prefix of a deleted volume that is retained for its snapshots.
-const RETAINED_PREFIX: &str = "csi.deleted-";
+const RETAINED_PREFIX: &str = "csi_deleted-";
 /// Prefix of a snapshot that exists only while its volume is being cloned.
 const TEMPORARY_PREFIX: &str = "csi-clone-";
 /// The longest name with which a [`SnapshotId`] fits into the specification's 128 bytes.
@@ -28,30 +28,25 @@ pub fn existing_volume_id(text: &str) -> Result<Uuid> {
     volume_id(text)?.ok_or_else(|| Error::not_found("volume", text))
 }
 
-/// Looks up a volume, which may be [retained](is_retained).
-pub fn find_volume(cluster: &Cluster, id: Uuid) -> Result<Option<VolumeView>> {
-    Ok(cluster.call(|client| client.volumes())?.volumes.into_iter().find(|volume| volume.id == id))
-}
-
 /// Looks up a volume that must not have been deleted.
 pub fn live_volume(cluster: &Cluster, id: Uuid) -> Result<VolumeView> {
-    let volume = find_volume(cluster, id)?.filter(|volume| !is_retained(volume));
+    let volume = cluster.volume_by_id(id)?.filter(|volume| !is_retained(volume));
     volume.ok_or_else(|| Error::not_found("volume", &id.to_string()))
 }
 
-/// Returns the cluster's name for a new volume.
+/// Returns the name of a new volume, without the prefix of a project.
 pub fn volume_name(prefix: &str, requested: &str) -> Result<String> {
     unreserved_name(&format!("{prefix}{}", required("name", requested)?), RETAINED_PREFIX)
 }
 
-/// Returns the name under which a deleted volume is retained.
+/// Returns the name under which a deleted volume is retained, without the prefix of its project or group.
 pub fn retained_name(id: Uuid) -> String {
     format!("{RETAINED_PREFIX}{id}")
 }
 
 /// Returns true if the orchestrator has deleted the volume, but not all its snapshots.
 pub fn is_retained(volume: &VolumeView) -> bool {
-    volume.name == retained_name(volume.id)
+    volume.name.ends_with(&retained_name(volume.id))
 }
 
 fn unreserved_name(requested: &str, reserved: &str) -> Result<String> {
@@ -73,6 +68,9 @@ impl SnapshotId {
     /// Returns the ID of a new snapshot.
     pub fn new(volume: Uuid, requested_name: &str) -> Result<Self> {
         let mut name = unreserved_name(requested_name, TEMPORARY_PREFIX)?;
+        if is_automatic_snapshot(&name) {
+            return Err(Error::invalid(format!("the name {name} is reserved for automatic snapshots")));
+        }
         if name.len() > SNAPSHOT_NAME_BYTES_MAX {
             name = format!("{name:.48}--{}", Uuid::new_v5(&Uuid::nil(), name.as_bytes()).simple());
         }
@@ -98,6 +96,11 @@ impl SnapshotId {
 
     pub fn is_temporary(&self) -> bool {
         self.name.starts_with(TEMPORARY_PREFIX)
+    }
+
+    /// Returns true if the snapshot outlives its volume, because the orchestrator or a person has taken it.
+    pub fn is_permanent(&self) -> bool {
+        !self.is_temporary() && !is_automatic_snapshot(&self.name)
     }
 }
 

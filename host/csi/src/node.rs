@@ -1,10 +1,13 @@
-//! The node service.
+//! The node service. It only reads from the cluster, so a viewer token suffices.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ashlar_api::VolumeView;
-use ashlar_attach::{Access, Cluster, ErrorKind, Host, Mount, Transport, VolumeLocks, VolumeOptions};
+use ashlar_attach::{
+    Access, Cluster, ErrorKind, Host, KeyDirectory, KeyKind, KeySeed, Mount, NodeId, Transport, VolumeLocks,
+    VolumeOptions,
+};
 use tonic::Code;
 use uuid::Uuid;
 
@@ -19,7 +22,7 @@ use crate::topology;
 pub struct NodeSettings {
     /// The protocol of volumes that specify none.
     pub transport: Transport,
-    /// The storage node that should serve this machine's volumes.
+    /// The storage node that should get the first replica of this machine's volumes.
     pub storage_node: Option<String>,
     /// The topology segments of this machine.
     pub segments: Map,
@@ -27,18 +30,34 @@ pub struct NodeSettings {
     pub no_staging: bool,
 }
 
+/// The identity of the machine of a [`Node`].
+#[derive(Clone, Debug)]
+pub struct Machine {
+    /// The ID that `seed` determines.
+    pub id: NodeId,
+    /// Its secret.
+    pub seed: KeySeed,
+    /// Where its host reads its keys.
+    pub keys: KeyDirectory,
+}
+
 /// The node service: connects and mounts the volumes that have been published to this machine.
 pub struct Node {
     cluster: Cluster,
     host: Arc<dyn Host>,
+    machine: Machine,
     settings: NodeSettings,
     locks: VolumeLocks,
 }
 
 impl Node {
     /// Creates the service. Does not contact the cluster yet.
-    pub fn new(cluster: Cluster, host: Arc<dyn Host>, settings: NodeSettings) -> Self {
-        Self { cluster, host, settings, locks: VolumeLocks::default() }
+    ///
+    /// # Panics
+    /// Unless `host` has the [identity](NodeId::host) of `machine`.
+    pub fn new(cluster: Cluster, host: Arc<dyn Host>, machine: Machine, settings: NodeSettings) -> Self {
+        assert_eq!(*host.id(), machine.id.host(), "the controller publishes to the host of the node ID");
+        Self { cluster, host, machine, settings, locks: VolumeLocks::default() }
     }
 
     pub(crate) fn node_get_capabilities(
@@ -50,15 +69,9 @@ impl Node {
         Ok(NodeGetCapabilitiesResponse { capabilities: rpcs.map(ServiceCapability::new).collect() })
     }
 
-    /// Registers the host, so that the controller can distinguish its ID from an unknown one.
     pub(crate) fn node_get_info(&self, _: NodeGetInfoRequest) -> Result<NodeGetInfoResponse> {
-        self.cluster.register(self.host.id())?;
-        // The driver must start anyway, so that it can unmount volumes. Staging a volume reports the error.
-        if let Err(error) = self.cluster.enroll(&*self.host) {
-            tracing::warn!("{error}");
-        }
         let topology = topology::of_machine(&self.settings.segments, self.settings.storage_node.as_deref());
-        Ok(NodeGetInfoResponse { node_id: self.host.id().to_string(), accessible_topology: Some(topology) })
+        Ok(NodeGetInfoResponse { node_id: self.machine.id.to_string(), accessible_topology: Some(topology) })
     }
 
     pub(crate) fn node_stage_volume(
@@ -70,6 +83,7 @@ impl Node {
         let capability = Capability::parse(request.volume_capability.as_ref(), &options)?;
         let id = existing_volume_id(&request.volume_id)?;
         let _guard = lock(&self.locks, id)?;
+        self.store_keys(&request.publish_context)?;
         self.attach(id, path, &capability, &options)?;
         Ok(NodeStageVolumeResponse {})
     }
@@ -99,6 +113,7 @@ impl Node {
         let id = existing_volume_id(&request.volume_id)?;
         let _guard = lock(&self.locks, id)?;
         if self.settings.no_staging {
+            self.store_keys(&request.publish_context)?;
             self.attach(id, target, &capability, &options)?;
         } else {
             let source = self.staged(id, &request.staging_target_path, &capability)?;
@@ -162,31 +177,29 @@ impl Node {
         Ok(NodeExpandVolumeResponse { capacity_bytes: signed(self.host.grow(path, size_bytes)?) })
     }
 
+    /// Derives the keys that the controller has registered for this machine.
+    fn store_keys(&self, publish_context: &Map) -> Result<()> {
+        let Machine { seed, keys, .. } = &self.machine;
+        for kind in KeyKind::ALL {
+            if let Some(controller) = publish_context.get(kind.as_str()) {
+                keys.add(&seed.own_keys(self.host.id(), controller, kind)?)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Connects a volume, and mounts it at `path` unless it is a raw device that is only being staged.
     fn attach(&self, id: Uuid, path: &Path, capability: &Capability, options: &VolumeOptions) -> Result<()> {
         let volume = live_volume(&self.cluster, id)?;
-        let publications = self.cluster.publications(&volume.name)?;
         let not_published = || {
             let message = format!("volume {id} is not published to {} with this access mode", self.host.id());
             Error::new(Code::FailedPrecondition, message)
         };
-        if !publications.iter().any(|it| it.host == self.host.id().name() && it.access == capability.access) {
-            return Err(not_published());
-        }
-        let was_connected = self.host.device(id)?.is_some();
-        if !was_connected {
-            self.cluster.enroll(&*self.host)?;
-        }
-        if !was_connected
-            && capability.access == Access::Exclusive
-            && let Some(node) = self.cluster.local_node().or_else(|| self.settings.storage_node.clone())
-        {
-            self.cluster.move_to(&volume.name, &node);
-        }
-        let connection = self.cluster.connection(id, self.host.id())?.ok_or_else(not_published)?;
+        let connection = self.cluster.connection(id, self.host.id())?;
+        let connection = connection.filter(|it| it.access == capability.access).ok_or_else(not_published)?;
         let device = self.host.connect(&connection, options.transport.unwrap_or(self.settings.transport))?;
         let mounted = self.remove_dead_mount(path).and_then(|()| match &capability.mount {
-            Some(mount) => self.mount(&volume, &device, path, mount, capability.read_only),
+            Some(mount) => self.mount(&volume, &device, path, mount, capability),
             None if self.settings.no_staging => Ok(self.host.bind(&device, path, capability.read_only)?),
             None if self.host.mount_at(path)?.is_none() => Ok(()),
             None => Err(Error::new(Code::AlreadyExists, "a file system is staged at this path")),
@@ -205,9 +218,16 @@ impl Node {
         device: &Path,
         path: &Path,
         options: &MountOptions,
-        read_only: bool,
+        &Capability { access, read_only, .. }: &Capability,
     ) -> Result<()> {
-        let is_unwritten = || self.cluster.is_unwritten(&volume.name, volume.id);
+        let is_unwritten = || match access {
+            Access::ReadOnly => Err(ashlar_attach::Error::new(
+                ErrorKind::Conflict,
+                format!("mount volume {}", volume.name),
+                "it has no file system, and is published read-only",
+            )),
+            _ => self.cluster.is_unwritten(&volume.name, volume.id),
+        };
         let file_system = match self.host.ensure_file_system(device, options.file_system, &is_unwritten) {
             Err(error) if error.kind() == ErrorKind::Conflict && self.host.mount_at(path)?.is_some() => {
                 return Err(Error::new(Code::AlreadyExists, error.to_string()));
@@ -215,7 +235,13 @@ impl Node {
             result => result?,
         };
         let flags: Vec<_> = options.flags.iter().cloned().chain(read_only.then(|| "ro".to_owned())).collect();
-        self.host.mount(device, path, file_system, &flags)?;
+        self.host.mount(device, path, file_system, &flags).map_err(|error| match access {
+            Access::ReadOnly => error.hint(
+                "readers cannot replay a journal: take the source from an unmounted volume, or accept the loss of its \
+                 latest changes with the mount option `norecovery`",
+            ),
+            _ => error,
+        })?;
         // A clone may be larger than its source. A failure must not make the data inaccessible.
         if !self.mount_of(volume.id, path)?.read_only
             && let Err(error) = self.host.grow(path, 0)

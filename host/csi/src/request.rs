@@ -41,6 +41,28 @@ pub fn volume_options(parameters: &Map) -> Result<VolumeOptions> {
     Ok(VolumeOptions::parse(own_parameters(parameters))?)
 }
 
+/// Parses the parameters of a new volume. The `mutable` ones take precedence, and the claim becomes labels.
+pub fn creation_options(parameters: &Map, mutable: &Map) -> Result<VolumeOptions> {
+    // These keys make sense only together.
+    const RELATED: [[&str; 2]; 2] = [["replicas", "ec"], ["snapshot-every", "snapshot-keep"]];
+    const CLAIM_LABELS: [(&str, &str); 2] = [
+        ("csi.storage.k8s.io/pvc/name", "kubernetes.io/claim"),
+        ("csi.storage.k8s.io/pvc/namespace", "kubernetes.io/namespace"),
+    ];
+    let mut merged = parameters.clone();
+    for keys in RELATED.iter().filter(|keys| keys.iter().any(|key| mutable.contains_key(*key))) {
+        merged.retain(|key, _| !keys.contains(&key.as_str()));
+    }
+    merged.extend(mutable.clone());
+    let mut options = volume_options(&merged)?;
+    let mut labels = volume_options(parameters)?.labels;
+    labels.append(&mut options.labels);
+    for (parameter, label) in CLAIM_LABELS {
+        labels.extend(parameters.get(parameter).map(|value| (label.to_owned(), value.clone())));
+    }
+    Ok(VolumeOptions { labels, ..options })
+}
+
 /// Converts a size or a count for a response.
 pub fn signed(value: u64) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
@@ -67,22 +89,22 @@ impl Capability {
         let mode = capability.access_mode.as_ref().ok_or_else(|| Error::missing("access_mode"))?.mode;
         let (access, read_only) = match Mode::try_from(mode) {
             Ok(Mode::SingleNodeWriter) => (Access::Exclusive, false),
-            Ok(Mode::SingleNodeReaderOnly) => (Access::Exclusive, true),
-            Ok(Mode::MultiNodeReaderOnly) => (Access::Shared, true),
+            // A single reader of a file system needs a writable device to replay the journal.
+            Ok(Mode::SingleNodeReaderOnly) if capability.mount.is_some() => (Access::Exclusive, true),
+            Ok(Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly) => (Access::ReadOnly, true),
             Ok(Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => (Access::Shared, false),
             Ok(Mode::Unknown) | Err(_) => {
                 return Err(Error::invalid(format!("access mode {mode} is not supported")));
             }
         };
         let mount = match (&capability.block, &capability.mount) {
-            (Some(_), None) => return Self { access, read_only: false, mount: None }.restrict(read_only),
+            (Some(_), None) => return Ok(Self { access, read_only, mount: None }),
             (None, Some(mount)) => mount,
             _ => return Err(Error::invalid("the access type must be either block or mount")),
         };
-        // Even a read-only mount writes to the device when it replays the journal.
         if access == Access::Shared {
             return Err(Error::invalid(
-                "several nodes cannot mount one file system; use a single-node access mode, or a block volume",
+                "several nodes cannot write to one file system; use another access mode, or a block volume",
             ));
         }
         let file_system = match mount.fs_type.as_str() {
@@ -96,10 +118,10 @@ impl Capability {
         Ok(Self { access, read_only, mount })
     }
 
-    /// Makes it read-only if requested. Fails for a raw device, which stays writable through a read-only mount.
+    /// Makes it read-only if requested. Fails for a writable raw device, which a read-only mount does not protect.
     pub fn restrict(self, read_only: bool) -> Result<Self> {
-        if read_only && self.mount.is_none() {
-            return Err(Error::invalid("read-only access to a block volume is not supported"));
+        if read_only && self.mount.is_none() && self.access != Access::ReadOnly {
+            return Err(Error::invalid("a block volume is read-only only with a read-only access mode"));
         }
         Ok(Self { read_only: self.read_only || read_only, ..self })
     }

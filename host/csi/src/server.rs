@@ -105,6 +105,7 @@ delegate!(controller_server::Controller => Controller {
     list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse;
     controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse;
     controller_get_volume(ControllerGetVolumeRequest) -> ControllerGetVolumeResponse;
+    controller_modify_volume(ControllerModifyVolumeRequest) -> ControllerModifyVolumeResponse;
 });
 
 delegate!(node_server::Node => Node {

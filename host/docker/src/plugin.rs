@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use ashlar_attach::{
-    Access, Cluster, Error, ErrorKind, FileSystem, Host, Result, Takeover, Transport, Uuid, VolumeLocks,
-    VolumeOptions, object_name,
+    Access, Cluster, Error, ErrorKind, FileSystem, Host, Owner, Result, Takeover, Transport, Uuid,
+    VolumeLocks, VolumeOptions, VolumeView, object_name,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -33,7 +33,7 @@ pub struct Settings {
     pub takeover_delay: Duration,
 }
 
-/// A volume's name in the cluster. It is also a safe file name.
+/// A volume's name in the cluster, without the prefix of a project. It is also a safe file name.
 pub(crate) struct Name(String);
 
 /// A volume, as Docker receives it.
@@ -51,6 +51,7 @@ pub(crate) struct Description {
 /// The volume driver of one machine.
 pub struct Plugin {
     cluster: Cluster,
+    owner: Owner,
     host: Arc<dyn Host>,
     settings: Settings,
     mounts: PathBuf,
@@ -67,7 +68,8 @@ impl Plugin {
         let mounts =
             DirBuilder::new().recursive(true).mode(0o700).create(&path).and_then(|()| path.canonicalize());
         let mounts = mounts.map_err(|error| Error::io("create", &path, error))?;
-        Ok(Self { cluster, host, settings, mounts, records, locks: VolumeLocks::default() })
+        let owner = Owner::new(cluster.clone(), "docker", &settings.prefix, "");
+        Ok(Self { cluster, owner, host, settings, mounts, records, locks: VolumeLocks::default() })
     }
 
     /// Validates a name of Docker's. A name that needs a hash is refused, because it could not be listed.
@@ -84,22 +86,52 @@ impl Plugin {
         .hint("use up to 128 letters, digits, '.', '_' and '-', starting with a letter or digit"))
     }
 
+    /// Returns the name in the cluster.
+    fn qualify(&self, name: &Name) -> Result<String> {
+        let qualified = self.cluster.qualify(&name.0)?;
+        if !qualified.ends_with(&name.0) {
+            let cause = "with the name of the project, it is too long";
+            return Err(Error::new(ErrorKind::Invalid, format!("use the volume name `{}`", name.0), cause));
+        }
+        Ok(qualified)
+    }
+
+    /// Returns a volume of this plugin. All others are hidden from Docker.
+    fn volume(&self, name: &Name) -> Result<VolumeView> {
+        match self.cluster.volume(&self.qualify(name)?)? {
+            Some(volume) if self.owner.owns(&volume)? => Ok(volume),
+            _ => Err(Error::new(ErrorKind::NotFound, format!("find volume {}", name.0), "no such volume")),
+        }
+    }
+
+    /// Returns the cluster's name for a snapshot of this plugin's volumes.
+    fn source(&self, snapshot: &str) -> Result<String> {
+        let source = format!("{}{}{snapshot}", self.cluster.qualify("")?, self.settings.prefix);
+        let name = source.split('/').next().unwrap_or_default();
+        for member in self.cluster.call(|client| client.snapshot(name))?.volumes {
+            self.owner.check(&self.cluster.call(|client| client.volume(&member.volume))?)?;
+        }
+        Ok(source)
+    }
+
     pub(crate) fn create(&self, name: &Name, options: &VolumeOptions) -> Result<()> {
         if options.transport.is_some_and(|transport| transport != self.settings.transport) {
             let cause = format!("this plugin connects all volumes over {}", self.settings.transport);
             return Err(Error::new(ErrorKind::Invalid, "use the option `transport`", cause)
                 .hint("start the plugin with --transport"));
         }
-        let snapshot = options.snapshot.as_ref().map(|source| format!("{}{source}", self.settings.prefix));
-        let options = &VolumeOptions { snapshot, ..options.clone() };
+        let snapshot = options.snapshot.as_deref().map(|snapshot| self.source(snapshot)).transpose()?;
+        let options = &self.owner.mark(VolumeOptions { snapshot, ..options.clone() });
         let file_system = options.file_system.unwrap_or_default();
         options.size_bytes.map_or(Ok(()), |size_bytes| file_system.check_size(size_bytes))?;
         let (_lock, node) = (self.locks.lock(&name.0), self.node());
+        let qualified = self.qualify(name)?;
+        self.owner.check_name(&qualified)?;
         if file_system == FileSystem::default() {
-            return self.cluster.create(&name.0, options, node.as_deref()).map(drop);
+            return self.cluster.create(&qualified, options, node.as_deref()).map(drop);
         }
         // The host of the first mount does not receive the options, so the file system must exist by then.
-        self.cluster.create_prepared(&name.0, options, node.as_deref(), &|volume| {
+        self.cluster.create_prepared(&qualified, options, node.as_deref(), &|volume| {
             let record = self.begin_use(name, volume.id)?;
             let formatted = self.attach(&volume.name, volume.id, Some(file_system));
             formatted.and(self.release(name, &record))
@@ -118,8 +150,10 @@ impl Plugin {
             }
             self.release(name, &record)?;
         }
+        let qualified = self.qualify(name)?;
+        self.owner.check_name(&qualified)?;
         // A host without a connection may only be cut off, with a container that still needs the data.
-        self.cluster.delete(&name.0, Takeover::Never)
+        self.cluster.delete(&qualified, Takeover::Never)
     }
 
     pub(crate) fn mount(&self, name: &Name, user: &str) -> Result<PathBuf> {
@@ -130,9 +164,9 @@ impl Plugin {
                 record
             }
             _ => {
-                let volume = self.cluster.volume(&name.0)?.ok_or_else(|| no_such_volume(name))?;
+                let volume = self.volume(name)?;
                 let record = self.begin_use(name, volume.id)?;
-                self.attach_and_mount(name, volume.id, volume.read_only).inspect_err(|_| {
+                self.attach_and_mount(name, &volume).inspect_err(|_| {
                     if record.users.is_empty() {
                         // Maintenance retries if this fails.
                         let _ = self.release(name, &record);
@@ -166,10 +200,12 @@ impl Plugin {
 
     pub(crate) fn get(&self, name: &Name) -> Result<Description> {
         let local = self.describe(name)?;
-        let volume = match self.cluster.volume(&name.0) {
+        let volume = match self.volume(name) {
             // Docker takes any error to mean that the volume is gone.
-            Err(_) if self.records.get(&name.0)?.is_some() => return Ok(local),
-            found => found?.ok_or_else(|| no_such_volume(name))?,
+            Err(error) if error.kind() != ErrorKind::NotFound && self.records.get(&name.0)?.is_some() => {
+                return Ok(local);
+            }
+            found => found?,
         };
         let created =
             humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(volume.created_ms));
@@ -178,9 +214,9 @@ impl Plugin {
     }
 
     pub(crate) fn list(&self) -> Result<Vec<Description>> {
-        let volumes = self.cluster.volumes()?;
-        let names =
-            volumes.iter().filter_map(|it| self.name(it.name.strip_prefix(&self.settings.prefix)?).ok());
+        let prefix = format!("{}{}", self.cluster.qualify("")?, self.settings.prefix);
+        let volumes = self.owner.volumes()?;
+        let names = volumes.iter().filter_map(|it| self.name(it.name.strip_prefix(&prefix)?).ok());
         names.map(|name| self.describe(&name)).collect()
     }
 
@@ -285,9 +321,10 @@ impl Plugin {
         Ok((device, file_system))
     }
 
-    fn attach_and_mount(&self, name: &Name, volume_id: Uuid, read_only: bool) -> Result<()> {
+    fn attach_and_mount(&self, name: &Name, volume: &VolumeView) -> Result<()> {
+        let (volume_id, read_only) = (volume.id, volume.read_only);
         let (target, (device, file_system)) =
-            (self.mount_point(name), self.attach(&name.0, volume_id, None)?);
+            (self.mount_point(name), self.attach(&volume.name, volume_id, None)?);
         if self.mounted_volume(name)? != Some(volume_id) {
             // A dead mount remains if this host was fenced off.
             self.host.unmount(&target)?;
@@ -300,7 +337,7 @@ impl Plugin {
             tracing::warn!(volume = name.0, "the file system keeps its size: {error}");
         }
         if let Some(node) = self.node() {
-            self.cluster.move_to(&name.0, &node);
+            self.cluster.move_to(&volume.name, &node);
         }
         tracing::info!(volume = name.0, device = %device.display(), "mounted");
         Ok(())
@@ -334,8 +371,4 @@ impl Plugin {
         self.host.disconnect(volume_id, false)?;
         self.cluster.unpublish_by_id(volume_id, Some(self.host.id()))
     }
-}
-
-fn no_such_volume(name: &Name) -> Error {
-    Error::new(ErrorKind::NotFound, format!("find volume {}", name.0), "no such volume")
 }

@@ -245,3 +245,48 @@ fn an_api_outage_is_not_mistaken_for_a_missing_volume() {
     set_up(true);
     a.maintain_until_released(&node);
 }
+
+#[test]
+fn volumes_of_others_are_hidden_and_survive() {
+    let (dir, node, cluster) = start();
+    let a = Machine::boot(&dir, &cluster, "a");
+    let call =
+        |method, name: &str, options| a.call(method, &json!({ "Name": name, "ID": "1", "Opts": options }));
+    run(&node, "volume create csi-pvc --size 16MiB --label ashlar.io/owner=csi");
+    run(&node, "volume create manual --size 16MiB");
+    run(&node, "volume create partial/incomplete --size 16MiB");
+    run(&node, "snapshot create manual@s");
+    for name in ["csi-pvc", "manual", "partial"] {
+        for (method, text) in
+            [("Get", "no such"), ("Mount", "no such"), ("Create", "not belong"), ("Remove", "not belong")]
+        {
+            let error = call(method, name, json!({})).unwrap_err();
+            assert!(error.contains(text), "{method} {name}: {error}");
+        }
+    }
+    assert!(call("Create", "copy", json!({ "snapshot": "manual@s" })).unwrap_err().contains("not belong"));
+    assert_eq!(a.ok("List", "")["Volumes"], json!([{ "Name": "db", "Mountpoint": "" }]));
+    assert_eq!(volume_names(&node), ["csi-pvc", "db", "manual", "partial/incomplete"]);
+
+    run(&node, "group label manual ashlar.io/owner=docker");
+    call("Create", "copy", json!({ "snapshot": "manual@s" })).unwrap();
+    assert!(call("Remove", "manual", json!({})).unwrap_err().contains("it has snapshots"));
+    call("Remove", "copy", json!({})).unwrap();
+}
+
+#[test]
+fn a_confined_token_puts_all_names_into_its_project() {
+    let (dir, node, _) = start();
+    run(&node, "project create acme");
+    let credentials = token(&dir, &node, "acme", "--role operator --project acme");
+    let a = Machine::boot(&dir, &Cluster::new(Client::new(&node.api, credentials)), "a");
+    a.call("Create", &json!({ "Name": "db", "Opts": { "size": "16MiB", "dedup": "d" } })).unwrap();
+    a.ok("Mount", "1");
+    assert_eq!(volume_names(&node), ["acme.db", "db"]);
+    assert_eq!(a.ok("List", "")["Volumes"][0]["Name"], "db");
+    assert!(writes(&mut connect(&node, &a.host.connections()[0], "a").unwrap(), 1));
+    assert!(node.client.host("acme.a").unwrap().targets[0].starts_with("acme.exclusive-"));
+    a.ok("Unmount", "1");
+    a.ok("Remove", "");
+    assert!(volume_names(&node) == ["db"] && target_count(&node) == 0);
+}

@@ -5,7 +5,8 @@ mod keys;
 mod provisioning;
 mod publishing;
 
-use ashlar_attach::{Cluster, Connection, ErrorKind, HostId, Result, VolumeOptions};
+use ashlar_attach::{Cluster, Connection, ErrorKind, HostId, Owner, Result, VolumeOptions};
+use ashlar_client::credentials::Credentials;
 use ashlar_perf::client::{Data, HostOptions, io};
 
 use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, cli_ok};
@@ -16,7 +17,9 @@ fn start() -> (NodeDir, Node, Cluster) {
     let node = dir.start();
     run(&node, &format!("device add {} --size 2GiB", dir.path("disk0").display()));
     let cluster = Cluster::new(node.client.clone());
-    cluster.create("db", &options("size=16MiB"), None).unwrap();
+    cluster
+        .create("db", &Owner::new(cluster.clone(), "docker", "", "").mark(options("size=16MiB")), None)
+        .unwrap();
     (dir, node, cluster)
 }
 
@@ -27,6 +30,15 @@ fn run(node: &Node, line: &str) {
 
 fn options(text: &str) -> VolumeOptions {
     VolumeOptions::parse(text.split_whitespace().map(|pair| pair.split_once('=').unwrap())).unwrap()
+}
+
+/// Returns the credentials of a new token. `options` are those of `token create`.
+pub fn token(dir: &NodeDir, node: &Node, name: &str, options: &str) -> Credentials {
+    let arguments: Vec<_> = ["token", "create", name].into_iter().chain(options.split(' ')).collect();
+    let output = node.cli_command().args(arguments).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    std::fs::write(dir.path(name), output.stdout).unwrap();
+    Credentials::load(Some(&dir.path(name)), None, &[])
 }
 
 fn volume_names(node: &Node) -> Vec<String> {

@@ -3,10 +3,11 @@
 use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
-use ashlar_attach::Access::{Exclusive, Shared};
+use ashlar_attach::Access::{Exclusive, ReadOnly, Shared};
 use ashlar_attach::Takeover::{After, Force, Never};
 
 use super::*;
+use crate::harness::initiator::Initiator;
 
 #[test]
 fn the_previous_user_is_fenced_off_for_good() {
@@ -89,4 +90,25 @@ fn an_interrupted_publication_is_replaced() {
         assert!(writes(&mut connect(&node, &publish(), "a").unwrap(), 1));
         assert_eq!(target_count(&node), 1);
     }
+}
+
+#[test]
+fn readers_cannot_write_and_exclude_writers() {
+    let (_dir, node, cluster) = start();
+    let publish = |host, access| cluster.publish("db", &id(host), access, Never);
+    assert!(writes(&mut connect(&node, &publish("a", Shared).unwrap(), "a").unwrap(), 1));
+    assert_eq!(kind(publish("b", ReadOnly)), ErrorKind::InUse);
+    cluster.unpublish("db", None).unwrap();
+
+    let [a, b] = ["a", "b"].map(|host| publish(host, ReadOnly).unwrap());
+    assert_eq!([Exclusive, Shared].map(|access| kind(publish("c", access))), [ErrorKind::InUse; 2]);
+    let mut nvme = connect(&node, &a, "a").unwrap();
+    assert!(!writes(&mut nvme, 2));
+
+    let mut iscsi = Initiator::login(&node.iscsi, &id("b").iqn(), Some(&b.iqn)).unwrap();
+    iscsi.clear_attention(1);
+    assert_eq!(iscsi.write(1, 0, &[3; 512]).sense, Some((7, 0x2700)));
+    // Hosts learn it from the WP bit of MODE SENSE (6).
+    assert_eq!(iscsi.command(1, &[0x1A, 0, 0x3F, 0, 255, 0], &[], 255).data[2] & 0x80, 0x80);
+    assert_eq!((nvme.read(1, 0, 512), iscsi.read(1, 0)), (vec![1; 512], vec![1; 512]));
 }

@@ -30,6 +30,8 @@ async fn bad_requests_get_the_specified_code_and_create_nothing() {
         (with("replcas", "1"), Code::InvalidArgument),
         (with("replicas", "0"), Code::InvalidArgument),
         (with("size", "1GiB"), Code::InvalidArgument),
+        (with("backup", "unscheduled"), Code::InvalidArgument),
+        (with("bandwidth-max", "1KiB"), Code::InvalidArgument),
         (sized(-1, 0), Code::InvalidArgument),
         (sized(2 * MIB, MIB), Code::InvalidArgument),
         (sized(i64::MAX, 0), Code::OutOfRange),
@@ -70,15 +72,6 @@ async fn delayed_delete_spares_a_new_volume_of_the_same_name() {
     let second = csi.volume(name).await;
     csi.delete(&first).await.unwrap();
     assert_eq!(csi.volume(name).await, second);
-}
-
-#[tokio::test]
-async fn volume_of_another_user_is_not_adopted() {
-    let fixture = Fixture::new();
-    let csi = fixture.driver("a");
-    cli_ok(&fixture.node, &["volume", "create", "data", "--size", "16MiB"]);
-    csi.delete(&csi.volume("data").await).await.unwrap();
-    fixture.node.client.volume("data").unwrap();
 }
 
 #[tokio::test]

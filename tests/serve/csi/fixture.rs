@@ -1,5 +1,6 @@
 //! A node, drivers, and requests.
 
+use std::cell::RefCell;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
@@ -8,17 +9,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::thread;
 
-use ashlar_attach::{Cluster, FakeHost, HostId};
+use ashlar_attach::{Cluster, FakeHost, Host as _, KeyDirectory, KeyKind, KeySeed};
 use ashlar_client::Client;
-use ashlar_client::credentials::Credentials;
 use ashlar_csi::proto::controller_client::ControllerClient;
 use ashlar_csi::proto::node_client::NodeClient;
 use ashlar_csi::proto::*;
-use ashlar_csi::{Controller, NodeSettings};
+use ashlar_csi::{Controller, Machine, NodeSettings};
 use ashlar_perf::client::HostOptions;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
+use crate::attach::token;
 use crate::harness::node::{Host, Node, NodeDir, cli_ok};
 
 pub const MIB: i64 = 1 << 20;
@@ -71,24 +72,40 @@ pub fn new_clone(name: &str, source: &str) -> CreateVolumeRequest {
     CreateVolumeRequest { capacity_range: range(32 * MIB, 0), volume_content_source, ..new_volume(name) }
 }
 
-/// A node whose API the drivers reach through a proxy.
+/// A node whose API the drivers reach through a proxy. Controllers have an operator token, and nodes a viewer token.
 pub struct Fixture {
     pub node: Node,
     pub dir: NodeDir,
     pub cluster: Cluster,
+    viewer: Cluster,
+    /// The keys that new controllers give to machines.
+    pub host_keys: Option<KeyKind>,
     /// The number of responses that the proxy will still deliver. Once negative, it drops requests too.
     responses: Arc<AtomicI64>,
 }
 
 impl Fixture {
     pub fn new() -> Self {
+        Self::in_project(None)
+    }
+
+    pub fn in_project(project: Option<&str>) -> Self {
         let dir = NodeDir::new();
         let node = dir.start();
         cli_ok(&node, &["device", "add", dir.path("disk0").to_str().unwrap(), "--size", "4GiB"]);
         let (proxy, responses) =
             (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(AtomicI64::new(i64::MAX)));
         let address = format!("http://{}", proxy.local_addr().unwrap());
-        let credentials = Credentials::load(None, None, &[&dir.data()]);
+        if let Some(project) = project {
+            cli_ok(&node, &["project", "create", project]);
+        }
+        let [cluster, viewer] = ["operator", "viewer"].map(|role| {
+            let confinement = project.map_or(String::new(), |project| format!(" --project {project}"));
+            Cluster::new(Client::new(
+                &address,
+                token(&dir, &node, role, &format!("--role {role}{confinement}")),
+            ))
+        });
         let (api, budget) = (node.api.clone(), responses.clone());
         thread::spawn(move || {
             for client in proxy.incoming().flatten() {
@@ -97,7 +114,7 @@ impl Fixture {
                 forward(&server, &client, budget.clone());
             }
         });
-        Self { node, dir, cluster: Cluster::new(Client::new(&address, credentials)), responses }
+        Self { node, dir, cluster, viewer, host_keys: None, responses }
     }
 
     /// Delivers `count` more responses. The next request takes effect without a response, and later ones are lost.
@@ -109,26 +126,53 @@ impl Fixture {
         self.driver_with(name, NodeSettings::default())
     }
 
-    /// Starts a driver with all services. `name` is its node ID.
+    /// Starts a driver with all services. `name` is that of its machine.
     pub fn driver_with(&self, name: &str, settings: NodeSettings) -> Driver {
         let (socket, dir) = (self.dir.path(&format!("{name}.sock")), self.dir.path(name));
         let listener = UnixListener::bind(&socket).unwrap();
-        let host = Arc::new(FakeHost::new(name.parse().unwrap()));
-        let controller = Controller::new(self.cluster.clone(), "csi-".into(), settings.segments.clone());
-        let service = Arc::new(ashlar_csi::Node::new(self.cluster.clone(), host.clone(), settings));
+        let seed = KeySeed::load(&dir).unwrap();
+        let (id, keys) = (
+            seed.node_id(&name.parse().unwrap()),
+            KeyDirectory { path: dir.join("keys"), is_required: false },
+        );
+        let (node_id, host) = (id.to_string(), Arc::new(FakeHost::new(id.host()).with_keys(keys.clone())));
+        let mut controller = Controller::new(self.cluster.clone(), "csi-".into(), settings.segments.clone());
+        if let Some(kind) = self.host_keys {
+            controller = controller.with_host_keys(kind, KeySeed::new(&[b'x'; 32]).unwrap());
+        }
+        let machine = Machine { id, seed, keys };
+        let service = Arc::new(ashlar_csi::Node::new(self.viewer.clone(), host.clone(), machine, settings));
         let (node, (_running, stop)) = (service.clone(), async_channel::bounded(1));
         thread::spawn(move || {
             ashlar_csi::serve(Some(controller), Some(node), listener, async move { _ = stop.recv().await })
         });
-        Driver { name: name.into(), host, service, channel: channel(&socket), dir, _running }
+        Driver {
+            node_id,
+            context: RefCell::default(),
+            host,
+            service,
+            channel: channel(&socket),
+            dir,
+            _running,
+        }
     }
 
     /// Connects to a published volume over NVMe/TCP, with the identity of `driver`.
     pub fn connect(&self, driver: &Driver, volume: &str) -> Host {
-        let id: HostId = driver.name.parse().unwrap();
-        let nqn = self.cluster.connection(volume.parse().unwrap(), &id).unwrap().unwrap().nqn;
-        Host::connect(&HostOptions { hostnqn: id.nqn(), ..self.node.host(nqn.rsplit(':').next().unwrap()) })
-            .unwrap()
+        Host::connect(&self.options(driver, volume)).unwrap()
+    }
+
+    /// Returns the options of that connection, without keys.
+    pub fn options(&self, driver: &Driver, volume: &str) -> HostOptions {
+        let id = driver.host.id();
+        let nqn = self.cluster.connection(volume.parse().unwrap(), id).unwrap().unwrap().nqn;
+        HostOptions { hostnqn: id.nqn(), ..self.node.host(nqn.rsplit(':').next().unwrap()) }
+    }
+
+    /// Runs a command as an admin.
+    #[track_caller]
+    pub fn run(&self, line: &str) -> String {
+        cli_ok(&self.node, &line.split(' ').collect::<Vec<_>>())
     }
 
     /// Returns the numbers of volumes, snapshots and targets.
@@ -155,7 +199,9 @@ fn forward(from: &TcpStream, to: &TcpStream, responses: Arc<AtomicI64>) {
 
 /// A driver and its gRPC client.
 pub struct Driver {
-    name: String,
+    pub node_id: String,
+    /// The latest publish context.
+    pub context: RefCell<Map>,
     pub host: Arc<FakeHost>,
     pub service: Arc<ashlar_csi::Node>,
     channel: Channel,
@@ -195,6 +241,12 @@ impl Driver {
         Ok(reply(self.controller().controller_expand_volume(request).await)?.capacity_bytes)
     }
 
+    pub async fn modify(&self, id: &str, parameters: &[(&str, &str)]) -> Result<(), Code> {
+        let request =
+            ControllerModifyVolumeRequest { volume_id: id.into(), mutable_parameters: map(parameters) };
+        reply(self.controller().controller_modify_volume(request).await).map(drop)
+    }
+
     pub async fn snapshot(&self, id: &str, name: &str) -> Result<String, Code> {
         let request =
             CreateSnapshotRequest { source_volume_id: id.into(), name: name.into(), parameters: Map::new() };
@@ -214,18 +266,22 @@ impl Driver {
             volume_capability: Some(capability),
             volume_context: Map::new(),
         };
-        reply(self.controller().controller_publish_volume(request).await).map(drop)
+        self.context
+            .replace(reply(self.controller().controller_publish_volume(request).await)?.publish_context);
+        Ok(())
     }
 
     /// Calls `ControllerUnpublishVolume` for this driver's machine.
     pub async fn revoke(&self, id: &str) -> Result<(), Code> {
-        let request = ControllerUnpublishVolumeRequest { volume_id: id.into(), node_id: self.name.clone() };
+        let request =
+            ControllerUnpublishVolumeRequest { volume_id: id.into(), node_id: self.node_id.clone() };
         reply(self.controller().controller_unpublish_volume(request).await).map(drop)
     }
 
     pub async fn stage(&self, id: &str, capability: VolumeCapability) -> Result<(), Code> {
         let request = NodeStageVolumeRequest {
             volume_id: id.into(),
+            publish_context: self.context.borrow().clone(),
             staging_target_path: self.path(id),
             volume_capability: Some(capability),
             volume_context: map(&[("storage.kubernetes.io/csiProvisionerIdentity", "1")]),
@@ -242,6 +298,7 @@ impl Driver {
     pub async fn publish(&self, id: &str, capability: VolumeCapability, readonly: bool) -> Result<(), Code> {
         let request = NodePublishVolumeRequest {
             volume_id: id.into(),
+            publish_context: self.context.borrow().clone(),
             staging_target_path: self.path(id),
             target_path: self.path("pod"),
             volume_capability: Some(capability),

@@ -3,3 +3,5 @@
 mod controller;
 mod fixture;
 mod node;
+mod privileges;
+mod protection;

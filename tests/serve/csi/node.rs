@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use ashlar_attach::Host as _;
 use ashlar_csi::NodeSettings;
 use ashlar_csi::proto::*;
 use tonic::Code;
@@ -120,4 +121,38 @@ async fn without_staging_unpublish_disconnects() {
         csi.unpublish(&id).await.unwrap();
         assert_eq!(csi.counts(), [0, 0]);
     }
+}
+
+#[tokio::test]
+async fn several_machines_mount_a_volume_that_none_can_write() {
+    let fixture = Fixture::new();
+    let (a, b, raw) = (fixture.driver("a"), fixture.driver("b"), block(Mode::MultiNodeReaderOnly));
+    let readers = VolumeCapability { access_mode: raw.access_mode, ..mounted("") };
+    let id = a.volume("source").await;
+    // This gives the simulated device of `a` a file system. That of `b` stays blank.
+    a.grant(&id, mounted("")).await.unwrap();
+    a.stage(&id, mounted("")).await.unwrap();
+    fixture.connect(&a, &id).write(1, 0, &[1; 512]);
+    assert_eq!(b.grant(&id, readers.clone()).await, Err(Code::FailedPrecondition));
+    a.unstage(&id).await.unwrap();
+    a.revoke(&id).await.unwrap();
+
+    for csi in [&a, &b] {
+        csi.grant(&id, readers.clone()).await.unwrap();
+        let mut kernel = fixture.connect(csi, &id);
+        assert!(!kernel.write(1, 0, &[2; 512]).is_success());
+        assert_eq!(kernel.read(1, 0, 512), [1; 512]);
+    }
+    assert_eq!(a.stage(&id, mounted("")).await, Err(Code::FailedPrecondition));
+    a.stage(&id, readers.clone()).await.unwrap();
+    assert!(a.host.mount_at(Path::new(&a.path(&id))).unwrap().unwrap().read_only);
+    assert_eq!(
+        (b.stage(&id, readers.clone()).await, b.host.format_count()),
+        (Err(Code::FailedPrecondition), 0)
+    );
+    b.stage(&id, raw.clone()).await.unwrap();
+    b.publish(&id, raw, true).await.unwrap();
+    a.create(CreateVolumeRequest { volume_capabilities: vec![readers], ..new_clone("clone", &id) })
+        .await
+        .unwrap();
 }

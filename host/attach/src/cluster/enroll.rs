@@ -6,21 +6,33 @@ use uuid::Uuid;
 
 use super::Cluster;
 use super::publish::register;
-use crate::{Error, ErrorKind, Host, Result};
+use crate::error::unless;
+use crate::{Error, ErrorKind, Host, HostId, HostKeys, Result};
 
 impl Cluster {
-    /// Registers `host` with the kinds of key that it has and the cluster lacks.
+    /// Registers the local `host` with the kinds of key that it has and the cluster lacks.
     ///
     /// Never replaces a key: an outdated file must not bring back one that an operator has revoked.
     pub fn enroll(&self, host: &dyn Host) -> Result<()> {
-        let (keys, name) = (host.keys()?, host.id().name());
+        let keys = host.keys()?;
         if keys.is_empty() {
             return Ok(());
         }
-        let is_connected = !host.volumes()?.is_empty();
+        self.add_keys(host.id(), &keys, Some(!host.volumes()?.is_empty()))
+    }
+
+    /// Registers another machine as [`Self::enroll`] does. Returns false if it lacks the keys and has publications,
+    /// whose connections a first key would close.
+    pub fn enroll_remote(&self, host: &HostId, keys: &HostKeys) -> Result<bool> {
+        Ok(unless(ErrorKind::InUse, self.add_keys(host, keys, None))?.is_some())
+    }
+
+    fn add_keys(&self, host: &HostId, keys: &HostKeys, is_connected: Option<bool>) -> Result<()> {
+        let name = self.qualify(&host.name())?;
         self.on_one_node(|client| {
-            register(client, host.id())?;
+            register(client, host, &name)?;
             let known = client.host(&name)?;
+            let is_connected = is_connected.unwrap_or(!known.targets.is_empty());
             let missing = NvmeKeysRequest {
                 dhchap_key: keys.dhchap.clone().filter(|_| known.dhchap.is_none()),
                 dhchap_ctrl_key: keys.controller.clone().filter(|_| known.dhchap.is_none()),

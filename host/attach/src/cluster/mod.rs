@@ -1,11 +1,13 @@
 //! The cluster as the drivers use it, through the API of any of its nodes.
 
 mod enroll;
+pub mod owner;
+pub mod policy;
 mod provision;
 pub mod publish;
 
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use ashlar_api::{MemberState, MemberView, VolumeView};
 use ashlar_client::{Client, Reply};
@@ -13,12 +15,14 @@ use ashlar_state::VolumeName;
 use uuid::Uuid;
 
 use crate::error::unless;
+use crate::names::qualified;
 use crate::{ErrorKind, Result};
 
 /// A client of a cluster whose operations start over with another node if one fails.
 #[derive(Clone)]
 pub struct Cluster {
     client: Arc<dyn Fn() -> Client + Send + Sync>,
+    project_prefix: Arc<OnceLock<String>>,
 }
 
 /// Returns true if `address` belongs to this network namespace, and is not a loopback address.
@@ -40,7 +44,7 @@ impl Cluster {
 
     /// Creates a client that calls `client` for each operation, so that credentials can appear or change later.
     pub fn reloading(client: impl Fn() -> Client + Send + Sync + 'static) -> Self {
-        Self { client: Arc::new(client) }
+        Self { client: Arc::new(client), project_prefix: Arc::default() }
     }
 
     /// Sends a request that is safe to repeat: it may take effect more than once.
@@ -53,16 +57,30 @@ impl Cluster {
         (self.client)().repeat_on_failure(operation, |error| error.kind() == ErrorKind::Unavailable)
     }
 
+    /// Returns `PROJECT.` if the token is confined to a project, and otherwise the empty string.
+    ///
+    /// The first answer is final. With another prefix, a host would not find its publications, and believe itself fenced.
+    fn project_prefix(&self) -> Result<&str> {
+        if let Some(prefix) = self.project_prefix.get() {
+            return Ok(prefix);
+        }
+        let project = self.call(Client::whoami)?.project;
+        Ok(self.project_prefix.get_or_init(|| project.map_or_else(String::new, |it| format!("{it}."))))
+    }
+
+    /// Returns the name that an object of the token's project has in the cluster.
+    pub fn qualify(&self, name: &str) -> Result<String> {
+        Ok(qualified(self.project_prefix()?, name))
+    }
+
+    /// Returns the volume with this UUID, or `None` if the cluster confirms that it does not exist.
+    pub fn volume_by_id(&self, id: Uuid) -> Result<Option<VolumeView>> {
+        self.call(|client| client.volume_by_id(id))
+    }
+
     /// Returns a volume, or `None` if the cluster confirms that it does not exist.
     pub fn volume(&self, name: &str) -> Result<Option<VolumeView>> {
         self.on_one_node(|client| find_volume(client, name))
-    }
-
-    /// Returns the log-structured volumes without a group prefix, which include all that [`Self::create`] made.
-    pub fn volumes(&self) -> Result<Vec<VolumeView>> {
-        let mut volumes = self.call(Client::volumes)?.volumes;
-        volumes.retain(|volume| volume.backing.is_log() && volume.name == volume.group);
-        Ok(volumes)
     }
 
     /// Returns true if the volume's owner reports that no block is mapped or inherited. False includes unknown.

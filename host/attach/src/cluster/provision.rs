@@ -2,16 +2,21 @@
 //!
 //! A volume that takes several steps to create is named `NAME/incomplete` until a rename commits it.
 
+use std::collections::BTreeMap;
+
 use ashlar_api::{
-    Backing, CloneVolumeRequest, CreateVolumeRequest, GroupView, QosLimits, UpdateVolumeRequest, VolumeView,
+    Backing, CloneVolumeRequest, CreateVolumeRequest, GroupView, QosLimits, UpdateGroupRequest,
+    UpdateVolumeRequest, VolumeView,
 };
 use ashlar_client::Client;
 use ashlar_config::Bytes;
 use ashlar_state::{Name, SnapshotVolumeName, VOLUME_BYTES_MAX};
 
+use super::policy::{check_backup, is_automatic_snapshot, set_limits_and_schedule, stop_mirror};
 use super::{Cluster, find_volume, publish};
 use crate::error::unless;
-use crate::{Error, ErrorKind, Result, Takeover, VolumeOptions};
+use crate::options::BACKUP_LABEL;
+use crate::{Error, ErrorKind, OWNER_LABEL, Result, Takeover, VolumeOptions};
 
 const DEFAULT_SIZE_BYTES: u64 = 1 << 30;
 
@@ -29,6 +34,7 @@ impl Cluster {
         options: &VolumeOptions,
         preferred_node: Option<&str>,
     ) -> Result<VolumeView> {
+        let options = &self.in_project(options)?;
         self.on_one_node(|client| Creation { client, name, options, preferred_node }.run(None))
     }
 
@@ -40,6 +46,7 @@ impl Cluster {
         preferred_node: Option<&str>,
         prepare: Prepare<'_>,
     ) -> Result<VolumeView> {
+        let options = &self.in_project(options)?;
         self.on_one_node(|client| Creation { client, name, options, preferred_node }.run(Some(prepare)))
     }
 
@@ -51,19 +58,35 @@ impl Cluster {
 
     /// Deletes a volume if it exists, or else the remains of its interrupted creation.
     ///
-    /// Fails with [`ErrorKind::InUse`] if it has snapshots, or a user that `takeover` does not displace.
+    /// Fails with [`ErrorKind::InUse`] if it has snapshots that are not [automatic](is_automatic_snapshot), or a user
+    /// that `takeover` does not displace.
     pub fn delete(&self, name: &str, takeover: Takeover) -> Result<()> {
         for name in [&incomplete_name(name), name] {
-            self.volume(name)?.map_or(Ok(()), |volume| self.delete_exactly(&volume, takeover))?;
+            let Some(volume) = self.volume(name)? else { continue };
+            let is_manual = |name: &String| !name.rsplit('@').next().is_some_and(is_automatic_snapshot);
+            if let Some(snapshot) = self.snapshots_of(&volume)?.into_iter().map(|it| it.name).find(is_manual)
+            {
+                return Err(Error::new(
+                    ErrorKind::InUse,
+                    format!("delete volume {name}"),
+                    "it has snapshots",
+                )
+                .hint(format!("delete them first: ashlar snapshot delete {snapshot}")));
+            }
+            self.delete_exactly(&volume, takeover)?;
         }
         Ok(())
     }
 
-    /// Deletes `volume`, but not another one that has taken its name while this call waited or failed over.
+    /// Deletes `volume` from its group, its snapshots and its mirror, but not another volume that has taken its name
+    /// while this call waited or failed over.
     pub fn delete_exactly(&self, volume: &VolumeView, takeover: Takeover) -> Result<()> {
         self.on_one_node(|client| {
             publish::vacate(client, volume, takeover)?;
             if find_volume(client, &volume.name)?.is_some_and(|found| found.id == volume.id) {
+                if client.group(&volume.group)?.volumes.len() == 1 {
+                    stop_mirror(client, &volume.group)?;
+                }
                 unless(ErrorKind::NotFound, client.delete_volume(&volume.name))?;
             }
             Ok(())
@@ -82,7 +105,7 @@ impl Cluster {
     }
 }
 
-fn incomplete_name(name: &str) -> String {
+pub(super) fn incomplete_name(name: &str) -> String {
     format!("{name}/incomplete")
 }
 
@@ -121,11 +144,13 @@ impl Creation<'_> {
         self.options.size_bytes.map_or(Ok(()), |size_bytes| check_size(self.name, size_bytes))?;
         let members =
             unless(ErrorKind::NotFound, client.group(self.name))?.map_or(Vec::new(), |it| it.volumes);
-        if !members.iter().any(|member| member == self.name) {
+        let is_new = !members.iter().any(|member| member == self.name);
+        if is_new {
             if members.iter().any(|member| *member != incomplete) {
                 return Err(self.error(ErrorKind::Exists, "a group of that name has other volumes"));
             }
             self.check_source()?;
+            check_backup(client, &BTreeMap::new(), self.options)?;
             if prepare.is_none() && self.options.snapshot.is_none() && members.is_empty() {
                 self.allocate(self.name)?;
             } else if let Err(error) = self.complete(&incomplete, prepare) {
@@ -137,7 +162,27 @@ impl Creation<'_> {
                 find_volume(client, self.name)?.ok_or(error)?;
             }
         }
-        self.check_matches(client.volume(self.name)?, self.options.size_bytes)
+        let volume = self.check_matches(client.volume(self.name)?, self.options.size_bytes)?;
+        let completed = self
+            .add_backup_label(&volume)
+            .and_then(|()| set_limits_and_schedule(client, &volume, self.options));
+        if let Err(error) = completed {
+            // The caller may not retry, and knows no ID by which to delete the volume.
+            if is_new && error.kind() != ErrorKind::Unavailable {
+                let _ = client.delete_volume(self.name);
+            }
+            return Err(error);
+        }
+        Ok(volume)
+    }
+
+    /// Adds the label that [`Self::allocate`] omits, because the first backup must record the volume's final name.
+    fn add_backup_label(&self, volume: &VolumeView) -> Result<()> {
+        if let Some(name) = self.options.labels.get(BACKUP_LABEL) {
+            let labels = [(BACKUP_LABEL.to_owned(), Some(name.clone()))].into();
+            self.client.update_group(&volume.group, &UpdateGroupRequest { labels, ..Default::default() })?;
+        }
+        Ok(())
     }
 
     fn complete(&self, incomplete: &str, prepare: Option<Prepare<'_>>) -> Result<()> {
@@ -185,8 +230,10 @@ impl Creation<'_> {
             encrypt,
             failure_domain,
             snapshot,
+            mut labels,
             ..
         } = self.options.clone();
+        labels.remove(BACKUP_LABEL);
         let (name, preferred_node) = (name.to_owned(), self.preferred_node.map(str::to_owned));
         let created = match snapshot {
             Some(from) => self.client.create_clone(&CloneVolumeRequest {
@@ -199,8 +246,8 @@ impl Creation<'_> {
                 dedup,
                 encrypt,
                 failure_domain,
-                labels: std::collections::BTreeMap::new(),
                 node: None,
+                labels,
                 preferred_node,
             }),
             None => self.client.create_volume(&CreateVolumeRequest {
@@ -219,8 +266,8 @@ impl Creation<'_> {
                 encrypt,
                 limits: QosLimits::default(),
                 force: false,
-                labels: std::collections::BTreeMap::new(),
                 node: None,
+                labels,
                 preferred_node,
             }),
         };
@@ -246,6 +293,13 @@ impl Creation<'_> {
             ("encryption setting", options.encrypt && !volume.encrypted),
             ("failure domain", differs(&options.failure_domain, Some(failure_domain))),
             ("source", differs(&source, origin)),
+            (
+                "owner",
+                volume
+                    .labels
+                    .get(OWNER_LABEL)
+                    .is_some_and(|it| differs(&options.labels.get(OWNER_LABEL), Some(it))),
+            ),
         ];
         match differences.iter().find(|(_, differs)| *differs) {
             Some((property, _)) => Err(self

@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::{Cluster, find_volume, is_local};
 use crate::error::unless;
-use crate::names::Claim;
+use crate::names::{Claim, qualified};
 use crate::{Access, Connection, Error, ErrorKind, Host, HostId, Result, Transport};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,7 +49,7 @@ pub enum Takeover {
 /// A host's access to a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publication {
-    /// The host's [name](HostId::name).
+    /// The name of the host.
     pub host: String,
     /// The kind of access.
     pub access: Access,
@@ -60,18 +60,14 @@ pub struct Publication {
 impl Cluster {
     /// Adds `host` to the cluster's hosts, unless it is there.
     pub fn register(&self, host: &HostId) -> Result<()> {
-        self.on_one_node(|client| register(client, host))
-    }
-
-    /// Returns true if `host` is one of the cluster's hosts.
-    pub fn is_registered(&self, host: &HostId) -> Result<bool> {
-        self.on_one_node(|client| is_registered(client, host))
+        let name = self.qualify(&host.name())?;
+        self.on_one_node(|client| register(client, host, &name))
     }
 
     /// Grants `host` access to a volume, once every host with conflicting access has been fenced off.
     ///
     /// Fails with [`ErrorKind::InUse`] if `takeover` does not displace such a host, and with
-    /// [`ErrorKind::Exists`] if `host` itself has the other kind of access.
+    /// [`ErrorKind::Exists`] if `host` itself has another kind of access.
     pub fn publish(
         &self,
         name: &str,
@@ -79,13 +75,15 @@ impl Cluster {
         access: Access,
         takeover: Takeover,
     ) -> Result<Connection> {
+        let prefix = self.project_prefix()?;
+        let host_name = qualified(prefix, &host.name());
         self.on_one_node(|client| {
             let volume = client.volume(name)?;
-            register(client, host)?;
+            register(client, host, &host_name)?;
             let claim = Claim { access, volume_id: volume.id, host_key: host.key() };
             for attempt in 0..ATTEMPTS_MAX {
-                if let Some(target) = try_acquire(client, &volume, host, claim, takeover)? {
-                    return connection(client, target);
+                if let Some(target) = try_acquire(client, &volume, (prefix, &host_name), claim, takeover)? {
+                    return connection(client, target, access);
                 }
                 let random = f64::from(Uuid::new_v4().as_bytes()[0]) / 255.0;
                 sleep((POLL_INTERVAL * (1 << attempt.min(4))).mul_f64(random));
@@ -153,30 +151,32 @@ impl Cluster {
 
     /// Returns the current paths of `host` to a volume, or `None` if it has no access.
     pub fn connection(&self, volume_id: Uuid, host: &HostId) -> Result<Option<Connection>> {
+        let host = self.qualify(&host.name())?;
         self.on_one_node(|client| {
             let targets =
-                unless(ErrorKind::NotFound, client.host(&host.name()))?.map_or(Vec::new(), |it| it.targets);
-            let own =
-                targets.iter().find(|name| Claim::parse(name).is_some_and(|it| it.volume_id == volume_id));
-            own.map(|name| connection(client, client.target(name)?)).transpose()
+                unless(ErrorKind::NotFound, client.host(&host))?.map_or(Vec::new(), |it| it.targets);
+            let mut claims = targets.iter().filter_map(|name| Some((name, Claim::parse(name)?)));
+            let own = claims.find(|(_, claim)| claim.volume_id == volume_id);
+            own.map(|(name, claim)| connection(client, client.target(name)?, claim.access)).transpose()
         })
     }
 }
 
-fn is_registered(client: &Client, host: &HostId) -> Result<bool> {
-    Ok(unless(ErrorKind::NotFound, client.host(&host.name()))?.is_some_and(|it| it.nqn == Some(host.nqn())))
-}
-
-pub(super) fn register(client: &Client, host: &HostId) -> Result<()> {
+/// Adds `host` under `name`, unless it is there.
+pub(super) fn register(client: &Client, host: &HostId, name: &str) -> Result<()> {
+    let is_registered = || {
+        let known = unless(ErrorKind::NotFound, client.host(name));
+        known.map(|known| known.is_some_and(|it| it.nqn == Some(host.nqn())))
+    };
     let request = CreateHostRequest {
-        name: host.name(),
+        name: name.to_owned(),
         nqn: Some(host.nqn()),
         iqn: Some(host.iqn()),
         ..Default::default()
     };
-    if is_registered(client, host)?
+    if is_registered()?
         || unless(ErrorKind::Exists, client.create_host(&request))?.is_some()
-        || is_registered(client, host)?
+        || is_registered()?
     {
         return Ok(());
     }
@@ -211,7 +211,7 @@ impl User {
 
     fn excludes(&self, wanted: Claim) -> bool {
         let is_shared =
-            wanted.access == Access::Shared && self.claim.is_some_and(|it| it.access == Access::Shared);
+            wanted.access != Access::Exclusive && self.claim.is_some_and(|it| it.access == wanted.access);
         self.is_attached && (!is_shared || self.is_host(wanted.host_key))
     }
 
@@ -305,7 +305,7 @@ pub(super) fn vacate(client: &Client, volume: &VolumeView, takeover: Takeover) -
 fn try_acquire(
     client: &Client,
     volume: &VolumeView,
-    host: &HostId,
+    (project_prefix, host): (&str, &str),
     claim: Claim,
     takeover: Takeover,
 ) -> Result<Option<TargetView>> {
@@ -314,7 +314,7 @@ fn try_acquire(
     own.retain(|user| user.is_host(claim.host_key));
     if let Some(user) = own.iter().find(|user| user.is_admitted()) {
         if user.claim != Some(claim) {
-            let cause = format!("host {host} already has it with the other kind of access");
+            let cause = format!("host {host} already has it with another kind of access");
             return Err(Error::new(ErrorKind::Exists, format!("acquire volume {}", volume.name), cause)
                 .hint("disconnect it first"));
         }
@@ -323,8 +323,9 @@ fn try_acquire(
     // These remain from interrupted calls.
     own.iter().try_for_each(|user| delete_target(client, &user.target.name))?;
 
-    let name = claim.new_target_name();
-    client.create_target(&CreateTargetRequest { name: name.clone(), ..Default::default() })?;
+    let name = claim.new_target_name(project_prefix);
+    let read_only = claim.access == Access::ReadOnly;
+    client.create_target(&CreateTargetRequest { name: name.clone(), read_only, ..Default::default() })?;
     // A rival may delete the target at any step.
     let admitted =
         unless(ErrorKind::NotFound, admit(client, volume, host, claim, &name)).map(Option::flatten);
@@ -338,7 +339,7 @@ fn try_acquire(
 fn admit(
     client: &Client,
     volume: &VolumeView,
-    host: &HostId,
+    host: &str,
     claim: Claim,
     target: &str,
 ) -> Result<Option<TargetView>> {
@@ -351,10 +352,10 @@ fn admit(
     // This revocation changes nothing, but fails unless all other gateways have applied every earlier one. The
     // responding node has applied them when it answers the next request.
     client.set_any_host(target, false)?;
-    Ok(Some(client.allow_host(target, &host.name())?))
+    Ok(Some(client.allow_host(target, host)?))
 }
 
-fn connection(client: &Client, target: TargetView) -> Result<Connection> {
+fn connection(client: &Client, target: TargetView, access: Access) -> Result<Connection> {
     let Some(namespace) = target.namespaces.first() else {
         return Err(Error::new(
             ErrorKind::Conflict,
@@ -388,6 +389,7 @@ fn connection(client: &Client, target: TargetView) -> Result<Connection> {
     };
     Ok(Connection {
         volume_id: namespace.volume_id,
+        access,
         nsid: namespace.nsid,
         nqn: target.nqn,
         iqn: target.iqn,

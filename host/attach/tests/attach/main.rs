@@ -86,7 +86,9 @@ fn options_are_validated() {
     let options = VolumeOptions::parse([("size", "10GiB"), ("ec", "4+2"), ("fs", "xfs")]).unwrap();
     assert_eq!((options.size_bytes, options.file_system), (Some(10 << 30), Some(FileSystem::Xfs)));
     let invalid = "sise=1G size=-1 size= size=99999EiB replicas=0 replicas=5 ec=4 compress=gzip dedup=a/b fs=ntfs \
-                   snapshot=db transport=fc encrypt=yes replicas=2,ec=2+1";
+                   snapshot=db transport=fc encrypt=yes replicas=2,ec=2+1 iops-max=5k bandwidth-max=fast \
+                   snapshot-every=1h snapshot-keep=last=1 snapshot-every=1h,snapshot-keep=yearly=1 labels=a \
+                   labels=ashlar.io/owner=csi labels=kubernetes.io/namespace=other backup=a/b";
     for text in invalid.split(' ') {
         let parsed = VolumeOptions::parse(text.split(',').map(|pair| pair.split_once('=').unwrap()));
         assert_eq!(parsed.unwrap_err().kind(), ErrorKind::Invalid, "{text}");

@@ -6,8 +6,9 @@ mod snapshots;
 use std::collections::BTreeSet;
 
 use ashlar_api::{DeviceState, VolumeView};
-use ashlar_attach::{Cluster, HostId, Takeover, VolumeLocks};
+use ashlar_attach::{Access, Cluster, KeyKind, KeySeed, NodeId, Owner, Takeover, VolumeLocks};
 use ashlar_state::ErasureCode;
+use uuid::Uuid;
 
 use crate::error::{Error, Result, lock};
 use crate::ids::{existing_volume_id, is_retained, live_volume, volume_id};
@@ -15,6 +16,8 @@ use crate::proto::*;
 use crate::request::{Capability, Sizes, paginate, required, signed, volume_options};
 use crate::topology;
 
+/// The prefix of the names of new volumes, unless the operator chooses another.
+pub const DEFAULT_PREFIX: &str = "csi-";
 /// The replica count of a volume without a policy, if the cluster has that many storage nodes.
 const DEFAULT_REPLICAS: u64 = 3;
 
@@ -22,18 +25,52 @@ const DEFAULT_REPLICAS: u64 = 3;
 #[derive(Debug)]
 pub struct Controller {
     cluster: Cluster,
+    owner: Owner,
     prefix: String,
     segments: Map,
+    host_keys: Option<(KeyKind, KeySeed)>,
     locks: VolumeLocks,
 }
 
 impl Controller {
     /// Creates the service. Volumes are accessible from the machines that have all topology `segments`.
     ///
-    /// `CreateVolume` returns an existing volume of the requested name, so `prefix` must separate the names of
-    /// this orchestrator from all others in the cluster.
+    /// `prefix` separates the volumes of this orchestrator from those of others; see [`Owner`].
     pub fn new(cluster: Cluster, prefix: String, segments: Map) -> Self {
-        Self { cluster, prefix, segments, locks: VolumeLocks::default() }
+        let owner = Owner::new(cluster.clone(), "csi", &prefix, DEFAULT_PREFIX);
+        Self { cluster, owner, prefix, segments, host_keys: None, locks: VolumeLocks::default() }
+    }
+
+    /// Returns the service that gives each machine a key of its own, which it derives from `seed`.
+    #[must_use]
+    pub fn with_host_keys(self, kind: KeyKind, seed: KeySeed) -> Self {
+        Self { host_keys: Some((kind, seed)), ..self }
+    }
+
+    /// Looks up a volume, which may be [retained](is_retained). Fails if it is not this driver's.
+    fn find_volume(&self, id: Uuid) -> Result<Option<VolumeView>> {
+        let volume = self.cluster.volume_by_id(id)?;
+        volume.iter().try_for_each(|volume| self.owner.check(volume))?;
+        Ok(volume)
+    }
+
+    /// Looks up a volume of this driver that must not have been deleted.
+    fn live_volume(&self, id: Uuid) -> Result<VolumeView> {
+        let volume = live_volume(&self.cluster, id)?;
+        self.owner.check(&volume)?;
+        Ok(volume)
+    }
+
+    /// Registers the key of `node`, and returns the publish context from which the node derives it too.
+    fn enroll(&self, node: &NodeId) -> Result<Map> {
+        let Some((kind, seed)) = &self.host_keys else { return Ok(Map::new()) };
+        let host = node.host();
+        let _guard = self.locks.lock(&format!("host {host}"));
+        if !self.cluster.enroll_remote(&host, &seed.keys_for(node, *kind)?)? {
+            tracing::warn!(host = host.name(), "the host gets its key once it has released all its volumes");
+            return Ok(Map::new());
+        }
+        Ok(Map::from([(kind.as_str().to_owned(), seed.public_text())]))
     }
 
     pub(crate) fn controller_get_capabilities(
@@ -51,42 +88,60 @@ impl Controller {
             ControllerRpc::ExpandVolume,
             ControllerRpc::VolumeCondition,
             ControllerRpc::GetVolume,
+            ControllerRpc::ModifyVolume,
         ];
         Ok(ControllerGetCapabilitiesResponse { capabilities: rpcs.map(ServiceCapability::new).into() })
     }
 
-    /// Returns no publish context, because it would outlive the gateways' addresses. The node asks the cluster.
+    /// The publish context has no addresses, because it would outlive them. The node asks the cluster.
     pub(crate) fn controller_publish_volume(
         &self,
         request: ControllerPublishVolumeRequest,
     ) -> Result<ControllerPublishVolumeResponse> {
-        let host: HostId = required("node_id", &request.node_id)?.parse()?;
+        let node = required("node_id", &request.node_id)?;
         let options = volume_options(&request.volume_context)?;
         let capability = Capability::parse(request.volume_capability.as_ref(), &options)?;
         let id = existing_volume_id(&request.volume_id)?;
         let _guard = lock(&self.locks, id)?;
-        let volume = live_volume(&self.cluster, id)?;
-        if !self.cluster.is_registered(&host)? {
-            return Err(Error::not_found("node", &request.node_id));
-        }
+        let (volume, node) = (self.live_volume(id)?, node.parse::<NodeId>()?);
+        let (host, publish_context) = (node.host(), self.enroll(&node)?);
         // The orchestrator decides when a node is dead, and then unpublishes its volumes.
         self.cluster.publish(&volume.name, &host, capability.access, Takeover::Never)?;
         tracing::info!(volume = %id, host = host.name(), "volume published");
-        Ok(ControllerPublishVolumeResponse {})
+        if capability.access == Access::Exclusive {
+            self.cluster.move_to(&volume.name, &node.storage_node());
+        }
+        Ok(ControllerPublishVolumeResponse { publish_context })
     }
 
     pub(crate) fn controller_unpublish_volume(
         &self,
         request: ControllerUnpublishVolumeRequest,
     ) -> Result<ControllerUnpublishVolumeResponse> {
-        let host: Option<HostId> =
-            (!request.node_id.is_empty()).then(|| request.node_id.parse()).transpose()?;
         if let Some(id) = volume_id(&request.volume_id)? {
             let _guard = lock(&self.locks, id)?;
-            self.cluster.unpublish_by_id(id, host.as_ref())?;
-            tracing::info!(volume = %id, host = request.node_id, "volume unpublished");
+            if request.node_id.is_empty() {
+                self.find_volume(id)?;
+                self.cluster.unpublish_by_id(id, None)?;
+            } else if let Ok(node) = request.node_id.parse::<NodeId>() {
+                // The publication is this driver's, even if the volume no longer is.
+                self.cluster.unpublish_by_id(id, Some(&node.host()))?;
+            }
+            tracing::info!(volume = %id, node = request.node_id, "volume unpublished");
         }
         Ok(ControllerUnpublishVolumeResponse {})
+    }
+
+    pub(crate) fn controller_modify_volume(
+        &self,
+        request: ControllerModifyVolumeRequest,
+    ) -> Result<ControllerModifyVolumeResponse> {
+        let options = volume_options(&request.mutable_parameters)?;
+        let id = existing_volume_id(&request.volume_id)?;
+        let _guard = lock(&self.locks, id)?;
+        self.cluster.modify(&self.live_volume(id)?, &options)?;
+        tracing::info!(volume = %id, "volume modified");
+        Ok(ControllerModifyVolumeResponse {})
     }
 
     pub(crate) fn controller_expand_volume(
@@ -97,7 +152,7 @@ impl Controller {
         let sizes = Sizes::parse(Some(&range))?;
         let id = existing_volume_id(&request.volume_id)?;
         let _guard = lock(&self.locks, id)?;
-        let volume = live_volume(&self.cluster, id)?;
+        let volume = self.live_volume(id)?;
         let size_bytes = sizes.smallest(volume.size_bytes, volume.block_size_bytes)?;
         let capacity_bytes = signed(self.cluster.expand(&volume.name, size_bytes)?.size_bytes);
         tracing::info!(volume = %id, capacity_bytes, "volume expanded");
@@ -113,7 +168,7 @@ impl Controller {
         if volume_capabilities.is_empty() {
             return Err(Error::missing("volume_capabilities"));
         }
-        live_volume(&self.cluster, existing_volume_id(&volume_id)?)?;
+        self.live_volume(existing_volume_id(&volume_id)?)?;
         let (confirmed, message) =
             match Capability::parse_all(&volume_capabilities, &volume_options(&volume_context)?) {
                 Ok(_) => (Some(Confirmed { volume_context, volume_capabilities }), String::new()),
@@ -123,7 +178,7 @@ impl Controller {
     }
 
     pub(crate) fn list_volumes(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse> {
-        let mut volumes = self.cluster.volumes()?;
+        let mut volumes = self.owner.volumes()?;
         volumes.retain(|volume| !is_retained(volume));
         let next_token =
             paginate(&mut volumes, |it| it.id.to_string(), &request.starting_token, request.max_entries)?;
@@ -136,7 +191,7 @@ impl Controller {
         &self,
         request: ControllerGetVolumeRequest,
     ) -> Result<ControllerGetVolumeResponse> {
-        let volume = live_volume(&self.cluster, existing_volume_id(&request.volume_id)?)?;
+        let volume = self.live_volume(existing_volume_id(&request.volume_id)?)?;
         Ok(ControllerGetVolumeResponse {
             volume: Some(self.describe(&volume)),
             status: Some(status(&volume)),

@@ -1,14 +1,18 @@
 //! Creation, cloning and deletion of volumes.
 
-use ashlar_api::{UpdateVolumeRequest, VolumeView};
-use ashlar_attach::{Takeover, VolumeOptions};
+use std::collections::BTreeMap;
+
+use ashlar_api::{UpdateGroupRequest, UpdateVolumeRequest, VolumeView};
+use ashlar_attach::{Access, OWNER_LABEL, Takeover, VolumeOptions};
+use ashlar_state::STRIPED_BYTES_MIN;
 use tonic::Code;
 
-use super::{Controller, snapshots};
+use super::Controller;
+use super::snapshots::{self, VolumeSnapshot};
 use crate::error::{Error, Result, lock};
-use crate::ids::{self, SnapshotId, existing_volume_id, find_volume, live_volume};
+use crate::ids::{self, SnapshotId, existing_volume_id};
 use crate::proto::*;
-use crate::request::{Capability, Sizes, volume_options};
+use crate::request::{Capability, Sizes, creation_options};
 use crate::topology;
 
 const DEFAULT_SIZE_BYTES: u64 = 1 << 30;
@@ -31,10 +35,7 @@ struct NewVolume<'a> {
 impl<'a> NewVolume<'a> {
     fn parse(request: &'a CreateVolumeRequest, prefix: &str, segments: &Map) -> Result<Self> {
         let name = ids::volume_name(prefix, &request.name)?;
-        let options = volume_options(&request.parameters)?;
-        if !request.mutable_parameters.is_empty() {
-            return Err(Error::invalid("mutable parameters are not supported"));
-        }
+        let options = creation_options(&request.parameters, &request.mutable_parameters)?;
         let capabilities = Capability::parse_all(&request.volume_capabilities, &options)?;
         let needed_bytes = capabilities.iter().map(Capability::min_bytes).max();
         let needed_bytes = needed_bytes.ok_or_else(|| Error::missing("volume_capabilities"))?;
@@ -43,6 +44,12 @@ impl<'a> NewVolume<'a> {
         let preferred_node = topology::place(segments, request.accessibility_requirements.as_ref())?;
         // A content source overrides the template of a storage class.
         let options = VolumeOptions { snapshot: options.snapshot.filter(|_| source.is_none()), ..options };
+        let is_blank = source.is_none() && options.snapshot.is_none();
+        if is_blank && capabilities.iter().all(|it| it.access == Access::ReadOnly) {
+            return Err(Error::invalid(
+                "a read-only volume would stay empty; give it a snapshot or a volume as its source",
+            ));
+        }
         Ok(Self { name, options, sizes, needed_bytes, source, preferred_node })
     }
 
@@ -73,13 +80,15 @@ fn parse_source(source: &VolumeContentSource, name: &str) -> Result<SnapshotId> 
 impl Controller {
     pub(crate) fn create_volume(&self, request: CreateVolumeRequest) -> Result<CreateVolumeResponse> {
         let new = NewVolume::parse(&request, &self.prefix, &self.segments)?;
+        let new = NewVolume { name: self.cluster.qualify(&new.name)?, ..new };
         let _guard = lock(&self.locks, format!("volume {}", new.name))?;
+        self.owner.check_name(&new.name)?;
         let volume = match new.source.as_ref().filter(|source| source.is_temporary()) {
             Some(temporary) => {
                 // Waits, so that concurrent clones of one volume do not abort each other.
                 let _source_guard = self.locks.lock(&temporary.volume.to_string());
                 let created = self.provision(&new);
-                snapshots::delete(&self.cluster, temporary).and(created)?
+                self.remove_snapshot(temporary).and(created)?
             }
             None => self.provision(&new)?,
         };
@@ -92,7 +101,7 @@ impl Controller {
     }
 
     fn provision(&self, new: &NewVolume<'_>) -> Result<VolumeView> {
-        let mut options = new.options.clone();
+        let mut options = self.owner.mark(new.options.clone());
         match (self.cluster.volume(&new.name)?, &new.source) {
             (Some(existing), _) => self.check_compatible(new, &existing)?,
             (None, None) => options.size_bytes = new.size_bytes()?,
@@ -114,9 +123,9 @@ impl Controller {
     fn prepare_source(&self, source: &SnapshotId, sizes: Sizes) -> Result<(String, u64)> {
         let not_found = || Error::not_found("snapshot", &source.to_string());
         if source.is_temporary() {
-            snapshots::create(&self.cluster, &live_volume(&self.cluster, source.volume)?, source)?;
+            snapshots::create(&self.cluster, &self.live_volume(source.volume)?, source)?;
         }
-        let volume = find_volume(&self.cluster, source.volume)?.ok_or_else(not_found)?;
+        let volume = self.find_volume(source.volume)?.ok_or_else(not_found)?;
         let snapshot = snapshots::find(&self.cluster, &volume, source)?.ok_or_else(not_found)?;
         let member = volume.name.rsplit('/').next().unwrap_or_default();
         let size_bytes = sizes.smallest(snapshot.size_bytes, volume.block_size_bytes)?;
@@ -130,7 +139,7 @@ impl Controller {
         let has_source = match (&new.source, origin) {
             (Some(source), Some((group, name))) => {
                 name == source.name
-                    && find_volume(&self.cluster, source.volume)?.is_none_or(|it| it.group == group)
+                    && self.cluster.volume_by_id(source.volume)?.is_none_or(|it| it.group == group)
             }
             (Some(_), None) => false,
             (None, origin) => origin.is_some() == new.options.snapshot.is_some(),
@@ -145,27 +154,23 @@ impl Controller {
     pub(crate) fn delete_volume(&self, request: DeleteVolumeRequest) -> Result<DeleteVolumeResponse> {
         if let Some(id) = ids::volume_id(&request.volume_id)? {
             let _guard = lock(&self.locks, id)?;
-            find_volume(&self.cluster, id)?.map_or(Ok(()), |volume| self.delete_or_retain(&volume))?;
+            self.find_volume(id)?.map_or(Ok(()), |volume| self.delete_or_retain(&volume))?;
         }
         Ok(DeleteVolumeResponse {})
     }
 
-    /// Deletes a volume. One that has snapshots is renamed instead, and deleted with the last of them.
+    /// Deletes a volume. One that has permanent snapshots is retained for them, and deleted with the last.
     pub(super) fn delete_or_retain(&self, volume: &VolumeView) -> Result<()> {
         // The API addresses volumes by name, so the name must not be reused meanwhile.
         let _guard = lock(&self.locks, format!("volume {}", volume.name))?;
-        let snapshots = snapshots::of_volume(&self.cluster, volume)?;
-        let (temporary, permanent): (Vec<_>, Vec<_>) = snapshots.iter().partition(|it| it.id.is_temporary());
-        temporary.iter().try_for_each(|snapshot| snapshot.delete(&self.cluster))?;
+        let has_permanent = |volume: &VolumeView| {
+            snapshots::of_volume(&self.cluster, volume).map(|all| all.iter().any(|it| it.id.is_permanent()))
+        };
         let mut volume = volume.clone();
-        if !permanent.is_empty() {
-            self.cluster.vacate(&volume, Takeover::Never)?;
-            let rename =
-                UpdateVolumeRequest { name: Some(ids::retained_name(volume.id)), ..Default::default() };
-            // A repetition cannot rename another volume, because the new name is then taken.
-            volume = self.cluster.call(|client| client.update_volume(&volume.name, &rename))?;
+        if has_permanent(&volume)? {
+            volume = self.retain(&volume)?;
             // Another controller may have deleted the last snapshot before it could see the new name.
-            if volume.snapshots > 0 {
+            if has_permanent(&volume)? {
                 tracing::info!(volume = %volume.id, "deleted volume retained for its snapshots");
                 return Ok(());
             }
@@ -173,5 +178,38 @@ impl Controller {
         self.cluster.delete_exactly(&volume, Takeover::Never)?;
         tracing::info!(volume = %volume.id, name = volume.name, "volume deleted");
         Ok(())
+    }
+
+    /// Frees the name of a volume, and all its data that no permanent snapshot contains.
+    fn retain(&self, volume: &VolumeView) -> Result<VolumeView> {
+        self.cluster.vacate(volume, Takeover::Never)?;
+        let group = self.cluster.call(|client| client.group(&volume.group))?;
+        // The other volumes of a group still need its protection.
+        let is_alone = group.volumes.len() == 1;
+        let name = if is_alone {
+            // No selector must find it any more.
+            let mut labels: BTreeMap<_, _> = group.labels.keys().map(|key| (key.clone(), None)).collect();
+            labels.insert(OWNER_LABEL.to_owned(), Some(self.owner.deleted_label()));
+            let request = UpdateGroupRequest { labels, ..Default::default() };
+            self.cluster.call(|client| client.update_group(&group.name, &request))?;
+            self.cluster.stop_protection(&group.name)?;
+            self.cluster.qualify(&ids::retained_name(volume.id))?
+        } else {
+            format!("{}/{}", group.name, ids::retained_name(volume.id))
+        };
+        let rename = UpdateVolumeRequest { name: Some(name), ..Default::default() };
+        // A repetition cannot rename another volume, because the new name is then taken.
+        let volume = self.cluster.call(|client| client.update_volume(&volume.name, &rename))?;
+        let is_spare = |it: &&VolumeSnapshot| it.id.is_temporary() || is_alone && !it.id.is_permanent();
+        let all = snapshots::of_volume(&self.cluster, &volume)?;
+        all.iter().filter(is_spare).try_for_each(|snapshot| snapshot.delete(&self.cluster))?;
+        // Snapshots keep their own sizes.
+        let min_bytes = match group.lanes {
+            0 | 1 => volume.block_size_bytes.into(),
+            _ => STRIPED_BYTES_MIN.min(volume.size_bytes),
+        };
+        let shrink =
+            UpdateVolumeRequest { size_bytes: Some(min_bytes), allow_shrink: true, ..Default::default() };
+        Ok(self.cluster.call(|client| client.update_volume(&volume.name, &shrink))?)
     }
 }

@@ -1,5 +1,6 @@
 //! Snapshots.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_api::VolumeView;
@@ -8,7 +9,7 @@ use tonic::Code;
 
 use super::Controller;
 use crate::error::{Error, Result, lock, tolerate};
-use crate::ids::{SnapshotId, existing_volume_id, find_volume, is_retained, live_volume};
+use crate::ids::{SnapshotId, existing_volume_id, is_retained};
 use crate::proto::*;
 use crate::request::{own_parameters, paginate, required, signed};
 
@@ -72,13 +73,28 @@ pub fn create(cluster: &Cluster, volume: &VolumeView, id: &SnapshotId) -> Result
     tolerate(ErrorKind::Exists, cluster.call(|client| client.create_snapshot(&name)))
 }
 
-/// Deletes a snapshot, if it exists.
-pub fn delete(cluster: &Cluster, id: &SnapshotId) -> Result<()> {
-    let Some(volume) = find_volume(cluster, id.volume)? else { return Ok(()) };
-    find(cluster, &volume, id)?.map_or(Ok(()), |snapshot| snapshot.delete(cluster))
-}
-
 impl Controller {
+    /// Deletes a snapshot, if it exists.
+    pub(super) fn remove_snapshot(&self, id: &SnapshotId) -> Result<()> {
+        let Some(volume) = self.find_volume(id.volume)? else { return Ok(()) };
+        find(&self.cluster, &volume, id)?.map_or(Ok(()), |snapshot| snapshot.delete(&self.cluster))
+    }
+
+    /// Returns the snapshots of all volumes of this driver, or of the one whose ID is `source`.
+    fn own_snapshots(&self, source: &str) -> Result<Vec<VolumeSnapshot>> {
+        if source.is_empty() {
+            let owned: BTreeSet<_> = self.owner.volumes()?.iter().map(|volume| volume.id).collect();
+            return Ok(list(&self.cluster, None)?
+                .into_iter()
+                .filter(|it| owned.contains(&it.id.volume))
+                .collect());
+        }
+        match source.parse().map_or(Ok(None), |id| self.cluster.volume_by_id(id))? {
+            Some(volume) if self.owner.owns(&volume)? => of_volume(&self.cluster, &volume),
+            _ => Ok(Vec::new()),
+        }
+    }
+
     pub(crate) fn create_snapshot(&self, request: CreateSnapshotRequest) -> Result<CreateSnapshotResponse> {
         let name = required("name", &request.name)?;
         if let Some((key, _)) = own_parameters(&request.parameters).next() {
@@ -86,11 +102,12 @@ impl Controller {
         }
         let id = SnapshotId::new(existing_volume_id(&request.source_volume_id)?, name)?;
         let _guards = (lock(&self.locks, format!("snapshot {}", id.name))?, lock(&self.locks, id.volume)?);
+        self.find_volume(id.volume)?;
         // CSI names are unique across volumes, the cluster's only within a group.
         let mut same_name = list(&self.cluster, None)?;
         same_name.retain(|snapshot| snapshot.id.name == id.name);
         if same_name.is_empty() {
-            let volume = live_volume(&self.cluster, id.volume)?;
+            let volume = self.live_volume(id.volume)?;
             create(&self.cluster, &volume, &id)?;
             tracing::info!(snapshot = %id, "snapshot created");
             same_name.extend(find(&self.cluster, &volume, &id)?);
@@ -104,9 +121,9 @@ impl Controller {
     pub(crate) fn delete_snapshot(&self, request: DeleteSnapshotRequest) -> Result<DeleteSnapshotResponse> {
         if let Some(id) = SnapshotId::parse(&request.snapshot_id)? {
             let _guard = lock(&self.locks, id.volume)?;
-            delete(&self.cluster, &id)?;
+            self.remove_snapshot(&id)?;
             tracing::info!(snapshot = %id, "snapshot deleted");
-            if let Some(volume) = find_volume(&self.cluster, id.volume)?.filter(is_retained) {
+            if let Some(volume) = self.find_volume(id.volume)?.filter(is_retained) {
                 self.delete_or_retain(&volume)?;
             }
         }
@@ -115,7 +132,8 @@ impl Controller {
 
     pub(crate) fn list_snapshots(&self, request: ListSnapshotsRequest) -> Result<ListSnapshotsResponse> {
         let passes = |filter: &str, value: String| filter.is_empty() || filter == value;
-        let mut snapshots = list(&self.cluster, None)?;
+        let source = request.snapshot_id.split('@').next().filter(|volume| !volume.is_empty());
+        let mut snapshots = self.own_snapshots(source.unwrap_or(&request.source_volume_id))?;
         snapshots.retain(|VolumeSnapshot { id, .. }| {
             !id.is_temporary()
                 && passes(&request.snapshot_id, id.to_string())

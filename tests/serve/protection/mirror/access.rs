@@ -3,13 +3,16 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use ashlar_attach::{Cluster, Takeover};
+use ashlar_client::Client;
 use ashlar_control::store::{FILE_NAME, read_state};
-use ashlar_state::{Remote, VolumeName};
+use ashlar_state::{ApiErrorKind, Remote, VolumeName};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
 use super::site::Site;
+use crate::attach::token;
 
 #[track_caller]
 fn assert_answer(site: &Site, secret: &[u8; 32], request: &Value, expected: &str) {
@@ -86,4 +89,23 @@ fn remote_reaches_only_its_own_mirrors() {
     b.run(&format!("remote add a {} --replace", a.run("remote token b --replace")));
     a.run("mirror sync vm");
     assert_eq!(b.view().last_transfer_bytes, 0);
+}
+
+#[test]
+fn a_driver_ends_the_mirror_of_a_deleted_volume_but_cannot_touch_the_replica() {
+    let (a, b) = Site::pair();
+    a.run("project create acme");
+    a.run("volume create acme.db --size 1MiB");
+    a.run("mirror enable acme.db --to b");
+    b.node().wait_until("the replica is complete", || {
+        b.node().client.mirror("acme.db").is_ok_and(|mirror| mirror.snapshot.is_some())
+    });
+    let client = |site: &Site, options| {
+        Client::new(&site.node().api, token(&site.dir, site.node(), "driver", options))
+    };
+    let refused = client(&b, "--role operator").disable_mirror("acme.db").unwrap_err();
+    assert_eq!(refused.detail.kind, ApiErrorKind::Forbidden);
+    Cluster::new(client(&a, "--role operator --project acme")).delete("acme.db", Takeover::Never).unwrap();
+    assert!(a.node().client.volumes().unwrap().volumes.is_empty());
+    b.node().client.volume("acme.db").unwrap();
 }
