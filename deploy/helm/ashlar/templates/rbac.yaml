@@ -3,14 +3,17 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: ashlar-csi-controller
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "ashlar.labels" . | nindent 4 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: ashlar-csi-controller
+  labels: {{- include "ashlar.labels" . | nindent 4 }}
 rules:
   - apiGroups: [""]
-    resources: [nodes, pods]
+    resources: [nodes]
     verbs: [get, list, watch]
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -30,6 +33,7 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments, volumeattachments/status]
     verbs: [get, list, watch, patch]
+  {{- if .Values.driver.snapshots }}
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotclasses]
     verbs: [get, list, watch]
@@ -39,19 +43,23 @@ rules:
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents, volumesnapshotcontents/status]
     verbs: [get, list, watch, update, patch]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: ashlar-csi-controller
+  labels: {{- include "ashlar.labels" . | nindent 4 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-csi-controller }
 subjects:
-  - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
+  - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: {{ .Release.Namespace }} }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: ashlar-csi-controller
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "ashlar.labels" . | nindent 4 }}
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -61,6 +69,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: ashlar-csi-controller
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "ashlar.labels" . | nindent 4 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-csi-controller }
 subjects:
-  - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
+  - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: {{ .Release.Namespace }} }
