@@ -34,7 +34,6 @@ pub const REFUSED: &[&str] = &[
     "PUT /v1/backup/repositories/{name}/schedules",
     "DELETE /v1/backup/repositories/{name}/schedules",
     "PUT /v1/backup/repositories/{name}/schedules/{group}",
-    "DELETE /v1/backup/repositories/{name}/schedules/{group}",
     "GET /v1/devices",
     "POST /v1/devices",
     "GET /v1/devices/{device}",
@@ -45,7 +44,6 @@ pub const REFUSED: &[&str] = &[
     "PATCH /v1/remotes/{name}",
     "DELETE /v1/remotes/{name}",
     "POST /v1/mirrors",
-    "DELETE /v1/mirrors/{group}",
     "POST /v1/projects",
     "PATCH /v1/projects/{name}",
     "DELETE /v1/projects/{name}",
@@ -155,6 +153,8 @@ pub const OWN: &[(&str, &str)] = &[
     ("POST /v1/groups/$v/temporaries/$tag", ""),
     ("DELETE /v1/groups/$v/temporaries/$tag?keep_volume=true", ""),
     ("DELETE /v1/groups/$v?force=true", ""),
+    ("DELETE /v1/backup/repositories/r/schedules/$db", "acme.db"),
+    ("DELETE /v1/mirrors/$db", ""),
     ("GET /v1/events?actor=secret-token", r#""events":[]"#),
     ("GET /v1/events?limit=1000", "create volume acme.new"),
 ];
@@ -183,6 +183,7 @@ pub const FAILING: &[(&str, u16, &str)] = &[
         "encryption",
     ),
     (r#"POST /v1/backup/repositories/r/jobs {"type":"repair","group":"$db"}"#, 403, "delete backups"),
+    ("DELETE /v1/mirrors/$replica", 403, "on its primary"),
     ("DELETE /v1/groups/$heir?force=true", 403, "not the project's alone"),
     ("GET /v1/volumes?unknown=1", 403, "query"),
     // The closest names, and the causes of these errors, are foreign.
@@ -219,6 +220,8 @@ pub const PLAIN_TEXTS: &[&str] = &[
     "selector",
     "tls_key",
     "type",
+    // A UUID, which selects among the visible volumes.
+    "GET /v1/volumes id",
     // A node.
     "POST /v1/groups/{name}/move to",
     // A name within the group of the path.

@@ -3,9 +3,7 @@
 mod provision;
 mod snapshots;
 
-use std::collections::BTreeSet;
-
-use ashlar_api::{DeviceState, VolumeView};
+use ashlar_api::{StatusView, VolumeView};
 use ashlar_attach::{Access, Cluster, KeyKind, KeySeed, NodeId, Owner, Takeover, VolumeLocks};
 use ashlar_state::ErasureCode;
 use uuid::Uuid;
@@ -209,18 +207,16 @@ impl Controller {
         if !is_reachable || Capability::parse_all(&capabilities, &options).is_err() {
             return Ok(GetCapacityResponse { available_capacity: 0 });
         }
-        let mut devices = self.cluster.call(|client| client.devices())?.devices;
-        devices.retain(|device| device.state == DeviceState::Active && device.fault.is_none());
-        let nodes = devices.iter().map(|device| &device.node).collect::<BTreeSet<_>>().len() as u64;
-        let free_bytes: u64 = devices.iter().filter_map(|device| device.space.free_bytes).sum();
-        let raw_bytes = free_bytes + self.cluster.call(|client| client.status())?.capacity.reclaimable_bytes;
+        let StatusView { capacity, counts, .. } = self.cluster.call(|client| client.status())?;
+        let nodes = capacity.node_free_bytes.len() as u64;
+        let raw_bytes: u64 = capacity.node_free_bytes.values().sum();
         let (data, width): (u64, u64) = match options.erasure_code.and_then(|it| ErasureCode::parse(&it).ok())
         {
             Some(code) => (code.data().into(), code.shards().into()),
             None => (1, options.replicas.map_or(nodes.clamp(1, DEFAULT_REPLICAS), u64::from)),
         };
         let spans_nodes = options.failure_domain.map_or(nodes > 1, |domain| domain != "device");
-        let domains = if spans_nodes { nodes } else { devices.len() as u64 };
+        let domains = if spans_nodes { nodes } else { counts.devices };
         let available_bytes = if domains < width { 0 } else { raw_bytes / width * data };
         Ok(GetCapacityResponse { available_capacity: signed(available_bytes) })
     }
