@@ -3,9 +3,11 @@
 mod provision;
 mod snapshots;
 
-use ashlar_api::{StatusView, VolumeView};
+use std::collections::BTreeMap;
+
+use ashlar_api::{MemberView, StatusView, VolumeView, usable_bytes};
 use ashlar_attach::{Access, Cluster, KeyKind, KeySeed, NodeId, Owner, Takeover, VolumeLocks};
-use ashlar_state::ErasureCode;
+use ashlar_state::{DEVICES_MAX, ErasureCode};
 use uuid::Uuid;
 
 use crate::error::{Error, Result, lock};
@@ -16,8 +18,6 @@ use crate::topology;
 
 /// The prefix of the names of new volumes, unless the operator chooses another.
 pub const DEFAULT_PREFIX: &str = "csi-";
-/// The replica count of a volume without a policy, if the cluster has that many storage nodes.
-const DEFAULT_REPLICAS: u64 = 3;
 
 /// The controller service: manages volumes and snapshots, and grants machines access to them.
 #[derive(Debug)]
@@ -207,17 +207,40 @@ impl Controller {
         if !is_reachable || Capability::parse_all(&capabilities, &options).is_err() {
             return Ok(GetCapacityResponse { available_capacity: 0 });
         }
-        let StatusView { capacity, counts, .. } = self.cluster.call(|client| client.status())?;
-        let nodes = capacity.node_free_bytes.len() as u64;
-        let raw_bytes: u64 = capacity.node_free_bytes.values().sum();
-        let (data, width): (u64, u64) = match options.erasure_code.and_then(|it| ErasureCode::parse(&it).ok())
-        {
-            Some(code) => (code.data().into(), code.shards().into()),
-            None => (1, options.replicas.map_or(nodes.clamp(1, DEFAULT_REPLICAS), u64::from)),
+        let StatusView { capacity, nodes, .. } = self.cluster.call(|client| client.status())?;
+        let free = nodes.iter().filter_map(|node| Some((node, *capacity.node_free_bytes.get(&node.name)?)));
+        let code = options.erasure_code.and_then(|it| ErasureCode::parse(&it).ok());
+        let layout =
+            code.map(|it| (it.data(), it.shards())).or(options.replicas.map(|replicas| (1, replicas)));
+        let default_domain = if capacity.default_replicas > 1 { "node" } else { "device" };
+        let available_bytes = match options.failure_domain.as_deref().unwrap_or(default_domain) {
+            domain if domain == default_domain && layout.is_none() => capacity.usable_free_bytes.unwrap_or(0),
+            "device" => {
+                // A project cannot list the devices, so those of a node count as equally full.
+                let (data, width) = layout.unwrap_or((1, 1));
+                let on_node = |(node, bytes): (&MemberView, u64)| {
+                    usable_bytes(
+                        &vec![bytes / node.devices.max(1); DEVICES_MAX.min(node.devices as usize)],
+                        data,
+                        width,
+                    )
+                };
+                free.map(on_node).fold(0, u64::saturating_add)
+            }
+            domain => {
+                let mut domains = BTreeMap::<_, u64>::new();
+                for (node, bytes) in free {
+                    let value = if domain == "node" { Some(&node.name) } else { node.labels.get(domain) };
+                    if let Some(sum) = value.map(|value| domains.entry(value).or_default()) {
+                        *sum = sum.saturating_add(bytes);
+                    }
+                }
+                let free_bytes: Vec<_> = domains.into_values().collect();
+                let (data, width) =
+                    layout.unwrap_or((1, free_bytes.len().min(capacity.default_replicas.into()) as u8));
+                usable_bytes(&free_bytes, data, width)
+            }
         };
-        let spans_nodes = options.failure_domain.map_or(nodes > 1, |domain| domain != "device");
-        let domains = if spans_nodes { nodes } else { counts.devices };
-        let available_bytes = if domains < width { 0 } else { raw_bytes / width * data };
         Ok(GetCapacityResponse { available_capacity: signed(available_bytes) })
     }
 
