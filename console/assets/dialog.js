@@ -47,7 +47,8 @@ export async function openDialog({ title, body, confirm, submit, wide, danger })
       toast(await submit(values, show));
       dialog.close();
     } catch (error) {
-      if (!dialog.open && role()) openDialog({ title, body: () => errorNotice(error) });
+      if (!dialog.open && error.isCancelled) toast(error.message);
+      else if (!dialog.open && role()) openDialog({ title, body: () => errorNotice(error) });
       patch(outcome, errorNotice(error));
       button.disabled = content.disabled = false;
       focusField();
@@ -96,7 +97,8 @@ export async function followOperation({ id }, show) {
       : null;
   const ended = await follow(url`/v1/operations/${id}`, show, describe);
   if (["done", "partial"].includes(ended.state)) return ended;
-  throw new Error(`Cannot ${ended.description}: ${ended.failure ?? `it was ${ended.state}`}.`);
+  if (ended.state !== "cancelled") throw new Error(`Cannot ${ended.description}: ${ended.failure}.`);
+  throw Object.assign(new Error(`Operation ${id} was cancelled.`), { isCancelled: true });
 }
 
 function effectList(tone, heading, effects) {
@@ -130,12 +132,14 @@ export const selectField = (label, name, options, help, attributes) =>
 /** Returns a field that accepts only `name`, so that data is not destroyed by a stray click or key. */
 export function confirmField(name) {
   const oninput = ({ target }) => target.setCustomValidity(target.value === name ? "" : `Type ${name}`);
-  return textField(["Type ", h("code", {}, name), " to confirm"], "confirmation", { oninput });
+  return textField(["Type ", h("strong", {}, h("code", {}, name)), " to confirm"], "confirmation", {
+    oninput,
+  });
 }
 
 /** Returns a check box, which is off. A `required` one must be checked. */
-export function checkField(label, name, { help, required } = {}) {
-  const box = h("input", { type: "checkbox", name, required });
+export function checkField(label, name, { help, ...attributes } = {}) {
+  const box = h("input", { type: "checkbox", name, ...attributes });
   return h("label.check", {}, box, h("span", {}, label, help && h("small", {}, help)));
 }
 

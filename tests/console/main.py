@@ -7,6 +7,7 @@ names a directory, it receives a picture of each page and dialog.
 
 import contextlib
 import http.client
+import os
 import random
 import re
 import signal
@@ -302,10 +303,9 @@ class Cases(User):
         self.dismiss()
         number = self.cluster.api("GET", "operations")["operations"][-1]["id"]
         self.go("operations")
-        self.submit(f"Cancel operation {number}")
-        self.page.see("dialog [role=alert]", "cancelled")
+        self.perform(f"Cancel operation {number}")
+        self.page.see("tr", "create backup db@", "cancelled")
         assert self.cluster.api("GET", f"operations/{number}")["state"] == "cancelled"
-        self.dismiss()
         self.cluster.api("DELETE", "targets/t1/volumes/db")
 
     def case_site_failover_and_back(self):
@@ -415,15 +415,20 @@ class Cases(User):
         self.go("nodes")
         self.submit(("node b", "Add disk"), path=first)
         self.see_error("Cannot add")
-        self.perform(("node b", "Add disk"), path=first, size="1")
+        Path(first).write_bytes(random.randbytes(1 << 20))
+        os.truncate(first, 4 << 30)
+        self.perform(("node b", "Add disk"), [DESTROYS], path=first, erase=True, confirmation="b")
         assert self.device_states()["first.disk"] == "active"
-        self.perform((first, "Replace"), ["stay online"], path=second, size="1")
-        assert [self.device_states()[name] for name in ["first.disk", "second.disk"]] == ["removed", "active"]
+        self.perform((first, "Drain"))
         self.page.see(".device", "first.disk", "drained")
         self.picture("page nodes drained disk")
         self.perform((first, "Remove from the list"))
-        self.perform((second, "Drain"))
-        assert "first.disk" not in self.device_states() and self.device_states()["second.disk"] == "removed"
+        assert "first.disk" not in self.device_states()
+        self.perform(
+            (str(self.cluster.directory / "b.disk"), "Replace"), ["stay online"], path=second, size="4"
+        )
+        assert [self.device_states()[name] for name in ["b.disk", "second.disk"]] == ["removed", "active"]
+        self.cluster.io(1, "read -P 4 0 64k")
 
     def case_maintenance_with_a_lost_disk(self):
         spare = self.cluster.directory / "spare.disk"

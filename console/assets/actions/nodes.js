@@ -13,7 +13,7 @@ import {
   sizeField,
   textField,
 } from "../dialog.js";
-import { h } from "../dom.js";
+import { h, patch } from "../dom.js";
 import { bytes, count, duration, names } from "../format.js";
 import { code, facts, note, notices, table } from "../widgets.js";
 
@@ -141,13 +141,16 @@ export function endMaintenance({ name }) {
 }
 
 function diskFields(node) {
+  const warning = h("div.stack", {});
+  const loss =
+    "All partitions, file systems and other data on the new disk, unless it is a device of this node";
+  const onchange = ({ target }) => patch(warning, target.checked && [destroys(loss), confirmField(node)]);
   const help = `On node ${node}: a block device such as /dev/disk/by-id/NAME, a file, or pci:ADDRESS.`;
   return [
     textField("Path of the new disk", "path", { help }),
     sizeField("Size", "Only to create a file that does not exist.", false),
-    checkField("Erase the disk if it contains data", "erase", {
-      help: "This permanently destroys its partitions and file systems. A device of this node is never erased.",
-    }),
+    checkField("Erase the disk if it contains data", "erase", { onchange }),
+    warning,
   ];
 }
 

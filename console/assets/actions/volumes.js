@@ -64,6 +64,10 @@ function resize({ name, size_bytes }) {
     body: () => sizeField("New size", `Currently ${bytes(size_bytes)}. The console only grows volumes.`),
     confirm: "Resize",
     async submit(size) {
+      if (sizeBytes(size) < size_bytes) {
+        const hint = "shrinking discards data, and needs `ashlar volume resize --shrink`";
+        throw Object.assign(new Error(`Cannot resize ${name}: it is already larger.`), { hint });
+      }
       const resized = await request("PATCH", url`/v1/volumes/${name}`, { size_bytes: sizeBytes(size) });
       return `Resized ${name} to ${bytes(resized.size_bytes)}`;
     },

@@ -162,7 +162,12 @@ export function targetPage(name) {
     return [
       card(
         "Target",
-        facts({ NQN: code(target.nqn), IQN: code(target.iqn), TLS: target.tls }),
+        facts({
+          NQN: code(target.nqn),
+          IQN: code(target.iqn),
+          TLS: target.tls,
+          Access: target.read_only ? "read-only" : "read and write",
+        }),
         action("Delete", () => deleteTarget(target), { subject: name, danger: true }),
       ),
       card(
