@@ -198,6 +198,7 @@ fn secrets_and_any_host_are_not_carried_over_by_default() {
     // The operator's own secret survives the next failover.
     west.run([set_secret("h", "a-secret-of-west")]);
     assert_eq!(west.promote("b"), "");
+    east.step_down();
     east.take_over(&mut west);
     west.take_over(&mut east);
     assert_eq!(west.secret(&[]).as_deref(), Some("a-secret-of-west"));
