@@ -19,7 +19,7 @@ const VISITOR_NQN: &str = "nqn.2014-08.org.example:secret-visitor";
 
 /// Gives each of [`OWNERS`] the same objects, and returns the numbers of their checks.
 fn populate(site: &Site, remote: &Site) -> [u64; 3] {
-    site.run("project create acme --quota 1GiB");
+    site.run("project create acme --quota 100GiB");
     site.run("project create rival");
     site.run("remote set b --projects acme,rival");
     let location = site.dir.path("secret-backups");
@@ -60,11 +60,13 @@ fn populate(site: &Site, remote: &Site) -> [u64; 3] {
     ] {
         site.run(line);
     }
-    let checks = OWNERS
-        .map(|owner| client.start_check(&CheckRequest { group: Some(format!("{owner}db")) }).unwrap().id);
-    site.node().wait_until("the replica, the checks and the block stores are complete", || {
+    let checks = OWNERS.map(|owner| {
+        let check = client.start_check(&CheckRequest { group: Some(format!("{owner}db")) }).unwrap().id;
+        site.node().wait_until("the check has ended", || client.operation(check).unwrap().ended_ms.is_some());
+        check
+    });
+    site.node().wait_until("the replica and the block stores are complete", || {
         client.mirror("acme.replica").unwrap().state == MirrorState::Ok
-            && checks.iter().all(|check| client.operation(*check).unwrap().ended_ms.is_some())
             && client.status().unwrap().dedup_domains.iter().all(|domain| domain.store.is_some())
     });
     checks

@@ -41,7 +41,9 @@ impl UsageReporter {
         let state = &survey.state;
         let committed = state.membership().reported_capacity(state.local_node());
         let has_storage = committed.is_some() || ownership::devices(state).next().is_some();
-        if self.task.is_running() || state.nodes().len() < 2 || !has_storage {
+        // The planner and the quotas need the reports.
+        let is_needed = state.nodes().len() > 1 || !state.tenancy().projects().is_empty();
+        if self.task.is_running() || !is_needed || !has_storage {
             return Ok(());
         }
         let capacity_bytes = dispatcher.on_pool(async |pool| pool.usable_bytes()).await?;
