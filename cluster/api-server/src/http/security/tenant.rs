@@ -80,7 +80,8 @@ pub enum Confined {
     /// Use it with the project's objects, of which each parameter of the path names one. The handler of a list omits
     /// the others.
     Own,
-    /// Use it although the path names no object of a project. The handler omits what belongs to others.
+    /// Use it although no parameter of the path names an object of a project, except for a `{group}`. The handler
+    /// omits what belongs to others.
     Shared,
     /// Use it if the path has the number of one of the project's operations.
     OwnOperation,
@@ -201,12 +202,12 @@ async fn check(state: &state::State, project: &ProjectName, request: &mut Reques
         return Err(project.forbid("make this request"));
     }
     let parameters = request.extract_parts::<RawPathParams>().await.map_err(|_| malformed())?;
-    for (_, value) in &parameters {
+    for (key, value) in &parameters {
         match rule {
-            Confined::Shared => {}
+            Confined::Shared if key != "group" => {}
             Confined::OwnProject if value == project.as_str() => {}
             Confined::OwnProject | Confined::Refused => return Err(project.forbid("see other projects")),
-            Confined::Own => project.check_contains(value)?,
+            Confined::Own | Confined::Shared => project.check_contains(value)?,
             Confined::OwnOperation => {
                 state.tenancy().find_operation(project, value.parse().map_err(|_| malformed())?)?;
             }
