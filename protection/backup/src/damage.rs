@@ -11,7 +11,7 @@ use crate::{Error, Repository, Result};
 
 const ROUNDS_MAX: u32 = 16;
 
-/// What a job has learned about objects by reading them.
+/// The damaged and the recovered objects that a job has read.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Findings {
     /// The damaged objects, with their errors.

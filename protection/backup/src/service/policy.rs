@@ -35,7 +35,7 @@ pub(crate) struct Blueprint {
     group: NewVolume,
     thick: Option<bool>,
     has_limits: bool,
-    /// What the group lacks without having been asked to.
+    /// Notes on the settings that were dropped although no option asked for that.
     pub remarks: Vec<String>,
 }
 

@@ -166,7 +166,7 @@ pub(super) struct ImportSink<'a> {
     group: &'a Name,
     session: u64,
     options: &'a RestoreOptions,
-    /// What the new group lacks without having been asked to.
+    /// See [`Blueprint::remarks`].
     pub remarks: RefCell<Vec<String>>,
     /// The new volumes, by the UUIDs in the backup.
     volumes: RefCell<BTreeMap<Uuid, (GroupId, VolumeId)>>,

@@ -216,7 +216,7 @@ async fn backup_that_shares_a_corrupt_object_displaces_no_intact_one() {
     assert!(!fixture.store.objects(".pack").await.iter().any(|it| it.location == shared.location));
 }
 
-/// Whoever changes the labels of a group moves it between schedules, and must not delete backups that way.
+/// An operator can move a group between schedules by its labels, and must not delete backups that way.
 #[tokio::test(start_paused = true)]
 async fn schedule_expires_only_its_own_backups() {
     let [a, b, c, d, e] = history();

@@ -152,7 +152,7 @@ pub(crate) struct Backups {
     selector: Option<Selector>,
 }
 
-/// What a schedule backs up.
+/// The groups of a schedule.
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
 pub(crate) struct Scope {

@@ -215,7 +215,7 @@ async fn change_schedule(
 
 /// Set the backup schedule of all groups that match a selector, now or later
 ///
-/// Whoever may label a group can then have it backed up. Each schedule deletes only its own backups.
+/// An operator can then have a group backed up by labelling it. Each schedule deletes only its own backups.
 #[utoipa::path(
     put, path = "/v1/backup/repositories/{name}/schedules", operation_id = "set_backup_selector_schedule",
     tag = "backup", request_body = SelectorScheduleRequest,

@@ -59,7 +59,7 @@ pub struct SelectorSchedule {
     pub since_ms: u64,
 }
 
-/// What is wrong with the backups of one group in a repository, as the last job has seen it.
+/// The problems of the backups of one group in a repository, as of its last job.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupProblems {
