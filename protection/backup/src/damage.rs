@@ -6,54 +6,11 @@ use ashlar_state::{BackupProblems, Name};
 use uuid::Uuid;
 
 use crate::error::if_intact;
+use crate::findings::Findings;
 use crate::format::{Catalog, DAMAGE_MAX, Entry, Object, REGION_BLOCKS, Reference, region_path};
 use crate::{Error, Repository, Result};
 
 const ROUNDS_MAX: u32 = 16;
-
-/// The damaged and the recovered objects that a job has read.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Findings {
-    /// The damaged objects, with their errors.
-    pub damaged: BTreeMap<Object, String>,
-    /// The objects that the catalog lists as damaged, but that are not.
-    intact: BTreeSet<Object>,
-    /// The numbers of the damaged objects beyond [`DAMAGE_MAX`].
-    unlisted: BTreeSet<u64>,
-    /// The backup that has passed a verification.
-    pub passed: Option<u64>,
-}
-
-impl Findings {
-    pub fn is_empty(&self) -> bool {
-        self.damaged.is_empty() && self.intact.is_empty()
-    }
-
-    /// Returns true if there are more damaged objects than a catalog can list.
-    pub fn is_truncated(&self) -> bool {
-        !self.unlisted.is_empty()
-    }
-
-    /// Takes note of the `result` of reading `object`. An unreachable store says nothing about it.
-    pub fn note<T>(&mut self, known: &BTreeSet<Object>, object: Object, result: Result<T>) -> Result<T> {
-        match &result {
-            Ok(_) => {
-                self.damaged.remove(&object);
-                self.intact.extend(known.get(&object));
-            }
-            Err(Error::Corrupt(cause)) => {
-                self.intact.remove(&object);
-                if self.damaged.len() < DAMAGE_MAX {
-                    self.damaged.insert(object, cause.clone());
-                } else if !self.damaged.contains_key(&object) {
-                    self.unlisted.insert(object.reference.number);
-                }
-            }
-            Err(_) => {}
-        }
-        result
-    }
-}
 
 /// Which backups need which of the damaged objects.
 #[derive(Default)]

@@ -7,6 +7,7 @@ mod catalog;
 mod create;
 mod damage;
 mod error;
+mod findings;
 mod format;
 mod prune;
 mod repository;
@@ -25,8 +26,8 @@ use ashlar_control::service::{TRANSFER_BYTES_MAX, TRANSFER_EXTENTS_MAX};
 use ashlar_state::{Name, OperationProgress, RestoreLoss};
 use uuid::Uuid;
 
-use damage::Findings;
 pub use error::{Error, Result};
+use findings::Findings;
 pub use format::fuzz_decoders;
 use format::{Extent, Object, Volume};
 pub use repository::Repository;

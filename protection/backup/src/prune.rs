@@ -12,8 +12,8 @@ use object_store::ObjectMeta;
 use object_store::path::Path;
 use uuid::Uuid;
 
-use crate::damage::Findings;
 use crate::error::if_intact;
+use crate::findings::Findings;
 use crate::format::{Catalog, Entry, Object, REGION_BLOCKS, REGIONS_MAX, Reference, group_path, region_path};
 use crate::{Error, Repository, Result, now_ms};
 

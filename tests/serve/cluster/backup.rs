@@ -199,11 +199,12 @@ fn damage_marks_all_its_backups_and_can_be_skipped() {
 
     std::fs::remove_file(dir.path("backups/groups/vm/catalog")).unwrap();
     run(&node, "backup create vm");
-    assert!(has_warning(&node, "ashlar backup repair vm"));
+    assert!(has_warning(&node, "are not pruned"));
     assert_fails(&node, "backup delete vm@one --yes", 1, "backup repair vm");
     run(&node, "backup repair vm --yes");
     run(&node, "backup prune vm --keep-last 1 --yes");
-    assert!(!has_warning(&node, "lost and rebuilt") && size_of_files(&dir.path("backups")) < 5 << 20);
+    assert!(!has_warning(&node, "are not pruned") && !has_warning(&node, "damaged objects affect"));
+    assert!(size_of_files(&dir.path("backups")) < 5 << 20);
 }
 
 #[test]

@@ -88,7 +88,8 @@ async fn restore_skips_exactly_the_damaged_data_across_runners() {
     fixture.corrupt(".pack", Corruption::Truncate).await;
     let last_index = fixture.store.objects(".index").await.pop().unwrap();
     fixture.corrupt(last_index.location.filename().unwrap(), Corruption::Delete).await;
-    let lost = [0..2 * BLOCK, 4 * BLOCK..8 * BLOCK, 16 * BLOCK..23 * BLOCK + 512];
+    // The second backup has blocks 2 and 3 in a pack of its own, and has compacted block 0 into that.
+    let lost = [BLOCK..2 * BLOCK, 4 * BLOCK..8 * BLOCK, 16 * BLOCK..23 * BLOCK + 512];
     let mut expected = b.data.clone();
     lost.iter().for_each(|it| expected[it.start as usize..it.end as usize].fill(0));
     for step in 0..30 {
@@ -109,7 +110,7 @@ async fn restore_skips_exactly_the_damaged_data_across_runners() {
                 loss.volumes[0].ranges.iter().map(|it| it.offset_bytes..it.offset_bytes + it.length_bytes);
             assert_eq!(
                 (Vec::from_iter(ranges), loss.lost_bytes),
-                (lost.to_vec(), 13 * BLOCK + 512),
+                (lost.to_vec(), 12 * BLOCK + 512),
                 "step {step}"
             );
         }

@@ -105,6 +105,8 @@ async fn backup_whose_lease_has_expired_does_not_commit() {
 #[tokio::test(start_paused = true)]
 async fn damaged_metadata_retains_what_it_could_need_until_its_backup_expires() {
     let [a, b, c, d, _] = history();
+    let undamaged = Fixture::with(&[&a, &b, &c, &d]).await;
+    undamaged.keep_last(1).await.unwrap();
     for suffix in [".manifest", ".index"] {
         for how in [Corruption::Delete, Corruption::Alter] {
             let fixture = Fixture::with(&[&a]).await;
@@ -125,7 +127,8 @@ async fn damaged_metadata_retains_what_it_could_need_until_its_backup_expires() 
             fixture.store.inner.put(&object.location, bytes.into()).await.unwrap();
             fixture.restore(&b).await.unwrap();
             fixture.corrupt(object.location.filename().unwrap(), how).await;
-            assert!(fixture.keep_last(1).await.unwrap().freed_bytes > 16 * BLOCK);
+            fixture.keep_last(1).await.unwrap();
+            assert_eq!(fixture.store.objects("").await.len(), undamaged.store.objects("").await.len());
             fixture.restore(&d).await.unwrap();
         }
     }
