@@ -92,7 +92,7 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
     let warnings = node.client.status().unwrap().warnings;
     assert!(warnings.iter().any(|output| output.starts_with("volume db, block 256")), "{warnings:?}");
 
-    let (code, output) = node.cli(&["group", "optimize", "db"]);
+    let (code, output) = node.cli(&["group", "optimize", "db", "--watch"]);
     assert!(code == 1 && output.contains("has 1 corruption"), "{output}");
     node.wait_until("the log and the events have the corruption", || {
         let texts = ["medium errors from volume db", "corrupt data was found in group db"];

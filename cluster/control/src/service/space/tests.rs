@@ -4,7 +4,7 @@ use super::*;
 use crate::service::{device_view, group_view, status_view, volume_view};
 use ashlar_api::{DeviceSpaceView, Health, Phase};
 use ashlar_state::testing::*;
-use ashlar_state::{Action, Change, GroupUsage, NewVolume, Placement, UsageReport};
+use ashlar_state::{Action, Change, GroupUsage, LogAction, NewVolume, Placement, UsageReport};
 
 const GIB: u64 = 1 << 30;
 
@@ -96,9 +96,10 @@ fn the_control_state_stands_in_after_a_restart() {
     let usage = GroupUsage { bytes: 5 * GIB, ..GroupUsage::default() };
     let groups = vec![UsageReport { group: group.id, epoch: group.epoch, usage }];
     perform(&mut state, N3, Action::ReportUsage { capacity_bytes: Some(15 * GIB), groups });
-    state.end_incarnation(N3);
-    // A proposal gives the event its time.
-    perform(&mut state, N1, Action::CreateHost(new_host("h")));
+    let before = state.clone();
+    let events = state.end_incarnation(N3);
+    state.audit(&before, None, &events);
+    perform(&mut state, N1, Action::Log(LogAction::Timestamp));
     let last_known = Some(SpaceHistory::default().at(&state, TIME_MS + 500));
     let last =
         last_known_view(&state, &Live { last_known, ..report(&state, &[Some(30), Some(20), None]) }).unwrap();
