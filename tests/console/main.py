@@ -400,6 +400,7 @@ class Cases(User):
             self.await_data()
             assert "vm/" not in self.page.texts("main")[0], place
         self.page.see(named("Quota left"), "2 GiB")
+        self.picture("page overview project")
         self.cluster.api("DELETE", "groups/acme.data")
         self.become("admin")
 

@@ -114,7 +114,7 @@ function deleteBackup(repository, { name, created_ms }) {
     title: `Delete backup ${name}`,
     body: () => [
       destroys(`The backup of group ${group} from ${time(created_ms)} in repository ${repository}`),
-      note("The other backups remain complete."),
+      note("The other backups are not affected."),
       confirmField(group),
     ],
     confirm: "Delete backup",

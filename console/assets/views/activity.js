@@ -3,7 +3,7 @@
 import { lostData } from "../actions/backups.js";
 import { may, project, request, url, use, useStatus } from "../api.js";
 import { caution, openDialog } from "../dialog.js";
-import { redraw } from "../dom.js";
+import { h, redraw } from "../dom.js";
 import { count, duration } from "../format.js";
 import { List } from "../lists.js";
 import {
@@ -58,7 +58,7 @@ function cancel({ id, kind, description }) {
         `This stops: ${description}.`,
         kind === "restore" && "The volumes restored so far are deleted.",
       ),
-    confirm: "Cancel operation",
+    confirm: "Stop operation",
     danger: true,
     submit: () => request("DELETE", url`/v1/operations/${id}`).then(() => `Cancelling operation ${id}`),
   });
@@ -72,7 +72,8 @@ function operationTable({ operations }) {
     Operation: (it) => it.description,
     Node: (it) => it.nodes.join(", "),
     State: (it) => explained(it.state, it.loss ? lostData(it.loss).join("; ") : (it.failure ?? it.remark)),
-    Progress: (it) => (isRunning(it) ? progress(it) : `ended after ${duration(it.ended_ms - it.started_ms)}`),
+    Progress: (it) =>
+      isRunning(it) ? progress(it) : h("span.nowrap", {}, `took ${duration(it.ended_ms - it.started_ms)}`),
     Started: (it) => time(it.started_ms),
     Actions:
       may("operator") &&

@@ -57,11 +57,10 @@ const ageNote = ({ last_known: last }) => last && h("p.note.old", {}, age(last.a
 
 function freeSpaceTile({ capacity, last_known: last }) {
   const [now, withAll] = [capacity.usable_free_bytes, last?.usable_free_bytes];
-  const isLower = withAll != null && withAll !== now;
   return card("Usable free space", [
     figure(bytes(now)),
     note(`For new volumes with ${count(capacity.default_replicas, "replica")}`),
-    isLower && h("p.note.old", {}, `${bytes(withAll)} with all nodes, ${age(last.age_ms)}`),
+    withAll != null && h("p.note.old", {}, `${bytes(withAll)} with all nodes, ${age(last.age_ms)}`),
   ]);
 }
 
