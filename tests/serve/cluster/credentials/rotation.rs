@@ -99,6 +99,8 @@ fn the_ca_and_all_keys_rotate_under_load() {
     assert!(succeeds(&mut update));
     wait_until_rebuilt(&a, &load);
 
+    // A suspension of the load would count as a pause.
+    load.wait_for_paths(5, TIMEOUT).unwrap();
     load.take_longest_gap();
     run_eventually(&b, "cluster ca switch --yes");
     a.client.rotate_node_key("c").unwrap();
