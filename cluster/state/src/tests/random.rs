@@ -136,16 +136,16 @@ fn storage_actions() -> impl Strategy<Value = Action> {
         1 => ids().prop_map(|device| Action::LoseDevice { device }),
         1 => (0u64..3, lane_notes())
             .prop_map(|(group, update)| Action::UpdateLane { group: GroupId(group), lane: 0, update }),
-        4 => (snapshots(), 1u64..30)
+        6 => (snapshots(), 1u64..30)
             .prop_map(|(snapshot, id)| Action::CreateSnapshot { snapshot, id: Some(id) }),
         2 => snapshots().prop_map(|snapshot| Action::DeleteSnapshot { snapshot }),
-        2 => (snapshots(), any::<bool>())
+        4 => (snapshots(), any::<bool>())
             .prop_map(|(snapshot, force)| Action::RestoreSnapshot { snapshot, volume: None, force }),
         3 => (target_names(), snapshots(), ids()).prop_map(|(target, snapshot, id)| {
             let from = SnapshotVolumeName { snapshot, volume: None };
             Action::AttachSnapshot { target, from, id: VolumeId(id), nsid: None }
         }),
-        2 => (target_names(), snapshots()).prop_map(|(target, snapshot)| {
+        4 => (target_names(), snapshots()).prop_map(|(target, snapshot)| {
             Action::DetachSnapshot { target, from: SnapshotVolumeName { snapshot, volume: None } }
         }),
         4 => clones.prop_map(|(id, (snapshot, volume), name)| {
@@ -549,7 +549,7 @@ fn steered() -> impl Strategy<Value = Vec<(Action, usize)>> {
 fn generated_sequences_cover_every_action() {
     let mut runner = TestRunner::deterministic();
     let mut successes = BTreeMap::<&str, u32>::new();
-    for _ in 0..320 {
+    for _ in 0..560 {
         let mut state = State::default();
         for (mut action, pick) in steered().new_tree(&mut runner).unwrap().current() {
             steer(&state, &mut action, pick);
@@ -559,7 +559,7 @@ fn generated_sequences_cover_every_action() {
         }
     }
     let rare: Vec<_> = successes.iter().filter(|(_, count)| **count < 10).collect();
-    assert!(rare.is_empty() && successes.len() == 53, "{rare:?} of {successes:?}");
+    assert!(rare.is_empty() && successes.len() == 54, "{rare:?} of {successes:?}");
 }
 
 proptest! {

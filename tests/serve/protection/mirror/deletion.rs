@@ -65,7 +65,8 @@ fn transfer_and_backup_continue_without_a_volume_that_is_deleted_meanwhile() {
     let repository = format!("backup repository add r --create file://{}", a.dir.path("vault").display());
     a.write(&mut contents, "log", 0, 4096, 7);
     interrupt_transfer(&a, &b, &mut contents, 3);
-    a.run(&format!("{repository} --bandwidth 1KiB"));
+    a.write_noise("data", 4 * MIB);
+    a.run(&format!("{repository} --bandwidth 64KiB"));
     let job = a.run("backup create vm --no-wait");
     a.node().wait_until("the backup has begun", || a.dir.path("vault/groups/vm/catalog").exists());
     a.run("volume delete vm/data -y");

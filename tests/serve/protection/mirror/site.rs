@@ -189,6 +189,21 @@ impl Site {
         });
     }
 
+    /// Overwrites the first `length` bytes of a volume with data that cannot be compressed.
+    pub fn write_noise(&self, name: &str, length: usize) {
+        let mut noise = Vec::new();
+        let source = std::fs::File::open("/dev/urandom").unwrap();
+        std::io::copy(&mut std::io::Read::take(source, length as u64), &mut noise).unwrap();
+        self.with_host(&format!("vm/{name}"), |host| {
+            for (index, piece) in noise.chunks(TRANSFER_BYTES).enumerate() {
+                let lba = index * TRANSFER_BYTES / SECTOR_BYTES;
+                let write = io::write(1, lba as u64, (piece.len() / SECTOR_BYTES) as u32, false);
+                let (status, _) = host.call(write, Data::ToController(piece.len() as u32), piece);
+                assert_eq!(status, Status::SUCCESS);
+            }
+        });
+    }
+
     /// Asserts that `group` has exactly these volumes, sizes and data.
     #[track_caller]
     pub fn assert_has(&self, group: &str, contents: &Contents) {
