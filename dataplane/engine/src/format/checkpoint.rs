@@ -24,7 +24,7 @@ use crate::ids::{Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKi
 pub const HEADER_BYTES: usize = 32;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 12;
+const VERSION: u32 = 13;
 const CRC_AT: usize = 24;
 const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
