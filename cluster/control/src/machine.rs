@@ -211,7 +211,7 @@ impl Machine for ControlMachine {
             id: Uuid::from_u128(authority.cluster.0),
             ca_certificate: authority.certificate,
             ca_key: SecretKey::new(authority.key.expect("a new authority has its key")).into(),
-            rotations: Box::default(),
+            rotations: Default::default(),
         };
         let node =
             new_node(bootstrap_node).expect("the bootstrap node is this process, which encoded the details");

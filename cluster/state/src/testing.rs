@@ -146,7 +146,7 @@ pub fn expect_error(state: &mut State, action: Action) -> ApiError {
 
 pub fn new_cluster(text: &str) -> Cluster {
     let ca_key = SecretKey::new(SecretHash::of(text.as_bytes()).0).into();
-    Cluster { id: id_of(text), ca_certificate: text.into(), ca_key, rotations: Box::default() }
+    Cluster { id: id_of(text), ca_certificate: text.into(), ca_key, rotations: Default::default() }
 }
 
 /// Returns a node with all roles, named `n` and its id.

@@ -42,7 +42,7 @@ impl Membership {
     }
 
     fn rotations(&self) -> Option<&Rotations> {
-        self.cluster.as_ref().map(|cluster| &*cluster.rotations)
+        self.cluster.as_ref().map(|cluster| &cluster.rotations)
     }
 
     fn rotations_mut(&mut self) -> &mut Rotations {

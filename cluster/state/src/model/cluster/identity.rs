@@ -23,7 +23,7 @@ pub struct Cluster {
     pub ca_key: Secret<SecretKey>,
     /// The rotations of the authority and of the nodes' keys.
     #[serde(default, skip_serializing_if = "Rotations::is_unused")]
-    pub rotations: Box<Rotations>,
+    pub rotations: Rotations,
 }
 
 impl fmt::Debug for Cluster {
