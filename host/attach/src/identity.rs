@@ -1,6 +1,6 @@
 //! Identities from which a controller and a machine derive the same NVMe key, without sending a secret.
 //!
-//! An orchestrator carries the machine's [`NodeId`] to the controller, and the controller's public value back. Whoever
+//! An orchestrator carries the machine's [`NodeId`] to the controller, and the controller's public value back. An observer who
 //! reads both learns no key. The host is named after the whole ID, so another machine cannot claim it with its own seed.
 
 use std::fmt;

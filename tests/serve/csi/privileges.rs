@@ -1,4 +1,4 @@
-//! What the driver, and a machine that runs it, can reach.
+//! The privileges of the driver, and of a machine that runs it.
 
 use std::path::Path;
 

@@ -439,7 +439,7 @@ pub fn authorize_body(
     Ok(())
 }
 
-/// Checks that a caller with `role` may end the `side` of a mirror. Whoever may delete a group must be able to end its
+/// Checks that a caller with `role` may end the `side` of a mirror. One that may delete a group must be able to end its
 /// mirror, which leaves the replica intact. Ending the other side would unprotect that.
 pub fn authorize_mirror_end(role: Role, side: MirrorRole, what: &str) -> Result<(), ApiError> {
     if role != Role::Admin && side != MirrorRole::Primary {
