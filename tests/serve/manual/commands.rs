@@ -72,7 +72,8 @@ fn every_example_uses_existing_commands_and_options() {
                 continue;
             }
             // Arguments are parsed from left to right, so a final --help validates them and runs nothing.
-            let arguments: Vec<_> = words[1..].iter().map(String::as_str).chain(["--help"]).collect();
+            let arguments = words[1..].iter().map(String::as_str).take_while(|word| *word != ">");
+            let arguments: Vec<_> = arguments.chain(["--help"]).collect();
             let output = ashlar(&arguments);
             let stderr = String::from_utf8_lossy(&output.stderr);
             assert!(output.status.success(), "{}: {words:?}: {stderr}", page.display());

@@ -193,7 +193,7 @@ impl Site {
     pub fn write_noise(&self, name: &str, length: usize) {
         let mut noise = Vec::new();
         let source = std::fs::File::open("/dev/urandom").unwrap();
-        std::io::copy(&mut std::io::Read::take(source, length as u64), &mut noise).unwrap();
+        std::io::copy(&mut Read::take(source, length as u64), &mut noise).unwrap();
         self.with_host(&format!("vm/{name}"), |host| {
             for (index, piece) in noise.chunks(TRANSFER_BYTES).enumerate() {
                 let lba = index * TRANSFER_BYTES / SECTOR_BYTES;
