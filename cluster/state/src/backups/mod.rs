@@ -151,11 +151,16 @@ impl Backups {
         }
         schedule.as_ref().map_or(Ok(()), check_schedule)?;
         self.update_series(catalog, repository, group, |series| {
-            if schedule.is_none() {
-                (series.failure, series.last_scheduled_ms, series.scheduled_since_ms) = (None, None, 0);
-                series.last_covered_ms = None;
-            } else if series.schedule.is_none() {
-                series.scheduled_since_ms = time_ms;
+            match (series.schedule, schedule) {
+                (None, Some(_)) => {
+                    series.scheduled_since_ms = time_ms;
+                    (series.last_scheduled_ms, series.last_covered_ms) = (None, None);
+                }
+                (Some(_), Some(_)) => {}
+                // An operator may repeat a removal. If that made the schedule of a selector due again, the new
+                // backups would displace all others.
+                (Some(_), None) => (series.failure, series.scheduled_since_ms) = (None, 0),
+                (None, None) => series.failure = None,
             }
             series.schedule = schedule;
         });

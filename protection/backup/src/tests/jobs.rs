@@ -145,3 +145,27 @@ fn backup_belongs_to_the_matching_schedules_that_are_due() {
     assert_eq!(run("db", 25, true, done), both, "the day still lacks its backup");
     assert_eq!([25, 26, 200].map(|hour| run("db", hour, false, done).is_some()), [true, false, true]);
 }
+
+#[test]
+fn removing_the_schedule_of_a_group_makes_no_other_schedule_due() {
+    let mut state = cluster();
+    let selector = "!excluded".parse().unwrap();
+    let all = BackupAction::SetSelectorSchedule { repository: name("r"), selector, schedule: every(86_400) };
+    let own = |schedule| BackupAction::SetSchedule { repository: name("r"), group: name("vm"), schedule };
+    let (backup, group) = (snapshot_name("vm@b"), state.groups()[&name("vm")].id);
+    let create = start(BackupTask::Create { backup, group, snapshot: None, full: false, scheduled: true });
+    for action in [all, own(every(3600)), create.clone()] {
+        apply(&mut state, action).unwrap();
+    }
+    let runner = state.operations()[&1].runner();
+    let report = OperationReport { state: OperationState::Done, ..OperationReport::default() };
+    perform(&mut state, runner, Action::ReportOperation { operation: 1, epoch: 1, report });
+    perform(&mut state, runner, END);
+    // The second removal finds no schedule.
+    for _ in 0..2 {
+        apply(&mut state, own(None)).unwrap();
+        assert_eq!(apply(&mut state, create.clone()), Err(ApiErrorKind::Conflict));
+    }
+    apply(&mut state, own(every(3600))).unwrap();
+    assert_eq!(apply(&mut state, create), Ok(()), "a new schedule begins with a backup");
+}
