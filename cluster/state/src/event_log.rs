@@ -1,8 +1,8 @@
 //! The event log: a bounded history of operators' changes and of failures.
 //!
-//! Actors share each class of entries fairly, and the entry of a destructive change is held for [`HOLD_MS`] whatever
-//! happens. `docs/design/events-and-schedules.md` has the reasons. No rule reads the messages, so a release may reword
-//! them without a new cluster version.
+//! Actors share each class of entries fairly, and nothing evicts a held entry of a destructive change for [`HOLD_MS`].
+//! `docs/design/events-and-schedules.md` has the reasons. No other rule reads the log, so a release may reword the
+//! messages without a new cluster version.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::ensure;
 use crate::model::event::Outcome;
-use crate::{ApiErrorKind, Event, LogAction, LogEntry, Map, Name, Reason, Role, Severity};
+use crate::{Event, LogAction, LogEntry, Map, Name, Severity};
 
 /// Number of retained entries with the severity [`Severity::Info`], apart from the destructive ones.
 const INFOS_MAX: usize = 2000;
@@ -18,12 +18,11 @@ const INFOS_MAX: usize = 2000;
 /// Number of retained warnings and errors. They are counted apart, so that routine changes cannot evict them.
 const PROBLEMS_MAX: usize = 1000;
 
-/// Number of retained destructive changes whose hold has ended.
+/// Number of retained destructive changes that are not held.
 const DESTRUCTIVE_MAX: usize = 1000;
 
-/// Maximum number of held entries, and the part of it that only admins can use.
+/// Maximum number of held entries.
 const HELD_MAX: usize = 24_000;
-const ADMIN_RESERVE: usize = 2000;
 
 /// Maximum number of holds that one append ends.
 const RELEASES_MAX: usize = 4;
@@ -52,7 +51,7 @@ pub struct EventLog {
     /// The recent destructive changes, which nothing evicts.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     held: Entries,
-    /// The destructive changes before those.
+    /// The other destructive changes.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     destructive: Entries,
 }
@@ -96,33 +95,12 @@ impl EventLog {
         self.classes().into_iter().filter_map(Map::last_key_value).max_by_key(|last| *last.0)
     }
 
-    /// Checks that a destructive change of `actor` can be held. An actor may hold as many entries as remain free, so
-    /// each one that floods the log leaves half of the space to the others. `pending` changes have no entry yet.
-    pub(crate) fn check_room(
-        &self,
-        actor: &Name,
-        role: Role,
-        pending: usize,
-        time_ms: u64,
-    ) -> Result<(), Reason> {
-        let reserve = if role == Role::Admin { 0 } else { ADMIN_RESERVE };
-        let capacity = HELD_MAX.saturating_sub(reserve + pending);
-        if 2 * self.held.len() < capacity {
-            return Ok(());
-        }
-        let recent = self.held.values().filter(|entry| age_ms(entry, Some(time_ms)) < HOLD_MS);
-        let (own, all) = recent.fold((0, 0), |(own, all), entry| {
-            (own + usize::from(entry.actor.as_ref() == Some(actor)), all + 1)
-        });
-        if own + all < capacity {
-            return Ok(());
-        }
-        let hours = HOLD_MS / HOUR_MS;
-        let cause = format!(
-            "token {actor} has made {own} destructive changes within {hours} hours, and the event log has no room to \
-             record more of them"
-        );
-        Err(Reason::new(ApiErrorKind::Limit, cause).hint("retry later, or use another token"))
+    /// Returns true if another entry of `actor` can be held. An actor may hold as many entries as remain free, so each
+    /// one that floods the log leaves half of the space to the others.
+    fn can_hold(&self, actor: Option<&Name>) -> bool {
+        let free = HELD_MAX.saturating_sub(self.held.len());
+        let own = self.held.values().filter(|entry| entry.actor.as_ref() == actor);
+        self.held.len() < free || own.take(free).count() < free
     }
 
     /// Sets the time of the entries that have none. These are always the newest.
@@ -148,7 +126,13 @@ impl EventLog {
         self.release(now_ms);
         let entry = LogEntry { kind: sanitized(&entry.kind), message: sanitized(&entry.message), ..entry };
         match entry.severity {
-            Severity::Info if entry.is_destructive && now_ms.is_some() => self.held.insert(id, entry),
+            Severity::Info if entry.is_destructive && now_ms.is_some() => {
+                if self.can_hold(entry.actor.as_ref()) {
+                    self.held.insert(id, entry);
+                } else {
+                    insert(&mut self.destructive, DESTRUCTIVE_MAX, id, entry, now_ms);
+                }
+            }
             Severity::Info => insert(&mut self.infos, INFOS_MAX, id, entry, now_ms),
             Severity::Warning | Severity::Error => {
                 insert(&mut self.problems, PROBLEMS_MAX, id, entry, now_ms)
@@ -156,12 +140,10 @@ impl EventLog {
         }
     }
 
-    /// Ends some of the holds that have expired. Leaves room for one more, whatever the clocks have done.
+    /// Ends some of the holds that have expired.
     fn release(&mut self, now_ms: Option<u64>) {
         for _ in 0..RELEASES_MAX {
-            let is_full = self.held.len() >= HELD_MAX;
-            let oldest =
-                self.held.first_key_value().filter(|(_, it)| is_full || age_ms(it, now_ms) >= HOLD_MS);
+            let oldest = self.held.first_key_value().filter(|(_, it)| age_ms(it, now_ms) >= HOLD_MS);
             let Some(id) = oldest.map(|(id, _)| *id) else { return };
             let entry = self.held.remove(&id).expect("found above");
             insert(&mut self.destructive, DESTRUCTIVE_MAX, id, entry, now_ms);
@@ -288,17 +270,13 @@ mod tests {
         own.map(|(id, _)| id).collect()
     }
 
-    /// Makes destructive changes until they are refused, and returns their number.
-    fn flood(log: &mut EventLog, actor: &str, role: Role, time_ms: u64) -> usize {
-        let mut count = 0;
-        // Larger steps first, because each check of a log that is half full scans it.
-        for step in [500, 20, 1] {
-            while log.check_room(&testing::name(actor), role, 2 * (step - 1), time_ms).is_ok() {
-                (0..step).for_each(|_| _ = append(log, actor, true, time_ms));
-                count += step;
-            }
+    /// Adds `count` held entries at once, because each append to a log that is half full scans it.
+    fn flood(log: &mut EventLog, actor: &str, count: usize, time_ms: u64) {
+        let first = append(log, actor, true, time_ms);
+        let entry = log.held[&first].clone();
+        for id in first + 1..first + count as u64 {
+            log.held.insert(id, entry.clone());
         }
-        count
     }
 
     #[test]
@@ -329,32 +307,30 @@ mod tests {
     }
 
     #[test]
-    fn destructive_floods_are_throttled_and_evict_nothing() {
+    fn a_destructive_flood_evicts_no_held_entry_and_leaves_room_to_others() {
         let mut log = EventLog::default();
-        let counts: Vec<_> =
-            (0..16).map(|number| flood(&mut log, &format!("t{number}"), Role::Operator, 0)).collect();
-        assert_eq!((&counts[..3], counts[15]), (&[11_000, 5500, 2750][..], 0));
-        assert_eq!(flood(&mut log, "admin", Role::Admin, HOLD_MS - 1), ADMIN_RESERVE / 2);
-        assert_eq!((log.before(u64::MAX).count() as u64, log.check()), (log.last_id(), Ok(())));
+        flood(&mut log, "t0", HELD_MAX / 2, 0);
+        let (excess, other) = (append(&mut log, "t0", true, 0), append(&mut log, "alice", true, 0));
+        assert!(log.destructive.contains_key(&excess) && log.held.contains_key(&other));
 
-        assert!(log.check_room(&testing::name("t0"), Role::Operator, 0, HOLD_MS - 1).is_err());
-        assert_eq!(log.check_room(&testing::name("t0"), Role::Operator, 0, HOLD_MS), Ok(()));
-        (0..300).for_each(|_| _ = append(&mut log, "t0", true, HOLD_MS));
-        assert_eq!((log.destructive.len(), log.check()), (DESTRUCTIVE_MAX, Ok(())));
+        flood(&mut log, "t1", HELD_MAX / 2 - 1, 0);
+        let late = append(&mut log, "bob", true, HOLD_MS - 1);
+        (0..DESTRUCTIVE_MAX).for_each(|_| _ = append(&mut log, "t1", true, HOLD_MS - 1));
+        assert_eq!((log.held.len(), ids_of(&log, "bob"), log.check()), (HELD_MAX, vec![late], Ok(())));
+
+        let next = append(&mut log, "bob", true, HOLD_MS);
+        assert!(log.held.contains_key(&next) && !log.held.contains_key(&1));
     }
 
     #[test]
-    fn the_state_refuses_a_destructive_change_that_it_cannot_record() {
+    fn a_full_log_refuses_no_request() {
         let mut state = testing::cluster_with_volumes();
-        flood(&mut state.event_log, "intruder", Role::Operator, testing::TIME_MS);
-        let request = |actor: &str, action: Action| {
+        flood(&mut state.event_log, "flooder", HELD_MAX, testing::TIME_MS);
+        for actor in ["flooder", "csi"] {
+            let action = Action::DeleteVolume { volume: testing::volume_name("v1") };
             let change = Change::submit(&state, action, Placement::default());
             let proposal = Proposal { time_ms: testing::TIME_MS, actor: Some(testing::name(actor)), change };
-            state.clone().apply_proposal(testing::N1, &proposal).map(drop).map_err(|error| error.kind)
-        };
-        let delete = || Action::DeleteVolume { volume: testing::volume_name("v1") };
-        assert_eq!(request("intruder", delete()), Err(ApiErrorKind::Limit));
-        assert_eq!(request("intruder", Action::CreateHost(testing::new_host("h"))), Ok(()));
-        assert_eq!(request("alice", delete()), Ok(()));
+            state.clone().apply_proposal(testing::N1, &proposal).unwrap();
+        }
     }
 }

@@ -311,8 +311,6 @@ impl<E: Env> Replica<E> {
             reserve.map_err(|error| ProposeError::NotCommitted(explain(&error, request)))?;
         }
         let proposal = Proposal { time_ms: self.env.wall_ms(), actor, change };
-        // A throttled flood stays out of the log.
-        self.state().check_recordable(&proposal).map_err(ProposeError::Rejected)?;
         let output = self.member.propose(proposal.encode().into()).await;
         self.refresh();
         match output {

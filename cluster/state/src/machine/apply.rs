@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::State;
-use super::audit::{Audit, is_destructive};
+use super::audit::Audit;
 use crate::model::event::Outcome;
 use crate::{
     Action, ApiError, Change, Command, Event, JoinToken, NodeId, Placement, ProjectAction, ProjectName,
-    Proposal, Reason, Role, Severity, Target, Tombstone,
+    Proposal, Reason, Severity, Target, Tombstone,
 };
 
 /// The effects of a proposal.
@@ -51,7 +51,6 @@ impl State {
         }
         self.membership.check_version_of(change).map_err(to_error)?;
         self.check_not_recovering(change).map_err(to_error)?;
-        self.check_recordable(proposal)?;
         let applied = self.applied;
         let node = match change {
             Change::Submit { action, epoch, placement } => self
@@ -88,19 +87,6 @@ impl State {
         });
         let nodes = nodes.unwrap_or_else(|| [node].into());
         Ok(Effects { events, nodes })
-    }
-
-    /// Refuses a destructive request whose entry the event log could not hold.
-    pub fn check_recordable(&self, proposal: &Proposal) -> Result<(), ApiError> {
-        let (Some(actor), Change::Submit { action, .. }) = (&proposal.actor, &proposal.change) else {
-            return Ok(());
-        };
-        if !is_destructive(action) {
-            return Ok(());
-        }
-        let role = self.tokens.all().get(actor).map_or(Role::Operator, |token| token.role);
-        let room = self.event_log.check_room(actor, role, self.intents.all().len(), proposal.time_ms);
-        room.map_err(|reason| reason.into_error(action.describe()))
     }
 
     /// Runs `rule` with `node` as the local node, and counts it as one command if it succeeds.

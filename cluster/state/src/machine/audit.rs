@@ -13,9 +13,8 @@ use crate::{
     Name, NodeId, Operation, OperationState, Proposal, RotationAction, ScheduleAction, Severity,
 };
 
-/// Returns the value of [`LogEntry::is_destructive`] for `action`. Such requests can be throttled, so a revocation must
-/// never be one.
-pub(super) fn is_destructive(action: &Action) -> bool {
+/// Returns the value of [`LogEntry::is_destructive`] for `action`.
+fn is_destructive(action: &Action) -> bool {
     matches!(
         action.without_session(),
         Action::DeleteVolume { .. }
