@@ -337,6 +337,7 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
     warnings.extend(super::erasure::undersized_warnings(state, live));
     warnings.extend(version_warning(state));
     warnings.extend(ashlar_api::master_key_warnings(state));
+    warnings.extend(ashlar_api::RotationView::of(state).warnings());
     for target in state.targets().values() {
         let admits_hosts = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
         if !target.namespaces.is_empty() && !admits_hosts {

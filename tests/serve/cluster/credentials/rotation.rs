@@ -92,6 +92,10 @@ fn the_ca_and_all_keys_rotate_under_load() {
             && view.nodes[0].waiting_for_nodes == ["c"]
             && view.waiting_for_remotes.is_empty()
     });
+    let status = a.cli(&["status"]).1;
+    for what in ["the CA", "a node's key"] {
+        assert!(status.contains(&format!("the rotation of {what} waits for these nodes: c;")), "{status}");
+    }
     assert_fails(&a, "cluster ca switch --yes", 4, "trust the new CA: c");
     let mut c = dirs[2].start();
     a.wait_until("the files have both CAs", || dirs[..3].iter().all(|dir| stored_certificates(dir) == 2));
