@@ -67,6 +67,11 @@ impl Membership {
                 return Err(conflict("the CA is already being rotated").hint(SEE_STATUS));
             }
             (RotationAction::SwitchCa { force }, Some(CaRotation::Prepared { certificate, key, step })) => {
+                // No node could get the certificate that the next phase waits for, and that phase cannot be cancelled.
+                if key.is_withheld() {
+                    return Err(conflict("the key of the new CA was lost with its master key")
+                        .hint("run `ashlar cluster ca cancel`, and prepare another"));
+                }
                 self.check_confirmed(step, "trust the new CA")?;
                 if !force && !unaware.is_empty() {
                     let cause = format!("these remotes do not trust the new CA yet: {}", list_names(unaware));
@@ -219,6 +224,7 @@ mod tests {
         assert_eq!((step(&mut cancelled, N1, CancelCa), trusted(&cancelled)), (Ok(true), vec!["cluster"]));
         let digest = RemoteTrust::digest(state.cluster().unwrap().ca_certificates());
         assert!(change_remote(&mut state, RemoteChange::ConfirmAuthorities(digest)));
+        assert!(step(&mut state.without_plain_secrets(), N1, switch()).unwrap_err().contains("was lost"));
         assert_eq!(step(&mut state, N1, switch()), Ok(true));
         assert_eq!(trusted(&state), ["next", "cluster"]);
         assert!(state.membership().join_tokens().is_empty() && step(&mut state, N1, CancelCa).is_err());
