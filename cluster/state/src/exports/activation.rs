@@ -253,14 +253,15 @@ impl<'a> Activation<'a> {
         ))
     }
 
-    /// Returns a way in which `target` admits more than the original.
+    /// Returns a way in which `target` admits more than the original, or would refuse the writes of its hosts.
     fn excess(&self, target: &Target, wanted: &TargetCopy, copy: &ExportCopy) -> Option<String> {
         use TlsPolicy::{Off, Optional, Required};
         if matches!((target.tls, wanted.tls), (Off | Optional, Required) | (Off, Optional)) {
             return Some("its TLS policy is weaker than that of the original".to_owned());
         }
-        if wanted.read_only && !target.read_only {
-            return Some("it accepts writes, unlike the original".to_owned());
+        if wanted.read_only != target.read_only {
+            let verb = if target.read_only { "refuses" } else { "accepts" };
+            return Some(format!("it {verb} writes, unlike the original"));
         }
         if wanted.any_host {
             return None;

@@ -261,6 +261,23 @@ fn remote_cannot_widen_a_copy_in_use_or_reach_other_groups() {
 }
 
 #[test]
+fn copy_is_read_only_exactly_if_the_original_is() {
+    for (read_only, cause) in [(true, "refuses writes"), (false, "accepts writes")] {
+        let (east, mut west) = Site::pair(true);
+        for (group, read_only) in [("a", read_only), ("b", !read_only)] {
+            let mut description = east.describe(group);
+            for copy in description.exports.iter_mut().flatten() {
+                copy.targets.get_mut(&name("t")).unwrap().read_only = read_only;
+            }
+            west.receive(group, description);
+        }
+        assert_eq!(west.promote("a"), "");
+        assert!(west.promote("b").contains(cause), "{cause}");
+        assert_eq!((west.target().read_only, west.exported().as_str()), (read_only, "3:a h"));
+    }
+}
+
+#[test]
 fn activation_needs_consent_for_the_names_of_a_project() {
     let (mut east, mut west) = Site::pair(true);
     let project = ProjectName::parse("acme").unwrap();
