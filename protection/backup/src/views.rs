@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_api::{BackupGroupView, RepositoryList, RepositoryView, SelectorScheduleView};
-use ashlar_state::{BackupLocation, BackupRepository, Group, Name, Operation, OperationState, State};
+use ashlar_state::{
+    BackupLocation, BackupRepository, BackupTask, Group, Name, Operation, OperationState, State,
+};
 
 use crate::now_ms;
 
@@ -119,7 +121,7 @@ pub fn warnings(state: &State) -> Vec<String> {
             }
         }
     }
-    let mut seen = BTreeSet::new();
+    let (mut seen, mut restored) = (BTreeSet::new(), BTreeSet::new());
     for operation in state.operations().values().rev() {
         let Some(job) = operation.kind.backup() else { continue };
         // The errors of backups are reported above, and so is the damage that a verification has found.
@@ -133,7 +135,14 @@ pub fn warnings(state: &State) -> Vec<String> {
                 && !operation.is_running()
                 && problems.is_some_and(|it| it.damaged_backups > 0)
         };
-        let is_problem = operation.state() == OperationState::Partial
+        // A loss ends with its group. A later restore to the same name proves that too.
+        let has_group = match &job.task {
+            BackupTask::Restore { to, .. } => {
+                restored.insert(to) && state.visible_volumes_of(to).next().is_some()
+            }
+            _ => false,
+        };
+        let is_problem = (operation.state() == OperationState::Partial && has_group)
             || (operation.failure().is_some() && job.task.source().is_none() && !is_damage());
         let description = operation.kind.describe();
         if seen.insert(description.clone())

@@ -189,6 +189,10 @@ fn damage_marks_all_its_backups_and_can_be_skipped() {
     assert_eq!((job.state, range.offset_bytes, range.length_bytes), (OperationState::Partial, 0, 4 << 20));
     data[..4 << 20].fill(0);
     assert!(export(&node, &dir, "holes/a") == data && has_warning(&node, "DATA WAS LOST"));
+    run(&node, "group delete holes --yes");
+    assert!(!has_warning(&node, "DATA WAS LOST"));
+    run(&node, "backup restore vm@three --to holes");
+    assert!(!has_warning(&node, "DATA WAS LOST"));
     let image = dir.path("image");
     offline(
         &format!("backup restore vm@one --repository {location} --skip-damaged --image {}", image.display()),
