@@ -28,6 +28,9 @@ pub(crate) trait Source {
     /// Returns true if the changes since `origin` are known.
     fn has_base(&self, origin: &Origin) -> bool;
 
+    /// Returns true if snapshot `base` still contains `volume`.
+    fn is_in_base(&self, volume: Uuid, base: u64) -> bool;
+
     /// Returns extents from `offset_bytes` on that may differ from snapshot `base`, or from zeros for `None`.
     fn changes(&self, volume: Uuid, base: Option<u64>, offset_bytes: u64)
     -> LocalBoxFuture<'_, Result<Page>>;
@@ -225,6 +228,8 @@ struct Upload<'a> {
 impl Upload<'_> {
     /// Visits the regions that have changes or an index in `parent`, and returns their new indexes.
     async fn volume(&self, volume: &Volume, parent: Option<&Manifest>) -> Result<BTreeMap<u64, Reference>> {
+        // A deleted volume leaves its snapshots, and a mirror may then create it again with the same UUID.
+        let parent = parent.filter(|it| self.source.is_in_base(volume.id, it.summary.origin.snapshot));
         let old = parent.and_then(|parent| parent.volumes.iter().find(|old| old.id == volume.id));
         // The indexes of a larger volume have blocks beyond the end.
         let old = old.filter(|old| old.size_bytes <= volume.size_bytes);

@@ -126,6 +126,12 @@ impl Source for SnapshotSource<'_> {
             && base.is_some_and(|it| it.created_ms == origin.created_ms)
     }
 
+    fn is_in_base(&self, volume: Uuid, base: u64) -> bool {
+        let state = self.control.state();
+        let base = state.group_by_id(self.group).and_then(|(_, group)| group.snapshots.get(&base));
+        base.is_some_and(|it| it.volumes.contains_key(&VolumeId(volume)))
+    }
+
     fn changes(
         &self,
         volume: Uuid,

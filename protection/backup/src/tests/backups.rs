@@ -182,6 +182,42 @@ async fn bandwidth_limits_uploads_and_downloads() {
     assert_eq!(began.elapsed().as_secs(), 20);
 }
 
+/// A snapshot whose volume has left the earlier ones.
+struct Recreated(Snapshot);
+
+impl Source for Recreated {
+    fn has_base(&self, origin: &Origin) -> bool {
+        self.0.has_base(origin)
+    }
+
+    fn is_in_base(&self, _: Uuid, _: u64) -> bool {
+        false
+    }
+
+    fn changes(
+        &self,
+        volume: Uuid,
+        base: Option<u64>,
+        offset_bytes: u64,
+    ) -> LocalBoxFuture<'_, Result<Page>> {
+        assert_eq!(base, None, "the base lacks the volume");
+        self.0.changes(volume, base, offset_bytes)
+    }
+
+    fn read(&self, volume: Uuid, extents: Vec<Extent>) -> LocalBoxFuture<'_, Result<Vec<u8>>> {
+        self.0.read(volume, extents)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn volume_that_has_left_the_base_is_backed_up_in_full() {
+    let first = Snapshot::filled(24, 8);
+    let (fixture, source) = (Fixture::with(&[&first]).await, Recreated(first.written([1])));
+    fixture.repository.back_up(source.0.manifest(), &source, &Progress::default()).await.unwrap();
+    assert_eq!(source.0.read_bytes.get(), source.0.data.len());
+    fixture.restore(&source.0).await.unwrap();
+}
+
 /// `format1.json` has the objects of a repository that a node wrote. It must never be regenerated.
 #[tokio::test(start_paused = true)]
 async fn repository_of_format_1_stays_readable() {

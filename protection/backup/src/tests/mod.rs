@@ -110,6 +110,10 @@ impl Source for Snapshot {
         origin.snapshot < self.id
     }
 
+    fn is_in_base(&self, _: Uuid, _: u64) -> bool {
+        true
+    }
+
     fn changes(&self, _: Uuid, base: Option<u64>, offset_bytes: u64) -> LocalBoxFuture<'_, Result<Page>> {
         // Pages may be empty, and neither they nor their extents align with regions.
         let (first, size_bytes) = (offset_bytes / BLOCK, self.data.len() as u64);
