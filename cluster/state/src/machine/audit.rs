@@ -11,6 +11,7 @@ use crate::error::list_names;
 use crate::{
     Action, BackupAction, BackupTask, Change, Event, Group, KeyAction, LogEntry, MirrorAction, MirrorChange,
     Name, NodeId, Operation, OperationState, Proposal, RotationAction, ScheduleAction, Severity,
+    TemporariesStep,
 };
 
 /// Returns the value of [`LogEntry::is_destructive`] for `action`.
@@ -20,6 +21,7 @@ fn is_destructive(action: &Action) -> bool {
         Action::DeleteVolume { .. }
             | Action::DeleteGroup { .. }
             | Action::DeleteSnapshot { .. }
+            | Action::Temporaries { step: TemporariesStep::End { .. }, .. }
             | Action::RestoreSnapshot { .. }
             | Action::ResizeVolume { allow_shrink: true, .. }
             | Action::RenameVolume { .. }
@@ -321,5 +323,12 @@ mod tests {
         );
         assert_eq!(kinds(&state), ["device_failed", "failover", "node_down"]);
         assert!(state.event_log().before(u64::MAX).all(|(_, entry)| entry.time_ms == Some(TIME_MS)));
+    }
+
+    #[test]
+    fn ending_temporaries_is_destructive_because_it_deletes_any_snapshot_of_that_name() {
+        let action = |step| Action::Temporaries { group: name("vm"), tag: name("monday"), step };
+        assert!(is_destructive(&action(TemporariesStep::End { keep_volume: true })));
+        assert!(!is_destructive(&action(TemporariesStep::Begin { lifetime_seconds: 1 })));
     }
 }
