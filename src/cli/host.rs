@@ -325,7 +325,7 @@ fn list_table(list: &HostList) -> String {
 }
 
 fn show_table(host: &HostView) -> String {
-    fields(vec![
+    let mut rows = vec![
         ("Name", host.name.clone()),
         ("NQN", or_dash(host.nqn.clone().unwrap_or_default())),
         ("IQN", or_dash(host.iqn.clone().unwrap_or_default())),
@@ -339,5 +339,7 @@ fn show_table(host: &HostView) -> String {
         ("Sessions", host.sessions.to_string()),
         ("Added", time_ago(host.created_ms)),
         ("UUID", host.id.to_string()),
-    ])
+    ];
+    rows.extend(host.copied_from.clone().map(|remote| ("Copied from", remote)));
+    fields(rows)
 }

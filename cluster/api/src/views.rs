@@ -509,6 +509,9 @@ pub struct HostView {
     /// Whether previous NVMe keys are still accepted.
     #[serde(default)]
     pub rotating: bool,
+    /// The remote from whose definition a failover has created it; absent for a host of this cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copied_from: Option<String>,
     /// Weaknesses of its credentials, one sentence each.
     #[serde(default)]
     pub warnings: Vec<String>,

@@ -192,6 +192,7 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
         }),
         tls: host.tls.is_some(),
         rotating: host.is_rotating(),
+        copied_from: host.provenance.as_ref().map(|it| it.remote.to_string()),
         warnings: state.exports().host_warnings(host),
     }
 }

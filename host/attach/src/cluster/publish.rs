@@ -164,9 +164,15 @@ impl Cluster {
 
 /// Adds `host` under `name`, unless it is there.
 pub(super) fn register(client: &Client, host: &HostId, name: &str) -> Result<()> {
-    let is_registered = || {
-        let known = unless(ErrorKind::NotFound, client.host(name));
-        known.map(|known| known.is_some_and(|it| it.nqn == Some(host.nqn())))
+    let is_registered = || -> Result<bool> {
+        let Some(known) = unless(ErrorKind::NotFound, client.host(name))? else { return Ok(false) };
+        // The remote has chosen its credentials, and must not gain access to this cluster's volumes with them.
+        if let Some(remote) = known.copied_from {
+            let cause = format!("a failover has copied a host of that name from remote {remote}");
+            return Err(Error::new(ErrorKind::Conflict, format!("register host {host}"), cause)
+                .hint("delete that host, or choose another --host-id"));
+        }
+        Ok(known.nqn == Some(host.nqn()))
     };
     let request = CreateHostRequest {
         name: name.to_owned(),

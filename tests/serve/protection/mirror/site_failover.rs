@@ -155,6 +155,23 @@ fn site_fails_over_back_and_over_again_without_copied_secrets() {
 }
 
 #[test]
+fn a_driver_adopts_no_host_that_a_remote_has_defined() {
+    let (a, b) = Site::standby();
+    let worker = crate::attach::id("worker");
+    a.open_shop(1);
+    a.run(&format!("host add worker --nqn {}", worker.nqn()));
+    a.run("target allow shop worker");
+    a.run("mirror enable g1 --to b --interval 1h");
+    a.run("mirror sync g1");
+    a.run("mirror failover g1 --detach -y");
+    b.run("mirror promote g1 -y");
+    assert!(b.run("host show worker").contains("Copied from"));
+    let driver = ashlar_attach::Cluster::new(b.node().client.clone());
+    let error = driver.enroll_remote(&worker, &ashlar_attach::HostKeys::default()).unwrap_err();
+    assert!(error.to_string().contains("from remote a"), "{error}");
+}
+
+#[test]
 fn labels_select_groups_volumes_and_schedules() {
     let site = Site::new();
     site.run("volume create db/data --size 1MiB --label app=db --label kubernetes.io/namespace=shop");
