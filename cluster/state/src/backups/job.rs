@@ -137,6 +137,11 @@ impl Backups {
                 (series.failure, series.failed_on_schedule) =
                     (report.message.clone(), job.task.is_scheduled());
             }
+            // It may have been stored nevertheless. If the period stayed due, cancellations could fill the retention
+            // of a slow schedule at the rate of a fast one.
+            OperationState::Cancelled if job.task.is_scheduled() => {
+                series.last_covered_ms = Some(operation.started_ms);
+            }
             _ => {}
         });
     }

@@ -144,6 +144,8 @@ fn backup_belongs_to_the_matching_schedules_that_are_due() {
     assert_eq!(run("db", 24, true, OperationState::Failed), both);
     assert_eq!(run("db", 25, true, done), both, "the day still lacks its backup");
     assert_eq!([25, 26, 200].map(|hour| run("db", hour, false, done).is_some()), [true, false, true]);
+    assert_eq!(run("db", 240, true, OperationState::Cancelled), both);
+    assert_eq!(run("db", 241, true, done), Some([hourly].into()), "a cancellation skips the period");
 }
 
 #[test]
