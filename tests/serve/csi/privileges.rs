@@ -121,3 +121,15 @@ async fn confined_tokens_suffice_and_reach_nothing_else() {
     csi.delete_snapshot(&snapshot).await.unwrap();
     assert_eq!(fixture.counts(), [1, 0, 0]);
 }
+
+#[tokio::test]
+async fn capacity_ends_at_the_quota_of_the_project() {
+    let fixture = Fixture::in_project(Some("acme"));
+    let csi = fixture.driver("a");
+    fixture.run("volume create acme.data --size 16MiB");
+    for (quota, available_bytes) in [("1GiB", 1008 * MIB), ("8MiB", 0)] {
+        fixture.run(&format!("project set acme --quota {quota}"));
+        let capacity = reply(csi.controller().get_capacity(GetCapacityRequest::default()).await).unwrap();
+        assert_eq!(capacity.available_capacity, available_bytes, "{quota}");
+    }
+}

@@ -196,7 +196,7 @@ impl Controller {
         })
     }
 
-    /// Estimates how much data fits into the pool with the requested redundancy.
+    /// Estimates how much data fits into the pool with the requested redundancy, and into the project's quota.
     pub(crate) fn get_capacity(&self, request: GetCapacityRequest) -> Result<GetCapacityResponse> {
         let options = volume_options(&request.parameters)?;
         // Kubernetes sends a capability with the access mode UNKNOWN.
@@ -241,7 +241,19 @@ impl Controller {
                 usable_bytes(&free_bytes, data, width)
             }
         };
-        Ok(GetCapacityResponse { available_capacity: signed(available_bytes) })
+        Ok(GetCapacityResponse { available_capacity: signed(available_bytes.min(self.quota_left_bytes()?)) })
+    }
+
+    /// Returns the size of the largest new volume that the quota of the token's project admits.
+    fn quota_left_bytes(&self) -> Result<u64> {
+        let prefix = self.cluster.qualify("")?;
+        let Some(name) = prefix.strip_suffix('.') else { return Ok(u64::MAX) };
+        let project = self.cluster.call(|client| client.project(name))?;
+        Ok(match project.quota_bytes {
+            None => u64::MAX,
+            Some(quota_bytes) if project.stored_bytes > quota_bytes => 0,
+            Some(quota_bytes) => quota_bytes.saturating_sub(project.provisioned_bytes),
+        })
     }
 
     fn describe(&self, volume: &VolumeView) -> Volume {
