@@ -124,8 +124,14 @@ impl NodeId {
     /// Returns the identity under which the machine uses volumes.
     pub fn host(&self) -> HostId {
         // A dot would put the host into a project.
-        let text = format!("{:.30}-{}", self.machine.replace('.', "-"), hash(&self.to_string()).simple());
+        let (readable, unique) = (self.machine.replace('.', "-"), hash(&self.to_string()).simple());
+        let text = format!("{readable:.30}{}{unique}", self.machine_tag());
         text.parse().expect("it is neither empty nor too long")
+    }
+
+    /// Returns the part of its host's name that only the machine's name determines, whatever the seed.
+    pub(crate) fn machine_tag(&self) -> String {
+        format!("-{:016x}-", hash(&self.machine).as_u64_pair().1)
     }
 
     /// Returns the name that a storage node on the same machine has by default.

@@ -25,7 +25,7 @@ use uuid::Uuid;
 use super::{Cluster, find_volume, is_local};
 use crate::error::unless;
 use crate::names::{Claim, qualified};
-use crate::{Access, Connection, Error, ErrorKind, Host, HostId, Result, Transport};
+use crate::{Access, Connection, Error, ErrorKind, Host, HostId, NodeId, Result, Transport};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time after which another host's unfinished publication counts as abandoned.
@@ -123,11 +123,23 @@ impl Cluster {
 
     /// Fences `host`, or all hosts, off a volume that may have been renamed or deleted.
     pub fn unpublish_by_id(&self, volume_id: Uuid, host: Option<&HostId>) -> Result<()> {
+        self.unpublish_where(volume_id, |user| host.is_none_or(|host| user.is_host(host.key())))
+    }
+
+    /// Fences a machine off a volume, also under the IDs that it had with other seeds. Kubernetes detaches the volumes
+    /// of a reinstalled machine with its new ID.
+    pub fn unpublish_machine(&self, volume_id: Uuid, node: &NodeId) -> Result<()> {
+        let (key, tag) = (node.host().key(), node.machine_tag());
+        self.unpublish_where(volume_id, |user| {
+            user.is_host(key) || user.target.hosts.iter().any(|host| host.contains(&tag))
+        })
+    }
+
+    fn unpublish_where(&self, volume_id: Uuid, is_selected: impl Fn(&User) -> bool) -> Result<()> {
         self.on_one_node(|client| {
             let users = users(client, volume_id)?;
-            let is_selected =
-                |user: &&User| host.map_or(user.claim.is_some(), |host| user.is_host(host.key()));
-            users.iter().filter(is_selected).try_for_each(|user| delete_target(client, &user.target.name))
+            let mut selected = users.iter().filter(|user| user.claim.is_some() && is_selected(user));
+            selected.try_for_each(|user| delete_target(client, &user.target.name))
         })
     }
 

@@ -123,7 +123,7 @@ impl Controller {
                 self.cluster.unpublish_by_id(id, None)?;
             } else if let Ok(node) = request.node_id.parse::<NodeId>() {
                 // The publication is this driver's, even if the volume no longer is.
-                self.cluster.unpublish_by_id(id, Some(&node.host()))?;
+                self.cluster.unpublish_machine(id, &node)?;
             }
             tracing::info!(volume = %id, node = request.node_id, "volume unpublished");
         }
