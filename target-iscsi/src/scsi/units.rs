@@ -298,6 +298,16 @@ impl<V: Volume> Units<V> {
                 return Err(Sense::new(Key::DataProtect, Asc::SOFTWARE_PROTECTED).into());
             }
         }
+        // Reservations and the SWP bit belong to the volume, so they would stop the writers of other targets.
+        if info.read_only
+            && matches!(
+                entry.code,
+                Code::PersistentReserveOut | Code::Reserve | Code::ModeSelect6 | Code::ModeSelect10
+            )
+            && !unit.volume.info().read_only
+        {
+            return Err(Sense::new(Key::DataProtect, Asc::WRITE_PROTECTED).into());
+        }
         Ok(())
     }
 }

@@ -185,7 +185,8 @@ impl<V: Volume> IoQueue<V> {
         self.addressed[usize::from(slot.0)] = info.as_ref().ok().map(|info| info.id);
         let direction = info.and_then(|info| {
             let direction = transfer(&sqe, &info, self.max_transfer_bytes)?;
-            let is_protected = info.read_only && command::is_write(sqe.opcode);
+            let is_protected =
+                info.read_only && (command::is_write(sqe.opcode) || self.affects_writers(&sqe));
             if is_protected { Err(Status::WRITE_PROTECTED) } else { Ok(direction) }
         });
         let admission = match direction {
@@ -202,6 +203,12 @@ impl<V: Volume> IoQueue<V> {
             Admission::Waiting => {}
             Admission::Rejected(status) => self.fail(slot, status, link),
         }
+    }
+
+    /// Returns true if the command changes the reservations of a volume that other subsystems can write.
+    fn affects_writers(&self, sqe: &Sqe) -> bool {
+        matches!(sqe.opcode, io::RESERVATION_REGISTER | io::RESERVATION_ACQUIRE | io::RESERVATION_RELEASE)
+            && self.namespaces.with(sqe.nsid.get(), |export| !export.volume.info().read_only).unwrap_or(false)
     }
 
     /// Returns true if a read may start. Read data occupies the reactor's shared buffers until the host has

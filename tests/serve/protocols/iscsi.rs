@@ -1,7 +1,8 @@
 //! iSCSI from the initiator's side: served volumes, access control, and the handling of secrets.
 
 use ashlar_api::{
-    ApiErrorKind, ChapMode, ChapRequest, CreateHostRequest, UpdateTargetRequest, UpdateVolumeRequest,
+    ApiErrorKind, AttachVolumeRequest, ChapMode, ChapRequest, CreateHostRequest, CreateTargetRequest,
+    UpdateTargetRequest, UpdateVolumeRequest,
 };
 use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::{admin, io as opcode};
@@ -444,4 +445,35 @@ fn nvme_host_can_log_in_once_it_has_an_iqn() {
     let (code, output) = node.cli(&["host", "set", "both", "--iqn", UNKNOWN_INITIATOR]);
     assert!(code == 0 && output.contains(UNKNOWN_INITIATOR), "{output}");
     login(&node, UNKNOWN_INITIATOR, "vm").unwrap();
+}
+
+#[test]
+fn hosts_of_a_read_only_target_can_neither_write_nor_stop_the_writers() {
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
+    let request =
+        CreateTargetRequest { name: "ro".into(), read_only: true, ..CreateTargetRequest::default() };
+    node.client.create_target(&request).unwrap();
+    node.client.attach_volume("ro", &AttachVolumeRequest { volume: "db".into(), nsid: None }).unwrap();
+    for host in ["win1", "host"] {
+        node.client.allow_host("ro", host).unwrap();
+    }
+
+    let mut initiator = login(&node, WIN1, "ro").unwrap();
+    initiator.clear_attention(1);
+    let list = [0, 0x11, 0].map(u64::to_be_bytes).concat();
+    // WRITE, REGISTER, RESERVE (6) and MODE SELECT (6).
+    let responses = [
+        initiator.write(1, 0, &[1; 512]),
+        initiator.command(1, &[0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0),
+        initiator.command(1, &[0x16, 0, 0, 0, 0, 0], &[], 0),
+        initiator.command(1, &[0x15, 0x10, 0, 0, 0, 0], &[], 0),
+    ];
+    assert_eq!(responses.map(|it| it.sense), [Some((7, 0x2700)); 4]);
+
+    let (mut reader, mut register) = (node.connect("ro"), io::flush(1));
+    register.opcode = opcode::RESERVATION_REGISTER;
+    assert_eq!(reader.call(register, Data::ToController(16), &list[..16]).0, Status::WRITE_PROTECTED);
+    assert_eq!(node.connect("vm").write(1, 0, &[2; 512]), Status::SUCCESS);
+    assert_eq!(initiator.read(1, 0), [2; 512]);
 }
