@@ -382,6 +382,7 @@ fn no_output_contains_a_secret() {
     let mut subject = Subject { node, dir, audit, s3_secret, unexpected: Vec::new() };
     subject.cli("debug check db", true);
     subject.cli("snapshot create db@first", true);
+    subject.cli("project create db", true);
     subject.use_api_tokens();
     subject.use_chap();
     subject.use_backup_secrets();
