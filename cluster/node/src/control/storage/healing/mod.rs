@@ -138,8 +138,8 @@ impl<P: Platform> ReplicaMonitor<P> {
         let is_served = |group: &Group| self.lanes.served_epoch(group.id) == Some(group.epoch);
         let served = state.log_groups().filter(|(_, group)| is_served(group));
         let mut served: Vec<_> = served.map(|(name, _)| name.clone()).collect();
-        // The reactors of a single node without replicas stay asleep.
-        let is_needed = state.nodes().len() > 1
+        // The reactors of a single node without replicas or projects stay asleep.
+        let is_needed = usage::is_needed(&state)
             || state.log_groups().any(|(_, group)| group.policy.replicas > 1 || group.is_moving());
         let lanes = if is_needed { self.dispatcher.replication().await? } else { BTreeMap::new() };
         served.retain(|name| is_served(&state.groups()[name]));

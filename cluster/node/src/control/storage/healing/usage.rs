@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Clock, Instant};
-use ashlar_state::{Action, Group, GroupUsage, HolderRole, NodeId, USAGE_REPORTS_MAX, UsageReport};
+use ashlar_state::{Action, Group, GroupUsage, HolderRole, NodeId, State, USAGE_REPORTS_MAX, UsageReport};
 
 use super::{Singleton, Survey};
 use crate::control::storage::dispatch::Dispatcher;
@@ -19,6 +19,11 @@ use crate::platform::Platform;
 
 /// The shortest time between two reports that change only byte counts.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns true if the planner or the quotas of projects read the reports.
+pub(super) fn is_needed(state: &State) -> bool {
+    state.nodes().len() > 1 || !state.tenancy().projects().is_empty()
+}
 
 /// Commits the significant changes in batches.
 #[derive(Default)]
@@ -41,9 +46,7 @@ impl UsageReporter {
         let state = &survey.state;
         let committed = state.membership().reported_capacity(state.local_node());
         let has_storage = committed.is_some() || ownership::devices(state).next().is_some();
-        // The planner and the quotas need the reports.
-        let is_needed = state.nodes().len() > 1 || !state.tenancy().projects().is_empty();
-        if self.task.is_running() || !is_needed || !has_storage {
+        if self.task.is_running() || !is_needed(state) || !has_storage {
             return Ok(());
         }
         let capacity_bytes = dispatcher.on_pool(async |pool| pool.usable_bytes()).await?;
