@@ -73,6 +73,11 @@ impl<'a> Episode<'a> {
         self.faults.iter().for_each(|fault| fault.end(bed));
     }
 
+    /// Returns how long the faults can outlast the episode.
+    pub fn aftermath_max(&self) -> Duration {
+        self.faults.iter().map(|fault| fault.aftermath_max()).max().unwrap_or_default()
+    }
+
     /// Fails the run if one of the `served` hosts waits too long. Never returns.
     async fn check_waits(&self, served: &[&Observer<'_>]) {
         loop {

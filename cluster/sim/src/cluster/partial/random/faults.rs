@@ -202,6 +202,15 @@ impl Fault {
         std::future::pending().await
     }
 
+    /// Returns how long the fault can outlast [`Self::end`]. The operations that a slow disk has accepted keep their
+    /// latency, which is at most 16x the mean.
+    pub fn aftermath_max(self) -> Duration {
+        match self {
+            Self::Device { latency: Some(latency_mean), .. } => 16 * latency_mean,
+            _ => Duration::ZERO,
+        }
+    }
+
     /// Ends the fault. No node is restarted, unless it has crashed.
     pub fn end(self, bed: &Testbed) {
         let control = &bed.control;

@@ -117,11 +117,17 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
         let (observers, filler) = bed.in_time("setting up", Box::pin(set_up(&bed, &plan, &mut tenant))).await;
         let is_over = Cell::new(false);
         let script = async {
-            for kind in plan.episodes {
-                settle(&bed, &observers).await;
-                Box::pin(Episode::new(&bed, &observers, kind).run()).await;
-            }
             settle(&bed, &observers).await;
+            for kind in plan.episodes {
+                let episode = Episode::new(&bed, &observers, kind);
+                Box::pin(episode.run()).await;
+                settle(&bed, &observers).await;
+                // The oracle and the final loss assume that no earlier fault remains.
+                if !episode.aftermath_max().is_zero() {
+                    bed.sleep(episode.aftermath_max()).await;
+                    await_repair(&bed).await;
+                }
+            }
             Box::pin(lose_after_pause(&bed, &observers)).await;
             is_over.set(true);
         };
