@@ -1,4 +1,4 @@
-//! What the walk knows about each operation of the API. It fails for one that is not here.
+//! The test cases for each API operation. The route walk fails for an unlisted operation.
 
 /// The operations that need no token on loopback.
 pub const OPEN: &[&str] = &["GET /healthz", "GET /readyz", "GET /metrics"];

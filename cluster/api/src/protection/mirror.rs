@@ -281,7 +281,7 @@ pub struct MirrorExportsView {
     pub detached_from: Vec<String>,
     /// Why the inactive targets are outdated or missing.
     pub failure: Option<String>,
-    /// What the last promotion could not activate. Repeating it tries again.
+    /// The activation failures of the last promotion. The next one retries.
     pub conflicts: Vec<String>,
     /// How the result of the last promotion differs from the other side.
     pub notes: Vec<String>,

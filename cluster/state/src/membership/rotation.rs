@@ -249,7 +249,7 @@ mod tests {
         let mut state = cluster_of(3);
         let (old, new) = (new_node(N2).public_key, PublicKey([9; 32]));
         let valid = |state: &State| [old, new].map(|key| state.membership().is_key_of(N2, key));
-        assert_eq!(step(&mut state, N2, AnnounceKey(new)), Ok(false), "nobody has asked for it");
+        assert_eq!(step(&mut state, N2, AnnounceKey(new)), Ok(false), "no rotation is pending");
         assert_eq!(step(&mut state, N1, RequestKey(N2)), Ok(true));
         for (node, outdated) in [
             (N1, RequestKey(N2)),

@@ -1,4 +1,4 @@
-//! What a token that is confined to a project may change, and which names must be hidden from it.
+//! The changes that a confined token may make, and the names that must be hidden from it.
 //!
 //! The API refuses foreign names before its handlers run. The rules here apply again to each action that a handler
 //! submits, so that a mistake in the policy of a route cannot change a foreign object.

@@ -14,7 +14,7 @@ use crate::{
     VolumeId,
 };
 
-/// What a set of actions can add at most.
+/// An upper bound on the usage that a set of actions adds.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Growth {
     bytes: u128,

@@ -72,7 +72,7 @@ const PLAIN_FIELDS: &[&str] = &[
     "type",
 ];
 
-/// What a confined token may do with a route, if its role suffices.
+/// The access of a confined token to a route, if its role suffices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Confined {
     /// Nothing.

@@ -103,7 +103,7 @@ impl ExportCopy {
     }
 }
 
-/// What a primary tells its replica about the group, apart from its volumes.
+/// The group metadata that a primary sends to its replica, without volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupDescription {
@@ -146,7 +146,7 @@ pub struct MirrorExports {
     pub detached: Vec<Attachment>,
     /// Whether an operator has requested an activation at the end of the promotion in progress.
     pub is_activation_due: bool,
-    /// What the last activation could not do. Another one tries that again.
+    /// The failed steps of the last activation. The next one retries them.
     pub conflicts: Vec<String>,
     /// How the result of the last activation differs from the original.
     pub notes: Vec<String>,

@@ -99,7 +99,7 @@ fn is_address(text: &str) -> bool {
         && (is_name || text.parse::<core::net::SocketAddr>().is_ok())
 }
 
-/// What a remote may store in this cluster. Unlike a [`Remote`], no part of it comes from the other cluster.
+/// The storage limits of a remote. Unlike a [`Remote`], no part of them comes from the other cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoteLimits {

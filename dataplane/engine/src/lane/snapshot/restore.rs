@@ -14,7 +14,7 @@ use crate::lane::state::VolumeNumber;
 /// Maximum number of reclamation batches for which a restore waits because they may release a later snapshot.
 const RELEASE_ROUNDS_MAX: usize = 4;
 
-/// What a restore changes. A snapshot's number stands for all its volumes.
+/// The scope of a restore. A snapshot's number alone selects all its volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestorePoint {
     /// The snapshot.
