@@ -42,8 +42,8 @@ impl Repository {
         let store = blocking(move || Store::connect(&owned, false)).await??;
         let repository = Self::in_store(store, location.plain_key()?, false).await?;
         if id.is_some_and(|id| id != repository.id) {
-            let cause = format!("{} now holds another repository; remove it and add it again", location.url);
-            return Err(Error::Refused(ApiErrorKind::Conflict, cause));
+            let cause = "the repository's URL now holds another repository; remove it and add it again";
+            return Err(Error::Refused(ApiErrorKind::Conflict, cause.into()));
         }
         Ok(repository)
     }

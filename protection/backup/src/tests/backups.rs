@@ -242,3 +242,15 @@ fn error_of_a_server_is_reduced_to_its_code_and_message() {
     let error = Error::from(object_store::Error::Generic { store: "S3", source: reply.into() });
     assert_eq!(error.to_string(), "a request to the store failed: NoSuchBucket: not here");
 }
+
+#[tokio::test]
+async fn errors_of_opening_do_not_reveal_the_url() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("file://{}/hidden", directory.path().display());
+    let location = ashlar_state::BackupLocation { url, ..Default::default() };
+    let missing = Repository::open(&location, None).await.map(drop).unwrap_err().to_string();
+    assert!(missing.contains("cannot open") && !missing.contains("hidden"), "{missing}");
+    Repository::open_or_create(&location, true).await.unwrap();
+    let replaced = Repository::open(&location, Some(Uuid::nil())).await.map(drop).unwrap_err().to_string();
+    assert!(replaced.contains("another repository") && !replaced.contains("hidden"), "{replaced}");
+}
