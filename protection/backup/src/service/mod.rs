@@ -2,7 +2,7 @@
 
 mod job;
 pub(crate) mod policy;
-mod volumes;
+pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

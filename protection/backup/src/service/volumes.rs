@@ -39,6 +39,16 @@ fn find_group(state: &State, id: GroupId) -> Result<(&Name, &Group)> {
     state.group_by_id(id).ok_or_else(|| deleted("group"))
 }
 
+/// Looks up a volume of a snapshot. A deleted one leaves the snapshot before the next attempt, but a lost one stays.
+pub(crate) fn readable_volume(state: &State, id: VolumeId) -> Result<&ashlar_state::Volume> {
+    let volume = state.volumes().get(&id).ok_or_else(|| Error::Unavailable("a volume was deleted".into()))?;
+    if volume.failure.is_some() {
+        let cause = format!("volume {} of the snapshot was lost; delete it, or back up a new snapshot", volume.name);
+        return Err(Error::Refused(ApiErrorKind::Conflict, cause));
+    }
+    Ok(volume)
+}
+
 /// Submits a creation. If that of an earlier attempt has overtaken it, the next attempt finds the object.
 async fn create(control: &ControlHandle, action: Action) -> Result<()> {
     match control.submit(action).await {
@@ -77,8 +87,7 @@ impl<'a> SnapshotSource<'a> {
     pub fn manifest(&self, job: &BackupJob, backup: &SnapshotName) -> Result<Manifest> {
         let (state, mut volumes) = (self.control.state(), Vec::new());
         for (id, size_bytes) in &self.snapshot.volumes {
-            let volume =
-                state.volumes().get(id).ok_or_else(|| Error::Unavailable("a volume was deleted".into()))?;
+            let volume = readable_volume(&state, *id)?;
             volumes.push(Volume {
                 id: id.0,
                 name: moved(&volume.name, &backup.group)?,

@@ -1,14 +1,16 @@
 //! The rules of the control state on which the service relies, and the warnings that follow from them.
 
 use ashlar_state::testing::{
-    N1, N2, device_on, log_volume, name, perform, snapshot_name, storage_cluster_of, submit,
+    N1, N2, device_on, log_volume, name, perform, recover_alone, snapshot_name, storage_cluster_of, submit,
 };
 use ashlar_state::{
     Action, ApiErrorKind, BackupAction, BackupLocation, BackupSchedule, BackupTask, Command, DeviceFinding,
-    NewVolume, NodeId, OperationReport, OperationState, RecoveryAction, Retention, ScheduleId, State,
+    NewVolume, NodeId, OperationReport, OperationState, RecoveryAction, Retention, ScheduleId, State, Unlisted,
 };
 use uuid::Uuid;
 
+use crate::Error;
+use crate::service::volumes::readable_volume;
 use crate::views::warnings;
 
 const END: Action = Action::FinishOperation { operation: 1, failure: None };
@@ -170,4 +172,16 @@ fn removing_the_schedule_of_a_group_makes_no_other_schedule_due() {
     }
     apply(&mut state, own(every(3600))).unwrap();
     assert_eq!(apply(&mut state, create), Ok(()), "a new schedule begins with a backup");
+}
+
+#[test]
+fn lost_volume_fails_a_backup_for_good() {
+    let mut state = storage_cluster_of(1);
+    perform(&mut state, N1, Action::CreateVolume(log_volume("vm/a")));
+    recover_alone(&mut state, N1);
+    let (id, group) = (*state.volumes().keys().next().unwrap(), state.groups()[&name("vm")].id);
+    assert!(readable_volume(&state, id).is_ok());
+    let unlisted = Unlisted { absent_volumes: [id].into(), ..Unlisted::default() };
+    submit(&mut state, N1, Action::Recovery(RecoveryAction::ConfirmGroup { group, unlisted })).unwrap();
+    assert!(matches!(readable_volume(&state, id), Err(Error::Refused(ApiErrorKind::Conflict, _))));
 }
