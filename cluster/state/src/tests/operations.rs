@@ -231,7 +231,7 @@ fn transfer_follows_its_mirror() {
         perform(&mut state, N1, action.in_import(session));
     }
     let snapshot = state.find_snapshot(&snapshot).unwrap().1.id;
-    let points = vec![RecoveryPoint { name: name("second"), snapshot, time_ms: 0 }];
+    let points = vec![RecoveryPoint { name: name("second"), snapshot, time_ms: 0, volume_count: 1 }];
     record(&mut state, MirrorProgress { points, ..MirrorProgress::default() });
     assert_eq!(
         (newest(&state, "mirror").state(), newest(&state, "mirror").failure()),

@@ -99,7 +99,7 @@ impl Site {
     /// Changes the role as the worker does.
     fn assume(&mut self, group: &str, role: MirrorRole) {
         let snapshot = self.0.groups()[&name(group)].snapshot(&name("p")).unwrap().id;
-        let points = vec![RecoveryPoint { name: name("p"), snapshot, time_ms: 0 }];
+        let points = vec![RecoveryPoint { name: name("p"), snapshot, time_ms: 0, volume_count: 1 }];
         let (epoch, progress) = (self.mirror(group).epoch, MirrorProgress { points, ..Default::default() });
         self.run([on_mirror(group, MirrorChange::Record { epoch, role, progress: Box::new(progress) })]);
     }
@@ -366,4 +366,15 @@ fn master_key_wraps_and_rewraps_the_inactive_secrets() {
     assert!(!is_plain(&west.0));
     west.promote("a");
     assert_eq!(west.secret(&[2]).as_deref(), Some(SECRET));
+}
+
+#[test]
+fn recovery_point_notices_a_deleted_volume() {
+    let (mut site, snapshot) = (Site::new(), snapshot_name("vm@q"));
+    site.run(["vm/data", "vm/log"].map(|volume| Action::CreateVolume(log_volume(volume))));
+    site.run([Action::CreateSnapshot { snapshot: snapshot.clone(), id: None }]);
+    let point = RecoveryPoint::new(site.0.find_snapshot(&snapshot).unwrap().1, 0);
+    assert!(point.has_all_volumes(site.0.find_snapshot(&snapshot).unwrap().1));
+    site.run([Action::DeleteVolume { volume: volume_name("vm/log") }]);
+    assert!(!point.has_all_volumes(site.0.find_snapshot(&snapshot).unwrap().1));
 }

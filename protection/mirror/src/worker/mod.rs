@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ashlar_state::{
     Action, ApiErrorKind, GroupId, Mirror, MirrorChange, MirrorProgress, MirrorRole, Name, Reason,
-    RecoveryPoint, Severity, SnapshotName,
+    RecoveryPoint, Severity, Snapshot, SnapshotName,
 };
 
 use crate::service::{MirrorService, failed_step};
@@ -179,13 +179,13 @@ impl<'a> Worker<'a> {
         self.service.control.submit(action).await.map(drop).map_err(failed_step)
     }
 
-    /// Takes the snapshot `name` unless an earlier attempt has, and returns its number.
-    async fn ensure_snapshot(&self, name: &Name) -> Result<u64, Reason> {
+    /// Takes the snapshot `name` unless an earlier attempt has, and returns it.
+    async fn ensure_snapshot(&self, name: &Name) -> Result<Snapshot, Reason> {
         let snapshot = self.snapshot_name(name);
         if self.service.control.state().find_snapshot(&snapshot).is_err() {
             self.submit(Action::CreateSnapshot { snapshot: snapshot.clone(), id: None }).await?;
         }
-        Ok(self.service.control.state().find_snapshot(&snapshot)?.1.id)
+        Ok(self.service.control.state().find_snapshot(&snapshot)?.1.clone())
     }
 
     /// Deletes the snapshots that were recovery points, or were about to become one.

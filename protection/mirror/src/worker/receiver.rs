@@ -194,7 +194,7 @@ impl Worker<'_> {
         }
         let snapshot = self.ensure_snapshot(&name).await?;
         self.record(|progress| {
-            progress.points = vec![RecoveryPoint { name, snapshot, time_ms }];
+            progress.points = vec![RecoveryPoint::new(&snapshot, time_ms)];
             (progress.is_confirmed, progress.is_dirty, progress.incoming) = (true, false, None);
             progress.last_transfer_bytes = cursor.unwrap_or_default().received_bytes;
             progress.received_bytes = progress.received_bytes.saturating_add(progress.last_transfer_bytes);

@@ -68,7 +68,7 @@ impl Worker<'_> {
         self.record(|progress| {
             // The oldest points are the likeliest to be the base, or to be in transit.
             progress.points.truncate(RECOVERY_POINTS_MAX - 1);
-            progress.points.push(RecoveryPoint { name, snapshot, time_ms });
+            progress.points.push(RecoveryPoint::new(&snapshot, time_ms));
             (progress.is_due, progress.is_final) = (false, is_final);
         })
         .await
@@ -155,7 +155,8 @@ impl MirrorService {
         if volumes.is_empty() || self.has_bug(PlantedBug::IgnoreSplitBrain) {
             return Ok(false);
         }
-        let base = base.and_then(|point| state.catalog().snapshot_of_point(group, point));
+        // A deleted volume also leaves the snapshot, so a comparison of the volumes would miss it.
+        let base = base.and_then(|point| state.catalog().snapshot_of_point(group, point).filter(|it| point.has_all_volumes(it)));
         let Some(from) = base.filter(|base| base.volumes == volumes).map(|base| base.id) else {
             return Ok(true);
         };

@@ -7,7 +7,8 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Compression, ExportChange, Name, OperationProgress, RemoteChange, VolumeId, VolumeName};
+use crate::model::layout::usage::is_default;
+use crate::{Compression, ExportChange, Name, OperationProgress, RemoteChange, Snapshot, VolumeId, VolumeName};
 
 /// Maximum number of mirrored groups in a cluster.
 pub const MIRRORS_MAX: usize = 1024;
@@ -77,6 +78,9 @@ pub struct RecoveryPoint {
     pub snapshot: u64,
     /// When the primary took it, by this cluster's clock, in milliseconds since 1970 UTC.
     pub time_ms: u64,
+    /// The number of volumes that the snapshot had at first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub volume_count: usize,
 }
 
 /// A volume in a recovery point.
@@ -248,6 +252,16 @@ pub struct Mirror {
 impl RecoveryPoint {
     /// The names of recovery points start with this.
     pub const NAME_PREFIX: &str = "mirror-";
+
+    /// Returns the point for the new `snapshot`.
+    pub fn new(snapshot: &Snapshot, time_ms: u64) -> Self {
+        Self { name: snapshot.name.clone(), snapshot: snapshot.id, time_ms, volume_count: snapshot.volumes.len() }
+    }
+
+    /// Returns true if no volume was deleted from the point's `snapshot`. The other side may still have such a volume.
+    pub fn has_all_volumes(&self, snapshot: &Snapshot) -> bool {
+        snapshot.volumes.len() >= self.volume_count
+    }
 }
 
 impl Mirror {
