@@ -21,6 +21,11 @@ use crate::wire::{Request, Response, TOKEN_PREFIX, decode_token, invalid_respons
 
 const TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
+/// Returns the actor of events that `remote` can cause at will, so that a flood of them evicts only its own.
+fn actor_of(remote: &Name) -> Name {
+    Name::parse(&format!("remote-{remote}")).unwrap_or_else(|_| remote.clone())
+}
+
 impl MirrorService {
     /// Creates a token with which one cluster can pair with this one within an hour.
     pub async fn create_pairing_token(
@@ -147,7 +152,7 @@ impl MirrorService {
             self.change_remote(name, change).await.map_err(failed_step)?;
             let message =
                 format!("remote {name} has changed its CA certificates, and now has {}", listed.len());
-            self.control.log_event(Severity::Info, "remote_ca_changed", message).await;
+            self.control.acting_as(actor_of(name)).log_event(Severity::Info, "remote_ca_changed", message).await;
         }
         Ok(to)
     }
@@ -170,5 +175,17 @@ impl MirrorService {
             .submit(Action::Mirror(MirrorAction::Remote { name: name.clone(), change }))
             .await
             .map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_remote_is_an_actor() {
+        assert_eq!(actor_of(&Name::parse("west").unwrap()).as_str(), "remote-west");
+        let longest = Name::parse(&"w".repeat(128)).unwrap();
+        assert_eq!(actor_of(&longest), longest);
     }
 }

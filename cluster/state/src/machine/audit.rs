@@ -9,8 +9,8 @@ use super::State;
 use crate::Severity::{Error, Info, Warning};
 use crate::error::list_names;
 use crate::{
-    Action, BackupAction, BackupTask, Change, Event, Group, KeyAction, LogEntry, MirrorAction, MirrorChange,
-    Name, NodeId, Operation, OperationState, Proposal, RotationAction, ScheduleAction, Severity,
+    Action, BackupAction, BackupTask, Change, Event, ExportChange, Group, KeyAction, LogEntry, MirrorAction, MirrorChange,
+    Name, NodeId, Operation, OperationState, Proposal, RemoteChange, RotationAction, ScheduleAction, Severity,
     TemporariesStep,
 };
 
@@ -38,6 +38,10 @@ fn is_destructive(action: &Action) -> bool {
                 change: MirrorChange::SetRole { may_discard: true, .. } | MirrorChange::Remove { .. },
                 ..
             })
+            | Action::Mirror(
+                MirrorAction::Remote { change: RemoteChange::CreateToken(_) | RemoteChange::Add { .. }, .. }
+                    | MirrorAction::Exports { change: ExportChange::ShareSecrets(true), .. }
+            )
             | Action::MasterKey(KeyAction::Abandon(_))
             | Action::CreateToken(_)
             | Action::CreateJoinToken { .. }
@@ -323,6 +327,17 @@ mod tests {
         );
         assert_eq!(kinds(&state), ["device_failed", "failover", "node_down"]);
         assert!(state.event_log().before(u64::MAX).all(|(_, entry)| entry.time_ms == Some(TIME_MS)));
+    }
+
+    #[test]
+    fn granting_access_to_another_cluster_is_destructive() {
+        let token = PairingToken { hash: SecretHash::of(&[1; 32]), expires_at_ms: 1, replace: false, quota_bytes: None };
+        let change = RemoteChange::CreateToken(token);
+        assert!(is_destructive(&Action::Mirror(MirrorAction::Remote { name: name("west"), change })));
+        for shares in [false, true] {
+            let change = ExportChange::ShareSecrets(shares);
+            assert_eq!(is_destructive(&Action::Mirror(MirrorAction::Exports { group: name("vm"), change })), shares);
+        }
     }
 
     #[test]
