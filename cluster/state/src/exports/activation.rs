@@ -26,6 +26,8 @@ pub(crate) struct Site<'a> {
     pub cluster: Uuid,
     pub group: &'a Name,
     pub mirror: &'a Mirror,
+    /// The [`Provenance::source`] of the remote's copies.
+    pub source: (&'a Name, u64),
     /// Returns true for a group that is mirrored with the same remote.
     pub is_of_pair: &'a dyn Fn(&Name) -> bool,
     /// Checks that the remote may name a new target or host so.
@@ -71,7 +73,7 @@ impl Exports {
 impl<'a> Activation<'a> {
     /// Returns true if an earlier failover from the same remote has created the object.
     fn is_copy(&self, provenance: Option<&Provenance>) -> bool {
-        provenance.is_some_and(|it| it.remote == self.site.mirror.remote)
+        provenance.is_some_and(|it| it.source() == self.site.source)
     }
 
     /// Returns true for a copy that still is what the remote has defined.
@@ -208,7 +210,7 @@ impl<'a> Activation<'a> {
         if !self.step(&format!("create target {name}"), outcome) {
             return false;
         }
-        self.exports.target_mut(name).provenance = Some(Provenance::new(&self.site.mirror.remote));
+        self.exports.target_mut(name).provenance = Some(Provenance::new(self.site.source));
         if wanted.has_listen {
             self.notes.insert(format!("target {name} listens on all addresses, unlike the original"));
         }
@@ -232,7 +234,7 @@ impl<'a> Activation<'a> {
         self.events.extend(self.exports.access_changed(name));
         let target = self.exports.target_mut(name);
         let awaited_hosts = wanted.hosts.difference(&target.access.hosts).cloned().collect();
-        target.provenance = Some(Provenance { awaited_hosts, ..Provenance::new(&self.site.mirror.remote) });
+        target.provenance = Some(Provenance { awaited_hosts, ..Provenance::new(self.site.source) });
         if wanted.any_host {
             self.notes.insert(format!(
                 "target {name} admits only listed hosts, unlike the original; see `ashlar target allow --help`"
@@ -324,7 +326,7 @@ impl<'a> Activation<'a> {
         let Host { nqn, iqn, chap, limits, .. } = wanted.clone();
         let new = NewHost { id, name: name.clone(), nqn, iqn, chap, limits };
         self.events.extend(self.exports.create_host(&new, created_ms)?);
-        let provenance = Some(Provenance::new(&self.site.mirror.remote));
+        let provenance = Some(Provenance::new(self.site.source));
         self.store_host(Host { id, created_ms, provenance, ..wanted.clone() });
         Ok(())
     }

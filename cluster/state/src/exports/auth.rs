@@ -130,9 +130,9 @@ impl Exports {
         if !target.access.any_host || target.tls != TlsPolicy::Required {
             return None;
         }
-        let own_remote = target.provenance.as_ref().map(|it| &it.remote);
+        let own_remote = target.provenance.as_ref().map(Provenance::source);
         let is_foreign = |host: &&Host| {
-            (is_outsider(host) || host.provenance.as_ref().is_some_and(|it| Some(&it.remote) != own_remote))
+            (is_outsider(host) || host.provenance.as_ref().is_some_and(|it| Some(it.source()) != own_remote))
                 && !target.access.hosts.contains(&host.name)
         };
         let (foreign, admitted): (Vec<_>, Vec<_>) =

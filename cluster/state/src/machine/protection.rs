@@ -296,6 +296,7 @@ impl State {
             cluster: self.membership.cluster().map_or(Uuid::nil(), |cluster| cluster.id),
             group,
             mirror,
+            source: (&mirror.remote, self.mirrors.pairing_of(&mirror.remote)),
             is_of_pair: &|other: &Name| mirrors.get(other).is_some_and(|it| it.remote == mirror.remote),
             check_name: &check_name,
             time_ms,

@@ -32,6 +32,9 @@ pub struct Mirrors {
     /// The limits of the remotes that have any.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     limits: Map<Name, RemoteLimits>,
+    /// See [`Self::pairing_of`]. Omits 0.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    pairings: Map<Name, u64>,
     groups: Map<Name, Mirror>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     exports: Map<Name, MirrorExports>,

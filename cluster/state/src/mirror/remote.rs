@@ -140,6 +140,7 @@ impl Mirrors {
                 // A cluster that is paired again continues the remaining mirrors, under the same limits.
                 if self.with_remote(name).next().is_none() {
                     self.limits.remove(name);
+                    self.pairings.remove(name);
                 }
                 self.tokens.remove(name);
             }
@@ -150,6 +151,12 @@ impl Mirrors {
     /// Returns what the remote `name` may store in this cluster.
     pub fn limits_of(&self, name: &Name) -> RemoteLimits {
         self.limits.get(name).cloned().unwrap_or_default()
+    }
+
+    /// Returns the last epoch before the remote `name` was added. A copy needs a mirror, which takes an epoch, so a
+    /// later remote of that name does not have the number of an earlier one's copies.
+    pub(crate) fn pairing_of(&self, name: &Name) -> u64 {
+        self.pairings.get(name).copied().unwrap_or(0)
     }
 
     fn set_quota(&mut self, name: &Name, quota_bytes: Option<u64>) {
@@ -179,6 +186,10 @@ impl Mirrors {
         }
         if self.remotes().values().any(|other| other.secret.verifier() == remote.secret.verifier()) {
             return Err(Reason::new(ApiErrorKind::Invalid, "the secret of the pair is not new"));
+        }
+        let is_continued = self.remotes().contains_key(name) || self.with_remote(name).next().is_some();
+        if !is_continued && self.last_epoch > 0 {
+            self.pairings.insert(name.clone(), self.last_epoch);
         }
         self.remotes.insert(name.clone(), Remote { trust: RemoteTrust::default(), ..remote.clone() });
         self.tokens.remove(name);

@@ -41,24 +41,33 @@ struct Site(State);
 impl Site {
     fn new() -> Self {
         let mut site = Self(storage_cluster_of(1));
-        let secret = PairSecret(SecretKey::new([4; 32])).into();
+        site.run(["a", "b", "local"].map(|volume| Action::CreateVolume(log_volume(volume))));
+        site.add_remote(4, false);
+        site.enable();
+        for text in ["a@p", "b@p"] {
+            site.run([Action::CreateSnapshot { snapshot: snapshot_name(text), id: None }]);
+        }
+        site
+    }
+
+    fn add_remote(&mut self, key: u8, replace: bool) {
+        let secret = PairSecret(SecretKey::new([key; 32])).into();
         let remote = Remote {
             addresses: vec!["other:1".into()],
             ca_certificate: vec![1],
             secret,
             trust: RemoteTrust::default(),
         };
-        let change = RemoteChange::Add { remote, replace: false, quota_bytes: None };
-        site.run([Action::Mirror(MirrorAction::Remote { name: name("other"), change })]);
-        site.run(["a", "b", "local"].map(|volume| Action::CreateVolume(log_volume(volume))));
+        let change = RemoteChange::Add { remote, replace, quota_bytes: None };
+        self.run([Action::Mirror(MirrorAction::Remote { name: name("other"), change })]);
+    }
+
+    fn enable(&mut self) {
         for group in ["a", "b"] {
             let (id, remote) = (id_of(group), name("other"));
             let new = NewMirror { id, remote, volume_mask: Uuid::nil(), interval_ms: 1000, is_primary: true };
-            let snapshot =
-                Action::CreateSnapshot { snapshot: snapshot_name(&format!("{group}@p")), id: None };
-            site.run([on_mirror(group, MirrorChange::Create(new)), snapshot]);
+            self.run([on_mirror(group, MirrorChange::Create(new))]);
         }
-        site
     }
 
     /// Returns a primary that exports both groups to host `h` through target `t`, and its replica.
@@ -377,4 +386,31 @@ fn recovery_point_notices_a_deleted_volume() {
     assert!(point.has_all_volumes(site.0.find_snapshot(&snapshot).unwrap().1));
     site.run([Action::DeleteVolume { volume: volume_name("vm/log") }]);
     assert!(!point.has_all_volumes(site.0.find_snapshot(&snapshot).unwrap().1));
+}
+
+#[test]
+fn new_remote_does_not_inherit_the_copies_of_a_former_one_of_its_name() {
+    let (mut east, mut west) = Site::pair(true);
+    west.take_over(&mut east);
+    east.take_over(&mut west);
+    // Pairing the same cluster again retains them.
+    west.add_remote(5, true);
+    west.take_over(&mut east);
+    east.take_over(&mut west);
+
+    for group in ["a", "b"] {
+        let revision = west.mirror(group).revision;
+        west.run([on_mirror(group, MirrorChange::Remove { revision })]);
+    }
+    let change = RemoteChange::Remove { force: false };
+    west.run([Action::Mirror(MirrorAction::Remote { name: name("other"), change })]);
+    west.add_remote(6, false);
+    west.enable();
+    west.step_down();
+    east.run([set_secret("h", "a-chosen-secret")]);
+    west.fetch(&east);
+    let conflicts = west.promote("a");
+    assert!(conflicts.contains("its own target"), "{conflicts}");
+    assert_eq!((west.exported().as_str(), west.secret(&[]).as_deref()), ("h", Some(SECRET)));
+    assert_eq!(State::decode(&west.0.encode()).unwrap(), west.0);
 }
