@@ -52,7 +52,9 @@ impl Store {
         let opened =
             if create { std::fs::create_dir_all(directory) } else { std::fs::read_dir(directory).map(drop) };
         // Errors reach confined tokens, which must not learn the URL.
-        opened.map_err(|error| Error::Unavailable(format!("cannot open the repository's directory: {error}")))?;
+        opened.map_err(|error| {
+            Error::Unavailable(format!("cannot open the repository's directory: {error}"))
+        })?;
         let objects = Arc::new(LocalFileSystem::new_with_prefix(directory)?.with_fsync(true));
         Ok(Self { directory: Some(directory.into()), ..Self::new(objects, location.bytes_per_second) })
     }

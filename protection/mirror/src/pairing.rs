@@ -152,7 +152,10 @@ impl MirrorService {
             self.change_remote(name, change).await.map_err(failed_step)?;
             let message =
                 format!("remote {name} has changed its CA certificates, and now has {}", listed.len());
-            self.control.acting_as(actor_of(name)).log_event(Severity::Info, "remote_ca_changed", message).await;
+            self.control
+                .acting_as(actor_of(name))
+                .log_event(Severity::Info, "remote_ca_changed", message)
+                .await;
         }
         Ok(to)
     }

@@ -178,6 +178,7 @@ impl Catalog {
             parent: source.parent,
             base_of: new.is_base.then(|| snapshot.name.clone()),
             is_attachment,
+            is_found_base: false,
             limits: QosLimits::default(),
             failure: None,
             identity: crate::DiskIdentity::default(),

@@ -10,6 +10,11 @@ use crate::{
     Snapshot, SnapshotName, SnapshotVolumeName, Volume, VolumeId, name_in_group,
 };
 
+/// Returns true if the engine includes the visible `volume` in a new snapshot.
+fn joins_snapshots(volume: &Volume) -> bool {
+    volume.failure.is_none() && !volume.is_found_base
+}
+
 impl Catalog {
     /// Looks up a snapshot by name, and returns it with its group.
     pub fn find_snapshot(&self, name: &SnapshotName) -> Result<(&Group, &Snapshot), Reason> {
@@ -68,7 +73,7 @@ impl Catalog {
             .hint("put pass-through, memory and null volumes in a separate group"));
         }
         self.check_created(group)?;
-        if self.visible_volumes_of(group).all(|volume| volume.failure.is_some()) {
+        if self.visible_volumes_of(group).all(|volume| !joins_snapshots(volume)) {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
                 "all volumes of the group have been deleted or lost",
@@ -150,7 +155,7 @@ impl Catalog {
         is_scheduled: bool,
         time_ms: u64,
     ) -> Event {
-        let stored = self.visible_volumes_of(&name.group).filter(|volume| volume.failure.is_none());
+        let stored = self.visible_volumes_of(&name.group).filter(|volume| joins_snapshots(volume));
         let volumes = stored.map(|volume| (volume.id, volume.size_bytes)).collect();
         let snapshot =
             Snapshot { id, name: name.snapshot.clone(), created_ms: time_ms, volumes, is_scheduled };

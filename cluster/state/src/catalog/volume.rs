@@ -136,6 +136,7 @@ impl Catalog {
             parent: new.parent,
             base_of: None,
             is_attachment: false,
+            is_found_base: false,
             limits: new.limits,
             failure: None,
             identity: new.identity.clone(),

@@ -9,9 +9,9 @@ use super::State;
 use crate::Severity::{Error, Info, Warning};
 use crate::error::list_names;
 use crate::{
-    Action, BackupAction, BackupTask, Change, Event, ExportChange, Group, KeyAction, LogEntry, MirrorAction, MirrorChange,
-    Name, NodeId, Operation, OperationState, Proposal, RemoteChange, RotationAction, ScheduleAction, Severity,
-    TemporariesStep,
+    Action, BackupAction, BackupTask, Change, Event, ExportChange, Group, KeyAction, LogEntry, MirrorAction,
+    MirrorChange, Name, NodeId, Operation, OperationState, Proposal, RemoteChange, RotationAction,
+    ScheduleAction, Severity, TemporariesStep,
 };
 
 /// Returns the value of [`LogEntry::is_destructive`] for `action`.
@@ -331,12 +331,20 @@ mod tests {
 
     #[test]
     fn granting_access_to_another_cluster_is_destructive() {
-        let token = PairingToken { hash: SecretHash::of(&[1; 32]), expires_at_ms: 1, replace: false, quota_bytes: None };
+        let token = PairingToken {
+            hash: SecretHash::of(&[1; 32]),
+            expires_at_ms: 1,
+            replace: false,
+            quota_bytes: None,
+        };
         let change = RemoteChange::CreateToken(token);
         assert!(is_destructive(&Action::Mirror(MirrorAction::Remote { name: name("west"), change })));
         for shares in [false, true] {
             let change = ExportChange::ShareSecrets(shares);
-            assert_eq!(is_destructive(&Action::Mirror(MirrorAction::Exports { group: name("vm"), change })), shares);
+            assert_eq!(
+                is_destructive(&Action::Mirror(MirrorAction::Exports { group: name("vm"), change })),
+                shares
+            );
         }
     }
 

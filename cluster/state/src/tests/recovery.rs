@@ -241,6 +241,21 @@ fn volume_that_is_deleted_before_its_group_opens_is_not_found_again() {
 }
 
 #[test]
+fn found_attachment_is_listed_but_joins_no_snapshot() {
+    let mut state = storage_cluster_of(1);
+    perform(&mut state, N1, Action::CreateVolume(log_volume("db/a")));
+    recover_alone(&mut state, N1);
+    let id = VolumeId(id_of("attachment"));
+    let unlisted = Unlisted { volumes: [(id, 1 << 20)].into(), bases: [id].into(), ..Unlisted::default() };
+    let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
+    step(&mut state, N1, confirm).unwrap();
+    let snapshot = snapshot_name("db@next");
+    state.catalog.add_snapshot(&snapshot, 1, false, TIME_MS);
+    let members = &state.find_snapshot(&snapshot).unwrap().1.volumes;
+    assert!(state.volumes()[&id].read_only && members.keys().eq([&VolumeId(id_of("db/a"))]));
+}
+
+#[test]
 fn uncommitted_changes_do_not_outrank_a_copy() {
     let committed = cluster_with_db();
     let (mut deposed, mut copy) = (committed.clone(), committed.clone());

@@ -55,6 +55,7 @@ fn create_sets_every_field() {
         parent: None,
         base_of: None,
         is_attachment: false,
+        is_found_base: false,
         limits: QosLimits::default(),
         failure: None,
         identity: DiskIdentity::default(),

@@ -63,6 +63,7 @@ impl Unwritten {
             stored_bytes: 0,
             deduplicated_bytes: 0,
             origin: None,
+            is_base: false,
             may_share: false,
             thick: false,
             reserved_bytes: 0,

@@ -43,7 +43,8 @@ fn find_group(state: &State, id: GroupId) -> Result<(&Name, &Group)> {
 pub(crate) fn readable_volume(state: &State, id: VolumeId) -> Result<&ashlar_state::Volume> {
     let volume = state.volumes().get(&id).ok_or_else(|| Error::Unavailable("a volume was deleted".into()))?;
     if volume.failure.is_some() {
-        let cause = format!("volume {} of the snapshot was lost; delete it, or back up a new snapshot", volume.name);
+        let cause =
+            format!("volume {} of the snapshot was lost; delete it, or back up a new snapshot", volume.name);
         return Err(Error::Refused(ApiErrorKind::Conflict, cause));
     }
     Ok(volume)

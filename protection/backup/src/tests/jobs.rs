@@ -5,7 +5,8 @@ use ashlar_state::testing::{
 };
 use ashlar_state::{
     Action, ApiErrorKind, BackupAction, BackupLocation, BackupSchedule, BackupTask, Command, DeviceFinding,
-    NewVolume, NodeId, OperationReport, OperationState, RecoveryAction, Retention, ScheduleId, State, Unlisted,
+    NewVolume, NodeId, OperationReport, OperationState, RecoveryAction, Retention, ScheduleId, State,
+    Unlisted,
 };
 use uuid::Uuid;
 

@@ -156,7 +156,9 @@ impl MirrorService {
             return Ok(false);
         }
         // A deleted volume also leaves the snapshot, so a comparison of the volumes would miss it.
-        let base = base.and_then(|point| state.catalog().snapshot_of_point(group, point).filter(|it| point.has_all_volumes(it)));
+        let base = base.and_then(|point| {
+            state.catalog().snapshot_of_point(group, point).filter(|it| point.has_all_volumes(it))
+        });
         let Some(from) = base.filter(|base| base.volumes == volumes).map(|base| base.id) else {
             return Ok(true);
         };

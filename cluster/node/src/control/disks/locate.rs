@@ -428,6 +428,7 @@ mod tests {
             parent: None,
             base_of: None,
             is_attachment: false,
+            is_found_base: false,
             limits: QosLimits::default(),
             failure: None,
             identity,

@@ -206,7 +206,9 @@ fn unlisted(state: &State, name: &Name, group: &Group, reports: &[(GroupLane, La
             reports.iter().filter(|(lane, _)| !group.unwritten_lanes.contains(&(lane.index as u8)));
         written.any(|(_, report)| report.volumes.iter().all(|it| it.id.0 != id.0))
     };
+    let bases = reports.iter().flat_map(|(_, report)| &report.volumes).filter(|it| it.is_base);
     Unlisted {
+        bases: bases.map(|it| VolumeId(it.id.0)).filter(|id| volumes.contains_key(id)).collect(),
         absent_volumes: state.volumes_of(name).map(|it| it.id).filter(is_absent).collect(),
         absent_snapshots: group.snapshots.keys().copied().filter(|number| !is_stored(number)).collect(),
         volumes: totals(volumes),

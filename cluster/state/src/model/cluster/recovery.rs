@@ -27,6 +27,9 @@ pub struct Position {
 pub struct Unlisted {
     /// The size of each volume, in bytes.
     pub volumes: BTreeMap<VolumeId, u64>,
+    /// Those of the volumes that are bases or attachments of snapshots.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub bases: BTreeSet<VolumeId>,
     /// The volumes of each snapshot with their sizes in bytes, by its number.
     pub snapshots: BTreeMap<u64, BTreeMap<VolumeId, u64>>,
     /// The listed volumes that the group lacks.

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::layout::usage::is_default;
-use crate::{Compression, ExportChange, Name, OperationProgress, RemoteChange, Snapshot, VolumeId, VolumeName};
+use crate::{
+    Compression, ExportChange, Name, OperationProgress, RemoteChange, Snapshot, VolumeId, VolumeName,
+};
 
 /// Maximum number of mirrored groups in a cluster.
 pub const MIRRORS_MAX: usize = 1024;
@@ -255,7 +257,12 @@ impl RecoveryPoint {
 
     /// Returns the point for the new `snapshot`.
     pub fn new(snapshot: &Snapshot, time_ms: u64) -> Self {
-        Self { name: snapshot.name.clone(), snapshot: snapshot.id, time_ms, volume_count: snapshot.volumes.len() }
+        Self {
+            name: snapshot.name.clone(),
+            snapshot: snapshot.id,
+            time_ms,
+            volume_count: snapshot.volumes.len(),
+        }
     }
 
     /// Returns true if no volume was deleted from the point's `snapshot`. The other side may still have such a volume.

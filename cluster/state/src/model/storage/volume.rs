@@ -103,6 +103,10 @@ pub struct Volume {
     /// it is detached.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_attachment: bool,
+    /// True for a former base or attachment that a recovery has found. The engine omits it from snapshots. It is not
+    /// hidden and deleted as a base is, because clones that the state lacks may have needed its data.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_found_base: bool,
     /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

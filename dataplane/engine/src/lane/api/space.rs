@@ -34,6 +34,8 @@ pub struct VolumeReport {
     pub deduplicated_bytes: u64,
     /// For a clone, the source snapshot and the source volume in it.
     pub origin: Option<(SnapshotNumber, VolumeNumber)>,
+    /// True for a base volume, which later snapshots do not contain.
+    pub is_base: bool,
     /// True if the volume may share blocks with snapshots, its origin or reflinks.
     pub may_share: bool,
     /// True if space is reserved for the volume's full size.
@@ -173,6 +175,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 stored_bytes,
                 deduplicated_bytes: volume.space.deduplicated.now().max(0) as u64 * BLOCK_BYTES as u64,
                 origin,
+                is_base: state.lineage.bases.contains(&number),
                 may_share,
                 thick: volume.thick.is_some(),
                 reserved_bytes,
