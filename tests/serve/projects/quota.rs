@@ -13,10 +13,10 @@ fn a_tenant_works_within_its_quota() {
         ["in.raw", "out.raw", "backups"].map(|it| site.dir.path(it).display().to_string());
     std::fs::create_dir(&backups).unwrap();
     site.run(&format!("backup repository add r file://{backups}"));
-    site.run("volume create acme.old --size 1002MiB");
+    site.run("volume create acme.old --size 2MiB");
     site.run("backup create acme.old --repository r");
     site.refuses("project create acme", "can restore 1 backup in repository r");
-    assert!(site.run("project create acme --quota 1012MiB --yes").contains("(groups: acme.old)"));
+    assert!(site.run("project create acme --quota 12MiB --yes").contains("(groups: acme.old)"));
     site.refuses("token create --role admin --project acme", "cannot be confined");
     let tenant = Caller::new(&site, "tenant", Role::Operator, Some("acme"));
 
@@ -27,22 +27,21 @@ fn a_tenant_works_within_its_quota() {
     tenant.expect("snapshot create acme.db@s", 0, "");
     tenant.expect("backup create acme.db@s --repository r", 0, "");
     let refusal =
-        "project acme would exceed its quota of 1012 MiB: its volumes have 1010 MiB, and this adds 8 MiB";
+        "project acme would exceed its quota of 12 MiB: its volumes have 10 MiB, and this adds 8 MiB";
     tenant.expect("volume clone acme.db@s acme.copy", 4, refusal);
     tenant.expect("volume resize acme.db --size 16MiB", 4, refusal);
     let (code, text) =
         site.node().cli(&["backup", "restore", "acme.db@s", "--to", "acme.back", "--repository", "r"]);
     assert!(code != 0 && text.contains(refusal), "{code}: {text}");
     assert_eq!(site.node().client.groups().unwrap().groups.len(), 2);
-    tenant.expect("project show", 0, "1010 MiB");
-    assert!(
-        site.node().metrics().contains("ashlar_project_provisioned_bytes{project=\"acme\"} 1059061760\n")
-    );
+    tenant.expect("project show", 0, "10 MiB");
+    assert!(site.node().metrics().contains("ashlar_project_provisioned_bytes{project=\"acme\"} 10485760\n"));
 
     // Over its quota, a project keeps its data and its backups.
     site.run("project set acme --quota 4MiB");
     let stored_bytes = || site.node().client.project("acme").unwrap().stored_bytes;
     site.node().wait_until("the usage is reported", || stored_bytes() > 4 << 20);
+    assert!(stored_bytes() < 12 << 20, "{}", stored_bytes());
     tenant.expect("snapshot create acme.db@more", 4, "exceeds its quota of 4 MiB");
     tenant.expect("backup create acme.db --repository r", 0, "");
     tenant.expect(&format!("volume export acme.db@s {output}"), 0, "");

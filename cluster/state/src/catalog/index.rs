@@ -155,8 +155,7 @@ impl Index {
     fn charged_group(&mut self, name: &Name, group: &Group, present: bool) {
         let name = if let Some(DedupRole::Store(domain)) = &group.dedup { domain } else { name };
         let Some(project) = ProjectName::of(name.as_str()) else { return };
-        let data_shards = group.policy.erasure_code.map_or(1, |code| u128::from(code.data()));
-        let bytes = u128::from(group.usage.bytes) + u128::from(group.usage.shard_bytes) * data_shards;
+        let bytes = u128::from(group.usage.live_bytes);
         self.projects.update(project, |total| {
             count(&mut total.stored_bytes, bytes, present);
             count(&mut total.snapshots, group.snapshots.len() as u64, present);

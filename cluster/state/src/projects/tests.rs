@@ -77,7 +77,7 @@ fn refused(state: &mut State, action: Action, kind: ApiErrorKind) -> ApiError {
 
 fn report_usage(state: &mut State, group: &str, mib: u64) {
     let group = &state.groups()[&name(group)];
-    let usage = GroupUsage { bytes: mib * MIB, ..GroupUsage::default() };
+    let usage = GroupUsage { bytes: 64 * MIB, live_bytes: mib * MIB, ..GroupUsage::default() };
     let groups = vec![UsageReport { group: group.id, epoch: group.epoch, usage }];
     perform(state, N1, Action::ReportUsage { capacity_bytes: None, groups });
 }
@@ -143,6 +143,19 @@ fn snapshots_are_no_way_around_the_quota() {
     assert!(state.tenancy().confine(&acme(), &snapshot("acme.a@mirror-2")).is_err());
     report_usage(state, "acme.a", 10);
     perform(state, N1, snapshot("acme.a@2"));
+}
+
+#[test]
+fn the_quota_follows_live_bytes_and_not_segments() {
+    let state = &mut with_quota(10);
+    perform(state, N1, create("acme.a", 8));
+    report_usage(state, "acme.a", 8);
+    assert_eq!(state.tenancy().usage(&acme()).stored_bytes, u128::from(8 * MIB));
+    perform(state, N1, snapshot("acme.a@1"));
+
+    let committed = &state.groups()[&name("acme.a")].usage;
+    let is_reported = |live_bytes| GroupUsage { live_bytes, ..committed.clone() }.differs_from(committed);
+    assert_eq!([8 * MIB, 8 * MIB + 4096, 7 * MIB, 9 * MIB].map(is_reported), [false, false, true, true]);
 }
 
 #[test]

@@ -21,6 +21,10 @@ const CHANGE_BYTES_MIN: u64 = 256 << 10;
 pub struct GroupUsage {
     /// The space that one replica needs after compaction, in bytes.
     pub bytes: u64,
+    /// One copy of the live data, with snapshots and maps, in bytes. Unlike `bytes`, it is not rounded to segments, and
+    /// includes erasure-coded data. Quotas count it; it is 0 in a cluster without projects.
+    #[serde(skip_serializing_if = "is_default")]
+    pub live_bytes: u64,
     /// Bit mask of the replica indexes that lack data. Chunks on a reachable draining holder are not lacking.
     #[serde(skip_serializing_if = "is_default")]
     pub incomplete: u8,
@@ -59,6 +63,8 @@ impl GroupUsage {
             || exceeds(self.shard_bytes, committed.shard_bytes, 32)
             || (self.rebuild_bytes == 0) != (committed.rebuild_bytes == 0)
             || exceeds(self.bytes, committed.bytes, 32)
+            || self.live_bytes.abs_diff(committed.live_bytes)
+                > CHANGE_BYTES_MIN.max(committed.live_bytes / 32)
             || exceeds(self.rebuild_bytes, committed.rebuild_bytes, 8)
             || (self.rebuild_bytes == 0 && extensions.any(|it| exceeds(on(self, it), on(committed, it), 32)))
     }

@@ -44,6 +44,8 @@ pub struct ReplicationStatus {
     pub replica_bytes: u64,
     /// The part of `replica_bytes` that compaction cannot free: live data, metadata and open segments.
     pub compacted_bytes: u64,
+    /// One copy of the live blocks and map pages, in replicated segments and in stripes, in bytes.
+    pub live_bytes: u64,
     /// The size of the replicas that are missing, have failed or are on draining holders, in bytes.
     pub rebuild_bytes: u64,
     /// The part of `rebuild_bytes` that is healthy on draining holders.
@@ -123,8 +125,10 @@ impl<E: Env, C: Chunks> Health<E, C> {
         let segments = &self.base.segments;
         let (wanted, known) = (segments.stores().len(), self.census.current());
         let summary = known.unwrap_or_default();
+        let live_bytes = self.base.state().live_bytes();
         let mut status = ReplicationStatus {
             wanted,
+            live_bytes,
             min_replicas: self.minimum.hard_minimum(),
             writable: segments.placeable(ReplicaSet::EMPTY).len(),
             absent: segments.absent(),

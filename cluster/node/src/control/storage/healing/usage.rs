@@ -85,8 +85,11 @@ async fn measure<P: Platform>(
 ) -> Result<Option<GroupUsage>, Stopped> {
     let Some(lanes) = survey.lanes_of(group) else { return Ok(None) };
     let sum = |field: fn(&ReplicationStatus) -> u64| lanes.iter().map(|lane| field(lane)).sum();
+    // Only quotas read the live bytes, which change more often than the number of segments.
+    let has_projects = !survey.state.tenancy().projects().is_empty();
     let mut usage = GroupUsage {
         bytes: sum(|lane| lane.compacted_bytes),
+        live_bytes: if has_projects { sum(|lane| lane.live_bytes) } else { 0 },
         incomplete: lanes.iter().fold(0, |mask, lane| mask | lane.incomplete.0),
         rebuild_bytes: sum(|lane| lane.rebuild_bytes),
         shard_bytes: sum(|lane| lane.shard_bytes),
