@@ -13,7 +13,7 @@ use crate::error::conflict;
 use crate::model::event::Outcome;
 use crate::{
     Action, Attachment, Event, ExportCopy, Host, Iqn, Mirror, MirrorExports, Name, NewHost, NewTarget, Nqn,
-    Provenance, Reason, Target, TargetCopy, TlsPolicy, Volume, VolumeId,
+    ProjectName, Provenance, Reason, Target, TargetCopy, TlsPolicy, Volume, VolumeId,
 };
 
 /// Maximum number of conflicts, and of notes, that are recorded.
@@ -32,6 +32,8 @@ pub(crate) struct Site<'a> {
     pub is_of_pair: &'a dyn Fn(&Name) -> bool,
     /// Checks that the remote may name a new target or host so.
     pub check_name: &'a dyn Fn(&Name) -> Result<(), Reason>,
+    /// Returns the number of targets, and of hosts, that a project may have, if it exists.
+    pub objects_max: &'a dyn Fn(&ProjectName) -> Option<u32>,
     pub time_ms: u64,
 }
 
@@ -89,6 +91,19 @@ impl<'a> Activation<'a> {
     /// Returns a UUID that the remote can neither choose nor predict.
     fn new_id(&self, kind: &str, name: &Name) -> Uuid {
         Uuid::new_v5(&self.site.mirror.volume_mask, format!("{kind} {name}").as_bytes())
+    }
+
+    /// Checks that the remote may create an object `name`, of whose kind a project has `used(project)`.
+    fn check_new(&self, name: &Name, kind: &str, used: impl Fn(&ProjectName) -> u64) -> Result<(), Reason> {
+        (self.site.check_name)(name)?;
+        let Some(project) = ProjectName::of(name.as_str()) else { return Ok(()) };
+        match (self.site.objects_max)(&project) {
+            Some(limit) if used(&project) >= u64::from(limit) => Err(conflict(format!(
+                "project {project} would exceed its limit of {limit} {kind}; an admin can raise it with \
+                 `ashlar project set {project} --objects-max N`"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Records the outcome of a step, and returns true if it has succeeded.
@@ -204,7 +219,8 @@ impl<'a> Activation<'a> {
             any_host: false,
             read_only: wanted.read_only,
         };
-        let admitted = (self.site.check_name)(name)
+        let admitted = self
+            .check_new(name, "targets", |project| self.exports.project_counts(project).0)
             .and_then(|()| self.exports.admit(&Action::CreateTarget(new.clone())));
         let outcome = admitted.and_then(|()| self.exports.create_target(&new, self.site.time_ms));
         if !self.step(&format!("create target {name}"), outcome) {
@@ -321,7 +337,7 @@ impl<'a> Activation<'a> {
                 Ok(())
             };
         }
-        (self.site.check_name)(name)?;
+        self.check_new(name, "hosts", |project| self.exports.project_counts(project).1)?;
         let (id, created_ms) = (self.new_id("host", name), self.site.time_ms);
         let Host { nqn, iqn, chap, limits, .. } = wanted.clone();
         let new = NewHost { id, name: name.clone(), nqn, iqn, chap, limits };

@@ -299,6 +299,7 @@ impl State {
             source: (&mirror.remote, self.mirrors.pairing_of(&mirror.remote)),
             is_of_pair: &|other: &Name| mirrors.get(other).is_some_and(|it| it.remote == mirror.remote),
             check_name: &check_name,
+            objects_max: &|project: &ProjectName| self.projects.objects_max(project),
             time_ms,
         };
         let events = self.exports.activate(&site, &mut record);

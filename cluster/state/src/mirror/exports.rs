@@ -12,11 +12,14 @@ use crate::model::event::Outcome;
 use crate::secret::value::Secrets;
 use crate::{
     ApiErrorKind, Attachment, Event, ExportCopy, GroupDescription, Host, KeyRing, MirrorExports, MirrorRole,
-    Name, Reason, SecretHash, TargetCopy, Withheld,
+    Name, ProjectName, Reason, SecretHash, TargetCopy, Withheld,
 };
 
 /// Maximum size of the copies from one remote, in bytes.
 const REMOTE_COPY_BYTES_MAX: usize = 32 << 20;
+
+/// The part of [`REMOTE_COPY_BYTES_MAX`] that the groups of one project can take, in bytes.
+const PROJECT_COPY_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum number of attachments that a group remembers.
 const DETACHED_MAX: usize = 4096;
@@ -51,13 +54,8 @@ impl Mirrors {
         require(mirror.epoch == epoch && mirror.role == MirrorRole::Replica, CHANGED)?;
         let copy_bytes = description.exports.iter().flatten().next().map_or(Ok(0), ExportCopy::check)?;
         let others = self.with_remote(&mirror.remote).filter(|(other, _)| *other != group);
-        let others_bytes: usize =
-            others.filter_map(|(other, _)| Some(self.exports_of(other)?.copy_bytes)).sum();
-        if others_bytes + copy_bytes > REMOTE_COPY_BYTES_MAX {
-            let cause =
-                format!("the remote's targets and hosts need more than {} MiB", REMOTE_COPY_BYTES_MAX >> 20);
-            return Err(Reason::new(ApiErrorKind::Limit, cause));
-        }
+        let others = others.filter_map(|(other, _)| Some((other, self.exports_of(other)?.copy_bytes)));
+        check_space(group, copy_bytes, others)?;
         self.update_exports(group, |record| {
             record.labels = Some(description.labels.clone());
             match &description.exports {
@@ -192,4 +190,52 @@ fn portable(host: &Host, shares_secrets: bool) -> Host {
         }
     }
     copy
+}
+
+/// Checks that a copy for `group` fits beside those of the `others` from the same remote.
+fn check_space<'a>(
+    group: &Name,
+    copy_bytes: usize,
+    others: impl Iterator<Item = (&'a Name, usize)>,
+) -> Result<(), Reason> {
+    // The project need not exist here: its tenant is one of the remote.
+    let project = ProjectName::of(group.as_str());
+    let (mut remote_bytes, mut project_bytes) = (copy_bytes, copy_bytes);
+    for (other, bytes) in others {
+        remote_bytes += bytes;
+        if project.as_ref().is_some_and(|it| it.contains(other.as_str())) {
+            project_bytes += bytes;
+        }
+    }
+    let cause = if let Some(project) = project.filter(|_| project_bytes > PROJECT_COPY_BYTES_MAX) {
+        format!(
+            "the targets and hosts of the groups {project}.* need more than {} MiB",
+            PROJECT_COPY_BYTES_MAX >> 20
+        )
+    } else if remote_bytes > REMOTE_COPY_BYTES_MAX {
+        format!("the remote's targets and hosts need more than {} MiB", REMOTE_COPY_BYTES_MAX >> 20)
+    } else {
+        return Ok(());
+    };
+    Err(Reason::new(ApiErrorKind::Limit, cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{PROJECT_COPY_BYTES_MAX, REMOTE_COPY_BYTES_MAX, check_space};
+    use crate::testing::name;
+
+    #[test]
+    fn one_project_cannot_take_the_space_of_all_copies() {
+        let fits = |group: &str, other: &str, bytes: usize| {
+            check_space(&name(group), 1, std::iter::once((&name(other), bytes))).is_ok()
+        };
+        assert!(fits("acme.a", "acme.b", PROJECT_COPY_BYTES_MAX - 1));
+        assert!(!fits("acme.a", "acme.b", PROJECT_COPY_BYTES_MAX));
+        for group in ["rival.a", "a"] {
+            assert!(fits(group, "acme.b", PROJECT_COPY_BYTES_MAX));
+            assert!(fits(group, "b", REMOTE_COPY_BYTES_MAX - 1));
+            assert!(!fits(group, "b", REMOTE_COPY_BYTES_MAX));
+        }
+    }
 }

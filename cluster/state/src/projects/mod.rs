@@ -41,6 +41,11 @@ impl Projects {
         self.0.get(name).ok_or_else(missing)
     }
 
+    /// Returns [`Project::objects_max`], if the project exists.
+    pub(crate) fn objects_max(&self, name: &ProjectName) -> Option<u32> {
+        self.0.get(name).map(|project| project.objects_max)
+    }
+
     /// Applies a `step` that [`Tenancy::admit`] has accepted.
     pub(crate) fn apply(&mut self, name: &ProjectName, step: &ProjectAction, time_ms: u64) -> Outcome {
         let with_limits = |project: Project, limits: &ProjectLimits| Project {

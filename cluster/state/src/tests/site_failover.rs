@@ -302,6 +302,33 @@ fn activation_needs_consent_for_the_names_of_a_project() {
 }
 
 #[test]
+fn activation_respects_the_object_limit_of_a_project() {
+    let (mut east, mut west) = Site::pair(true);
+    let project = ProjectName::parse("acme").unwrap();
+    let limits = |objects_max| ProjectLimits { quota_bytes: None, objects_max: Some(objects_max) };
+    let step = ProjectAction::Create { limits: limits(1), adopt: false };
+    let change = RemoteChange::SetLimits { quota_bytes: None, projects: Some([project.clone()].into()) };
+    west.run([
+        Action::Project { project: project.clone(), step },
+        Action::Mirror(MirrorAction::Remote { name: name("other"), change }),
+    ]);
+    for text in ["acme.x", "acme.y"] {
+        east.run([Action::CreateTarget(new_target(text)), attach(text, "a", 1)]);
+        east.run([Action::CreateHost(new_host(text)), allow("t", text)]);
+    }
+    west.fetch(&east);
+    let conflicts = west.promote("a");
+    assert!(
+        conflicts.contains("limit of 1 targets") && conflicts.contains("limit of 1 hosts"),
+        "{conflicts}"
+    );
+    let usage = west.0.tenancy().usage(&project);
+    assert_eq!((usage.targets, usage.hosts), (1, 1));
+    west.run([Action::Project { project, step: ProjectAction::Set(limits(2)) }]);
+    assert_eq!(west.promote("a"), "");
+}
+
+#[test]
 fn copied_tls_key_opens_no_other_target() {
     let (mut east, mut west) = Site::pair(true);
     let step = |step| Action::NvmeSecurity { step };
