@@ -18,6 +18,8 @@ use ashlar_state::{Group, GroupId, Name, NodeId, State, Volume};
 const NODE_WARNINGS_MAX: usize = 2;
 /// Maximum number of warnings about the groups, and about the volumes, that no cause explains.
 const REASONS_MAX: usize = 20;
+/// Maximum number of reasons that the warning about a cause quotes for its unavailable groups.
+const CLAIMED_REASONS_MAX: usize = 3;
 /// A node with low space and less than this is full, in bytes: its groups cannot open their next segments.
 const FULL_BYTES: u64 = 64 << 20;
 
@@ -107,16 +109,33 @@ impl<'a> Faults<'a> {
         found
     }
 
+    /// Formats the distinct reasons that the owners of the unavailable `groups` report, each with one group. The rarest
+    /// come first, because they are the most likely to have a second cause.
+    fn reported_reasons(&self, groups: &BTreeMap<&Name, &Group>) -> String {
+        let mut by_reason = BTreeMap::<&String, (usize, &Name)>::new();
+        for (name, group) in groups {
+            if let Some(reason) = self.live.storage.unavailable.get(&group.id) {
+                by_reason.entry(reason).or_insert((0, *name)).0 += 1;
+            }
+        }
+        let mut reasons: Vec<_> = by_reason.into_iter().collect();
+        reasons.sort_by_key(|(_, rank)| *rank);
+        match reasons.as_slice() {
+            [] => String::new(),
+            [(reason, _)] if groups.len() == 1 => format!(": {reason}"),
+            all => {
+                let listed = all.iter().take(CLAIMED_REASONS_MAX);
+                let listed: Vec<_> = listed.map(|(reason, (_, name))| format!("{name}: {reason}")).collect();
+                format!(" ({})", listed.join("; "))
+            }
+        }
+    }
+
     fn describe(&self, consequences: &Consequences<'_>) -> Vec<String> {
         let (state, live, mut parts) = (self.state, self.live, Vec::new());
         let names: Vec<_> = consequences.unavailable.keys().copied().collect();
         if !names.is_empty() {
-            let mut reasons =
-                consequences.unavailable.values().map(|it| live.storage.unavailable.get(&it.id));
-            let reason = reasons.next().flatten().map_or_else(String::new, |reason| match names.len() {
-                1 => format!(": {reason}"),
-                _ => format!(" ({}: {reason})", names[0]),
-            });
+            let reason = self.reported_reasons(&consequences.unavailable);
             parts.push(format!("{} unavailable{reason}", groups_are(&names)));
             let volumes = names.iter().flat_map(|name| state.volumes_of(name));
             let closed: Vec<_> =

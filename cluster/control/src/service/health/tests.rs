@@ -358,6 +358,19 @@ fn dead_node_gives_one_warning_that_hides_no_other_fault() {
 }
 
 #[test]
+fn dead_nodes_hide_no_second_cause_of_a_group_that_they_block() {
+    let (mut state, mut live) = (busy_cluster(), Live::default());
+    state.end_incarnation(N2);
+    state.end_incarnation(N3);
+    for (_, group) in state.groups_of(N1) {
+        live.storage.unavailable.insert(group.id, "writes wait".into());
+    }
+    live.storage.unavailable.insert(state.groups()[&name("v07")].id, "it is corrupt".into());
+    let text = warnings(&state, &live);
+    assert!(text.contains("are unavailable (v07: it is corrupt; v00: writes wait)"), "{text}");
+}
+
+#[test]
 fn failed_device_gives_one_warning() {
     let state = busy_cluster();
     let mut live = all_degraded(&state, IoSymptom::Slow);
