@@ -336,10 +336,15 @@ fn group_is_recreated_while_a_device_is_missing() {
 #[test]
 fn lost_device_can_be_removed_by_force() {
     let dir = NodeDir::new();
+    // A scrub pass ends with a checkpoint, which `kept` must not write to the second device.
+    let config = fs::read_to_string(dir.config()).unwrap();
+    fs::write(dir.config(), format!("{config}[scrub]\nrate = \"0\"\n")).unwrap();
     let node = start(&dir);
     create(&node, "kept");
     node.target("t", &["kept"]);
     node.connect("t").put(1, 7, 0xA7);
+    // A timed checkpoint would do the same, 10 s after the write. This one leaves it nothing to save.
+    cli_ok(&node, &["group", "optimize", "kept", "--watch"]);
     let path = dir.path("disk1");
     let gone = path.to_str().unwrap();
     // New segments go to the device with more space.
