@@ -192,7 +192,7 @@ fn portable(host: &Host, shares_secrets: bool) -> Host {
     copy
 }
 
-/// Checks that a copy for `group` fits beside those of the `others` from the same remote.
+/// Checks that a copy for `group` fits in addition to those of the `others` from the same remote.
 fn check_space<'a>(
     group: &Name,
     copy_bytes: usize,
