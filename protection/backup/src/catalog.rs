@@ -1,6 +1,7 @@
 //! Transactions on the catalog of a group, its rebuild, and the leases of running jobs.
 
 use std::convert::Infallible;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use ashlar_state::{ApiErrorKind, Labels, Name};
@@ -35,6 +36,7 @@ impl Catalog {
             leases: [].into(),
             damage: [].into(),
             rebuilt: false,
+            unreadable: None,
             labels: Labels::default(),
         }
     }
@@ -97,7 +99,14 @@ impl Repository {
         }
         let (found, mut catalog) = (self.find_backups(group).await?, Catalog::new(group));
         catalog.adopt(&found);
+        catalog.unreadable = NonZeroUsize::new(found.unreadable);
         Ok((Catalog { first: catalog.next, rebuilt: true, labels: found.labels, ..catalog }, version))
+    }
+
+    /// Returns true if `group` has neither a catalog nor a backup. Deleting all its backups leaves the catalog.
+    pub(crate) async fn lacks(&self, group: &Name) -> Result<bool> {
+        let (catalog, _) = self.catalog(group).await?;
+        Ok(catalog.revision.is_nil() && catalog.backups.is_empty())
     }
 
     /// Returns true if `group` has a manifest, an index or a pack. A backup writes its catalog before any of those.
@@ -139,7 +148,7 @@ impl Repository {
             if catalog.rebuilt && catalog.backups.last() == found.entries.last() {
                 catalog.labels = found.labels.clone();
             }
-            (catalog.first, catalog.rebuilt) = (0, false);
+            (catalog.first, catalog.rebuilt, catalog.unreadable) = (0, false, None);
             Ok(())
         };
         Ok((self.update(group, &mut accept).await?.backups.len(), found.unreadable))

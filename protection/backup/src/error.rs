@@ -83,6 +83,10 @@ impl From<Reason> for Error {
 
 impl From<ApiError> for Error {
     fn from(error: ApiError) -> Self {
-        Reason::new(error.kind, format!("cannot {error}")).into()
+        let cause = match error.kind {
+            ApiErrorKind::Limit if !error.hint.is_empty() => format!("cannot {error}; {}", error.hint),
+            _ => format!("cannot {error}"),
+        };
+        Reason::new(error.kind, cause).into()
     }
 }

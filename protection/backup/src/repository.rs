@@ -248,11 +248,15 @@ impl Repository {
     }
 }
 
-fn extend_list(list: &mut BackupList, Catalog { group, mut backups, rebuilt, labels, .. }: Catalog) {
+fn extend_list(list: &mut BackupList, catalog: Catalog) {
+    let Catalog { group, mut backups, rebuilt, unreadable, labels, .. } = catalog;
     if rebuilt {
+        let missing = unreadable
+            .map(|count| format!(". Backups that are missing because their manifests are unreadable, and that may be newer: {count}"))
+            .unwrap_or_default();
         list.warnings.push(format!(
             "the catalog of group {group} was lost, and its backups were found by their manifests; they are not \
-             pruned until you run `ashlar backup repair {group}`"
+             pruned until you run `ashlar backup repair {group}`{missing}"
         ));
     }
     let last = backups.iter().map(|entry| entry.manifest.number).max();

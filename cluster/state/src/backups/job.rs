@@ -110,6 +110,16 @@ impl Backups {
         }
     }
 
+    /// Forgets that `group` was ever backed up, so that all its schedules are due.
+    pub(crate) fn record_vanished(&mut self, catalog: &Catalog, repository: &Name, group: GroupId) {
+        self.update_series(catalog, repository, group, |series| {
+            (series.last_success_ms, series.last_name, series.last_uploaded_bytes) = (None, None, 0);
+            (series.last_scheduled_ms, series.last_covered_ms) = (None, None);
+            series.failure = Some("all earlier backups have vanished from the repository".to_owned());
+            series.failed_on_schedule = false;
+        });
+    }
+
     /// Records the outcome of a job in the series of its group.
     pub(crate) fn record_end(&mut self, catalog: &Catalog, operation: &Operation, job: &BackupJob) {
         let (Some(group), report) = (job.task.source(), &operation.report) else { return };
@@ -127,6 +137,7 @@ impl Backups {
         self.update_series(catalog, &job.repository, group, |series| match report.state {
             OperationState::Done => {
                 (series.last_success_ms, series.failure) = (Some(taken_ms), None);
+                series.last_name = Some(job.task.group().clone());
                 series.last_uploaded_bytes = report.progress.transferred_bytes;
                 series.failed_on_schedule = false;
                 if job.task.is_scheduled() {

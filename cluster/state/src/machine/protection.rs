@@ -356,6 +356,15 @@ impl State {
             BackupAction::ReportProblems { repository, group, problems } => {
                 self.report_backup_problems(repository, group, *problems, time_ms)
             }
+            BackupAction::ReportVanished { repository, group, of } => {
+                if self.backups.find_repository(repository)?.has_stored(*of, group) {
+                    self.backups.record_vanished(&self.catalog, repository, *of);
+                    let message =
+                        format!("all backups of group {group} have vanished from repository {repository}");
+                    self.log(Severity::Warning, "backups_vanished", message, time_ms);
+                }
+                Ok(vec![Event::BackupsChanged])
+            }
             BackupAction::Start { id, repository, task } => {
                 self.start_backup_job(*id, repository, task, time_ms)
             }

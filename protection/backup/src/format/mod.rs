@@ -269,6 +269,9 @@ pub(crate) struct Catalog {
     /// True from a rebuild until its repair. The catalog may then lack backups with numbers below `first`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rebuilt: bool,
+    /// The number of manifests that the rebuild could not read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreadable: Option<std::num::NonZeroUsize>,
     /// The labels of the group at its last backup.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,

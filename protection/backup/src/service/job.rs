@@ -110,6 +110,17 @@ impl Job {
         self.submit(Action::Backup(BackupAction::ReportProblems { repository, group, problems })).await
     }
 
+    /// Returns true, and records that, if the group `of` was backed up to `opened`, but nothing is left of it there.
+    async fn report_if_vanished(&self, opened: &Repository, of: GroupId) -> Result<bool> {
+        let (repository, group) = (self.record.repository.clone(), self.record.task.group().clone());
+        let was_stored = self.control.state().backups().find_repository(&repository)?.has_stored(of, &group);
+        if !was_stored || !opened.lacks(&group).await? {
+            return Ok(false);
+        }
+        self.submit(Action::Backup(BackupAction::ReportVanished { repository, group, of })).await?;
+        Ok(true)
+    }
+
     async fn open(&self) -> Result<Repository> {
         let record = self.control.state().backups().find_repository(&self.record.repository)?.clone();
         Repository::open(&record.location.revealed(self.control.keys())?, Some(record.id)).await
@@ -165,10 +176,9 @@ impl Job {
                 // A snapshot that an operator has named is gone if all its volumes were deleted.
                 let is_own = matches!(self.record.task, BackupTask::Create { snapshot: None, .. });
                 let source = SnapshotSource::take(control, *group, name, is_own, *full).await?;
-                self.open_for_writing()
-                    .await?
-                    .back_up(source.manifest(&self.record, backup)?, &source, progress)
-                    .await?;
+                let repository = self.open_for_writing().await?;
+                self.report_if_vanished(&repository, *group).await?;
+                repository.back_up(source.manifest(&self.record, backup)?, &source, progress).await?;
                 let remark = "objects of the previous backup were damaged. This backup is complete, and the affected ones are marked";
                 Ok((!progress.findings().damaged.is_empty()).then(|| remark.to_owned()))
             }
@@ -191,8 +201,15 @@ impl Job {
                 self.open().await?.read(backup, Some(*id), lease, None, progress).await.map(|()| None)
             }
             BackupTask::Delete { backup, id } => self.prune(&backup.group, Selection::One(*id)).await,
-            BackupTask::VerifyOldest { group, .. } => {
-                let verified = self.open().await?.verify_oldest(group, lease, progress).await?;
+            BackupTask::VerifyOldest { group, of } => {
+                let repository = self.open().await?;
+                if self.report_if_vanished(&repository, *of).await? {
+                    let cause = format!(
+                        "all backups of group {group} have vanished, and a new one is due; check the store and its lifecycle rules"
+                    );
+                    return Err(Error::Refused(ApiErrorKind::NotFound, cause));
+                }
+                let verified = repository.verify_oldest(group, lease, progress).await?;
                 Ok(verified.map(|backup| format!("backup {backup} is intact")))
             }
             BackupTask::Prune { group, retention } => self.prune(group, Selection::Expired(*retention)).await,

@@ -145,9 +145,10 @@ impl Blueprint {
         };
         match error {
             _ if settings.is_empty() => error,
+            // No policy avoids a quota or another limit.
+            Error::Refused(ApiErrorKind::Limit, _) | Error::Corrupt(_) => error,
             Error::Refused(kind, cause) => Error::Refused(kind, explained(cause)),
             Error::Unavailable(cause) => Error::Unavailable(explained(cause)),
-            Error::Corrupt(_) => error,
         }
     }
 }

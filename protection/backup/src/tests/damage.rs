@@ -131,3 +131,35 @@ async fn scheduled_verifications_take_turns_despite_damage() {
     }
     assert_eq!(verified, [None, Some(b.name()), Some(c.name())]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn vanished_backups_differ_from_deleted_ones() {
+    let ([a, ..], group) = (history(), name("vm"));
+    let fixture = Fixture::with(&[&a]).await;
+    fixture.repository.prune(&group, Selection::One(a.manifest().summary.id)).await.unwrap();
+    assert_eq!(fixture.repository.lacks(&group).await, Ok(false));
+    fixture.corrupt("catalog", Corruption::Delete).await;
+    assert_eq!(fixture.repository.lacks(&group).await, Ok(true));
+
+    let fixture = Fixture::with(&[&a]).await;
+    fixture.corrupt("catalog", Corruption::Delete).await;
+    assert_eq!(fixture.repository.lacks(&group).await, Ok(false));
+    fixture.corrupt(".manifest", Corruption::Delete).await;
+    assert_eq!(fixture.repository.lacks(&group).await, Ok(true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rebuilt_catalog_warns_of_unreadable_manifests_until_its_repair() {
+    let [a, b, _] = history();
+    let fixture = Fixture::with(&[&a, &b]).await;
+    fixture.corrupt(".manifest", Corruption::Alter).await;
+    fixture.corrupt("catalog", Corruption::Delete).await;
+    // The first restore stores the catalog.
+    for _ in 0..2 {
+        let warnings = fixture.repository.list(None, None, None).await.unwrap().warnings;
+        assert!(warnings[0].ends_with("may be newer: 1"), "{warnings:?}");
+        fixture.restore(&b).await.unwrap();
+    }
+    assert_eq!(fixture.repository.repair(&name("vm")).await, Ok((1, 1)));
+    assert!(fixture.repository.list(None, None, None).await.unwrap().warnings.is_empty());
+}

@@ -186,3 +186,30 @@ fn lost_volume_fails_a_backup_for_good() {
     submit(&mut state, N1, Action::Recovery(RecoveryAction::ConfirmGroup { group, unlisted })).unwrap();
     assert!(matches!(readable_volume(&state, id), Err(Error::Refused(ApiErrorKind::Conflict, _))));
 }
+
+#[test]
+fn vanished_backups_warn_and_make_a_backup_due() {
+    let mut state = cluster();
+    let schedule = every(86_400);
+    apply(&mut state, BackupAction::SetSchedule { repository: name("r"), group: name("vm"), schedule })
+        .unwrap();
+    let (backup, of) = (snapshot_name("vm@b"), state.groups()[&name("vm")].id);
+    let create =
+        start(BackupTask::Create { backup, group: of, snapshot: None, full: false, scheduled: true });
+    apply(&mut state, create.clone()).unwrap();
+    let runner = state.operations()[&1].runner();
+    let report = OperationReport { state: OperationState::Done, ..OperationReport::default() };
+    perform(&mut state, runner, Action::ReportOperation { operation: 1, epoch: 1, report });
+    perform(&mut state, runner, END);
+    let vanished =
+        |group: &str| BackupAction::ReportVanished { repository: name("r"), group: name(group), of };
+    apply(&mut state, vanished("renamed")).unwrap();
+    assert_eq!(
+        apply(&mut state, create.clone()),
+        Err(ApiErrorKind::Conflict),
+        "that name never had a backup"
+    );
+    apply(&mut state, vanished("vm")).unwrap();
+    assert!(warnings(&state)[0].contains("have vanished"));
+    assert_eq!(apply(&mut state, create), Ok(()));
+}

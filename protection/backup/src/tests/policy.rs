@@ -1,7 +1,7 @@
 //! The policy of a restored group.
 
 use ashlar_state::testing::storage_cluster_of;
-use ashlar_state::{Backing, ErasureCode, FailureDomain, NewVolume, RestoreOptions};
+use ashlar_state::{ApiError, ApiErrorKind, Backing, ErasureCode, FailureDomain, NewVolume, RestoreOptions};
 
 use super::*;
 use crate::format::Layout;
@@ -64,4 +64,15 @@ fn copy_belongs_to_no_driver_and_to_no_dedup_domain_of_another_project() {
     let copy = restored("copy", RestoreOptions::default());
     assert_eq!((copy.labels, copy.dedup.is_some()), (labels(&[("app", "db")]), true));
     assert_eq!(restored("acme.vm", RestoreOptions::default()).dedup, None);
+}
+
+#[test]
+fn refusal_by_a_quota_keeps_its_hint_and_blames_no_policy() {
+    let new = restored("vm", RestoreOptions::default());
+    let explain = |kind| {
+        let error = ApiError::new(kind, "create volume vm/a", "no").hint("raise the quota");
+        Blueprint::explain(&new, error.into()).to_string()
+    };
+    assert_eq!(explain(ApiErrorKind::Limit), "cannot create volume vm/a: no; raise the quota");
+    assert!(explain(ApiErrorKind::Invalid).contains("--replicas"));
 }

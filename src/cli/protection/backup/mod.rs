@@ -208,6 +208,13 @@ pub(crate) fn run(command: BackupCommand, global: &Global) -> Result<(), CliErro
             wait.start(&repository, &BackupJobRequest::Delete { backup }, global)
         }
         BackupCommand::Repair { groups, repository, wait } => {
+            if !global.yes {
+                let name = repository.resolve(global)?;
+                for group in &groups {
+                    let found = global.client().backups(&name, Some(group.as_str()))?;
+                    found.warnings.iter().for_each(|warning| warn(warning));
+                }
+            }
             let action = format!(
                 "The next pruning will delete all data of {} that no readable manifest in the repository needs. \
                  Continue only if the repository is complete, and is not being copied or recovered.",

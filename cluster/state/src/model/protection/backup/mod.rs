@@ -81,6 +81,9 @@ pub struct BackupSeries {
     pub last_scheduled_ms: Option<u64>,
     /// The time of the snapshot that was last backed up.
     pub last_success_ms: Option<u64>,
+    /// The name that the group had in that backup. A renamed group has no backups under its new name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_name: Option<Name>,
     /// The size of that backup's upload.
     pub last_uploaded_bytes: u64,
     /// The error of the last job, if it failed.
@@ -163,6 +166,11 @@ impl BackupRepository {
         own.into_iter().chain(self.selectors.iter().map(|(id, it)| (*id, it.schedule.retention))).collect()
     }
 
+    /// Returns true if the last backup of `group` was stored under `name`.
+    pub fn has_stored(&self, group: GroupId, name: &Name) -> bool {
+        self.series.get(&group).is_some_and(|series| series.last_name.as_ref() == Some(name))
+    }
+
     /// Returns how the names of the snapshots that its jobs take begin. The operation's number follows.
     pub fn snapshot_prefix(&self) -> String {
         format!("backup-{:08x}-", self.id.as_fields().0)
@@ -214,6 +222,15 @@ pub enum BackupAction {
         /// The problems, which replace the earlier ones.
         problems: BackupProblems,
     },
+    /// Record that a repository has lost all backups of a group, and their catalog. This makes a backup due.
+    ReportVanished {
+        /// The repository.
+        repository: Name,
+        /// The group's name in the repository.
+        group: Name,
+        /// The group.
+        of: GroupId,
+    },
     /// Start a job, as an operation.
     Start {
         /// A new UUID.
@@ -240,7 +257,9 @@ impl BackupAction {
             Self::SetSelectorSchedule { selector, .. } => {
                 format!("remove the backup schedule of the groups with {selector}")
             }
-            Self::ReportProblems { group, .. } => format!("record the state of the backups of group {group}"),
+            Self::ReportProblems { group, .. } | Self::ReportVanished { group, .. } => {
+                format!("record the state of the backups of group {group}")
+            }
             Self::Start { repository, task, .. } => task.describe(repository),
         }
     }
