@@ -24,18 +24,24 @@ impl State {
         let id = self.catalog.groups().get(group).map(|group| group.id);
         let job = id.and_then(|id| Backups::holder_of(&self.operations, id, snapshot));
         let target = || {
-            let (target, _) = self
-                .attached_snapshots(group)
-                .find(|(_, it)| it.origin.is_some_and(|it| it.snapshot == snapshot.id))?;
+            let (target, _) = self.attachment_of(group, snapshot)?;
             Some(format!("target {target}, to which it is attached"))
         };
         job.or_else(|| self.mirrors.holder_of(group, snapshot)).or_else(target)
     }
 
+    /// Returns a target to which `snapshot` is attached, with the attachment.
+    fn attachment_of<'a>(&'a self, group: &'a Name, snapshot: &Snapshot) -> Option<(&'a Name, &'a Volume)> {
+        self.attached_snapshots(group).find(|(_, it)| it.origin.is_some_and(|it| it.snapshot == snapshot.id))
+    }
+
     pub(super) fn check_not_held(&self, group: &Name, snapshot: &Snapshot) -> Result<(), Reason> {
         let Some(holder) = self.snapshot_holder(group, snapshot) else { return Ok(()) };
-        Err(Reason::new(ApiErrorKind::InUse, format!("it is held by {holder}"))
-            .hint("wait until it is no longer needed, or stop what holds it"))
+        let hint = match self.attachment_of(group, snapshot) {
+            Some((target, it)) => format!("ashlar target detach {target} {}", self.catalog.exported_name(it)),
+            None => "wait until it is no longer needed, or stop what holds it".to_owned(),
+        };
+        Err(Reason::new(ApiErrorKind::InUse, format!("it is held by {holder}")).hint(hint))
     }
 
     /// Returns true if the schedule of `group` waits for an import to end.

@@ -431,7 +431,7 @@ fn attached_snapshot_is_held_hidden_and_leaves_nothing() {
     assert_eq!(state.catalog().exported_name(&attachment), "vm@a/boot");
     assert_eq!((sizes_of_snapshots(&state, "vm"), state.unused_bases().count()), (vec![2, 2], 0));
     assert_fails(&mut state, attach_snapshot("vm@a/boot"), Exists, "already attached", "");
-    assert_fails(&mut state, delete_snapshot("vm@a"), InUse, "held by target t", "");
+    assert_fails(&mut state, delete_snapshot("vm@a"), InUse, "held by target t", "detach t vm@a/boot");
     assert_fails(&mut state, delete("vm/boot"), InUse, "vm@a/boot is attached", "detach t vm@a/boot");
     assert_fails(&mut state, inherit("vm@a/boot", "copy"), NotFound, "", "");
     // A replica's snapshots can be attached too.
