@@ -51,7 +51,8 @@ impl ControlHandle {
         let (snapshot, source) =
             state.catalog().find_in_snapshot(&from).map_err(|reason| reason.into_error(request))?;
         // A clone that exceeds a quota must not leave a base behind.
-        let sized = NewVolume { size_bytes: Some(snapshot.volumes[&source.id]), ..new.clone() };
+        let lanes = new.lanes.or(Some(state.groups()[group].policy.lanes));
+        let sized = NewVolume { size_bytes: Some(snapshot.volumes[&source.id]), lanes, ..new.clone() };
         state.tenancy().admit(&Action::CreateVolume(sized)).map_err(|reason| reason.into_error(request))?;
         let is_local = new.name.group() == *group;
         if is_local || state.catalog().base_of(&from).is_none() {

@@ -159,6 +159,7 @@ impl Index {
         self.projects.update(project, |total| {
             count(&mut total.stored_bytes, bytes, present);
             count(&mut total.snapshots, group.snapshots.len() as u64, present);
+            count(&mut total.lanes, u64::from(group.policy.lanes), present);
         });
     }
 

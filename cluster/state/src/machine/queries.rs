@@ -66,9 +66,21 @@ impl State {
             imports,
             mirrors,
             temporaries,
+            devices,
             ..
         } = self;
-        Tenancy { projects, tokens, intents, catalog, operations, exports, imports, mirrors, temporaries }
+        Tenancy {
+            projects,
+            tokens,
+            intents,
+            catalog,
+            operations,
+            exports,
+            imports,
+            mirrors,
+            temporaries,
+            devices,
+        }
     }
 
     /// Returns the view that decides on placement.

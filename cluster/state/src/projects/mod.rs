@@ -11,6 +11,7 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
+use crate::devices::Devices;
 use crate::error::{conflict, ensure, list_names, not_found};
 use crate::exports::Exports;
 use crate::imports::Imports;
@@ -117,6 +118,7 @@ pub struct Tenancy<'a> {
     pub(crate) imports: &'a Imports,
     pub(crate) mirrors: &'a Mirrors,
     pub(crate) temporaries: &'a Map<Name, Temporaries>,
+    pub(crate) devices: &'a Devices,
 }
 
 impl<'a> Tenancy<'a> {

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use super::Tenancy;
 use crate::error::unavailable;
 use crate::model::layout::usage::saturate;
+use crate::placer::new_group::default_lanes;
 use crate::{
-    Action, ApiErrorKind, Intent, Mirror, Name, Project, ProjectName, Reason, RecoveryPoint, SnapshotName,
-    VolumeId,
+    Action, ApiErrorKind, BackupAction, BackupRepository, BackupTask, Intent, LANES_MAX, Mirror, Name,
+    Project, ProjectName, Reason, RecoveryPoint, SnapshotName, VolumeId,
 };
 
 /// An upper bound on the usage that a set of actions adds.
@@ -21,6 +22,9 @@ struct Growth {
     volumes: u64,
     bases: u64,
     snapshots: u64,
+    /// The uses that keep a snapshot of a backup or a mirror from being deleted.
+    pins: u64,
+    lanes: u64,
     targets: u64,
     hosts: u64,
 }
@@ -47,6 +51,9 @@ impl<'a> Tenancy<'a> {
                 snapshot.group.clone()
             }
             Action::AttachSnapshot { from, .. } => from.snapshot.group.clone(),
+            Action::Backup(BackupAction::Start { task: BackupTask::Create { backup, .. }, .. }) => {
+                backup.group.clone()
+            }
             Action::CreateTarget(new) => new.name.clone(),
             Action::CreateHost(new) => new.name.clone(),
             Action::RenameGroup { group, to } => return self.check_transfer(group, to),
@@ -71,8 +78,8 @@ impl<'a> Tenancy<'a> {
             .map_err(|reason| reason.hint(format!("raise it with `ashlar remote set {remote} --quota SIZE`")))
     }
 
-    /// Returns true for the snapshot of a backup, a mirror or a restore. These retain a bounded number of snapshots,
-    /// and must go on while a project is over its quota.
+    /// Returns true for the snapshot of a backup, a mirror or a restore. These must go on while a project is over its
+    /// quota. They retain a bounded number of snapshots, because nothing may pin one then.
     fn is_protective(self, name: &SnapshotName) -> bool {
         let id = self.catalog.groups().get(&name.group).map(|group| group.id);
         let mut jobs = self.operations.backups();
@@ -101,6 +108,7 @@ impl<'a> Tenancy<'a> {
             bytes: queued.bytes + self.catalog.provisioned_bytes(from),
             volumes: queued.volumes + self.catalog.visible_volumes_of(from).count() as u64,
             snapshots: queued.snapshots + group.snapshots.len() as u64,
+            lanes: queued.lanes + u64::from(group.policy.lanes),
             ..queued
         };
         self.check_project(project, limits, queued, all)
@@ -125,9 +133,14 @@ impl<'a> Tenancy<'a> {
             *largest = size_bytes.max(*largest);
         };
         for action in actions {
+            growth.pins += u64::from(pins_protective_snapshot(action));
             match action {
                 Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => {
                     request(new.id, new.size_bytes.unwrap_or(0));
+                    if !catalog.groups().contains_key(&new.name.group()) {
+                        let lanes = new.lanes.unwrap_or_else(|| default_lanes(new, self.devices));
+                        growth.lanes += if lanes <= LANES_MAX { u64::from(lanes) } else { 0 };
+                    }
                 }
                 Action::AttachSnapshot { .. } => growth.bases += 1,
                 Action::CloneVolume(new) if new.is_base => growth.bases += 1,
@@ -195,7 +208,22 @@ impl<'a> Tenancy<'a> {
         let (used_bytes, added_bytes) = (usage.provisioned_bytes + queued.bytes, all.bytes - queued.bytes);
         check_size(&format!("project {name}"), quota_bytes, used_bytes, added_bytes)
             .map_err(|reason| reason.hint(format!("delete or shrink volumes; {}", raise("--quota SIZE"))))?;
-        if usage.stored_bytes > quota_bytes.into() && (added_bytes > 0 || all.snapshots > queued.snapshots) {
+        if let Some(limit) = project.lanes_max()
+            && all.lanes > queued.lanes
+            && usage.lanes + all.lanes > limit
+        {
+            let cause = format!(
+                "project {name} would exceed the {limit} lanes that its quota allows: its groups have {}, and this adds {}",
+                usage.lanes + queued.lanes,
+                all.lanes - queued.lanes
+            );
+            return Err(Reason::new(ApiErrorKind::Limit, cause).hint(format!(
+                "each group has at least one lane, so add volumes to existing groups, or delete groups; {}",
+                raise("--quota SIZE")
+            )));
+        }
+        let retains_more = added_bytes > 0 || all.snapshots > queued.snapshots || all.pins > queued.pins;
+        if usage.stored_bytes > quota_bytes.into() && retains_more {
             let (stored, quota) = (size_text(usage.stored_bytes), size_text(quota_bytes.into()));
             let cause = format!(
                 "project {name} stores {stored} with its snapshots, which exceeds its quota of {quota}"
@@ -205,6 +233,23 @@ impl<'a> Tenancy<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns true if `action` would keep the data of a snapshot that a backup or a mirror replaces with its next one.
+/// Other snapshots were taken within the quota, and stay readable above it.
+fn pins_protective_snapshot(action: &Action) -> bool {
+    let snapshot = match action {
+        Action::AttachSnapshot { from, .. } => &from.snapshot.snapshot,
+        Action::CloneVolume(new) => &new.from.snapshot.snapshot,
+        Action::Backup(BackupAction::Start {
+            task: BackupTask::Create { snapshot: Some(snapshot), .. },
+            ..
+        }) => snapshot,
+        _ => return false,
+    };
+    [BackupRepository::SNAPSHOT_PREFIX, RecoveryPoint::NAME_PREFIX]
+        .into_iter()
+        .any(|it| snapshot.as_str().starts_with(it))
 }
 
 fn check_size(holder: &str, quota_bytes: u64, used_bytes: u128, added_bytes: u128) -> Result<(), Reason> {

@@ -146,6 +146,56 @@ fn snapshots_are_no_way_around_the_quota() {
 }
 
 #[test]
+fn nothing_pins_a_protective_snapshot_above_the_quota() {
+    let state = &mut with_quota(10);
+    perform_all(state, [create("acme.a", 4), Action::CreateTarget(new_target("acme.t"))]);
+    perform_all(state, ["acme.a@own", "acme.a@backup-1", "acme.a@mirror-1"].map(snapshot));
+    let group = state.groups()[&name("acme.a")].id;
+    let pins = |text: &str| {
+        let from = SnapshotVolumeName::parse(&format!("acme.a@{text}")).unwrap();
+        let (id, backup) = (VolumeId(id_of(text)), snapshot_name("acme.a@b"));
+        let task =
+            BackupTask::Create { backup, group, snapshot: Some(name(text)), full: false, scheduled: false };
+        [
+            Action::AttachSnapshot { target: name("acme.t"), from: from.clone(), id, nsid: None },
+            Action::CloneVolume(NewClone::base(id, from)),
+            Action::Backup(BackupAction::Start { id: id.0, repository: name("r"), task }),
+        ]
+    };
+    for (stored_mib, text, is_refused) in
+        [(10, "backup-1", false), (11, "backup-1", true), (11, "mirror-1", true), (11, "own", false)]
+    {
+        report_usage(state, "acme.a", stored_mib);
+        for action in pins(text) {
+            let kind = state.tenancy().admit(&action).err().map(|it| it.kind);
+            assert_eq!(kind, is_refused.then_some(ApiErrorKind::Limit), "{action:?}");
+        }
+    }
+}
+
+#[test]
+fn a_quota_limits_the_lanes() {
+    let state = &mut with_quota(100);
+    perform_all(state, (0..15).map(|number| create(&format!("acme.{number}"), 1)));
+    let striped = NewVolume { lanes: Some(2), size_bytes: Some(MIB), ..log_volume("acme.a") };
+    refused(state, Action::CreateVolume(striped), ApiErrorKind::Limit);
+    perform_all(state, [create("acme.a", 1), create("outside", 1)]);
+    for action in [create("acme.b", 1), rename("outside", "acme.b")] {
+        assert_eq!(
+            refused(state, action, ApiErrorKind::Limit).cause,
+            "project acme would exceed the 16 lanes that its quota allows: its groups have 16, and this adds 1"
+        );
+    }
+    perform_all(
+        state,
+        [create("acme.a/more", 1), rename("acme.0", "acme.c"), quota(17 * 64), create("acme.b", 1)],
+    );
+    refused(state, create("acme.d", 1), ApiErrorKind::Limit);
+    perform_all(state, [Action::DeleteVolume { volume: volume_name("acme.b") }, create("acme.d", 1)]);
+    perform_all(state, [quota(0), create("acme.e", 1)]);
+}
+
+#[test]
 fn the_quota_follows_live_bytes_and_not_segments() {
     let state = &mut with_quota(10);
     perform(state, N1, create("acme.a", 8));

@@ -13,6 +13,12 @@ pub const PROJECT_OBJECTS_DEFAULT: u32 = 1000;
 /// The number of snapshots that a project may have for each volume that it may have.
 pub const SNAPSHOTS_PER_OBJECT: u64 = 10;
 
+/// The quota that allows a project one lane, in bytes: about what the open segments of a lane take.
+const QUOTA_PER_LANE_BYTES: u64 = 64 << 20;
+
+/// The number of lanes that any quota allows.
+const PROJECT_LANES_MIN: u64 = 16;
+
 /// The limits of the objects whose names start with the name of a project and a dot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -30,6 +36,11 @@ impl Project {
     pub fn snapshots_max(&self) -> u64 {
         u64::from(self.objects_max) * SNAPSHOTS_PER_OBJECT
     }
+
+    /// Returns the maximum number of lanes in all its groups, or `None` without a quota.
+    pub fn lanes_max(&self) -> Option<u64> {
+        self.quota_bytes.map(|bytes| (bytes / QUOTA_PER_LANE_BYTES).max(PROJECT_LANES_MIN))
+    }
 }
 
 /// Totals over the objects of a project.
@@ -45,6 +56,8 @@ pub struct ProjectUsage {
     pub bases: u64,
     /// Number of its snapshots.
     pub snapshots: u64,
+    /// Number of lanes in its groups, including hidden groups and block stores.
+    pub lanes: u64,
     /// Number of its targets.
     pub targets: u64,
     /// Number of its hosts.

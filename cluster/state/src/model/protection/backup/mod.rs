@@ -151,6 +151,9 @@ pub struct BackupRepository {
 }
 
 impl BackupRepository {
+    /// The start of the names of the snapshots that backups take.
+    pub(crate) const SNAPSHOT_PREFIX: &str = "backup-";
+
     /// Returns the schedules of the selectors that match `labels`.
     pub fn selecting<'a>(
         &'a self,
@@ -173,7 +176,7 @@ impl BackupRepository {
 
     /// Returns how the names of the snapshots that its jobs take begin. The operation's number follows.
     pub fn snapshot_prefix(&self) -> String {
-        format!("backup-{:08x}-", self.id.as_fields().0)
+        format!("{}{:08x}-", Self::SNAPSHOT_PREFIX, self.id.as_fields().0)
     }
 }
 
