@@ -21,7 +21,7 @@ use ashlar_control::load_history::{GatewayLoad, LoadQuery, history_view};
 use ashlar_control::metrics::CONTENT_TYPE;
 use ashlar_control::service::Unanswered;
 use ashlar_control::service::{
-    ControlHandle, Live, NO_LEASE_WARNING, Scope, healing_warnings, load_view, rebuild_view,
+    ControlHandle, Live, Scope, healing_warnings, load_view, omit_effects_of_lost_quorum, rebuild_view,
     single_points_of_failure, status_view,
 };
 
@@ -143,7 +143,7 @@ async fn cluster_status(mirror: &MirrorHandle, control: &ControlHandle) -> Statu
         Err(_) => "this node has no quorum: it cannot reach a majority of the voting nodes".to_owned(),
     };
     view.health = Health::Unavailable;
-    view.warnings.retain(|warning| warning != NO_LEASE_WARNING);
+    omit_effects_of_lost_quorum(&mut view.warnings);
     view.warnings.insert(0, format!("{cause}. It accepts no changes, and this report may be out of date"));
     view
 }

@@ -45,7 +45,10 @@ pub use erasure::check_conversion_space;
 pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
 pub use healer::HealingReport;
 pub use healing_views::{add_loss_to_plan, explanation_view, healing_warnings, plan_view, rebuild_view};
-pub use health::{IoSymptom, NO_LEASE_WARNING, single_points_of_failure, sole_paths, sole_relays};
+pub use health::{
+    CUT_OFF_WARNING, IoSymptom, NO_LEASE_WARNING, omit_effects_of_lost_quorum, single_points_of_failure,
+    sole_paths, sole_relays,
+};
 pub use metrics::ControlMetrics;
 pub use ownership::{Fitness, LeaseFollower, NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ashlar_api::{
-    CapacityView, CountsView, Health, MirrorExportsView, MirrorView, ProjectView, SpaceView, StatusView,
+    CapacityView, CountsView, Health, LastKnownClusterSpaceView, MirrorExportsView, MirrorView, ProjectView,
+    SpaceView, StatusView,
 };
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{self as state, ApiError, ApiErrorKind, LogEntry, ProjectName, Reason};
@@ -154,7 +155,9 @@ impl Tenant {
                 ..status.capacity
             },
             space: SpaceView::ZERO,
-            last_known: None,
+            last_known: status
+                .last_known
+                .map(|last| LastKnownClusterSpaceView { space: SpaceView::ZERO, ..last }),
             dedup_domains: status.dedup_domains.into_iter().filter(|it| name.contains(&it.name)).collect(),
             scrub: None,
             rebuild: None,
@@ -263,9 +266,29 @@ fn hide_in_text(text: &str, linked: &BTreeSet<String>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_api::Phase;
+    use ashlar_control::service::{Live, status_view};
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_tenant_gets_the_last_known_capacity_without_the_space_of_others() {
+        let state = state::State::default();
+        let space = SpaceView { physical_bytes: Some(7), ..SpaceView::ZERO };
+        let last = LastKnownClusterSpaceView {
+            age_ms: Some(1),
+            usable_free_bytes: Some(2),
+            used_bytes: Some(3),
+            space,
+        };
+        let status = StatusView {
+            last_known: Some(last),
+            ..status_view(&state, &Live::default(), None, Phase::Ready)
+        };
+        let reduced = Tenant(ProjectName::parse("acme").ok()).reduce_status(&state, status);
+        assert_eq!(reduced.last_known, Some(LastKnownClusterSpaceView { space: SpaceView::ZERO, ..last }));
+    }
 
     #[test]
     fn linked_names_are_hidden_as_whole_words() {

@@ -8,7 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::dependencies::dependents_warning;
 use super::redundancy::{Outage, Redundancy};
 use super::symptoms::{IoSymptom, io_warning, volumes_by_symptom};
-use super::{has_failed_replicas, listing, node_health, own_health, placement_health, spreading_groups};
+use super::{
+    CUT_OFF_WARNING, NO_LEASE_WARNING, has_failed_replicas, listing, node_health, own_health,
+    placement_health, spreading_groups,
+};
 use crate::service::Live;
 use crate::service::revocation::stale_access_warning;
 use ashlar_api::Health;
@@ -22,6 +25,18 @@ const REASONS_MAX: usize = 20;
 const CLAIMED_REASONS_MAX: usize = 3;
 /// A node with low space and less than this is full, in bytes: its groups cannot open their next segments.
 const FULL_BYTES: u64 = 64 << 20;
+
+/// The advice for a node that cannot be used although it has a lease.
+const LEASE_REMEDY: &str = "the node still has its lease; check its links and its devices";
+
+/// Removes what misleads without a quorum: no lease can begin or end then, and nodes that are down answer no probes.
+pub fn omit_effects_of_lost_quorum(warnings: &mut Vec<String>) {
+    warnings.retain(|warning| warning != NO_LEASE_WARNING && !warning.ends_with(CUT_OFF_WARNING));
+    let remedy = sentences([String::new(), LEASE_REMEDY.to_owned()]);
+    for warning in warnings {
+        *warning = warning.replace(&remedy, "");
+    }
+}
 
 /// Returns the warnings about nodes, devices, space, groups and I/O, and those that the nodes have reported.
 pub(in crate::service) fn fault_warnings(state: &State, live: &Live) -> Vec<String> {
@@ -225,7 +240,7 @@ impl<'a> Faults<'a> {
         } else if live.healing.as_ref().is_some_and(|leader| leader.lost_in_ms.contains_key(&node)) {
             format!("the node is down; {}", live.outlook(node))
         } else if state.incarnation_of(node).is_some() {
-            "the node still has its lease; check its links and its devices".into()
+            LEASE_REMEDY.into()
         } else {
             format!(
                 "restore the node and its devices; if it is lost for good, run `ashlar node remove --force {name}`"

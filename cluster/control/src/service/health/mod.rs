@@ -15,6 +15,7 @@ mod tests;
 use std::fmt::Display;
 
 pub(super) use self::causes::fault_warnings;
+pub use self::causes::omit_effects_of_lost_quorum;
 pub(super) use self::dependencies::{dependency_warnings, weak_base_warning};
 pub use self::paths::sole_paths;
 pub(super) use self::redundancy::Redundancy;
@@ -30,6 +31,10 @@ use ashlar_state::{Device, Group, Name, NodeId, State, Volume};
 /// The impairment of a node that has had no lease for a while.
 pub const NO_LEASE_WARNING: &str =
     "the node has no lease; its paths to log-structured volumes and to other nodes' volumes are inaccessible";
+
+/// The problem of a node that has no path for full-size packets to most others.
+pub const CUT_OFF_WARNING: &str = "most other nodes do not answer its full-size probes; check the cables, the MTU and the \
+     error counters of its network interfaces and switch ports";
 
 /// Maximum number of names in a [`listing`].
 const NAMES_MAX: usize = 5;

@@ -143,6 +143,18 @@ fn stale_replica_is_neither_complete_nor_a_way_out() {
 }
 
 #[test]
+fn links_are_not_blamed_without_a_quorum() {
+    let (state, mut live) = (cluster(), Live::default());
+    live.set_unknown(N2, "node n2 is unreachable".into());
+    live.impairments.extend([CUT_OFF_WARNING, NO_LEASE_WARNING].map(String::from));
+    let mut lines = fault_warnings(&state, &live);
+    omit_effects_of_lost_quorum(&mut lines);
+    let text = lines.join("\n");
+    assert!(text.contains("node n2 is unreachable"), "{text}");
+    assert!(["has its lease", "has no lease", "MTU"].iter().all(|it| !text.contains(it)), "{text}");
+}
+
+#[test]
 fn removal_is_not_advised_for_a_node_with_a_lease() {
     let (mut state, mut live) = (cluster(), Live::default());
     live.set_unknown(N2, "node n2 is unreachable".into());

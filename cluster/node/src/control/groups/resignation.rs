@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::Fitness;
+use ashlar_control::service::{CUT_OFF_WARNING, Fitness};
 use ashlar_env::Clock;
 use ashlar_env::join::join;
 use ashlar_env::timeout::within;
@@ -53,9 +53,6 @@ const MEMORY_TICKS: u32 = 60 * TICKS_PER_SECOND;
 /// the reactor of every owner must open eventually.
 const STRIKES_MAX: u32 = 3;
 const TIMEOUT_DOUBLINGS_MAX: u32 = 6;
-
-const CUT: &str = "most other nodes do not answer its full-size probes; check the cables, the MTU and the error counters of \
-     its network interfaces and switch ports";
 
 const SLOW: &str = "its I/O stalls, and its links to most other nodes are very slow; check its network interfaces and \
      switch ports for errors, congestion and rate limits";
@@ -155,7 +152,7 @@ impl<P: Platform> Groups<P> {
             let problem = if silent_ticks >= HUNG_TICKS {
                 Some(format!("reactor {reactor} hangs; restart the node if that lasts"))
             } else if cut_ticks >= CUT_TICKS {
-                Some(CUT.to_owned())
+                Some(CUT_OFF_WARNING.to_owned())
             } else {
                 (slow_ticks >= SLOW_TICKS).then(|| SLOW.to_owned())
             };
