@@ -156,9 +156,12 @@ fn corrupt_group_is_reopened_when_a_device_returns() {
     std::fs::rename(&second, &away).unwrap();
 
     let node = dir.start();
-    assert_eq!(node.connect("vm").write(1, 0, &[8; 4096]), Status::SUCCESS);
-    cli_ok(&node, &["snapshot", "create", "db@a"]);
-    let (_, output) = node.cli(&["volume", "clone", "db@a", "db/copy"]);
+    // After this write, the clone finds the corruption, unless a checkpoint in the background finds it before.
+    let _ = node.connect("vm").write(1, 0, &[8; 4096]);
+    let (code, mut output) = node.cli(&["snapshot", "create", "db@a"]);
+    if code == 0 {
+        output = node.cli(&["volume", "clone", "db@a", "db/copy"]).1;
+    }
     assert!(output.contains("stored data is corrupt: "), "{output}");
     let openings = || node.log().matches("opened group group=db").count();
     let before = openings();
