@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_env::{Mesh, Net, ReactorId};
+use ashlar_env::{Instant, Mesh, Net, ReactorId};
 pub use ashlar_nvmeof::authentication;
 use ashlar_state::Reason;
 use message::Message;
@@ -39,6 +39,12 @@ pub trait Platform: DiskAccess + Sized + 'static {
 
     /// Returns how a data reactor has spent its time since it started.
     fn load(&self, reactor: ReactorId) -> ReactorLoad;
+
+    /// Returns the time of a monitor's next poll, after one that ended at `now`. A platform may move it by up to half
+    /// of `interval`, so that monitors share their wake-ups.
+    fn next_poll(now: Instant, interval: Duration) -> Instant {
+        now.plus(interval)
+    }
 
     /// Returns the worker for the Diffie-Hellman computations of NVMe authentication.
     fn dh_worker(&self) -> Arc<dyn authentication::Worker>;

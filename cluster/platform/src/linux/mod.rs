@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_config::{Config, Cores, Reactors, Spin};
-use ashlar_env::ReactorId;
+use ashlar_env::{Instant, ReactorId};
 use ashlar_node::platform::authentication::Worker;
 use ashlar_node::platform::{MeshMessage, Platform, ReactorLoad, ReactorSetup};
 use ashlar_runtime::{
@@ -174,6 +174,12 @@ impl Platform for Linux {
         stream.release().ok()
     }
 
+    /// Returns the multiple of `interval` that is nearest to one interval later.
+    fn next_poll(now: Instant, interval: Duration) -> Instant {
+        let latest_ns = now.plus(interval + interval / 2).0;
+        Instant(latest_ns - latest_ns % interval.as_nanos() as u64)
+    }
+
     fn is_assigned(&self, address: SocketAddr) -> bool {
         is_assigned(address)
     }
@@ -191,4 +197,16 @@ impl Platform for Linux {
 pub fn is_assigned(mut address: SocketAddr) -> bool {
     address.set_port(0);
     !TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn polls_that_end_at_different_times_start_together() {
+        let next_ms =
+            |ms: u64| Linux::next_poll(Instant(ms * 1_000_000), Duration::from_secs(1)).0 / 1_000_000;
+        assert_eq!([6500, 7000, 7499, 7500].map(next_ms), [8000, 8000, 8000, 9000]);
+    }
 }

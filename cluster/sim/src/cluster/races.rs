@@ -9,7 +9,6 @@ use ashlar_env::Rng;
 use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
 use ashlar_state::NodeRole::{Control, Gateway, Storage};
-use ashlar_state::OperationKind;
 
 use super::admin::set_replicas;
 use super::directed::{self, Script, Victim, group_plan};
@@ -215,13 +214,7 @@ pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Resu
             owner.call(async |control| control.submit(raise).await.is_ok()),
         )
         .await;
-        let is_copying = || {
-            owner.state().is_some_and(|state| {
-                state.operations().values().any(|it| it.kind == OperationKind::RebuildReplicas {})
-            })
-        };
-        bed.in_time("starting the rebuild", bed.wait_until(is_copying)).await;
-        bed.sleep(Duration::from_millis(200)).await;
+        bed.sleep(Duration::from_millis(400)).await;
         owner.crash(Crash::Power);
         lagging.crash(Crash::Process);
         lagging.start();

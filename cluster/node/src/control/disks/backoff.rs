@@ -8,13 +8,6 @@ use ashlar_env::Instant;
 /// How often monitors check disks.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the time of the poll that follows one that ended at `now`. It is the multiple of `interval` that is
-/// nearest to one interval later, so that the monitors of an idle node share their wake-ups.
-pub(crate) fn next_poll(now: Instant, interval: Duration) -> Instant {
-    let latest_ns = now.plus(interval + interval / 2).0;
-    Instant(latest_ns - latest_ns % interval.as_nanos() as u64)
-}
-
 /// The first retry interval. It doubles with every attempt, because a disk may need a moment or an operator.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -59,12 +52,6 @@ impl<K: Ord> Backoff<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn polls_that_end_at_different_times_start_together() {
-        let next_ms = |ms: u64| next_poll(Instant(ms * 1_000_000), POLL_INTERVAL).0 / 1_000_000;
-        assert_eq!([6500, 7000, 7499, 7500].map(next_ms), [8000, 8000, 8000, 9000]);
-    }
 
     #[test]
     fn intervals_double_up_to_a_limit_and_absence_resets_them() {

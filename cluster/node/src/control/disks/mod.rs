@@ -35,7 +35,7 @@ use uuid::Uuid;
 use super::disks::locate::{RecordedDisk, image_hint, image_mismatch};
 use super::disks::probe::{Contents, Probe};
 pub(crate) use crate::control::disks::admit::admit;
-pub(crate) use crate::control::disks::backoff::{Backoff, POLL_INTERVAL, next_poll};
+pub(crate) use crate::control::disks::backoff::{Backoff, POLL_INTERVAL};
 use crate::data::engine::drivers::check_not_member;
 use crate::platform::{OpenDisk, OpenError, OpenErrorKind, OpenMode, Platform, is_pci_path};
 use ashlar_env::timeout::within;

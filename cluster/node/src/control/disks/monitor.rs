@@ -12,7 +12,7 @@ use ashlar_state::{Action, Command, State};
 use uuid::Uuid;
 
 use super::Disks;
-use super::backoff::{Backoff, POLL_INTERVAL, next_poll};
+use super::backoff::{Backoff, POLL_INTERVAL};
 use super::configured::ConfiguredDevices;
 use super::locate::{Location, Locator, RecordedDisk};
 use crate::control::storage::NodeStorage;
@@ -97,7 +97,7 @@ impl<P: Platform> Monitor<P> {
     /// Polls once per second until the node stops. May be delayed indefinitely by a disk that hangs.
     pub async fn run(&self) {
         loop {
-            self.platform.env().sleep_until(next_poll(self.now(), POLL_INTERVAL)).await;
+            self.platform.env().sleep_until(P::next_poll(self.now(), POLL_INTERVAL)).await;
             if self.control.phase() != Phase::Ready {
                 return;
             }

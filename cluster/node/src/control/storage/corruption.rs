@@ -10,7 +10,6 @@ use ashlar_env::{Clock, Instant, Spawn};
 use ashlar_state::{GroupId, Severity, VolumeId};
 
 use super::dispatch::{Dispatcher, call};
-use crate::control::disks::next_poll;
 use crate::data::{Reactor, Stopped};
 use crate::platform::Platform;
 
@@ -40,7 +39,7 @@ pub(super) async fn watch<P: Platform>(env: P::Env, dispatcher: Rc<Dispatcher<P>
     // The number of corruptions in each group at its last report.
     let mut known = BTreeMap::<GroupId, u64>::new();
     loop {
-        env.sleep_until(next_poll(env.now(), POLL_INTERVAL)).await;
+        env.sleep_until(P::next_poll(env.now(), POLL_INTERVAL)).await;
         if control.state().catalog().total_usage().log_volumes == 0 {
             continue;
         }

@@ -12,7 +12,6 @@ use ashlar_env::Clock;
 
 use super::dispatch::Dispatcher;
 use super::report::{add_scrub, scrub_view};
-use crate::control::disks::next_poll;
 use crate::counters::EngineCounters;
 use crate::data::engine::Engine;
 use crate::platform::Platform;
@@ -64,7 +63,7 @@ pub(super) async fn sample<P: Platform>(
     let [mut scrubbed, mut repaired, mut unrepaired]: [Accumulator; 3] = Default::default();
     let mut has_lanes = false;
     loop {
-        env.sleep_until(next_poll(env.now(), SAMPLE_INTERVAL)).await;
+        env.sleep_until(P::next_poll(env.now(), SAMPLE_INTERVAL)).await;
         // One more sample after the last lane is deleted resets the gauges.
         let had_lanes = std::mem::replace(&mut has_lanes, !dispatcher.placement().is_empty());
         if !has_lanes && !had_lanes {

@@ -22,7 +22,7 @@ use super::inventory::PoolInventory;
 use super::lanes::GroupLanes;
 use super::placement::DevicePlacement;
 use super::recorder::Recorder;
-use crate::control::disks::{Disks, POLL_INTERVAL, Wait, next_poll};
+use crate::control::disks::{Disks, POLL_INTERVAL, Wait};
 use crate::data::Stopped;
 use crate::data::engine::DeviceDisk;
 use crate::data::engine::drivers::DrivenDevices;
@@ -129,7 +129,7 @@ impl<P: Platform> Devices<P> {
         timeout: Duration,
     ) -> Result<(), Stopped> {
         loop {
-            clock.sleep_until(next_poll(clock.now(), POLL_INTERVAL)).await;
+            clock.sleep_until(P::next_poll(clock.now(), POLL_INTERVAL)).await;
             if !self.placement.borrow().has_driven(driver) {
                 continue;
             }

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::dispatch::{Dispatcher, call};
 use super::free_space::{FreeSpace, ReplicaCounts};
 use super::operations::Rebuilder;
-use crate::control::disks::{POLL_INTERVAL, next_poll};
+use crate::control::disks::POLL_INTERVAL;
 use crate::data::engine::DevicePool;
 use crate::data::{Reactor, Stopped};
 use crate::ownership;
@@ -106,7 +106,7 @@ impl<P: Platform> DeviceMonitor<P> {
     /// Polls until the data reactors stop.
     pub async fn run(mut self) {
         for polls in 1_u64.. {
-            self.env.sleep_until(next_poll(self.env.now(), POLL_INTERVAL)).await;
+            self.env.sleep_until(P::next_poll(self.env.now(), POLL_INTERVAL)).await;
             // Other nodes can take over the data of a lost device, but only once it is known to be lost. Until
             // then, the planner also counts an empty one as free space.
             if polls.is_multiple_of(POLLS_PER_PROBE) && self.control.state().nodes().len() > 1 {

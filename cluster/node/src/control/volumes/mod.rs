@@ -17,7 +17,7 @@ use ashlar_env::{Clock, ReactorId};
 use ashlar_state::{self as state, Action, ApiErrorKind, Backing, GroupId, NewVolume, Reason, State, Volume};
 use ashlar_volume::striped::info_of;
 
-use super::disks::{Backoff, Disks, POLL_INTERVAL, next_poll};
+use super::disks::{Backoff, Disks, POLL_INTERVAL};
 use super::storage::NodeStorage;
 use super::volumes::images::{Images, failure_fault};
 use crate::data::hangs::LOCAL_DATA_FACTOR;
@@ -383,7 +383,7 @@ impl<P: Platform> Volumes<P> {
     pub async fn watch_images(self: Rc<Self>, control: ControlHandle) {
         let (env, mut backoff) = (self.platform.env(), Backoff::default());
         loop {
-            env.sleep_until(next_poll(env.now(), POLL_INTERVAL)).await;
+            env.sleep_until(P::next_poll(env.now(), POLL_INTERVAL)).await;
             let mut lost = self.images.unrecorded_failures(&control.state());
             lost.retain(|id| backoff.is_due(*id, env.now()));
             lost.extend(self.images.hot_removed());

@@ -31,7 +31,7 @@ use super::healing::release::Releases;
 use super::healing::usage::UsageReporter;
 use super::lanes::GroupLanes;
 use super::operations::Rebuilder;
-use crate::control::disks::{POLL_INTERVAL, next_poll};
+use crate::control::disks::POLL_INTERVAL;
 use crate::data::Stopped;
 use crate::ownership::lane_keys;
 use crate::platform::Platform;
@@ -107,7 +107,7 @@ impl<P: Platform> ReplicaMonitor<P> {
     /// Polls until the data reactors stop.
     pub async fn run(mut self) {
         loop {
-            self.env.sleep_until(next_poll(self.env.now(), POLL_INTERVAL)).await;
+            self.env.sleep_until(P::next_poll(self.env.now(), POLL_INTERVAL)).await;
             if self.poll().await.is_err() {
                 return;
             }
