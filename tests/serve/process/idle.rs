@@ -12,7 +12,7 @@ use crate::harness::node::{NodeDir, volume};
 
 /// Duration of the measurement.
 const OBSERVATION_TIME: Duration = Duration::from_secs(10);
-/// Maximum thread wake-ups during the measurement. Observed: 17 without hosts, 27 with a host that sends
+/// Maximum thread wake-ups during the measurement. Observed: 69 without hosts, 79 with a host that sends
 /// keep-alives.
 const WAKEUPS_MAX: u64 = 100;
 /// Maximum CPU time, to show that threads sleep between wake-ups. Allows 1 % because CPUs differ; 0.05 % was
