@@ -65,8 +65,8 @@ fn populate(site: &Site, remote: &Site) -> [u64; 3] {
         site.node().wait_until("the check has ended", || client.operation(check).unwrap().ended_ms.is_some());
         check
     });
-    site.node().wait_until("the replica and the block stores are complete", || {
-        client.mirror("acme.replica").unwrap().state == MirrorState::Ok
+    site.node().wait_until("the replicas and the block stores are complete", || {
+        OWNERS.iter().all(|owner| client.mirror(&format!("{owner}replica")).unwrap().state == MirrorState::Ok)
             && client.status().unwrap().dedup_domains.iter().all(|domain| domain.store.is_some())
     });
     checks
