@@ -123,7 +123,8 @@ impl Placer<'_> {
         }
         self.check_holders(&after)?;
         if cause == MoveCause::Locality && after.replica_nodes[index] == to {
-            after.owner = to;
+            // As after any planned move. The planner would otherwise undo that of an operator at once.
+            (after.owner, after.follows) = (to, group.follows.filter(|node| *node == to));
         } else if from == group.owner {
             after.owner = self.successor(&after).expect("the new primary is up");
         }

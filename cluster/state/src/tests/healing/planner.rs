@@ -375,6 +375,16 @@ fn group_moves_to_its_preferred_node_unless_that_has_just_handed_over() {
 }
 
 #[test]
+fn move_to_a_node_without_a_replica_ends_the_following() {
+    let (mut world, to) = (World::of(&[100; 4]), NodeId(4));
+    world.create(N1, "db", THREE, GIB);
+    perform(&mut world.state, N1, Action::FollowHost { group: name("db"), node: Some(N1) });
+    world.run(Action::ReplaceHolder { group: name("db"), from: N2, to, cause: MoveCause::Locality });
+    world.settle();
+    assert_eq!((world.group("db").owner, world.group("db").follows), (to, None));
+}
+
+#[test]
 fn drain_that_would_strand_data_is_refused() {
     let refusal = |world: &World| world.state.check_drain(N1).unwrap_err().cause;
     let mut world = World::of(&[100, 100, 100, 0]);
