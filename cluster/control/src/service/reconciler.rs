@@ -425,6 +425,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::ScheduleChanged { .. }
             | Event::GroupLabelsChanged { .. }
             | Event::GroupPreferenceChanged { .. }
+            | Event::HostLocated { .. }
             | Event::TemporariesChanged
             | Event::UsageReported { .. }
     )

@@ -131,6 +131,7 @@ impl<'a> Activation<'a> {
         }
         let new = Host {
             id: own.id,
+            node: own.node,
             created_ms: own.created_ms,
             provenance: own.provenance.clone(),
             ..wanted.clone()

@@ -6,8 +6,8 @@ use crate::model::event::Outcome;
 use crate::model::export::chap::check_chap;
 use crate::model::qos::check_limits;
 use crate::{
-    ApiErrorKind, DISCOVERY_NQN, Event, HOSTS_MAX, Host, Iqn, Name, NewHost, Nqn, Provenance, QosChange,
-    Reason, Target,
+    ApiErrorKind, DISCOVERY_NQN, Event, HOSTS_MAX, Host, Iqn, Name, NewHost, NodeId, Nqn, Provenance,
+    QosChange, Reason, Target,
 };
 
 impl Exports {
@@ -125,6 +125,7 @@ impl Exports {
                 dhchap: None,
                 tls: None,
                 limits: new.limits,
+                node: None,
                 provenance: None,
                 created_ms: time_ms,
             },
@@ -156,6 +157,23 @@ impl Exports {
         }
         self.update_host(name, |host| host.limits = limits);
         Ok(vec![Event::HostLimitsChanged { host: name.clone() }])
+    }
+
+    /// Sets or clears the node of a host. A copy does not count as edited, because no remote defines that node.
+    pub(crate) fn locate_host(&mut self, name: &Name, node: Option<NodeId>) -> Outcome {
+        if self.find_host(name)?.node == node {
+            return Ok(Vec::new());
+        }
+        self.hosts.get_mut(name).expect("found above").node = node;
+        Ok(vec![Event::HostLocated { host: name.clone() }])
+    }
+
+    /// Declares the hosts of node `from` to be on node `to`. Takes linear time.
+    pub(crate) fn reassign_hosts(&mut self, from: NodeId, to: NodeId) {
+        let declared = self.hosts.values().filter(|host| host.node == Some(from));
+        for name in declared.map(|host| host.name.clone()).collect::<Vec<_>>() {
+            self.hosts.get_mut(&name).expect("listed above").node = Some(to);
+        }
     }
 
     fn update_host(&mut self, name: &Name, change: impl FnOnce(&mut Host)) {

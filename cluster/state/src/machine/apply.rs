@@ -306,6 +306,10 @@ impl State {
                 self.exports.set_host_names(host, nqn.as_ref(), iqn.as_ref())
             }
             Action::SetHostLimits { host, change } => self.exports.set_host_limits(host, change),
+            Action::LocateHost { host, node } => {
+                node.iter().try_for_each(|node| self.membership.check_member(*node))?;
+                self.exports.locate_host(host, *node)
+            }
             Action::SetChap { host, secret, mutual, user } => {
                 self.exports.set_chap(host, secret.as_ref(), mutual.as_ref(), user.as_ref())
             }

@@ -96,6 +96,7 @@ impl<'a> Audit<'a> {
             | Action::ReplaceHolder { to, .. } => {
                 format!("{text} to node {}", state.node_name(*to))
             }
+            Action::LocateHost { node: Some(node), .. } => format!("{text} to {}", state.node_name(*node)),
             Action::DrainDevice { device }
             | Action::RemoveDevice { device, .. }
             | Action::ReopenDevice { device, .. } => match state.devices().get(device) {

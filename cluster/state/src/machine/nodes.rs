@@ -94,6 +94,7 @@ impl State {
         self.lanes.reassign(from, Some(to));
         self.operations.reassign(from, to);
         self.exports.reassign_portals(from, to);
+        self.exports.reassign_hosts(from, to);
         self.history.reassign(from, to);
     }
 

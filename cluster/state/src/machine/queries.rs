@@ -545,6 +545,13 @@ impl State {
         self.placer().node_load(node)
     }
 
+    /// Returns true if `group` may follow its hosts to `node`: a member with storage and a failure domain of the
+    /// group. The node need not be in service.
+    pub fn may_follow(&self, group: &Group, node: NodeId) -> bool {
+        self.nodes().get(&node).is_some_and(|it| !it.removed && group.failure_domain.of(it).is_some())
+            && self.node_load(node).capacity_bytes > 0
+    }
+
     /// Returns the replica count of a new group with the default policy, and the number that its writes need.
     pub fn default_replica_counts(&self) -> (u8, u8) {
         let domain = FailureDomain::Node;

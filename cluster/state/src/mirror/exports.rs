@@ -182,7 +182,7 @@ impl Mirrors {
 
 /// Returns `host` without what belongs to this cluster.
 fn portable(host: &Host, shares_secrets: bool) -> Host {
-    let mut copy = Host { id: Uuid::nil(), created_ms: 0, provenance: None, ..host.clone() };
+    let mut copy = Host { id: Uuid::nil(), node: None, created_ms: 0, provenance: None, ..host.clone() };
     for (index, secret) in copy.secrets_mut().into_iter().enumerate() {
         if !shares_secrets || secret.withheld().is_some() {
             // The trace does not depend on the secret. Those of one host must differ, like its secrets.

@@ -697,7 +697,14 @@ pub enum Action {
         /// At most [`USAGE_REPORTS_MAX`](crate::USAGE_REPORTS_MAX) groups.
         groups: Vec<UsageReport>,
     },
-    /// Record the node at which the I/O of a group arrives, so that ownership follows. Submitted by the owner.
+    /// Declare the node on whose machine a host runs, so that the groups that it uses follow it there.
+    LocateHost {
+        /// The host.
+        host: Name,
+        /// The node; `None` to remove the declaration.
+        node: Option<NodeId>,
+    },
+    /// Record the node from which the I/O of a group comes, so that ownership follows. Submitted by the owner.
     FollowHost {
         /// The group.
         group: Name,

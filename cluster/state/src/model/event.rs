@@ -184,6 +184,11 @@ pub enum Event {
         /// Its name.
         host: Name,
     },
+    /// A host's node was set or cleared.
+    HostLocated {
+        /// Its name.
+        host: Name,
+    },
     /// A volume's QoS limits changed.
     VolumeLimitsChanged {
         /// Its UUID.

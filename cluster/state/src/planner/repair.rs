@@ -327,7 +327,7 @@ impl<'a> Pass<'a> {
             }
             let reason = match group.pinned {
                 Some(_) => format!("it is pinned to node {}", state.node_name(to)),
-                None => format!("its host uses node {}", state.node_name(to)),
+                None => format!("its I/O comes from node {}", state.node_name(to)),
             };
             if let Some(index) = group.replica_nodes.iter().position(|node| *node == to) {
                 // A node whose replica does not catch up may have handed the group over for the same reason.

@@ -158,6 +158,7 @@ impl Tenancy<'_> {
             Action::CreateHost(new) => own(&new.name),
             Action::ClearChap { host }
             | Action::DeleteHost { host }
+            | Action::LocateHost { host, .. }
             | Action::SetChap { host, .. }
             | Action::SetHostLimits { host, .. }
             | Action::SetHostNames { host, .. }

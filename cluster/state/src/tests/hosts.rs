@@ -213,3 +213,36 @@ fn missing_nqn_or_iqn_can_be_added() {
     let other = expect_error(&mut state, give("esx1", Some("nqn.2014-08.org.example:other"), None));
     assert!(other.kind == ApiErrorKind::Conflict && other.cause.contains(ESX1), "{other:?}");
 }
+
+fn locate(host: &str, node: Option<NodeId>) -> Action {
+    Action::LocateHost { host: name(host), node }
+}
+
+#[test]
+fn host_is_declared_only_on_a_member() {
+    let mut state = cluster_of(3);
+    perform(&mut state, N1, create("kvm"));
+    let located = Event::HostLocated { host: name("kvm") };
+    for node in [Some(N2), None, Some(N3)] {
+        assert!(perform(&mut state, N1, locate("kvm", node)).contains(&located));
+        assert_eq!(state.hosts()[&name("kvm")].node, node);
+        assert_eq!(perform(&mut state, N1, locate("kvm", node)), []);
+    }
+    state.remove_node(N3, TIME_MS);
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+    for action in [locate("kvm", Some(N3)), locate("absent", Some(N2))] {
+        assert_eq!(submit(&mut state, N1, action).unwrap_err().kind, ApiErrorKind::NotFound);
+    }
+}
+
+#[test]
+fn host_stays_on_a_node_that_is_reinstalled() {
+    let (mut state, hash, reinstalled) = (cluster_of(3), SecretHash::of(b"again"), NodeId(9));
+    let token = Action::CreateJoinToken { hash, expires_at_ms: TIME_MS + 1, reusable: false };
+    for action in [create("a"), create("b"), locate("a", Some(N2)), locate("b", Some(N3)), token] {
+        perform(&mut state, N1, action);
+    }
+    let node = NewNode { name: new_node(N2).name, ..new_node(reinstalled) };
+    perform(&mut state, reinstalled, Action::JoinNode { token: hash, node });
+    assert_eq!(["a", "b"].map(|host| state.hosts()[&name(host)].node), [Some(reinstalled), Some(N3)]);
+}

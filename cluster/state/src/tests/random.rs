@@ -375,7 +375,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         }
         Event::DiscoveryChanged { generation } => state.exports().discovery_generation() == *generation,
         Event::HostChanged { host } => state.hosts().contains_key(host),
-        Event::HostLimitsChanged { host } => state.hosts().contains_key(host),
+        Event::HostLimitsChanged { host } | Event::HostLocated { host } => state.hosts().contains_key(host),
         Event::VolumeLimitsChanged { volume } => state.volumes().contains_key(volume),
         Event::HostCreated { host } => state.hosts().contains_key(host),
         Event::HostDeleted { host } => !state.hosts().contains_key(host),

@@ -214,6 +214,26 @@ fn secrets_and_any_host_are_not_carried_over_by_default() {
 }
 
 #[test]
+fn node_of_a_host_belongs_to_one_cluster() {
+    let (mut east, mut west) = Site::pair(true);
+    let locate = || Action::LocateHost { host: name("h"), node: Some(N1) };
+    east.run([locate()]);
+    let mut copy = east.describe("a").exports.unwrap().unwrap();
+    assert_eq!(copy.hosts.get_mut(&name("h")).unwrap().node.replace(N1), None);
+    assert!(copy.check().is_err());
+    west.take_over(&mut east);
+    assert_eq!(west.0.hosts()[&name("h")].node, None);
+
+    // The next failover updates the copy, and leaves its node alone.
+    west.run([locate()]);
+    east.take_over(&mut west);
+    east.run([set_secret("h", "a-newer-secret")]);
+    west.take_over(&mut east);
+    assert_eq!(west.secret(&[]).as_deref(), Some("a-newer-secret"));
+    assert_eq!(west.0.hosts()[&name("h")].node, Some(N1));
+}
+
+#[test]
 fn own_targets_and_hosts_are_neither_changed_nor_used() {
     let same_iqn = NewHost { name: name("renamed"), ..chap_host("h", "a-secret-of-west") };
     for (own, cause) in [

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Chap, Dhchap, Iqn, Name, Nqn, Provenance, QosLimits, Rotating, Secret, TlsSecret};
+use crate::{Chap, Dhchap, Iqn, Name, NodeId, Nqn, Provenance, QosLimits, Rotating, Secret, TlsSecret};
 
 /// Maximum number of hosts in a cluster.
 pub const HOSTS_MAX: usize = 100_000;
@@ -34,6 +34,9 @@ pub struct Host {
     /// QoS limits of the host, across all volumes.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
+    /// The node on whose machine it is declared to run. That node may have left the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeId>,
     /// Its origin, if a failover has created it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provenance: Option<Provenance>,

@@ -46,8 +46,8 @@ pub struct TargetCopy {
 pub struct ExportCopy {
     /// The targets by name.
     pub targets: BTreeMap<Name, TargetCopy>,
-    /// The hosts by name, without UUIDs and times. A secret that was not copied is [withheld](crate::Secret::Withheld),
-    /// so that it is still required, and nothing matches it.
+    /// The hosts by name, without UUIDs, nodes and times. A secret that was not copied is
+    /// [withheld](crate::Secret::Withheld), so that it is still required, and nothing matches it.
     pub hosts: BTreeMap<Name, Host>,
 }
 
@@ -75,7 +75,7 @@ impl ExportCopy {
                 && target.hosts.iter().all(|host| self.hosts.contains_key(host))
         };
         let is_valid_host = |(name, host): (&Name, &Host)| {
-            (*name == host.name && host.provenance.is_none())
+            (*name == host.name && host.provenance.is_none() && host.node.is_none())
                 && (host.nqn.is_some() || (host.iqn.is_some() && !host.has_nvme_keys()))
                 && host.chap.as_ref().is_none_or(|chap| check_chap(host.iqn.is_some(), chap).is_ok())
                 && check_limits(&host.limits).is_ok()

@@ -199,7 +199,7 @@ pub struct Group {
     /// The node that an operator wants to own it. It may have left the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned: Option<NodeId>,
-    /// The node at which the I/O of its host arrives. It may have left the cluster.
+    /// The node from which its I/O comes. It may have left the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follows: Option<NodeId>,
     /// Its last reported usage.
