@@ -97,6 +97,7 @@ fn requests() -> Seeds {
         chap_secret: Some(ChapSecret::parse("of-the-host-1").expect("a secret")),
         mutual_chap_secret: None,
         chap_user: None,
+        node: None,
         limits: QosLimits::default(),
     };
     one("host", 7, json!(host));

@@ -2,6 +2,7 @@
 
 use ashlar_api::{ChapMode, ChapRequest, CreateHostRequest, HostList, HostView, UpdateHostRequest};
 use ashlar_client::{Client, Reply};
+use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::chap::{SecretPair, SecretSource, show_once};
@@ -31,6 +32,11 @@ pub(crate) enum HostCommand {
     /// Change a host's QoS limits (across all volumes, effective immediately), add its missing NQN or IQN, or
     /// change its CHAP user name or DH-HMAC-CHAP algorithms
     Set(Set),
+    /// Declare the node on whose machine a host runs, so that its data follows it there
+    ///
+    /// A group moves to that node once such hosts have issued most of its I/O for placement.follow_after. This
+    /// applies to the targets that list the host, which needs a path to the node.
+    Locate(Locate),
     /// Remove a host that no target allows
     #[command(visible_alias = "rm")]
     Remove {
@@ -51,6 +57,9 @@ pub(crate) struct Add {
     /// or `(Get-InitiatorPort).NodeAddress` on Windows
     #[arg(long)]
     iqn: Option<String>,
+    /// The node on whose machine the host runs; see `ashlar host locate`
+    #[arg(long)]
+    node: Option<String>,
     #[command(flatten)]
     secrets: SecretArgs,
     #[command(flatten)]
@@ -77,6 +86,19 @@ pub(crate) struct Set {
     algorithms: AlgorithmArgs,
     #[command(flatten)]
     limits: QosArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("location").args(["node", "clear"]).required(true)))]
+pub(crate) struct Locate {
+    /// The host
+    host: String,
+    /// The node
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    node: Option<String>,
+    /// Remove the declaration; its groups stay where they are
+    #[arg(long)]
+    clear: bool,
 }
 
 #[derive(Args, Debug)]
@@ -171,7 +193,8 @@ pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), CliError>
             let algorithms = set.algorithms.request();
             let names =
                 algorithms.is_some() || set.nqn.is_some() || set.iqn.is_some() || set.chap_user.is_some();
-            let request = UpdateHostRequest { limits: set.limits.change(), nqn: set.nqn, iqn: set.iqn };
+            let request =
+                UpdateHostRequest { limits: set.limits.change(), nqn: set.nqn, iqn: set.iqn, node: None };
             let mut host = client.update_host(&set.host, &request)?;
             if set.chap_user.is_some() {
                 let request = ChapRequest { chap_user: set.chap_user, ..ChapRequest::default() };
@@ -186,6 +209,7 @@ pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), CliError>
                 if names { show_table(host) } else { limits }
             })
         }
+        HostCommand::Locate(locate) => locate.run(global),
         HostCommand::Rotate(rotate) => rotate.run(global),
         HostCommand::Remove { host: name } => {
             let host = client.host(&name)?;
@@ -208,6 +232,7 @@ impl Add {
             chap_secret: secrets.chap.value(),
             mutual_chap_secret: secrets.mutual.value(),
             chap_user: self.secrets.chap_user,
+            node: self.node,
             limits: self.limits.limits(),
         });
         let mut host = host.map_err(|error| secrets.request_error(error))?;
@@ -217,6 +242,21 @@ impl Add {
         }
         let added = format!("added {0}; grant it access with: ashlar target allow TARGET {0}", host.name);
         show_once(global.output, &host, added, &secrets, &keys)
+    }
+}
+
+impl Locate {
+    fn run(self, global: &Global) -> Result<(), CliError> {
+        let node = if self.clear { Some(String::new()) } else { self.node };
+        let request = UpdateHostRequest { node, ..UpdateHostRequest::default() };
+        let host = global.client().update_host(&self.host, &request)?;
+        output::show(global.output, &host, |host| match &host.node {
+            None => format!("{} has no node", host.name),
+            Some(node) if host.targets.is_empty() => {
+                format!("{} is on node {node}; this has no effect until a target lists the host", host.name)
+            }
+            Some(node) => format!("{} is on node {node}; the groups that it uses will follow", host.name),
+        })
     }
 }
 
@@ -315,10 +355,11 @@ fn list_table(list: &HostList) -> String {
             host.controllers.to_string(),
             host.sessions.to_string(),
             nvme_keys(host).to_owned(),
+            or_dash(host.node.clone().unwrap_or_default()),
         ]
     });
     output::table(
-        ["NAME", "NQN", "IQN", "CHAP", "TARGETS", "CONTROLLERS", "SESSIONS", "NVME KEYS"],
+        ["NAME", "NQN", "IQN", "CHAP", "TARGETS", "CONTROLLERS", "SESSIONS", "NVME KEYS", "NODE"],
         &[5, 6],
         rows.collect(),
     )
@@ -329,6 +370,7 @@ fn show_table(host: &HostView) -> String {
         ("Name", host.name.clone()),
         ("NQN", or_dash(host.nqn.clone().unwrap_or_default())),
         ("IQN", or_dash(host.iqn.clone().unwrap_or_default())),
+        ("Node", or_dash(host.node.clone().unwrap_or_default())),
         ("CHAP", host.chap.as_str().to_owned()),
         ("CHAP user", or_dash(host.chap_user.clone().unwrap_or_default())),
         ("DH-CHAP", dhchap(host)),

@@ -155,3 +155,24 @@ fn host_show_includes_the_chap_mode() {
         assert!(stdout.contains(line), "{line} in {stdout}");
     }
 }
+
+#[test]
+fn node_is_sent_when_a_host_is_added_or_located() {
+    let mut located = view("esx1", "none");
+    located["node"] = json!("b");
+    let (_, _, requests) =
+        run_with(&["host", "add", "esx1", "--iqn", IQN, "--node", "b"], vec![(201, located.clone())], 0);
+    assert_eq!(sent(&requests[0].1, "node"), "b");
+
+    let (stdout, _, requests) = run_with(&["host", "locate", "esx1", "--node", "b"], vec![(200, located)], 0);
+    assert_eq!((requests[0].0.as_str(), sent(&requests[0].1, "node")), ("PATCH /v1/hosts/esx1", "b"));
+    assert!(stdout.starts_with("esx1 is on node b; the groups"), "{stdout}");
+
+    let (stdout, _, requests) =
+        run_with(&["host", "locate", "esx1", "--clear"], vec![(200, view("esx1", "none"))], 0);
+    assert_eq!((stdout.as_str(), sent(&requests[0].1, "node")), ("esx1 has no node\n", ""));
+    for options in [&[][..], &["--node", ""], &["--node", "b", "--clear"]] {
+        let (_, _, requests) = run_with(&[&["host", "locate", "esx1"][..], options].concat(), vec![], 2);
+        assert!(requests.is_empty(), "{options:?}");
+    }
+}

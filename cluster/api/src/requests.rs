@@ -195,6 +195,9 @@ pub struct CreateHostRequest {
     /// User name that goes with `chap_secret`; by default the host's iSCSI name. Hosts may share one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chap_user: Option<String>,
+    /// Name of the node on whose machine the host runs. The groups that it uses follow it there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// QoS limits of the host, across all volumes; unlimited by default.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
@@ -213,6 +216,10 @@ pub struct UpdateHostRequest {
     /// iSCSI initiator name, for a host that has none yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iqn: Option<String>,
+    /// Name of the node on whose machine the host runs; the empty string for none. The groups that it uses follow
+    /// it there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 /// New CHAP secrets or a new CHAP user name for a host. Omitted fields are unchanged.

@@ -482,6 +482,9 @@ pub struct HostView {
     /// iSCSI initiator name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iqn: Option<String>,
+    /// Name of the node on whose machine it is declared to run; absent if there is none, or that node was removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// Names of the targets that list it.
     pub targets: Vec<String>,
     /// Number of its controllers that are connected now.

@@ -126,6 +126,7 @@ pub const OWN: &[(&str, &str)] = &[
     ("DELETE /v1/snapshots/$v@2", ""),
     (r#"POST /v1/hosts {"name":"$h2","nqn":"nqn.2014-08.org.example:h2"}"#, "acme.h2"),
     (r#"PATCH /v1/hosts/$h2 {"iqn":"iqn.2014-08.org.example:h2"}"#, "iqn.2014"),
+    (r#"PATCH /v1/hosts/$h2 {"node":"test"}"#, r#""node":"test""#),
     (r#"PUT /v1/hosts/$h2/chap {"chap_secret":"abcdefghijklmnop"}"#, "one-way"),
     ("DELETE /v1/hosts/$h2/chap", ""),
     (

@@ -277,7 +277,7 @@ naming! {
         from, name, dedup;
         replicas, node, preferred_node, erasure_code, failure_domain, read_only, encrypt, compression, labels
     }
-    api::CreateHostRequest { name; nqn, iqn, chap_secret, mutual_chap_secret, chap_user, limits }
+    api::CreateHostRequest { name; nqn, iqn, chap_secret, mutual_chap_secret, chap_user, node, limits }
     api::CreateSnapshotRequest { name; }
     api::MoveGroupRequest { ; to }
     api::NvmeKeysRequest { ; dhchap_key, dhchap_ctrl_key, dhchap_hash, dhchap_group, tls_key, compromised }
@@ -287,7 +287,7 @@ naming! {
     api::TestFailoverRequest { group; }
     api::TlsPolicyRequest { ; policy }
     api::UpdateGroupRequest { dedup; compression, replicas, erasure_code, min_replicas, failure_domain, labels }
-    api::UpdateHostRequest { ; limits, nqn, iqn }
+    api::UpdateHostRequest { ; limits, nqn, iqn, node }
     api::UpdateVolumeRequest { name; size_bytes, allow_shrink, limits }
 }
 

@@ -7,6 +7,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
+use super::cluster::find;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::paging::{TotalCount, list_params};
@@ -14,7 +15,7 @@ use super::security::tenant::Tenant;
 use super::{optional, parse, report};
 use ashlar_api::{ChapRequest, CreateHostRequest, ErrorBody, HostList, HostView, UpdateHostRequest};
 use ashlar_control::service::{ControlHandle, Scope, host_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Chap, ChapUser, Iqn, Name, NewHost, Nqn};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Chap, ChapUser, Iqn, Name, NewHost, NodeId, Nqn};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -32,6 +33,17 @@ pub(super) async fn view(
     let host = state.exports().find_host(name).map_err(|reason| reason.into_error(what))?;
     let live = report(control, &state, Scope::NONE).await;
     Ok(Json(host_view(&state, &live, host)))
+}
+
+/// Returns the id of the node `name`, which must still be in the cluster.
+fn member(control: &ControlHandle, name: &str, what: &str) -> Result<NodeId, ApiError> {
+    let state = control.state();
+    let node = find(&state, name, what)?;
+    if node.removed {
+        return Err(ApiError::new(ApiErrorKind::NotFound, what, format!("node {name} was removed"))
+            .hint("run `ashlar node list` to see the existing nodes"));
+    }
+    Ok(node.node_id)
 }
 
 list_params! {
@@ -76,7 +88,10 @@ async fn show(
 #[utoipa::path(
     post, path = "/v1/hosts", operation_id = "create_host",
     tag = "hosts", request_body = CreateHostRequest,
-    responses((status = 201, body = HostView), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody))
+    responses(
+        (status = 201, body = HostView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
 )]
 async fn create(
     Caller(control): Caller,
@@ -84,6 +99,7 @@ async fn create(
 ) -> Result<(StatusCode, Json<HostView>), HttpError> {
     let what = format!("add host {}", request.name);
     let name = parse(Name::parse(&request.name), &what)?;
+    let node = request.node.as_deref().map(|node| member(&control, node, &what)).transpose()?;
     let user = optional(request.chap_user.as_deref(), ChapUser::parse, &what)?;
     let chap = match (request.chap_secret, request.mutual_chap_secret) {
         (Some(secret), mutual) => Some(Chap { secret: secret.into(), mutual: mutual.map(Into::into), user }),
@@ -103,10 +119,14 @@ async fn create(
         limits: request.limits,
     };
     control.submit(Action::CreateHost(new)).await?;
+    if node.is_some() {
+        let located = control.submit(Action::LocateHost { host: name.clone(), node }).await;
+        located.map_err(|error| error.impact("the host was added, but may lack its node"))?;
+    }
     Ok((StatusCode::CREATED, view(&control, &name, &what).await?))
 }
 
-/// Change a host's QoS limits, or add its missing NQN or IQN
+/// Change a host's QoS limits or node, or add its missing NQN or IQN
 #[utoipa::path(
     patch, path = "/v1/hosts/{name}", operation_id = "update_host",
     tag = "hosts", request_body = UpdateHostRequest,
@@ -125,6 +145,10 @@ async fn update(
     let host = parse(Name::parse(&name), &what)?;
     let nqn = optional(request.nqn.as_deref(), Nqn::parse, &what)?;
     let iqn = optional(request.iqn.as_deref(), Iqn::parse, &what)?;
+    let node = match request.node.as_deref() {
+        None | Some("") => None,
+        Some(node) => Some(member(&control, node, &what)?),
+    };
     if nqn.is_some() || iqn.is_some() {
         // Validate the limits before the name is set, because their error states that nothing was changed.
         let state = control.state();
@@ -133,6 +157,9 @@ async fn update(
         control.submit(Action::SetHostNames { host: host.clone(), nqn, iqn }).await?;
     }
     control.submit(Action::SetHostLimits { host: host.clone(), change: request.limits }).await?;
+    if request.node.is_some() {
+        control.submit(Action::LocateHost { host: host.clone(), node }).await?;
+    }
     view(&control, &host, &what).await
 }
 

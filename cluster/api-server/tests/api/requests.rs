@@ -198,6 +198,22 @@ fn hosts_from_creation_to_removal() {
 }
 
 #[test]
+fn node_of_a_host_is_set_kept_and_cleared() {
+    let server = Server::start();
+    let client = server.client();
+    let add = |node: &str| client.create_host(&CreateHostRequest { node: Some(node.into()), ..host("kvm") });
+    expect_error(add("absent"), 3, ApiErrorKind::NotFound);
+    assert_eq!(add("rack1-a").unwrap().node.as_deref(), Some("rack1-a"));
+    let update = |node: Option<&str>| {
+        client.update_host("kvm", &UpdateHostRequest { node: node.map(String::from), ..Default::default() })
+    };
+    expect_error(update(Some("absent")), 3, ApiErrorKind::NotFound);
+    for (node, expected) in [(None, Some("rack1-a")), (Some(""), None), (Some("rack1-a"), Some("rack1-a"))] {
+        assert_eq!(update(node).unwrap().node.as_deref(), expected);
+    }
+}
+
+#[test]
 fn host_update_is_all_or_nothing() {
     let server = Server::start();
     let client = server.client();

@@ -169,11 +169,13 @@ fn is_host(host: &Host, nqn: &str) -> bool {
 pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
     let controllers = live.targets.values().flat_map(|target| &target.controllers);
     let sessions = live.targets.values().flat_map(|target| &target.sessions);
+    let node = host.node.and_then(|node| state.nodes().get(&node));
     HostView {
         id: host.id,
         name: host.name.to_string(),
         nqn: host.nqn.as_ref().map(ToString::to_string),
         iqn: host.iqn.as_ref().map(ToString::to_string),
+        node: node.filter(|it| !it.removed).map(|it| it.name.to_string()),
         targets: state.exports().targets_allowing(&host.name).map(|target| target.name.to_string()).collect(),
         controllers: controllers.filter(|controller| is_host(host, &controller.host_nqn)).count() as u64,
         chap: match &host.chap {
