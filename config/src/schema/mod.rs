@@ -378,9 +378,9 @@ pub struct Security {
 pub struct Placement {
     /// `rebalance`: whether replicas and owners move to even out the nodes.
     pub rebalance: bool,
-    /// `follow_hosts`: whether a group moves to the node at which its I/O arrives.
+    /// `follow_hosts`: whether a group moves to the node from which its I/O comes.
     pub follow_hosts: bool,
-    /// `follow_after`: how long the I/O must arrive there first.
+    /// `follow_after`: how long the I/O must come from there first.
     #[serde(deserialize_with = "value::seconds::<_, 1, WEEK_SECONDS>")]
     pub follow_after: Duration,
 }

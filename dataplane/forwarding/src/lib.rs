@@ -33,7 +33,7 @@ use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 pub use gateway::Forwarded;
 pub use limits::Limits;
 pub use notices::{NoticeBatch, watch_notices};
-pub use owner::{Local, Owner};
+pub use owner::{Local, Owner, Source};
 pub use route::{Link, Route, Way};
 #[doc(hidden)]
 pub use wire::fuzz;

@@ -12,7 +12,7 @@ use ashlar_env::stripes::PartKey;
 use ashlar_env::sync::{PooledDetacher, WaitList};
 use ashlar_env::timeout::before;
 use ashlar_env::units::VolumeId;
-use ashlar_env::volume::{Issuer, Operation, Outcome, Rank, VolumeInfo};
+use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, Rank, VolumeInfo};
 use ashlar_env::vote::Ballot;
 use ashlar_env::{Env, Volume, VolumeError};
 use ashlar_peer::{Endpoint, NodeId, Request as Call};
@@ -25,14 +25,28 @@ use crate::order::{Order, Place, SessionKey};
 use crate::wire::{Reply, Request, Target, decode, encode};
 use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin};
 
-/// Maximum number of nodes whose operations on one volume are counted separately. Further ones count as local.
-const COUNTED_GATEWAYS_MAX: usize = 16;
+/// Maximum number of sources whose operations on one volume are counted separately.
+const COUNTED_SOURCES_MAX: usize = 16;
 /// One volume may use this fraction of [`Limits::owner_bytes`].
 const VOLUME_SHARE_DIVISOR: usize = 4;
 /// Maximum number of volumes in [`Owner::requested_volumes`].
 const REQUESTED_MAX: usize = 4096;
 
 type NoticeSink = Box<dyn Fn(NoticeBatch) -> Pin<Box<dyn Future<Output = ()>>>>;
+
+/// A host and the node at which its operations arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Source {
+    /// The node; `None` for the owner itself.
+    pub gateway: Option<NodeId>,
+    /// The host.
+    pub initiator: InitiatorKey,
+}
+
+impl Source {
+    /// Stands for the sources beyond [`COUNTED_SOURCES_MAX`]. It is local, so that they never draw a group away.
+    const OTHER: Self = Self { gateway: None, initiator: InitiatorKey::NODE };
+}
 
 /// The volumes that one reactor serves to gateways. Clones share it.
 #[derive(Clone)]
@@ -75,7 +89,7 @@ struct Served<V> {
     /// The gateway and the session that last reserved the logical unit (SPC-2).
     unit_holder: Cell<Option<(NodeId, Issuer)>>,
     /// See [`Owner::take_traffic`].
-    traffic: RefCell<Vec<(Option<NodeId>, u64)>>,
+    traffic: RefCell<Vec<(Source, u64)>>,
     /// Its part of [`Shared::in_flight_bytes`].
     in_flight_bytes: [Cell<usize>; Rank::COUNT],
 }
@@ -86,17 +100,17 @@ impl<V> Served<V> {
         self.is_striped && matches!(operation, Operation::CompareAndWrite { .. })
     }
 
-    /// Counts one operation. Allocates only for more gateways than the volume has ever had.
-    fn count(&self, gateway: Option<NodeId>) {
+    /// Counts one operation. Allocates only for more sources than the volume has ever had.
+    fn count(&self, source: Source) {
         let mut traffic = self.traffic.borrow_mut();
-        let is_full = traffic.len() >= COUNTED_GATEWAYS_MAX;
-        match traffic.iter_mut().find(|(node, _)| *node == gateway) {
+        let is_full = traffic.len() >= COUNTED_SOURCES_MAX;
+        match traffic.iter_mut().find(|(other, _)| *other == source) {
             Some((_, count)) => *count += 1,
-            None if is_full && gateway.is_some() => {
+            None if is_full && source != Source::OTHER => {
                 drop(traffic);
-                self.count(None);
+                self.count(Source::OTHER);
             }
-            None => traffic.push((gateway, 1)),
+            None => traffic.push((source, 1)),
         }
     }
 }
@@ -173,14 +187,13 @@ impl<E: Env, V: Volume> Owner<E, V> {
         }
     }
 
-    /// Returns the number of reads and writes of each volume or part since the last call, by gateway. `None` stands for this
-    /// node's hosts.
+    /// Returns the number of reads and writes of each volume or part since the last call, by source.
     #[must_use]
-    pub fn take_traffic(&self) -> Vec<(VolumeId, Option<NodeId>, u64)> {
+    pub fn take_traffic(&self) -> Vec<(VolumeId, Source, u64)> {
         let mut taken = Vec::new();
         for (key, served) in self.0.volumes.borrow().iter() {
             taken.extend(
-                served.traffic.borrow_mut().drain(..).map(|(gateway, count)| (key.volume, gateway, count)),
+                served.traffic.borrow_mut().drain(..).map(|(source, count)| (key.volume, source, count)),
             );
         }
         taken
@@ -485,7 +498,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
             return None;
         }
         if matches!(operation, Operation::Read { .. } | Operation::Write { .. }) {
-            served.count(origin.map(|(node, _)| node));
+            served.count(Source { gateway: origin.map(|(node, _)| node), initiator: issuer.initiator });
         }
         let reserves_unit =
             matches!(&operation, Operation::ReserveNexus(action) if **action == NexusAction::ReserveUnit);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ashlar_env::join::join;
 use ashlar_env::stripes::PartKey;
 use ashlar_env::units::VolumeId;
+use ashlar_forwarding::Source;
 use ashlar_volume::{Lease, Progress};
 
 use super::{Reactor, Reactors};
@@ -60,8 +61,8 @@ impl<P: Platform> Reactors<P> {
             .await;
     }
 
-    /// Returns the reads and writes of the served volumes since the last call, by gateway. `None` is this node.
-    pub async fn take_traffic(&self) -> Vec<(VolumeId, Option<ashlar_peer::NodeId>, u64)> {
+    /// Returns the reads and writes of the served volumes since the last call, by source.
+    pub async fn take_traffic(&self) -> Vec<(VolumeId, Source, u64)> {
         self.run_on_all(|it| it.volumes().routing().owner().take_traffic()).await.concat()
     }
 

@@ -17,14 +17,14 @@ use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
 
 /// The value of `placement.follow_after`.
-const FOLLOW_AFTER: Duration = Duration::from_millis(1_200);
+pub(super) const FOLLOW_AFTER: Duration = Duration::from_millis(1_200);
 
-fn node_of(machine: &Machine) -> NodeId {
+pub(super) fn node_of(machine: &Machine) -> NodeId {
     machine.state().expect("the node is up").local_node()
 }
 
 /// Returns the nodes that are not holders of the group.
-fn spares(script: &Script) -> Vec<Rc<Machine>> {
+pub(super) fn spares(script: &Script) -> Vec<Rc<Machine>> {
     let holders: Vec<_> = script.group().nodes().filter_map(|node| script.bed.machine_of(node)).collect();
     script.all_but(&holders)
 }
@@ -33,7 +33,7 @@ fn replacement(script: &Script, from: NodeId, to: &Machine, cause: MoveCause) ->
     Action::ReplaceHolder { group: script.tenant.name().clone(), from, to: node_of(to), cause }
 }
 
-async fn await_release(script: &Script) {
+pub(super) async fn await_release(script: &Script) {
     let released = script.bed.wait_until(|| script.group().draining_indexes() == 0);
     script.bed.in_time("releasing the draining holders", released).await;
 }

@@ -12,7 +12,7 @@
 //! force rare interleavings. [`lifecycle`] and [`holders`] cover planned changes, and [`healing`] changes of
 //! the nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
 //! [`encryption`] adds encrypted groups and faults of the master keys. [`recovery`] destroys data directories.
-//! [`damage`] corrupts the disks in all runs with faults.
+//! [`damage`] corrupts the disks in all runs with faults. [`locality`] has groups follow declared hosts.
 
 pub(crate) mod admin;
 pub mod clones;
@@ -24,6 +24,7 @@ pub mod healing;
 pub mod holders;
 pub mod layouts;
 pub mod lifecycle;
+pub mod locality;
 pub mod many_groups;
 pub mod messages;
 pub(crate) mod nemesis;

@@ -12,6 +12,7 @@ mod erasure;
 mod healing;
 mod holders;
 mod lifecycle;
+mod locality;
 mod many_groups;
 mod nodes;
 mod partial;

@@ -1,4 +1,5 @@
-//! Lets a group follow its host to the storage node at which its I/O arrives.
+//! Lets a group follow its hosts to the storage node from which its I/O comes: the node on which a host is declared
+//! to be, or else the gateway that it uses.
 //!
 //! The owner only records that node in the control state. The planner then moves the ownership, and a replica if
 //! necessary. Time is counted in *windows*, each a sixth of `placement.follow_after`.
@@ -8,9 +9,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Clock;
-use ashlar_state::{Action, Group, GroupId, NodeId, State, VolumeId};
+use ashlar_env::volume::InitiatorKey;
+use ashlar_forwarding::Source;
+use ashlar_state::{Action, Group, GroupId, Name, NodeId, State, VolumeId};
 
 use super::Groups;
+use crate::control::slices;
 use crate::platform::Platform;
 
 /// The number of consecutive windows that one node must dominate. Idle windows do not count.
@@ -29,17 +33,82 @@ const DOMINANT_PERCENT: u64 = 75;
 /// The number of reads and writes below which a window is idle. A higher rate of 1 per second applies to long ones.
 const OPERATIONS_MIN: u64 = 4;
 
-/// The reads and writes of one group in one window, by the node at which they arrived.
-type Traffic = BTreeMap<NodeId, u64>;
+/// The reads and writes that came from one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Operations {
+    all: u64,
+    /// Those of the hosts that are declared to be on it.
+    declared: u64,
+}
+
+/// The reads and writes of one group in one window, by the node from which they came.
+type Traffic = BTreeMap<NodeId, Operations>;
+
+/// Attributes the reads and writes of one window to groups and nodes.
+struct Tally<'a> {
+    state: &'a State,
+    /// The nodes of the declared hosts of each target that was needed so far.
+    declarations: BTreeMap<&'a Name, BTreeMap<InitiatorKey, NodeId>>,
+    groups: BTreeMap<GroupId, Traffic>,
+}
+
+impl<'a> Tally<'a> {
+    fn new(state: &'a State) -> Self {
+        Self { state, declarations: BTreeMap::new(), groups: BTreeMap::new() }
+    }
+
+    fn add(&mut self, volume: VolumeId, source: Source, count: u64) {
+        let state = self.state;
+        // The reads of clones must not draw a group away from its own host.
+        let Some(volume) = state.volumes().get(&volume).filter(|it| !it.is_base()) else { return };
+        let group = &state.groups()[&volume.group()];
+        let gateway = source.gateway.map_or(state.local_node(), |node| NodeId(node.0));
+        // A declaration overrides any gateway. Otherwise a host without a path to its node would draw the group to
+        // another gateway, and from there back again.
+        let declared =
+            self.declared_node(volume.id, source.initiator).filter(|node| state.may_follow(group, *node));
+        let operations =
+            self.groups.entry(group.id).or_default().entry(declared.unwrap_or(gateway)).or_default();
+        operations.all += count;
+        if declared.is_some() {
+            operations.declared += count;
+        }
+    }
+
+    /// Returns the node of the host `initiator`, if a target of `volume` lists it. Any project could add another host
+    /// with the same key, and so move foreign groups.
+    fn declared_node(&mut self, volume: VolumeId, initiator: InitiatorKey) -> Option<NodeId> {
+        let state = self.state;
+        state.attachments(volume).into_iter().find_map(|(target, _)| {
+            let hosts = self.declarations.entry(target).or_insert_with(|| declared_hosts(state, target));
+            hosts.get(&initiator).copied()
+        })
+    }
+}
+
+/// Returns the nodes of the declared hosts on the allow list of `target`.
+fn declared_hosts(state: &State, target: &Name) -> BTreeMap<InitiatorKey, NodeId> {
+    let mut nodes = BTreeMap::new();
+    for host in state.exports().hosts_of(&state.targets()[target]) {
+        let Some(node) = host.node else { continue };
+        let names = [host.nqn.as_ref().map(|nqn| nqn.as_str()), host.iqn.as_ref().map(|iqn| iqn.as_str())];
+        nodes.extend(names.into_iter().flatten().map(|name| (InitiatorKey::from_name(name), node)));
+    }
+    nodes
+}
 
 /// The hysteresis of one group.
 #[derive(Default)]
 struct Tracker {
     /// The node that dominated the last windows, if any did.
     dominant: Option<NodeId>,
+    /// True if its declared hosts alone dominated the last window.
+    is_declared: bool,
     streak: u64,
     /// The number of windows for which the group is still contested.
     contested: u64,
+    /// The number of windows for which it is still contested for hosts that are not declared.
+    contested_if_undeclared: u64,
 }
 
 impl Tracker {
@@ -47,19 +116,35 @@ impl Tracker {
         Self { contested: CONTESTED_WINDOWS, ..Self::default() }
     }
 
+    /// Returns the tracker of a group that has come to this node since the state `previous`.
+    fn on_arrival(previous: &State, state: &State, group: &Group) -> Self {
+        let before = previous.group_by_id(group.id).map(|(_, before)| before);
+        if !has_moved(previous, state, group) {
+            Self::default()
+        } else if group.follows.is_some() || before.is_some_and(|it| it.follows.is_some()) {
+            Self::contested()
+        } else {
+            // A group that declared hosts were using would have followed them, so this move was not against them.
+            // The balancer makes such moves before a new volume gets its first I/O.
+            Self { contested_if_undeclared: CONTESTED_WINDOWS, ..Self::default() }
+        }
+    }
+
     fn streak_min(&self) -> u64 {
-        if self.contested > 0 { CONTESTED_STREAK_WINDOWS } else { STREAK_WINDOWS }
+        let is_contested = self.contested > 0 || (self.contested_if_undeclared > 0 && !self.is_declared);
+        if is_contested { CONTESTED_STREAK_WINDOWS } else { STREAK_WINDOWS }
     }
 
     /// Records one window. Returns false if it was idle.
     fn observe(&mut self, traffic: &Traffic, owner: NodeId, operations_min: u64) -> bool {
         self.contested = self.contested.saturating_sub(1);
-        let total: u64 = traffic.values().sum();
+        self.contested_if_undeclared = self.contested_if_undeclared.saturating_sub(1);
+        let total: u64 = traffic.values().map(|it| it.all).sum();
         if total < operations_min {
             return false;
         }
-        let dominant = traffic.iter().find(|(_, count)| **count * 100 >= total * DOMINANT_PERCENT);
-        let dominant = dominant.map(|(node, _)| *node);
+        let dominates = |count: u64| count * 100 >= total * DOMINANT_PERCENT;
+        let dominant = traffic.iter().find(|(_, it)| dominates(it.all)).map(|(node, _)| *node);
         if dominant != self.dominant {
             // A single window may only be a host that has yet to notice a change of its paths.
             if self.dominant.is_some_and(|node| node != owner)
@@ -69,6 +154,7 @@ impl Tracker {
             }
             (self.dominant, self.streak) = (dominant, 0);
         }
+        self.is_declared = traffic.values().any(|it| dominates(it.declared));
         self.streak += 1;
         true
     }
@@ -80,9 +166,15 @@ impl Tracker {
         follows: Option<NodeId>,
         may_own: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let remote = self.dominant.filter(|node| *node != owner && may_own(*node));
-        if remote.is_some() && self.streak >= self.streak_min() {
-            return remote;
+        if let Some(node) = self.dominant.filter(|node| may_own(*node)) {
+            let is_due = match node == owner {
+                // This keeps the balancer away. Other hosts may use the owner only because its paths are optimized.
+                true => self.is_declared && self.streak >= STREAK_WINDOWS,
+                false => self.streak >= self.streak_min(),
+            };
+            if is_due {
+                return Some(node);
+            }
         }
         // A move that has not happened yet, or that a failover has undone, needs its reason to last.
         follows.filter(|node| *node == owner || self.dominant == follows || self.streak < STREAK_WINDOWS)
@@ -104,19 +196,22 @@ impl<P: Platform> Groups<P> {
             let mut former = std::mem::take(&mut trackers);
             for (name, group) in state.log_groups().filter(|(_, group)| group.spans_nodes()) {
                 let tracker = trackers.entry(group.id).or_insert_with(|| {
-                    let arrived = || has_moved(&previous, &state, group).then(Tracker::contested);
-                    former.remove(&group.id).or_else(arrived).unwrap_or_default()
+                    former.remove(&group.id).unwrap_or_else(|| Tracker::on_arrival(&previous, &state, group))
                 });
                 let traffic = traffic.remove(&group.id).unwrap_or_default();
                 if !tracker.observe(&traffic, group.owner, operations_min) || group.pinned.is_some() {
                     continue;
                 }
-                let has_storage = |node| state.node_load(node).capacity_bytes > 0;
-                let node = tracker.verdict(group.owner, group.follows, has_storage);
+                let node = tracker.verdict(group.owner, group.follows, |node| state.may_follow(group, node));
                 if node != group.follows && self.host.may_reassign() {
                     // The control plane logs a failure. Another attempt takes another streak.
                     let result = control.submit(Action::FollowHost { group: name.clone(), node }).await;
-                    *tracker = if result.is_ok() { Tracker::contested() } else { Tracker::default() };
+                    match result {
+                        // Nothing moves, so the next migration need not wait longer.
+                        _ if node == Some(group.owner) => tracker.streak = 0,
+                        Ok(_) => *tracker = Tracker::contested(),
+                        Err(_) => *tracker = Tracker::default(),
+                    }
                 }
             }
             previous = state;
@@ -125,19 +220,13 @@ impl<P: Platform> Groups<P> {
 
     /// Returns the reads and writes of each group since the last call.
     async fn take_traffic(&self, state: &State) -> BTreeMap<GroupId, Traffic> {
-        let mut groups = BTreeMap::<GroupId, Traffic>::new();
-        if state.log_groups().next().is_none() {
-            return groups;
+        let mut tally = Tally::new(state);
+        if state.log_groups().next().is_some() {
+            let counts = self.host.reactors.take_traffic().await;
+            slices::for_each(counts, |(volume, source, count)| tally.add(VolumeId(volume.0), source, count))
+                .await;
         }
-        for (volume, gateway, count) in self.host.reactors.take_traffic().await {
-            // The reads of clones must not draw a group away from its own host.
-            let Some(volume) = state.volumes().get(&VolumeId(volume.0)).filter(|it| !it.is_base()) else {
-                continue;
-            };
-            let node = gateway.map_or(state.local_node(), |node| NodeId(node.0));
-            *groups.entry(state.groups()[&volume.group()].id).or_default().entry(node).or_default() += count;
-        }
-        groups
+        tally.groups
     }
 }
 
@@ -152,17 +241,26 @@ fn has_moved(previous: &State, state: &State, group: &Group) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_state::testing::{
+        N1, N2, N3, chap_host, id_of, name, new_host, new_target, perform, storage_cluster_of,
+        volume_in_domain, volume_name,
+    };
+
     use super::*;
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
     const GATEWAY: NodeId = NodeId(9);
 
+    fn undeclared(counts: impl IntoIterator<Item = (NodeId, u64)>) -> Traffic {
+        counts.into_iter().map(|(node, all)| (node, Operations { all, declared: 0 })).collect()
+    }
+
     /// Returns the windows after which a group that starts on node A moves. `traffic` gets the window and the owner.
     fn moves(traffic: impl Fn(u64, NodeId) -> Vec<(NodeId, u64)>) -> Vec<u64> {
         let (mut tracker, mut owner, mut follows) = (Tracker::default(), A, None);
         let has_moved = |window: &u64| {
-            tracker.observe(&traffic(*window, owner).into_iter().collect(), owner, OPERATIONS_MIN);
+            tracker.observe(&undeclared(traffic(*window, owner)), owner, OPERATIONS_MIN);
             follows = tracker.verdict(owner, follows, |node| node != GATEWAY);
             let Some(node) = follows.filter(|node| *node != owner) else { return false };
             (tracker, owner) = (Tracker::contested(), node);
@@ -198,9 +296,89 @@ mod tests {
     fn a_preference_ends_with_its_reason() {
         let mut tracker = Tracker::default();
         let verdicts = (0..STREAK_WINDOWS).map(|_| {
-            tracker.observe(&[(A, 100)].into(), A, OPERATIONS_MIN);
+            tracker.observe(&undeclared([(A, 100)]), A, OPERATIONS_MIN);
             (tracker.verdict(A, Some(B), |_| true), tracker.verdict(A, Some(A), |_| true))
         });
         assert_eq!(verdicts.collect::<Vec<_>>()[4..], [(Some(B), Some(A)), (None, Some(A))]);
+    }
+
+    /// Returns the number of windows after which a group on `owner` follows `node`, from which all its I/O comes.
+    fn windows_to_follow(mut tracker: Tracker, owner: NodeId, node: NodeId, declared: u64) -> Option<u64> {
+        let traffic = Traffic::from([(node, Operations { all: 100, declared })]);
+        (1..2 * CONTESTED_WINDOWS).find(|_| {
+            tracker.observe(&traffic, owner, OPERATIONS_MIN);
+            tracker.verdict(owner, None, |_| true) == Some(node)
+        })
+    }
+
+    #[test]
+    fn only_declared_hosts_keep_a_group_on_its_owner() {
+        let windows = |declared| windows_to_follow(Tracker::contested(), A, A, declared);
+        assert_eq!([0, 74, 75].map(windows), [None, None, Some(STREAK_WINDOWS)]);
+    }
+
+    /// Returns a cluster of 3 with the group `db` on the first node, which is the local one.
+    fn cluster() -> State {
+        let mut state = storage_cluster_of(3);
+        perform(&mut state, N1, Action::CreateVolume(volume_in_domain("db", "node")));
+        state
+    }
+
+    #[test]
+    fn a_move_delays_declared_hosts_only_if_the_group_followed_a_node() {
+        let windows = |node: Option<NodeId>| {
+            let mut previous = cluster();
+            perform(&mut previous, N1, Action::FollowHost { group: name("db"), node });
+            let mut state = previous.clone();
+            perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N2 });
+            let tracker = || Tracker::on_arrival(&previous, &state, &state.groups()[&name("db")]);
+            [0, 100].map(|declared| windows_to_follow(tracker(), N2, N1, declared))
+        };
+        assert_eq!(windows(None), [Some(CONTESTED_STREAK_WINDOWS), Some(STREAK_WINDOWS)]);
+        assert_eq!(windows(Some(N1)), [Some(CONTESTED_STREAK_WINDOWS); 2]);
+    }
+
+    #[test]
+    fn operations_count_for_the_node_of_a_listed_host_and_otherwise_for_their_gateway() {
+        let mut state = cluster();
+        let allow = |host| Action::AllowHost { target: name("t"), host: name(host) };
+        let locate = |host| Action::LocateHost { host: name(host), node: Some(N2) };
+        for action in [
+            Action::CreateTarget(new_target("t")),
+            Action::AttachVolume { target: name("t"), volume: volume_name("db"), nsid: None },
+            Action::CreateHost(new_host("nvme")),
+            Action::CreateHost(chap_host("iscsi", "secret-of-the-host")),
+            Action::CreateHost(new_host("undeclared")),
+            Action::CreateHost(new_host("unlisted")),
+            allow("nvme"),
+            allow("iscsi"),
+            allow("undeclared"),
+            locate("nvme"),
+            locate("iscsi"),
+            locate("unlisted"),
+        ] {
+            perform(&mut state, N1, action);
+        }
+        let traffic = |state: &State| {
+            let mut tally = Tally::new(state);
+            for (host, gateway, count) in [
+                ("nqn.2014-08.org.example:nvme", None, 1),
+                ("iqn.1998-01.com.vmware:iscsi", Some(N3), 2),
+                ("nqn.2014-08.org.example:undeclared", Some(N3), 4),
+                ("nqn.2014-08.org.example:unlisted", None, 8),
+            ] {
+                let gateway = gateway.map(|node| ashlar_peer::NodeId(node.0));
+                tally.add(
+                    VolumeId(id_of("db")),
+                    Source { gateway, initiator: InitiatorKey::from_name(host) },
+                    count,
+                );
+            }
+            let nodes = tally.groups.into_values().flatten();
+            nodes.map(|(node, it)| (node, it.all, it.declared)).collect::<Vec<_>>()
+        };
+        assert_eq!(traffic(&state), [(N1, 8, 0), (N2, 3, 3), (N3, 4, 0)]);
+        state.remove_node(N2, 0);
+        assert_eq!(traffic(&state), [(N1, 9, 0), (N3, 6, 0)]);
     }
 }

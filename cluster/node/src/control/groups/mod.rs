@@ -11,7 +11,7 @@
 //! | `admission` | the order in which groups are recovered |
 //! | `handover` | planned moves, changes of the replicas and holders, and the evacuation at shutdown |
 //! | `moves` | checkpointing and closing the groups of several moves concurrently |
-//! | `locality` | following a host to the node at which its I/O arrives |
+//! | `locality` | following hosts to the node from which their I/O comes |
 //! | `stalls` | handing over the groups that this node cannot open, or whose I/O is stuck |
 //! | `resignation` | giving up the lease if a reactor hangs, the node is cut off, or no handover completes |
 
