@@ -13,6 +13,7 @@ use ashlar_attach::{
 use ashlar_config::duration;
 use ashlar_docker::{Plugin, Settings};
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -120,6 +121,10 @@ pub(crate) struct Connect {
     /// Fence off a user that is still connected, and detach the volume from other targets
     #[arg(long)]
     force: bool,
+    /// The node that this machine is on, to which its volumes then move; by default the one that has an address of
+    /// this machine
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    node: Option<String>,
     #[command(flatten)]
     takeover: TakeoverArgs,
     #[command(flatten)]
@@ -143,6 +148,11 @@ impl Connect {
         let takeover =
             if self.force { Takeover::Force } else { Takeover::After(self.takeover.takeover_delay) };
         let cluster = global.cluster();
+        if let Some(node) = &self.node {
+            cluster.locate(host.id(), node)?;
+        } else if let Some(node) = cluster.local_node() {
+            cluster.try_locate(host.id(), &node);
+        }
         let (_, device) = cluster.attach(name, &host, access, takeover, self.host.transport)?;
         let result = json!({ "volume": name, "device": device, "host": cluster.qualify(&host.id().name())? });
         output::show(global.output, &result, |_| device.display().to_string())
@@ -189,7 +199,8 @@ pub(super) struct DockerPlugin {
     /// Directory for the mount points, their users and the identity of this machine
     #[arg(long, default_value = "/var/lib/ashlar-docker", value_name = "DIR")]
     state_dir: PathBuf,
-    /// The node that should serve this machine's volumes; by default the one that has an address of this machine
+    /// The node that this machine is on, to which its volumes then move; by default the one that has an address of
+    /// this machine
     #[arg(long)]
     node: Option<String>,
     /// Prepend this to Docker's volume names; installations that share a cluster need different prefixes

@@ -25,7 +25,7 @@ pub struct Settings {
     pub state_dir: PathBuf,
     /// Precedes Docker's names in the cluster.
     pub prefix: String,
-    /// The node that should serve the volumes; by default [`Cluster::local_node`].
+    /// The node that this machine is on; by default [`Cluster::local_node`].
     pub node: Option<String>,
     /// The protocol of all volumes.
     pub transport: Transport,
@@ -296,6 +296,9 @@ impl Plugin {
         volume_id: Uuid,
         wanted: Option<FileSystem>,
     ) -> Result<(PathBuf, FileSystem)> {
+        if let Some(node) = self.node() {
+            self.cluster.try_locate(self.host.id(), &node);
+        }
         let (Settings { takeover_delay, transport, .. }, began) = (&self.settings, Instant::now());
         let takeover = Takeover::After(*takeover_delay);
         let (connection, device) = loop {
@@ -335,9 +338,6 @@ impl Plugin {
         let _ = fs::remove_dir(target.join("lost+found"));
         if !read_only && let Err(error) = self.host.grow(&target, 0) {
             tracing::warn!(volume = name.0, "the file system keeps its size: {error}");
-        }
-        if let Some(node) = self.node() {
-            self.cluster.move_to(&volume.name, &node);
         }
         tracing::info!(volume = name.0, device = %device.display(), "mounted");
         Ok(())

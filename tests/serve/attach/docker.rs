@@ -34,7 +34,7 @@ impl Machine {
         let settings = Settings {
             state_dir: dir.path(&host.id().name()),
             prefix: prefix.to_owned(),
-            node: None,
+            node: Some("test".to_owned()),
             transport: Transport::Nvme,
             takeover_delay: Duration::ZERO,
         };
@@ -103,6 +103,7 @@ fn mounts_are_counted_by_id_across_a_restart() {
     assert_eq!(a.ok("Path", "")["Mountpoint"], "");
     let paths = ["1", "1", "2"].map(|user| a.ok("Mount", user)["Mountpoint"].clone());
     assert!(paths.iter().all(|path| json!([path]) == json!(a.host.mounts())));
+    assert_eq!(node.client.host("a").unwrap().node.as_deref(), Some("test"));
 
     let a = Machine::start(&dir, &cluster, a.stop(), "");
     a.plugin.maintain();

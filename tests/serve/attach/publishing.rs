@@ -10,6 +10,16 @@ use super::*;
 use crate::harness::initiator::Initiator;
 
 #[test]
+fn volume_connect_fails_for_an_unknown_node_before_it_takes_the_volume() {
+    let (dir, node, _) = start();
+    let state_dir = dir.path("host").display().to_string();
+    let (code, output) =
+        node.cli(&["volume", "connect", "db", "--node", "absent", "--state-dir", &state_dir]);
+    assert!(code == 3 && output.contains("absent"), "{code}: {output}");
+    assert_eq!(target_count(&node), 0);
+}
+
+#[test]
 fn the_previous_user_is_fenced_off_for_good() {
     let (_dir, node, cluster) = start();
     let publish = |host, takeover| cluster.publish("db", &id(host), Exclusive, takeover);

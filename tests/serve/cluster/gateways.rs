@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_attach::{Access, Cluster, Takeover};
+
 use super::failover::{name_of, owner_of, replicated, run_eventually};
 use super::*;
 use crate::harness::initiator::{GOOD, Initiator, RESERVATION_CONFLICT, Response};
@@ -72,6 +74,21 @@ fn every_gateway_lists_all_paths_and_only_the_owner_is_optimized() {
             reports
                 .iter()
                 .all(|(_, states)| states.len() == 3 && BTreeSet::from_iter(states.clone()) == expected)
+        });
+    }
+}
+
+#[test]
+fn a_declared_host_connects_to_its_own_node_first() {
+    let (_dirs, [a, b, c]) = three_nodes();
+    run(&a, "volume create db --memory --size 16MiB");
+    let (cluster, host) = (Cluster::new(a.client.clone()), crate::attach::id("kvm"));
+    for node in [&b, &c] {
+        a.wait_until("the path to the node is the first", || {
+            let located = cluster.locate(&host, &name_of(node));
+            let published =
+                located.and_then(|()| cluster.publish("db", &host, Access::Exclusive, Takeover::Never));
+            published.is_ok_and(|it| it.nvme_gateways[0][0].to_string() == node.nvme)
         });
     }
 }

@@ -92,6 +92,17 @@ async fn each_machine_has_a_key_that_no_other_can_derive() {
 }
 
 #[tokio::test]
+async fn machine_is_declared_to_be_on_the_node_of_its_name() {
+    let fixture = Fixture::in_project(Some("acme"));
+    for (machine, node) in [("Test.example.org", Some("test")), ("diskless", None)] {
+        let csi = fixture.driver(machine);
+        csi.grant(&csi.volume(machine).await, mounted("")).await.unwrap();
+        let host = fixture.node.client.host(&format!("acme.{}", csi.host.id().name())).unwrap();
+        assert_eq!(host.node.as_deref(), node);
+    }
+}
+
+#[tokio::test]
 async fn confined_tokens_suffice_and_reach_nothing_else() {
     let mut fixture = Fixture::in_project(Some("acme"));
     fixture.host_keys = Some(KeyKind::Dhchap);

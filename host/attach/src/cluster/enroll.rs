@@ -30,8 +30,7 @@ impl Cluster {
     fn add_keys(&self, host: &HostId, keys: &HostKeys, is_connected: Option<bool>) -> Result<()> {
         let name = self.qualify(&host.name())?;
         self.on_one_node(|client| {
-            register(client, host, &name)?;
-            let known = client.host(&name)?;
+            let known = register(client, host, &name)?;
             let is_connected = is_connected.unwrap_or(!known.targets.is_empty());
             let missing = NvmeKeysRequest {
                 dhchap_key: keys.dhchap.clone().filter(|_| known.dhchap.is_none()),

@@ -9,14 +9,15 @@ pub mod publish;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, OnceLock};
 
-use ashlar_api::{MemberState, MemberView, VolumeView};
+use ashlar_api::{MemberState, MemberView, UpdateHostRequest, VolumeView};
 use ashlar_client::{Client, Reply};
-use ashlar_state::VolumeName;
+use ashlar_state::{NodeRole, VolumeName};
 use uuid::Uuid;
 
+use self::publish::register;
 use crate::error::unless;
 use crate::names::qualified;
-use crate::{ErrorKind, Result};
+use crate::{ErrorKind, HostId, Result};
 
 /// A client of a cluster whose operations start over with another node if one fails.
 #[derive(Clone)]
@@ -93,33 +94,41 @@ impl Cluster {
         })
     }
 
-    /// Returns the storage node that has an address of this network namespace, if there is exactly one.
+    /// Returns the storage node that has an address of this network namespace, if there is exactly one. It need
+    /// not be in service.
     pub fn local_node(&self) -> Option<String> {
         let mut nodes = self.call(Client::nodes).ok()?.nodes;
-        nodes.retain(|node| accepts_data(node) && node.peer_address.is_some_and(is_local));
+        nodes.retain(|node| is_storage_node(node) && node.peer_address.is_some_and(is_local));
         nodes.pop().filter(|_| nodes.is_empty()).map(|node| node.name)
     }
 
-    /// Makes `node` the owner of a volume, unless its group is pinned or has other volumes. A replica follows in
-    /// the background. A failure costs only latency, and is logged.
-    pub fn move_to(&self, name: &str, node: &str) {
-        let moved = self.call(|client| {
-            let group = client.group(&client.volume(name)?.group)?;
-            let is_movable =
-                group.pinned.is_none() && group.volumes.len() == 1 && !group.replica_nodes.is_empty();
-            if is_movable && group.owner != node && accepts_data(&client.node(node)?) {
-                client.move_group(&group.name, node)?;
+    /// Registers `host`, and declares it to be on `node`. The groups that it uses then follow it there, and its
+    /// later connections include a path to that node.
+    pub fn locate(&self, host: &HostId, node: &str) -> Result<()> {
+        let name = self.qualify(&host.name())?;
+        self.on_one_node(|client| {
+            if register(client, host, &name)?.node.as_deref() != Some(node) {
+                let request = UpdateHostRequest { node: Some(node.to_owned()), ..Default::default() };
+                client.update_host(&name, &request)?;
             }
             Ok(())
+        })
+    }
+
+    /// Calls [`Self::locate`] if a storage node is named `node`. A failure costs only latency, and is logged.
+    pub fn try_locate(&self, host: &HostId, node: &str) {
+        let located = self.call(Client::nodes).and_then(|list| {
+            let exists = list.nodes.iter().any(|it| it.name == node && is_storage_node(it));
+            if exists { self.locate(host, node) } else { Ok(()) }
         });
-        if let Err(error) = unless(ErrorKind::NotFound, moved) {
-            tracing::info!(volume = name, node, "the volume stays with its owner: {error}");
+        if let Err(error) = located {
+            tracing::warn!(host = host.name(), node, "its volumes may not follow the host: {error}");
         }
     }
 }
 
-fn accepts_data(node: &MemberView) -> bool {
-    node.state == MemberState::Up && !node.draining && node.devices > 0
+fn is_storage_node(node: &MemberView) -> bool {
+    node.state != MemberState::Removed && node.roles.contains(&NodeRole::Storage)
 }
 
 fn find_volume(client: &Client, name: &str) -> Result<Option<VolumeView>> {

@@ -18,7 +18,9 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use ashlar_api::{AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, TargetView, VolumeView};
+use ashlar_api::{
+    AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, HostView, TargetView, VolumeView,
+};
 use ashlar_client::Client;
 use uuid::Uuid;
 
@@ -61,7 +63,7 @@ impl Cluster {
     /// Adds `host` to the cluster's hosts, unless it is there.
     pub fn register(&self, host: &HostId) -> Result<()> {
         let name = self.qualify(&host.name())?;
-        self.on_one_node(|client| register(client, host, &name))
+        self.on_one_node(|client| register(client, host, &name).map(drop))
     }
 
     /// Grants `host` access to a volume, once every host with conflicting access has been fenced off.
@@ -79,11 +81,11 @@ impl Cluster {
         let host_name = qualified(prefix, &host.name());
         self.on_one_node(|client| {
             let volume = client.volume(name)?;
-            register(client, host, &host_name)?;
+            let host_node = register(client, host, &host_name)?.node;
             let claim = Claim { access, volume_id: volume.id, host_key: host.key() };
             for attempt in 0..ATTEMPTS_MAX {
                 if let Some(target) = try_acquire(client, &volume, (prefix, &host_name), claim, takeover)? {
-                    return connection(client, target, access);
+                    return connection(client, target, access, host_node.as_deref());
                 }
                 let random = f64::from(Uuid::new_v4().as_bytes()[0]) / 255.0;
                 sleep((POLL_INTERVAL * (1 << attempt.min(4))).mul_f64(random));
@@ -165,26 +167,28 @@ impl Cluster {
     pub fn connection(&self, volume_id: Uuid, host: &HostId) -> Result<Option<Connection>> {
         let host = self.qualify(&host.name())?;
         self.on_one_node(|client| {
-            let targets =
-                unless(ErrorKind::NotFound, client.host(&host))?.map_or(Vec::new(), |it| it.targets);
-            let mut claims = targets.iter().filter_map(|name| Some((name, Claim::parse(name)?)));
+            let Some(known) = unless(ErrorKind::NotFound, client.host(&host))? else { return Ok(None) };
+            let mut claims = known.targets.iter().filter_map(|name| Some((name, Claim::parse(name)?)));
             let own = claims.find(|(_, claim)| claim.volume_id == volume_id);
-            own.map(|(name, claim)| connection(client, client.target(name)?, claim.access)).transpose()
+            own.map(|(name, claim)| {
+                connection(client, client.target(name)?, claim.access, known.node.as_deref())
+            })
+            .transpose()
         })
     }
 }
 
-/// Adds `host` under `name`, unless it is there.
-pub(super) fn register(client: &Client, host: &HostId, name: &str) -> Result<()> {
-    let is_registered = || -> Result<bool> {
-        let Some(known) = unless(ErrorKind::NotFound, client.host(name))? else { return Ok(false) };
+/// Adds `host` under `name`, unless it is there. Returns its record.
+pub(super) fn register(client: &Client, host: &HostId, name: &str) -> Result<HostView> {
+    let find = || -> Result<Option<HostView>> {
+        let Some(known) = unless(ErrorKind::NotFound, client.host(name))? else { return Ok(None) };
         // The remote has chosen its credentials, and must not gain access to this cluster's volumes with them.
-        if let Some(remote) = known.copied_from {
+        if let Some(remote) = &known.copied_from {
             let cause = format!("a failover has copied a host of that name from remote {remote}");
             return Err(Error::new(ErrorKind::Conflict, format!("register host {host}"), cause)
                 .hint("delete that host, or choose another --host-id"));
         }
-        Ok(known.nqn == Some(host.nqn()))
+        Ok((known.nqn == Some(host.nqn())).then_some(known))
     };
     let request = CreateHostRequest {
         name: name.to_owned(),
@@ -192,18 +196,17 @@ pub(super) fn register(client: &Client, host: &HostId, name: &str) -> Result<()>
         iqn: Some(host.iqn()),
         ..Default::default()
     };
-    if is_registered()?
-        || unless(ErrorKind::Exists, client.create_host(&request))?.is_some()
-        || is_registered()?
-    {
-        return Ok(());
+    if let Some(known) = find()? {
+        return Ok(known);
     }
-    Err(Error::new(
-        ErrorKind::Conflict,
-        format!("register host {host}"),
-        "another host has that name or its NQN",
-    )
-    .hint("choose another --host-id"))
+    if let Some(created) = unless(ErrorKind::Exists, client.create_host(&request))? {
+        return Ok(created);
+    }
+    find()?.ok_or_else(|| {
+        let cause = "another host has that name or its NQN";
+        Error::new(ErrorKind::Conflict, format!("register host {host}"), cause)
+            .hint("choose another --host-id")
+    })
 }
 
 /// A target that exports a volume, or was created for it.
@@ -373,7 +376,13 @@ fn admit(
     Ok(Some(client.allow_host(target, host)?))
 }
 
-fn connection(client: &Client, target: TargetView, access: Access) -> Result<Connection> {
+/// Returns the paths to `target` for a host that is declared to be on `host_node`.
+fn connection(
+    client: &Client,
+    target: TargetView,
+    access: Access,
+    host_node: Option<&str>,
+) -> Result<Connection> {
     let Some(namespace) = target.namespaces.first() else {
         return Err(Error::new(
             ErrorKind::Conflict,
@@ -394,8 +403,9 @@ fn connection(client: &Client, target: TargetView, access: Access) -> Result<Con
                 .iter()
                 .find(|it| it.nvme_addresses.iter().chain(&it.iscsi_addresses).any(|it| *it == address));
             let name = node.map_or_else(|| address.ip().to_string(), |node| node.name.clone());
-            // The group is most likely to move to this machine or to a replica. The hash spreads the other paths.
+            // The group follows the host, and otherwise most likely moves to a replica. The hash spreads the rest.
             let is_likely_owner = [
+                host_node == Some(name.as_str()),
                 target.node.as_ref() == Some(&name),
                 node.and_then(|node| node.peer_address).is_some_and(is_local),
                 replica_nodes.contains(&name),

@@ -6,7 +6,7 @@ mod snapshots;
 use std::collections::BTreeMap;
 
 use ashlar_api::{MemberView, StatusView, VolumeView, usable_bytes};
-use ashlar_attach::{Access, Cluster, KeyKind, KeySeed, NodeId, Owner, Takeover, VolumeLocks};
+use ashlar_attach::{Cluster, KeyKind, KeySeed, NodeId, Owner, Takeover, VolumeLocks};
 use ashlar_state::{DEVICES_MAX, ErasureCode};
 use uuid::Uuid;
 
@@ -106,9 +106,7 @@ impl Controller {
         // The orchestrator decides when a node is dead, and then unpublishes its volumes.
         self.cluster.publish(&volume.name, &host, capability.access, Takeover::Never)?;
         tracing::info!(volume = %id, host = host.name(), "volume published");
-        if capability.access == Access::Exclusive {
-            self.cluster.move_to(&volume.name, &node.storage_node());
-        }
+        self.cluster.try_locate(&host, &node.storage_node());
         Ok(ControllerPublishVolumeResponse { publish_context })
     }
 
