@@ -21,6 +21,7 @@ pub mod mesh;
 pub mod net;
 pub mod overlay;
 mod planted;
+pub mod rdma;
 pub mod rejection;
 pub mod reservation;
 pub mod rng;
@@ -59,5 +60,10 @@ pub trait Env: Clock + Rng + Spawn + Net + Clone + 'static {
     /// [`Self::buffers`].
     fn pool(&self, plan: buf::PoolPlan) -> BufPool {
         BufPool::on_heap(plan)
+    }
+
+    /// Returns this reactor's access to RDMA devices, unless the environment has no notion of them.
+    fn rdma(&self) -> Option<&dyn rdma::Rdma> {
+        None
     }
 }

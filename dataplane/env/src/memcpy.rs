@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 /// Where payload is copied, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyPath {
-    /// Received from an NVMe/TCP host in the same system call as the preceding bytes.
+    /// Received from an NVMe/TCP host in the same system call as the preceding bytes, or in an NVMe/RDMA capsule.
     NvmeReceive,
     /// Received from an iSCSI initiator in the same system call as the preceding bytes, or in fragments that
     /// must be contiguous.
