@@ -58,8 +58,8 @@ pub trait Protocol {
 /// Executes the commands of one connection. Methods that take a [`TimeSlice`] charge their work to it and
 /// stop when it is used up.
 pub trait Handler {
-    /// The connection's state machine.
-    type Protocol: Protocol;
+    /// The connection's state machine. It implements [`Protocol`] if the connection is a byte stream.
+    type Protocol;
 
     /// Returns the connection's state machine.
     fn protocol(&mut self) -> &mut Self::Protocol;
@@ -92,18 +92,22 @@ pub struct Socket<E: Env, const SEND_SLICES: usize, S = <E as Net>::Stream> {
     env: E,
     stream: S,
     slice_handle: SliceHandle,
-    /// The pending buffer allocation, with its size in bytes and the owner it is charged to.
-    allocation: Option<((usize, BufOwner), Boxed<BufMut>)>,
+    allocation: Allocation,
 }
 
 impl<E: Env, const SEND_SLICES: usize, S: Stream> Socket<E, SEND_SLICES, S> {
     /// Wraps `stream`, which belongs to the reactor of `env`.
     pub fn new(env: E, stream: S, slice_handle: SliceHandle) -> Self {
-        Self { env, stream, slice_handle, allocation: None }
+        Self { env, stream, slice_handle, allocation: Allocation::default() }
     }
 
     /// Runs one time slice. Returns `Ready` when the handler has finished or the socket has failed.
-    pub fn run_slice(&mut self, cx: &mut Context<'_>, now: Instant, handler: &mut impl Handler) -> Poll<()> {
+    pub fn run_slice<P: Protocol>(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Instant,
+        handler: &mut impl Handler<Protocol = P>,
+    ) -> Poll<()> {
         let mut alive = true;
         let mut slice = self.slice_handle.begin(now);
         loop {
@@ -149,7 +153,7 @@ impl<E: Env, const SEND_SLICES: usize, S: Stream> Socket<E, SEND_SLICES, S> {
 
     /// Cancels the pending buffer allocation, if any.
     pub fn cancel_allocation(&mut self) {
-        self.allocation = None;
+        self.allocation = Allocation::default();
     }
 
     /// Shuts the connection down in both directions.
@@ -181,11 +185,11 @@ impl<E: Env, const SEND_SLICES: usize, S: Stream> Socket<E, SEND_SLICES, S> {
     }
 
     /// Receives once. Returns `Ready(false)` if the socket has failed.
-    fn receive(
+    fn receive<P: Protocol>(
         &self,
         cx: &mut Context<'_>,
         now: Instant,
-        handler: &mut impl Handler,
+        handler: &mut impl Handler<Protocol = P>,
         slice: &mut TimeSlice,
     ) -> Poll<bool> {
         if handler.is_input_paused() {
@@ -229,19 +233,36 @@ impl<E: Env, const SEND_SLICES: usize, S: Stream> Socket<E, SEND_SLICES, S> {
     /// Polls for the buffers that the protocol is waiting for. Returns true if at least one was supplied.
     fn poll_buffers(&mut self, cx: &mut Context<'_>, now: Instant, protocol: &mut impl Protocol) -> bool {
         let mut supplied = false;
-        while let Some((pool, len)) = protocol.buffer_request() {
-            let request = (len, pool.owner());
-            if self.allocation.as_ref().is_none_or(|(pending, _)| *pending != request) {
-                self.allocation = Some((request, Box::pin(pool.alloc(len))));
-            }
-            let Some((_, allocation)) = &mut self.allocation else { return supplied };
-            let Poll::Ready(buf) = allocation.as_mut().poll(cx) else { return supplied };
-            self.allocation = None;
+        while let Some(buf) = self.allocation.poll(cx, protocol.buffer_request()) {
             protocol.supply_buffer(buf, now);
             supplied = true;
         }
-        self.allocation = None;
         supplied
+    }
+}
+
+/// A connection's wait for a buffer.
+#[derive(Default)]
+pub struct Allocation {
+    /// The pending allocation, with its size in bytes and the owner it is charged to.
+    pending: Option<((usize, BufOwner), Boxed<BufMut>)>,
+}
+
+impl Allocation {
+    /// Polls for a buffer of the pool and the size in bytes that `request` names. Ends any wait for another one.
+    #[inline]
+    pub fn poll(&mut self, cx: &mut Context<'_>, request: Option<(&BufPool, usize)>) -> Option<BufMut> {
+        let Some((pool, len)) = request else {
+            self.pending = None;
+            return None;
+        };
+        let wanted = (len, pool.owner());
+        if self.pending.as_ref().is_none_or(|(pending, _)| *pending != wanted) {
+            self.pending = Some((wanted, Box::pin(pool.alloc(len))));
+        }
+        let Poll::Ready(buf) = self.pending.as_mut()?.1.as_mut().poll(cx) else { return None };
+        self.pending = None;
+        Some(buf)
     }
 }
 

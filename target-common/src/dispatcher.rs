@@ -162,6 +162,11 @@ where
         self.accepting.set(false);
     }
 
+    /// Returns false after [`Self::stop_accepting`].
+    pub fn is_accepting(&self) -> bool {
+        self.accepting.get()
+    }
+
     /// Handles a message from the mesh. Calls `serve` with a connection that is handed over, and returns a
     /// request for the caller to execute.
     pub fn deliver(
@@ -226,19 +231,27 @@ where
         local: SocketAddr,
         serve: &impl Fn(NewConnection<E::Stream, R>),
     ) {
-        let Some(permit) = self.limiter.borrow_mut().admit(peer.ip().to_canonical()) else {
-            self.stats.add(&IoCounts { refused: 1, ..IoCounts::default() });
-            let reason = "too many connections in total, or too many unauthenticated ones from this address";
-            let (host, target) = (String::new(), String::new());
-            return self.report_rejection(&Rejection { host, target, peer, local, reason });
-        };
-        let to = ReactorId(self.next_reactor.get() % self.outbox.reactors());
-        self.next_reactor.set(to.0 + 1);
+        let Some((to, permit)) = self.admit(peer, local) else { return };
         if to == self.local_id() {
             self.adopt(accepted, permit, serve);
         } else {
             self.outbox.send(to, Message::Adopt { accepted, permit }.into());
         }
+    }
+
+    /// Returns the reactor that is to serve a new connection, and the connection's share of the limits. Reports the
+    /// connection as rejected if a limit has been reached.
+    pub fn admit(&self, peer: SocketAddr, local: SocketAddr) -> Option<(ReactorId, ConnectionPermit)> {
+        let Some(permit) = self.limiter.borrow_mut().admit(peer.ip().to_canonical()) else {
+            self.stats.add(&IoCounts { refused: 1, ..IoCounts::default() });
+            let reason = "too many connections in total, or too many unauthenticated ones from this address";
+            let (host, target) = (String::new(), String::new());
+            self.report_rejection(&Rejection { host, target, peer, local, reason });
+            return None;
+        };
+        let to = ReactorId(self.next_reactor.get() % self.outbox.reactors());
+        self.next_reactor.set(to.0 + 1);
+        Some((to, permit))
     }
 
     fn adopt(
@@ -247,15 +260,20 @@ where
         permit: ConnectionPermit,
         serve: &impl Fn(NewConnection<E::Stream, R>),
     ) {
-        if !self.accepting.get() {
-            return;
+        if self.accepting.get()
+            && let Ok(stream) = self.env.adopt(accepted)
+        {
+            serve(self.register(stream, permit));
         }
-        let Ok(stream) = self.env.adopt(accepted) else { return };
+    }
+
+    /// Adds an admitted connection to those of this reactor.
+    pub fn register<S>(&self, stream: S, permit: ConnectionPermit) -> NewConnection<S, R> {
         let number = self.next_number.get();
         self.next_number.set(number + 1);
         let inbox = Rc::new(Inbox::default());
         self.inboxes.borrow_mut().insert(number, Rc::clone(&inbox));
         self.stats.add(&IoCounts { connections: 1, ..IoCounts::default() });
-        serve(NewConnection { id: ConnectionId { reactor: self.local_id(), number }, stream, permit, inbox });
+        NewConnection { id: ConnectionId { reactor: self.local_id(), number }, stream, permit, inbox }
     }
 }

@@ -1,4 +1,4 @@
-//! The NVMe/TCP target. Everything is sans-IO except the small `server` module.
+//! The NVMe over Fabrics target, for TCP and RDMA. Everything is sans-IO except the small `server` module.
 pub mod authentication;
 pub mod controller_manager;
 pub mod io;

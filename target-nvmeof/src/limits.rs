@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::view::Fabric;
+
 /// Limits that an operator can configure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -39,9 +41,24 @@ impl Default for Limits {
     }
 }
 
+impl Limits {
+    /// Returns the maximum number of entries in an I/O queue on `fabric`.
+    #[must_use]
+    pub fn io_queue_entries_on(&self, fabric: Fabric) -> u16 {
+        match fabric {
+            Fabric::Rdma => self.io_queue_entries_max.min(RDMA_QUEUE_ENTRIES_MAX),
+            Fabric::Tcp => self.io_queue_entries_max,
+        }
+    }
+}
+
+/// Maximum number of entries in a queue over RDMA. Each has a pinned receive buffer for a whole capsule.
+pub const RDMA_QUEUE_ENTRIES_MAX: u16 = 128;
+/// Maximum in-capsule data size in bytes over RDMA. Linux 5.4 to 5.12 can corrupt larger in-capsule writes.
+pub const RDMA_IN_CAPSULE_BYTES: u32 = 4096;
 /// Maximum number of entries in an admin queue.
 pub const ADMIN_QUEUE_ENTRIES_MAX: u16 = 128;
-/// Maximum in-capsule data size in bytes, on I/O queues (IOCCSZ) and admin queues.
+/// Maximum in-capsule data size in bytes over TCP, on I/O queues (IOCCSZ) and admin queues.
 pub const IN_CAPSULE_BYTES: u32 = 8192;
 /// Maximum data length of an H2CData PDU in bytes (MAXH2CDATA). It equals the largest transfer, because Linux
 /// before 5.17 ignores the field and answers an R2T with a single PDU.

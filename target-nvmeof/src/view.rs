@@ -13,6 +13,16 @@ pub use ashlar_tls::Peer as TlsPeer;
 /// The well-known NQN of the discovery subsystem.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 
+/// The kind of network over which a host reaches a port. The discriminant is its TRTYPE.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Fabric {
+    /// NVMe/RDMA.
+    Rdma = 1,
+    /// NVMe/TCP.
+    Tcp = 3,
+}
+
 /// All subsystems of this node, by NQN.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Targets {
@@ -20,7 +30,7 @@ pub struct Targets {
     pub subsystems: TargetMap<Subsystem>,
     /// The node's I/O ports. Every port also serves discovery.
     pub ports: Vec<Port>,
-    /// Other discovery services, listed as referrals in the Discovery log page.
+    /// Other NVMe/TCP discovery services, listed as referrals in the Discovery log page.
     pub referrals: Vec<SocketAddr>,
     /// The credentials of hosts, by NQN. They apply to every NVM subsystem, even one that allows any host.
     pub hosts: BTreeMap<String, HostCredentials>,
@@ -32,12 +42,12 @@ impl Targets {
         self.hosts.get(host_nqn).filter(|host| !host.unavailable)?.dhchap.as_ref()
     }
 
-    /// Returns true if `local` belongs to one of the I/O ports. Any other listening address serves only
+    /// Returns true if `local` belongs to one of the I/O ports on `fabric`. Any other listening address serves only
     /// discovery.
     #[must_use]
-    pub fn is_io_port(&self, local: SocketAddr) -> bool {
+    pub fn is_io_port(&self, fabric: Fabric, local: SocketAddr) -> bool {
         let local = canonical(local);
-        self.ports.iter().any(|port| covers(port.listen, local))
+        self.ports.iter().any(|port| port.fabric == fabric && covers(port.listen, local))
     }
 
     /// Returns the pre-shared keys of the host `host_nqn`, the current one first.
@@ -150,6 +160,8 @@ pub struct DhchapKeys {
 pub struct Port {
     /// The port ID (PORTID) in Discovery log page entries and Identify, unique in the cluster.
     pub id: u16,
+    /// The kind of network.
+    pub fabric: Fabric,
     /// The bound address; unspecified (0.0.0.0) for all interfaces.
     pub listen: SocketAddr,
     /// The address to advertise to hosts instead of the one they connected to.
@@ -183,6 +195,8 @@ pub struct Subsystem {
 pub struct RemotePort {
     /// The port ID (PORTID).
     pub id: u16,
+    /// The kind of network.
+    pub fabric: Fabric,
     /// The address to which hosts connect.
     pub address: SocketAddr,
 }

@@ -21,7 +21,7 @@ use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
 use ashlar_nvmeof::transport::STAGING_BYTES_BEFORE_CONNECT;
-use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
+use ashlar_nvmeof::view::{Access, AnaState, Fabric, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, io as opcode};
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
@@ -430,7 +430,7 @@ fn targets(volume: &TestVolume) -> Targets {
     };
     Targets {
         subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),
-        ports: vec![Port { id: 1, listen: ADDRESS, advertise: None }],
+        ports: vec![Port { id: 1, fabric: Fabric::Tcp, listen: ADDRESS, advertise: None }],
         ..Targets::default()
     }
 }

@@ -18,7 +18,7 @@ use ashlar_nvmeof::controller_manager::{
 };
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::transport::Transfer;
-use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
+use ashlar_nvmeof::view::{Access, AnaState, Fabric, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::admin as opcode;
 use ashlar_nvmeof::wire::{Sqe, Status};
 use uuid::Uuid;
@@ -178,7 +178,7 @@ impl Fixture {
         let (local, peer) = (([192, 0, 2, 1], 4420).into(), [192, 0, 2, 100].into());
         match self.manager.connect(
             connection,
-            ashlar_nvmeof::controller_manager::Endpoints { local, peer, tls: None },
+            ashlar_nvmeof::controller_manager::Endpoints { fabric: Fabric::Tcp, local, peer, tls: None },
             &sqe,
             &data,
             self.now,
@@ -307,7 +307,7 @@ fn targets(choice: u8) -> Targets {
     if !bit(5) {
         subsystems.insert("nqn.2026-11.io.ashlar:one".to_owned(), subsystem);
     }
-    let port = Port { id: 1, listen: ([0, 0, 0, 0], 4420).into(), advertise: None };
+    let port = Port { id: 1, fabric: Fabric::Tcp, listen: ([0, 0, 0, 0], 4420).into(), advertise: None };
     let referrals = if bit(6) { vec![([192, 0, 2, 9], 4420).into()] } else { Vec::new() };
     Targets { subsystems, ports: vec![port], referrals, ..Targets::default() }
 }

@@ -84,7 +84,8 @@ impl ControllerManager {
             fabrics::PROPERTY_GET => {
                 let controller = self.controller(key);
                 let is_draining = self.draining.values().any(|admin| *admin == controller.admin);
-                controller.properties.get(sqe, &self.config.limits, is_draining)
+                let queue_entries = self.config.limits.io_queue_entries_on(controller.fabric);
+                controller.properties.get(sqe, queue_entries, is_draining)
             }
             fabrics::PROPERTY_SET => self.property_set(key, sqe, now),
             // OFCS does not advertise Disconnect.

@@ -150,7 +150,7 @@ impl ControllerManager {
         let affected: Vec<ControllerKey> = (self.controllers.values())
             .filter(|controller| controller.discovery)
             .filter(|controller| {
-                let records = |targets| discovery::records(targets, &controller.host_nqn, controller.local);
+                let records = |targets| discovery::records(targets, controller);
                 records(before) != records(after)
             })
             .map(|controller| controller.key)

@@ -10,7 +10,7 @@ use zerocopy::FromBytes;
 
 use crate::authentication::Authenticator;
 use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
-use crate::view::{DISCOVERY_NQN, Subsystem, TlsPeer};
+use crate::view::{DISCOVERY_NQN, Fabric, Subsystem, TlsPeer};
 use crate::wire::authentication::AUTHENTICATION_REQUIRED;
 use crate::wire::fabrics::{
     CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY, ConnectCommand, ConnectData, host_nqn, nqn,
@@ -89,6 +89,8 @@ pub fn parse_nqns(data: &[u8]) -> (String, String) {
 /// The two ends of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints {
+    /// The kind of network between them.
+    pub fabric: Fabric,
     /// The address that the host connected to.
     pub local: SocketAddr,
     /// The address that the host connected from.
@@ -233,7 +235,7 @@ impl ControllerManager {
     }
 
     fn validate(&self, request: &Request<'_>, endpoints: &Endpoints) -> Result<(), ConnectError> {
-        self.check_access(request, endpoints.local)?;
+        self.check_access(request, endpoints)?;
         let credentials = self.targets.hosts.get(request.host_nqn);
         if request.subsystem != DISCOVERY_NQN && credentials.is_some_and(|host| host.unavailable) {
             return Err(Status::INTERNAL_ERROR.into());
@@ -246,7 +248,7 @@ impl ControllerManager {
         }
         match request.command.queue_id.get() {
             0 => self.validate_admin(request),
-            qid => self.validate_io(request, qid, tls),
+            qid => self.validate_io(request, qid, endpoints),
         }
     }
 
@@ -261,14 +263,16 @@ impl ControllerManager {
         })
     }
 
-    fn check_access(&self, request: &Request<'_>, local: SocketAddr) -> Result<(), ConnectError> {
+    fn check_access(&self, request: &Request<'_>, endpoints: &Endpoints) -> Result<(), ConnectError> {
+        let (fabric, local) = (endpoints.fabric, endpoints.local);
         if request.subsystem == DISCOVERY_NQN {
             return Ok(());
         }
         let subsystem = self.targets.subsystems.get(request.subsystem);
         // A subsystem that does not listen on this address is treated as nonexistent.
-        let is_exported =
-            |subsystem: &&Subsystem| self.targets.is_io_port(local) && subsystem.is_exported_at(local);
+        let is_exported = |subsystem: &&Subsystem| {
+            self.targets.is_io_port(fabric, local) && subsystem.is_exported_at(local)
+        };
         let subsystem = subsystem.filter(is_exported).ok_or(SUBSYSTEM)?;
         if subsystem.access.allows(request.host_nqn) { Ok(()) } else { Err(Status::CONNECT_HOST.into()) }
     }
@@ -342,6 +346,7 @@ impl ControllerManager {
             connect_host_id: request.host,
             peer: request.peer,
             discovery,
+            fabric: endpoints.fabric,
             local: endpoints.local,
             tls: endpoints.tls.clone(),
             connected: now,
@@ -371,14 +376,15 @@ impl ControllerManager {
         &self,
         request: &Request<'_>,
         qid: u16,
-        tls: Option<&TlsPeer>,
+        endpoints: &Endpoints,
     ) -> Result<(), ConnectError> {
-        check_queue_size(&request.command, self.config.limits.io_queue_entries_max)?;
+        check_queue_size(&request.command, self.config.limits.io_queue_entries_on(endpoints.fabric))?;
         let controller = self.requested_controller(request).ok_or(CONTROLLER_ID)?;
         // Every mismatch gets the same status, so that a host cannot probe for other hosts' controllers.
         if !request.is_host_of(controller)
             || controller.connect_host_id != request.host
-            || controller.tls.as_deref() != tls
+            || controller.fabric != endpoints.fabric
+            || controller.tls != endpoints.tls
             || controller.discovery
         {
             return Err(CONTROLLER_ID);

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::HostId;
 
-use crate::view::{Subsystem, Targets, TlsPeer};
+use crate::view::{Fabric, Subsystem, Targets, TlsPeer};
 
 use super::error_log::ErrorLog;
 use super::events::Events;
@@ -35,6 +35,8 @@ pub(super) struct Controller {
     /// The address the host connected from.
     pub peer: IpAddr,
     pub discovery: bool,
+    /// The fabric of all its queues.
+    pub fabric: Fabric,
     /// The address the host connected to.
     pub local: SocketAddr,
     /// The TLS identity and key of all its queues.

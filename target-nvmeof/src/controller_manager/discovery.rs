@@ -7,11 +7,14 @@ use std::collections::BTreeSet;
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
-use crate::view::{Access, DISCOVERY_NQN, Port, RemotePort, Subsystem, Targets, TlsPolicy, canonical};
+use crate::view::{
+    Access, DISCOVERY_NQN, Fabric, Port, RemotePort, Subsystem, Targets, TlsPolicy, canonical,
+};
 use crate::wire::fabrics::CONTROLLER_ANY;
 use crate::wire::log::{DiscoveryHeader, DiscoveryRecord};
+use crate::wire::rdma::ADDRESS_SUBTYPE;
 
-use super::error_log::TRTYPE_TCP;
+use super::controller::Controller;
 
 /// The well-known discovery port. It is advertised for I/O only if no other port is reachable; otherwise
 /// hosts would set up two paths over the same link.
@@ -45,6 +48,7 @@ enum Kind {
 pub(super) struct Record<'a> {
     kind: Kind,
     nqn: &'a str,
+    fabric: Fabric,
     address: SocketAddr,
     port_id: u16,
     /// True if the host that reads the log page must use TLS.
@@ -66,9 +70,12 @@ pub(super) fn differs(before: &Targets, after: &Targets) -> bool {
         || !tls_hosts(before).eq(tls_hosts(after))
 }
 
-/// Returns the log entries for a host that connected to `local`.
-pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAddr) -> Vec<Record<'a>> {
-    let reachable: Vec<_> = (targets.ports.iter())
+/// Returns the log entries of a discovery controller. They are all on its own fabric, because a host that connects to
+/// every entry would otherwise mix both in one multipath device.
+pub(super) fn records<'a>(targets: &'a Targets, controller: &Controller) -> Vec<Record<'a>> {
+    let (host_nqn, fabric, local) = (controller.host_nqn.as_str(), controller.fabric, controller.local);
+    let ports = || targets.ports.iter().filter(move |port| port.fabric == fabric);
+    let reachable: Vec<_> = ports()
         .filter_map(|port| address_for(port, port.listen, local).map(|address| (port, address)))
         .collect();
     let has_other_port = reachable.iter().any(|(port, _)| port.listen.port() != DISCOVERY_PORT);
@@ -78,11 +85,14 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
     for (nqn, subsystem) in targets.subsystems.iter() {
         if nqn != DISCOVERY_NQN && subsystem.access.allows(host_nqn) {
             let tls = targets.needs_tls(subsystem, host_nqn);
-            for port in targets.ports.iter().filter(is_advertised) {
+            if tls && fabric == Fabric::Rdma {
+                continue;
+            }
+            for port in ports().filter(is_advertised) {
                 let first = records.len();
                 for listen in subsystem.addresses_on(port.listen) {
                     let Some(address) = address_for(port, listen, local) else { continue };
-                    let record = Record { kind: Kind::Nvm, nqn, address, port_id: port.id, tls };
+                    let record = Record { kind: Kind::Nvm, nqn, fabric, address, port_id: port.id, tls };
                     // Several addresses of a port may map to one advertised address.
                     if !records[first..].contains(&record) {
                         records.push(record);
@@ -90,12 +100,14 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
                 }
             }
             let is_reachable = |port: &&RemotePort| {
-                (!port.address.ip().is_loopback() || canonical(local).ip().is_loopback())
+                port.fabric == fabric
+                    && (!port.address.ip().is_loopback() || canonical(local).ip().is_loopback())
                     && (!has_other_port || port.address.port() != DISCOVERY_PORT)
             };
             let record = |port: &RemotePort| Record {
                 kind: Kind::Nvm,
                 nqn,
+                fabric,
                 address: port.address,
                 port_id: port.id,
                 tls,
@@ -103,13 +115,22 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
             records.extend(subsystem.remote_ports.iter().filter(is_reachable).map(record));
         }
     }
-    let referral =
-        |&address| Record { kind: Kind::Referral, nqn: DISCOVERY_NQN, address, port_id: 0, tls: false };
-    records.extend(targets.referrals.iter().map(referral));
+    let referral = |&address| Record {
+        kind: Kind::Referral,
+        nqn: DISCOVERY_NQN,
+        fabric,
+        address,
+        port_id: 0,
+        tls: false,
+    };
+    if fabric == Fabric::Tcp {
+        records.extend(targets.referrals.iter().map(referral));
+    }
     let current = reachable.iter().find(|(_, address)| *address == canonical(local));
     records.extend(current.map(|&(port, address)| Record {
         kind: Kind::Current,
         nqn: DISCOVERY_NQN,
+        fabric,
         address,
         port_id: port.id,
         tls: false,
@@ -165,7 +186,7 @@ fn header(records: usize, generation: u64) -> DiscoveryHeader {
 impl Record<'_> {
     fn entry(&self) -> DiscoveryRecord {
         let mut entry = DiscoveryRecord {
-            transport: TRTYPE_TCP,
+            transport: self.fabric as u8,
             family: if self.address.is_ipv4() { 1 } else { 2 },
             subtype: self.kind as u8,
             requirements: TREQ,
@@ -181,6 +202,9 @@ impl Record<'_> {
             IpAddr::V4(v4) => v4.to_string(),
             IpAddr::V6(v6) => v6.to_string(),
         };
+        if self.fabric == Fabric::Rdma {
+            entry.transport_specific[..ADDRESS_SUBTYPE.len()].copy_from_slice(&ADDRESS_SUBTYPE);
+        }
         if self.tls {
             entry.requirements |= TREQ_SECURE_CHANNEL;
             entry.transport_specific[0] = SECTYPE_TLS_1_3;

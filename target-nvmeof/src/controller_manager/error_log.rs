@@ -4,13 +4,12 @@ use std::collections::VecDeque;
 
 use zerocopy::{FromZeros, IntoBytes};
 
+use crate::view::Fabric;
 use crate::wire::Status;
 use crate::wire::log::ErrorEntry;
 
 /// Number of most recent entries retained (ELPE + 1).
 pub(super) const ERROR_ENTRIES_MAX: usize = 64;
-/// TRTYPE of TCP.
-pub(super) const TRTYPE_TCP: u8 = 3;
 const NO_PARAMETER: u16 = 0xFFFF;
 
 /// A failed I/O command, for the error log.
@@ -40,7 +39,7 @@ pub(super) struct ErrorLog {
 }
 
 impl ErrorLog {
-    pub fn add(&mut self, error: &IoError) {
+    pub fn add(&mut self, error: &IoError, fabric: Fabric) {
         self.count += 1;
         if matches!(error.status, Status::WRITE_FAULT | Status::UNRECOVERED_READ) {
             self.media += 1;
@@ -54,7 +53,7 @@ impl ErrorLog {
             parameter: NO_PARAMETER.into(),
             lba: error.lba.into(),
             nsid: error.nsid.into(),
-            transport: TRTYPE_TCP,
+            transport: fabric as u8,
             ..ErrorEntry::new_zeroed()
         });
     }

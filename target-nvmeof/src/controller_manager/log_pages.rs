@@ -67,7 +67,7 @@ impl ControllerManager {
         // `data_transfer` has bounded the length by MDTS.
         let (offset, bytes) = (command.offset, command.bytes as u32);
         if command.lid == lid::DISCOVERY {
-            let records = discovery::records(&self.targets, &controller.host_nqn, controller.local);
+            let records = discovery::records(&self.targets, controller);
             let page_bytes = discovery::log_bytes(records.len());
             if offset > page_bytes {
                 return Err(Status::INVALID_FIELD);

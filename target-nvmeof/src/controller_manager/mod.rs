@@ -315,7 +315,8 @@ impl ControllerManager {
     pub fn io_error(&mut self, connection: ConnectionId, entry: IoError, _now: Instant) {
         if let Some(queue) = self.queues.get(&connection) {
             let key = queue.key;
-            self.controller_mut(key).errors.add(&entry);
+            let controller = self.controller_mut(key);
+            controller.errors.add(&entry, controller.fabric);
         }
     }
 

@@ -10,7 +10,6 @@
 //!
 //! Setting SHN together with EN = 0 also shuts the controller down.
 
-use crate::limits::Limits;
 use crate::wire::fabrics::property;
 use crate::wire::{Sqe, Status};
 
@@ -68,12 +67,12 @@ impl Properties {
         Self { configuration: 0, state: State::Disabled, discovery }
     }
 
-    /// Executes Property Get (Base, section 6.5). `is_draining` is true while commands from before a reset may
-    /// still take effect, which RDY = 0 would deny.
-    pub fn get(&self, sqe: &Sqe, limits: &Limits, is_draining: bool) -> Outcome {
+    /// Executes Property Get (Base, section 6.5). I/O queues may have `queue_entries` entries. `is_draining` is
+    /// true while commands from before a reset may still take effect, which RDY = 0 would deny.
+    pub fn get(&self, sqe: &Sqe, queue_entries: u16, is_draining: bool) -> Outcome {
         let command = sqe.as_property();
         let value = match (command.attributes & 7, command.offset.get()) {
-            (1, property::CAPABILITIES) => capabilities(limits),
+            (1, property::CAPABILITIES) => capabilities(queue_entries),
             (0, property::VERSION) => u64::from(VERSION),
             (0, property::CONFIGURATION) => u64::from(self.configuration),
             (0, property::STATUS) => u64::from(self.status() | if is_draining { csts::READY } else { 0 }),
@@ -135,8 +134,8 @@ impl Properties {
 }
 
 /// Returns CAP (Base, section 3.1.3.1).
-fn capabilities(limits: &Limits) -> u64 {
-    let mqes = u64::from(limits.io_queue_entries_max - 1);
+fn capabilities(queue_entries: u16) -> u64 {
+    let mqes = u64::from(queue_entries - 1);
     let contiguous_queues = 1 << 16;
     let timeout_500_ms = 15 << 24;
     let nvm_command_set = 1 << 37;

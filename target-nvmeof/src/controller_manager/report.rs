@@ -8,7 +8,7 @@ use ashlar_env::reservation::HostId;
 use super::ControllerShared;
 use super::authentication::Authentications;
 use super::controller::Controller;
-use crate::view::Targets;
+use crate::view::{Fabric, Targets};
 
 /// Status of one controller.
 #[derive(Clone, Debug)]
@@ -23,6 +23,8 @@ pub struct ControllerReport {
     pub cntlid: u16,
     /// Current session number.
     pub session: u64,
+    /// The fabric of its queues.
+    pub fabric: Fabric,
     /// True for a discovery controller.
     pub discovery: bool,
     /// True if the host has authenticated with DH-HMAC-CHAP.
@@ -52,6 +54,7 @@ impl ControllerReport {
             host: controller.host,
             cntlid: controller.cntlid,
             session: controller.session,
+            fabric: controller.fabric,
             discovery: controller.discovery,
             authenticated: authentications.contains(controller.admin),
             uses_previous_key: targets.dhchap(&controller.host_nqn).is_some_and(|settings| {

@@ -1,8 +1,7 @@
-//! The per-connection task. It dispatches the commands that the transport has parsed to the volumes or to the
-//! controller manager, and queues their completions.
+//! One connection, on either fabric. It dispatches the commands that the transport has parsed to the volumes or to
+//! the controller manager, and queues their completions.
 
 use std::future::{Future, poll_fn};
-use std::io::{IoSlice, IoSliceMut};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,26 +11,24 @@ use std::time::Duration;
 use ashlar_env::buf::BufOwner;
 use ashlar_env::clock::Instant;
 use ashlar_env::mesh::Mesh;
-use ashlar_env::net::Stream;
 use ashlar_env::rejection::Rejection;
 use ashlar_env::slots::Slots;
 use ashlar_env::time_slice::TimeSlice;
 use ashlar_env::volume::{Issuer, Operation, Outcome, Volume};
-use ashlar_env::{Buf, BufMut, BufPool, Env};
+use ashlar_env::{Buf, Env};
 use ashlar_target_common::admission::ConnectionPermit;
-use ashlar_target_common::connection::{Handler, Protocol, Socket, Timer};
+use ashlar_target_common::connection::{Handler, Timer};
 use ashlar_target_common::dispatcher::NewConnection;
 use ashlar_target_common::inbox::Inbox;
 
 use super::io_queue::{ConnectionContext, IoQueue, OperationResult, read_bytes};
 use super::message::{Message, Reply, Request};
-use super::split::{self, QueueLiveness};
+use super::split::QueueLiveness;
 use super::stats::IoCounts;
-use super::tls::{Channel, Opening};
 use super::{Accepted, Server};
 use crate::controller_manager::{self, ConnectedQueue, ConnectionId, Endpoints, QueueKind};
 use crate::io::completion;
-use crate::transport::{Admission, Closed, Event, SEND_SLICES_MAX, Slot, Transfer, Transport};
+use crate::transport::{Admission, Closed, Event, QueueTransport, Slot, Transfer};
 use crate::view::TlsPeer;
 use crate::wire::sqe::admin;
 use crate::wire::{Cqe, Sqe, Status};
@@ -56,13 +53,20 @@ enum Stage<V> {
     Io(Arc<ConnectedQueue>, Box<IoQueue<V>>),
 }
 
-/// The protocol state of a connection. `G` turns a volume operation into the future `F`.
-struct Connection<E: Env, V: Volume, M, X, F, G> {
+/// The addresses of a connection, and what its TLS handshake has proved.
+pub(super) struct Ends {
+    pub peer: SocketAddr,
+    pub local: SocketAddr,
+    pub tls: Option<Arc<TlsPeer>>,
+}
+
+/// The protocol state of a connection with the transport `T`. `G` turns a volume operation into the future `F`.
+pub(super) struct Connection<E: Env, V: Volume, M, X, T, F, G> {
     server: Server<E, V, M, X>,
     peer: SocketAddr,
     local: SocketAddr,
     tls: Option<Arc<TlsPeer>>,
-    transport: Transport,
+    transport: T,
     id: ConnectionId,
     inbox: Rc<Inbox<Reply>>,
     stage: Stage<V>,
@@ -84,158 +88,19 @@ struct Connection<E: Env, V: Volume, M, X, F, G> {
     execute: G,
 }
 
-/// Serves a connection until it ends.
-pub(super) async fn serve<E, V, M, X>(server: Server<E, V, M, X>, new: NewConnection<E::Stream, Reply>)
+impl<E, V, M, X, T, F, G> Handler for Connection<E, V, M, X, T, F, G>
 where
     E: Env,
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
-{
-    let env = server.inner.env.clone();
-    let NewConnection { id, stream, permit, inbox } = new;
-    let (peer, local) = (stream.peer_addr(), stream.local_addr());
-    let buffers = env.buffers().for_owner(BufOwner::for_address(peer.ip()));
-    let mut transport = Transport::new(&server.inner.limits, buffers, env.now());
-    let (dispatcher, mut channel) = (&server.inner.dispatcher, Channel::new(stream));
-    let tls = match server.inner.handshakes.open(&env, &mut channel, &mut transport, &inbox).await {
-        Opening::Plain => None,
-        Opening::Secured(peer) => {
-            dispatcher.stats().add(&IoCounts { tls_handshakes: 1, ..IoCounts::default() });
-            Some(peer)
-        }
-        ended @ (Opening::Refused(_) | Opening::Silent) => {
-            if let Opening::Refused(rejection) = ended {
-                dispatcher.stats().add(&IoCounts { tls_handshake_failures: 1, ..IoCounts::default() });
-                dispatcher.report_rejection(&rejection);
-            }
-            channel.shutdown();
-            return dispatcher.remove(id);
-        }
-    };
-    let mut socket = Socket::new(env, channel, dispatcher.slice_handle());
-    let liveness = Rc::new(QueueLiveness::default());
-    let mut connection = Connection {
-        server: server.clone(),
-        peer,
-        local,
-        tls,
-        transport,
-        id,
-        inbox,
-        stage: Stage::Unconnected,
-        liveness: Rc::clone(&liveness),
-        manager_bytes: 0,
-        abandoning: false,
-        authentication_failed: false,
-        permit,
-        closing: false,
-        close_reason: None,
-        timer: Timer::default(),
-        slots: Slots::new(usize::from(server.inner.limits.io_queue_entries_max)),
-        execute: |volume: &V, issuer: Issuer, operation: Operation| {
-            split::execute(volume.clone(), issuer, operation, Rc::clone(&liveness))
-        },
-    };
-    poll_fn(|cx| connection.poll(cx, &mut socket)).await;
-    if matches!(connection.stage, Stage::Authenticating(_)) && !connection.authentication_failed {
-        connection
-            .report_authentication_failure("the host did not complete DH-HMAC-CHAP; it may have no key");
-    }
-    let Connection { transport, stage, permit, close_reason, mut slots, .. } = connection;
-    let terminated = matches!(close_reason, Some(Closed::ProtocolError(_)));
-    if !terminated {
-        socket.shutdown();
-    }
-    let known_to_manager = !matches!(stage, Stage::Unconnected);
-    if let Stage::Io(_, queue) = &stage {
-        queue.abort_pending();
-    }
-    // Unsent replies and unused write data hold buffers that in-flight operations may be waiting for.
-    drop((transport, stage));
-    socket.cancel_allocation();
-    // Drain in-flight operations first: none may take effect after the host learns that the queue is gone.
-    poll_fn(|cx| {
-        while let Poll::Ready(Some((_, ended))) = slots.poll_next(cx) {
-            // Notify the affected hosts even though the issuing host gets no completion.
-            if let Ok(Outcome::Reservation { notices, .. }) = ended
-                && !notices.is_empty()
-            {
-                server.notify_all(notices);
-            }
-        }
-        if slots.is_empty() { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-    if known_to_manager {
-        server.request(Request::Disconnected { connection: id });
-    }
-    if terminated {
-        socket.linger().await;
-    }
-    drop((socket, permit));
-    server.inner.dispatcher.remove(id);
-}
-
-impl Protocol for Transport {
-    #[inline]
-    fn recv_slices(&mut self) -> [IoSliceMut<'_>; 2] {
-        Self::recv_slices(self)
-    }
-
-    #[inline]
-    fn received(&mut self, n: usize, now: Instant) {
-        Self::received(self, n, now);
-    }
-
-    #[inline]
-    fn has_output(&self) -> bool {
-        Self::has_output(self)
-    }
-
-    #[inline]
-    fn send_slices<'a>(&'a mut self, slices: &mut [IoSlice<'a>]) -> usize {
-        Self::send_slices(self, slices)
-    }
-
-    #[inline]
-    fn sent(&mut self, n: usize, now: Instant) {
-        Self::sent(self, n, now);
-    }
-
-    #[inline]
-    fn pending_bytes(&self) -> usize {
-        Self::pending_bytes(self)
-    }
-
-    #[inline]
-    fn pending_bytes_max(&self) -> usize {
-        self.sending_bytes_max()
-    }
-
-    #[inline]
-    fn buffer_request(&self) -> Option<(&BufPool, usize)> {
-        self.wants_buffer().map(|len| (self.buffers(), len))
-    }
-
-    #[inline]
-    fn supply_buffer(&mut self, buf: BufMut, now: Instant) {
-        Self::supply_buffer(self, buf, now);
-    }
-}
-
-impl<E, V, M, X, F, G> Handler for Connection<E, V, M, X, F, G>
-where
-    E: Env,
-    V: Volume,
-    M: From<Message<Accepted<E>>> + Send + 'static,
-    X: Mesh<M>,
+    T: QueueTransport,
     F: Future<Output = OperationResult>,
     G: Fn(&V, Issuer, Operation) -> F,
 {
-    type Protocol = Transport;
+    type Protocol = T;
 
-    fn protocol(&mut self) -> &mut Transport {
+    fn protocol(&mut self) -> &mut T {
         &mut self.transport
     }
 
@@ -310,32 +175,104 @@ where
     }
 }
 
-impl<E, V, M, X, F, G> Connection<E, V, M, X, F, G>
+impl<E, V, M, X, T, F, G> Connection<E, V, M, X, T, F, G>
 where
     E: Env,
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
+    T: QueueTransport,
     F: Future<Output = OperationResult>,
     G: Fn(&V, Issuer, Operation) -> F,
 {
-    /// Runs one time slice. Returns `Ready` when the connection has ended.
-    fn poll(
+    /// Creates the state of a new connection. `execute` must stop long operations according to `liveness`.
+    pub fn new(
+        server: Server<E, V, M, X>,
+        new: NewConnection<Ends, Reply>,
+        transport: T,
+        liveness: Rc<QueueLiveness>,
+        execute: G,
+    ) -> Self {
+        let NewConnection { id, stream: Ends { peer, local, tls }, permit, inbox } = new;
+        Self {
+            slots: Slots::new(usize::from(server.inner.limits.io_queue_entries_on(T::FABRIC))),
+            server,
+            peer,
+            local,
+            tls,
+            transport,
+            id,
+            inbox,
+            stage: Stage::Unconnected,
+            liveness,
+            manager_bytes: 0,
+            abandoning: false,
+            authentication_failed: false,
+            permit,
+            closing: false,
+            close_reason: None,
+            timer: Timer::default(),
+            execute,
+        }
+    }
+
+    /// Runs one time slice, in which `run_slice` drives the fabric and this [`Handler`]. Returns `Ready` when the
+    /// connection has ended.
+    pub fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        socket: &mut Socket<E, SEND_SLICES_MAX, Channel<E::Stream>>,
+        run_slice: impl FnOnce(&mut Context<'_>, Instant, &mut Self) -> Poll<()>,
     ) -> Poll<()> {
         let now = self.server.inner.env.now();
         self.inbox.register(cx);
         self.take_replies(now);
         if let Stage::Io(_, queue) = &self.stage
-            && (queue.is_paused() || !self.slots.is_empty())
+            && (queue.is_paused() || !self.slots.is_empty() || self.transport.waits_for_buffer())
         {
             queue.check_liveness(now);
         }
-        let finished = socket.run_slice(cx, now, self);
+        let finished = run_slice(cx, now, self);
         self.publish();
         if finished.is_ready() { finished } else { self.poll_timer(cx) }
+    }
+
+    /// Returns the reason that the transport has reported for the end of the connection, if any.
+    pub fn close_reason(&self) -> Option<Closed> {
+        self.close_reason
+    }
+
+    /// Releases a connection that has ended. The future waits for its operations, and then removes its queue from
+    /// the controller manager.
+    pub fn finish(mut self) -> impl Future<Output = ConnectionPermit> {
+        if matches!(self.stage, Stage::Authenticating(_)) && !self.authentication_failed {
+            self.report_authentication_failure("the host did not complete DH-HMAC-CHAP; it may have no key");
+        }
+        let Self { server, id, transport, stage, permit, mut slots, .. } = self;
+        let known_to_manager = !matches!(stage, Stage::Unconnected);
+        if let Stage::Io(_, queue) = &stage {
+            queue.abort_pending();
+        }
+        // Unsent replies and unused write data hold buffers that in-flight operations may be waiting for.
+        drop((transport, stage));
+        async move {
+            // Drain in-flight operations first: none may take effect after the host learns that the queue is gone.
+            poll_fn(|cx| {
+                while let Poll::Ready(Some((_, ended))) = slots.poll_next(cx) {
+                    // Notify the affected hosts even though the issuing host gets no completion.
+                    if let Ok(Outcome::Reservation { notices, .. }) = ended
+                        && !notices.is_empty()
+                    {
+                        server.notify_all(notices);
+                    }
+                }
+                if slots.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+            if known_to_manager {
+                server.request(Request::Disconnected { connection: id });
+            }
+            permit
+        }
     }
 
     /// Returns true if the connection is closing and has no work left.
@@ -411,7 +348,12 @@ where
         match &self.stage {
             Stage::Unconnected => {
                 self.stage = Stage::Connecting(slot);
-                let endpoints = Endpoints { local: self.local, peer: self.peer.ip(), tls: self.tls.clone() };
+                let endpoints = Endpoints {
+                    fabric: T::FABRIC,
+                    local: self.local,
+                    peer: self.peer.ip(),
+                    tls: self.tls.clone(),
+                };
                 self.server.request(Request::Connect { connection, endpoints, sqe, data });
             }
             Stage::Connecting(_) => {

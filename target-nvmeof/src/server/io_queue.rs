@@ -27,7 +27,7 @@ use super::stats::IoCounts;
 use crate::controller_manager::{ConnectedQueue, IoError};
 use crate::io::fused::{Arrival, Fused, Half, Ready};
 use crate::io::{command, completion, operation, reservation, status, transfer};
-use crate::transport::{Admission, SENDING_BYTES_MAX, Slot, Transport};
+use crate::transport::{Admission, QueueTransport, SENDING_BYTES_MAX, Slot};
 use crate::wire::sqe::io;
 use crate::wire::{Sqe, Status};
 
@@ -79,7 +79,7 @@ pub(super) fn read_bytes(sqe: &Sqe) -> usize {
 }
 
 /// Returns the transfer length in bytes of an in-flight Read, or 0 for any other operation.
-fn in_flight_read_bytes(owner: InFlight, transport: &Transport) -> usize {
+fn in_flight_read_bytes(owner: InFlight, transport: &impl QueueTransport) -> usize {
     match owner {
         InFlight::Single(slot) => read_bytes(transport.sqe(slot)),
         InFlight::Pair(..) => 0,
@@ -156,7 +156,7 @@ impl<V: Volume> IoQueue<V> {
     pub fn arrive<F: Future<Output = OperationResult>>(
         &mut self,
         slot: Slot,
-        link: &mut ConnectionContext<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
         let sqe = *link.transport.sqe(slot);
@@ -213,7 +213,11 @@ impl<V: Volume> IoQueue<V> {
 
     /// Returns true if a read may start. Read data occupies the reactor's shared buffers until the host has
     /// received it, so the limit keeps a slow host from starving other hosts.
-    fn fits_read_budget<F>(&self, read: &Sqe, link: &ConnectionContext<'_, '_, '_, F>) -> bool {
+    fn fits_read_budget<F>(
+        &self,
+        read: &Sqe,
+        link: &ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+    ) -> bool {
         let buffered = self.reading_bytes + link.transport.pending_bytes();
         buffered == 0 || buffered + read.sgl.length.get() as usize <= SENDING_BYTES_MAX
     }
@@ -221,7 +225,7 @@ impl<V: Volume> IoQueue<V> {
     /// Starts deferred reads, within the send limit and the time slice. Returns true if any were started.
     pub fn start_deferred<F: Future<Output = OperationResult>>(
         &mut self,
-        link: &mut ConnectionContext<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
         slice: &mut TimeSlice,
     ) -> bool {
@@ -244,7 +248,11 @@ impl<V: Volume> IoQueue<V> {
     }
 
     /// Fails a command whose data digest was wrong.
-    pub fn fail_data_digest<F>(&mut self, slot: Slot, link: &mut ConnectionContext<'_, '_, '_, F>) {
+    pub fn fail_data_digest<F>(
+        &mut self,
+        slot: Slot,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+    ) {
         let failure = self.take_pending_failure(slot);
         self.fail(slot, failure.unwrap_or(Status::TRANSIENT_TRANSPORT), link);
     }
@@ -254,7 +262,7 @@ impl<V: Volume> IoQueue<V> {
         &mut self,
         slot: Slot,
         data: Option<Buf>,
-        link: &mut ConnectionContext<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
         if let Some(status) = self.take_pending_failure(slot) {
@@ -313,7 +321,7 @@ impl<V: Volume> IoQueue<V> {
     fn start_pair<F: Future<Output = OperationResult>>(
         &mut self,
         pair: Ready,
-        link: &mut ConnectionContext<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
         let sqe = *link.transport.sqe(pair.second);
@@ -344,7 +352,7 @@ impl<V: Volume> IoQueue<V> {
         &mut self,
         owner: InFlight,
         id: SlotId,
-        link: &mut ConnectionContext<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
     ) {
         self.in_flight[id.index()] = (owner, link.now);
         self.reading_bytes += in_flight_read_bytes(owner, link.transport);
@@ -356,7 +364,7 @@ impl<V: Volume> IoQueue<V> {
     /// Completes finished volume operations until the time slice is used up.
     pub fn poll_completions<F: Future<Output = OperationResult>>(
         &mut self,
-        link: &mut ConnectionContext<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
         slice: &mut TimeSlice,
     ) {
         while !slice.is_exhausted()
@@ -372,7 +380,7 @@ impl<V: Volume> IoQueue<V> {
         &mut self,
         id: SlotId,
         result: OperationResult,
-        link: &mut ConnectionContext<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
     ) {
         let (owner, started_at) = std::mem::replace(
             &mut self.in_flight[id.index()],
@@ -408,7 +416,7 @@ impl<V: Volume> IoQueue<V> {
         slot: Slot,
         result: OperationResult,
         latency: Duration,
-        link: &mut ConnectionContext<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
     ) {
         match result {
             // No I/O command asks for extents or usage.
@@ -444,7 +452,12 @@ impl<V: Volume> IoQueue<V> {
     }
 
     /// Completes a command that returns no data.
-    fn complete<F>(&mut self, slot: Slot, status: Status, link: &mut ConnectionContext<'_, '_, '_, F>) {
+    fn complete<F>(
+        &mut self,
+        slot: Slot,
+        status: Status,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+    ) {
         let sqe = link.transport.sqe(slot);
         match sqe.opcode {
             io::WRITE if status.is_success() => {
@@ -463,7 +476,12 @@ impl<V: Volume> IoQueue<V> {
         link.transport.complete(slot, completion(status), None, link.now);
     }
 
-    fn record_error<F>(&mut self, slot: Slot, status: Status, link: &ConnectionContext<'_, '_, '_, F>) {
+    fn record_error<F>(
+        &mut self,
+        slot: Slot,
+        status: Status,
+        link: &ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+    ) {
         // Miscompares and reservation conflicts are part of normal locking between hosts, not faults.
         let is_expected = matches!(
             status,
@@ -482,7 +500,12 @@ impl<V: Volume> IoQueue<V> {
     }
 
     /// Fails a command before execution, and aborts the other command of its fused pair, if any.
-    fn fail<F>(&mut self, slot: Slot, status: Status, link: &mut ConnectionContext<'_, '_, '_, F>) {
+    fn fail<F>(
+        &mut self,
+        slot: Slot,
+        status: Status,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+    ) {
         if self.fused.contains(slot)
             && let Some(other) = self.fused.fail(slot)
         {
@@ -496,7 +519,7 @@ impl<V: Volume> IoQueue<V> {
         &mut self,
         half: Half,
         status: Status,
-        link: &mut ConnectionContext<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
     ) {
         if half.data.is_some() {
             self.complete(half.slot, status, link);
@@ -530,8 +553,8 @@ impl<V: Volume> IoQueue<V> {
 const ERRORS_PER_SLICE_MAX: usize = 8;
 
 /// The parts of the connection that an I/O queue borrows to process commands.
-pub(super) struct ConnectionContext<'a, 'b, 'c, F> {
-    pub transport: &'a mut Transport,
+pub(super) struct ConnectionContext<'a, 'b, 'c, F, T> {
+    pub transport: &'a mut T,
     pub slots: &'a mut Slots<F>,
     pub cx: &'b mut Context<'c>,
     pub now: Instant,

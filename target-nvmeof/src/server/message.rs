@@ -2,14 +2,24 @@
 
 use std::sync::Arc;
 
+use ashlar_env::rdma::{ConnectRequest, Setup};
 use ashlar_env::reservation::Notice;
+use ashlar_target_common::admission::ConnectionPermit;
 use ashlar_target_common::dispatcher;
 
 use crate::controller_manager::{ConnectError, ConnectedQueue, ConnectionId, Endpoints, IoError};
 use crate::wire::{Cqe, Sqe};
 
 /// A message between two reactors; `A` is an accepted connection.
-pub type Message<A> = dispatcher::Message<A, Request, Reply>;
+pub type Message<A> = dispatcher::Message<A, Routed, Reply>;
+
+/// A message for the server on a reactor.
+pub enum Routed {
+    /// For the controller manager.
+    Manager(Request),
+    /// An admitted RDMA connection, which the reactor is to accept and serve.
+    Rdma(Box<(ConnectRequest, Setup)>, ConnectionPermit),
+}
 
 /// A request from a connection to the controller manager.
 pub enum Request {

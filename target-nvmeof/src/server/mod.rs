@@ -3,15 +3,17 @@
 //!
 //! There is one [`Server`] per reactor. One reactor accepts connections and distributes them round-robin. The
 //! [`ControllerManager`](crate::controller_manager::ControllerManager) lives on one reactor; connections
-//! reach it by messages. Each connection is one task that owns its socket, its
-//! [`Transport`](crate::transport::Transport) and its in-flight operations.
+//! reach it by messages. Each connection is one task that owns its socket or queue pair, its
+//! [transport](crate::transport::QueueTransport) and its in-flight operations.
 
 mod connection;
 pub mod exports;
 mod io_queue;
 mod manager_task;
 pub mod message;
+mod rdma;
 mod split;
+mod tcp;
 mod tls;
 mod usage;
 
@@ -37,7 +39,7 @@ use crate::limits::Limits;
 use crate::view::Targets;
 use exports::Exports;
 use manager_task::ManagerTask;
-use message::{Message, Reply, Request};
+use message::{Message, Reply, Request, Routed};
 use stats::{IoStats, VolumeStats};
 use tls::Handshakes;
 
@@ -56,7 +58,7 @@ impl<E: Env, V: Volume, M, X> Clone for Server<E, V, M, X> {
 
 struct Inner<E: Env, V: Volume, M, X> {
     env: E,
-    dispatcher: Rc<Dispatcher<E, M, X, Request, Reply>>,
+    dispatcher: Rc<Dispatcher<E, M, X, Routed, Reply>>,
     limits: Limits,
     manager_reactor: ReactorId,
     manager: Option<ManagerTask>,
@@ -167,7 +169,7 @@ where
         self.inner.dispatcher.connections()
     }
 
-    /// Listens on `address`, starts accepting connections and returns the bound address.
+    /// Listens for NVMe/TCP on `address`, starts accepting connections and returns the bound address.
     ///
     /// # Errors
     /// If the address cannot be bound.
@@ -185,13 +187,15 @@ where
 
     /// Handles a message for the target from the mesh.
     pub fn deliver(&self, message: Message<Accepted<E>>) {
-        if let Some(request) = self.inner.dispatcher.deliver(message, |new| self.spawn_connection(new)) {
-            self.handle_request(request);
+        match self.inner.dispatcher.deliver(message, |new| self.spawn_connection(new)) {
+            Some(Routed::Manager(request)) => self.handle_request(request),
+            Some(Routed::Rdma(admitted, permit)) => self.adopt_rdma(admitted.0, admitted.1, permit),
+            None => {}
         }
     }
 
     fn spawn_connection(&self, new: NewConnection<E::Stream, Reply>) {
-        self.inner.env.spawn(connection::serve(self.clone(), new));
+        self.inner.env.spawn(tcp::serve(self.clone(), new));
     }
 
     /// Notifies the hosts of all protocols of reservation changes.
@@ -212,7 +216,7 @@ where
         if self.inner.manager.is_some() {
             self.handle_request(request);
         } else {
-            self.inner.dispatcher.send_request(self.inner.manager_reactor, request);
+            self.inner.dispatcher.send_request(self.inner.manager_reactor, Routed::Manager(request));
         }
     }
 }

@@ -30,7 +30,7 @@ pub(super) enum State {
     },
     /// In-capsule data is waiting for a buffer.
     WaitInCapsuleBuffer,
-    /// The R2T is deferred until a buffer is available.
+    /// The R2T, or any transfer from an RDMA host, is deferred until a buffer is available.
     WaitBuffer {
         len: u32,
     },
@@ -39,6 +39,8 @@ pub(super) enum State {
         received: u32,
         digest_ok: bool,
     },
+    /// An RDMA READ is fetching the data.
+    Reading,
     Executing,
     /// Executing, but a new command with the same identifier replaces it.
     Parked,
@@ -120,7 +122,7 @@ impl Commands {
         let entry = std::mem::replace(self.get_mut(slot), Entry { sqe, state: State::Free });
         assert!(!matches!(entry.state, State::Free), "a command must be completed only once");
         assert!(
-            !matches!(entry.state, State::Receiving { .. }),
+            !matches!(entry.state, State::Receiving { .. } | State::Reading),
             "a command must not complete while it is receiving data"
         );
         if let Some(in_use) = &mut self.in_use {
@@ -128,6 +130,12 @@ impl Commands {
         }
         self.free.push(slot.0);
         entry
+    }
+
+    pub fn park(&mut self, slot: Slot) {
+        let state = &mut self.get_mut(slot).state;
+        assert!(matches!(state, State::Executing), "only an executing command can be parked");
+        *state = State::Parked;
     }
 
     /// Releases the command `cid` if it is parked. Returns whether it was.

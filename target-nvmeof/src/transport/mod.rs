@@ -1,6 +1,7 @@
 //! Sans-IO state machine of one NVMe/TCP connection (TCP specification, section 3). It turns received bytes
 //! into command and data events, and completions into bytes to send. It handles PDUs, digests and data
-//! transfers, but does not interpret commands.
+//! transfers, but does not interpret commands. [`rdma`] is its counterpart for NVMe/RDMA, and [`QueueTransport`]
+//! is what command execution needs of either.
 //!
 //! The caller loops: fill [`Transport::recv_slices`] and call [`Transport::received`]; drain
 //! [`Transport::next_event`]; for each command, call [`Transport::admit`] with its data transfer or
@@ -25,6 +26,8 @@
 //! ```
 
 mod commands;
+mod interface;
+pub mod rdma;
 mod receive;
 mod send;
 #[cfg(test)]
@@ -42,6 +45,7 @@ use crate::limits::{IN_CAPSULE_BYTES, Limits};
 use crate::wire::pdu::FatalError;
 use crate::wire::{Cqe, Sqe, Status};
 use commands::{Commands, State};
+pub use interface::QueueTransport;
 use receive::Receive;
 pub use send::BATCH_SLICES as SEND_SLICES_MAX;
 use send::{Reply, Sender};
@@ -301,9 +305,7 @@ impl Transport {
     /// Lets the host abandon the executing command in `slot` by reusing its identifier. For commands without
     /// data or side effects that may never complete.
     pub fn park(&mut self, slot: Slot) {
-        let state = &mut self.commands.get_mut(slot).state;
-        assert!(matches!(state, State::Executing), "only an executing command can be parked");
-        *state = State::Parked;
+        self.commands.park(slot);
     }
 
     /// Sends R2Ts for waiting commands while buffers are available.
@@ -319,11 +321,8 @@ impl Transport {
     fn check_sgl(&self, sqe: &Sqe, in_capsule_bytes: u32, transfer: Transfer) -> Result<Transfer, SglError> {
         use crate::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT};
         let reject = |status| Err(SglError::Status(status));
-        match sqe.psdt() {
-            1 => {}
-            // MPTR would point to an SGL segment. SGLS does not advertise that, and there is no metadata.
-            2 if sqe.mptr.get() == 0 => {}
-            _ => return reject(Status::INVALID_FIELD),
+        if !sqe.has_supported_pointers() {
+            return reject(Status::INVALID_FIELD);
         }
         let (expected_bytes, from_host) = match transfer {
             Transfer::None | Transfer::ToHost(0) | Transfer::FromHost(0) => return Ok(Transfer::None),

@@ -220,7 +220,7 @@ const _: () = assert!(size_of::<DiscoveryHeader>() == 1024);
 #[derive(Clone, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct DiscoveryRecord {
-    /// 0: TRTYPE: 3 TCP.
+    /// 0: TRTYPE: 1 RDMA, 3 TCP.
     pub transport: u8,
     /// 1: ADRFAM: 1 IPv4, 2 IPv6.
     pub family: u8,
@@ -247,7 +247,7 @@ pub struct DiscoveryRecord {
     pub nqn: [u8; 256],
     /// 512: TRADDR, padded with spaces.
     pub address: [u8; 256],
-    /// 768: TSAS: byte 0 is SECTYPE, 0 none, 2 TLS 1.3.
+    /// 768: TSAS. For TCP, byte 0 is SECTYPE: 0 none, 2 TLS 1.3. For RDMA, see [`super::rdma::ADDRESS_SUBTYPE`].
     pub transport_specific: [u8; 256],
 }
 

@@ -98,6 +98,13 @@ impl Sqe {
         self.flags >> 6
     }
 
+    /// Returns true if the data pointer is an SGL, and MPTR does not point to an SGL segment. SGLS does not advertise
+    /// the latter, and there is no metadata.
+    #[must_use]
+    pub fn has_supported_pointers(&self) -> bool {
+        self.psdt() == 1 || self.psdt() == 2 && self.mptr.get() == 0
+    }
+
     /// Returns dwords 10 and 11 as one number, which is the SLBA of I/O commands.
     #[must_use]
     pub fn cdw10_11(&self) -> u64 {

@@ -15,7 +15,7 @@ use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
-use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
+use ashlar_nvmeof::view::{Access, AnaState, Fabric, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::io;
 use ashlar_sim::no_alloc::{ADDRESS, NoAllocDisk, NoAllocEnv, SingleReactorMesh};
 use ashlar_volume::{BlockVolume, NoStore, Null, Reservations, Settings, scratch_pool};
@@ -89,7 +89,7 @@ fn targets(volume: &impl Volume) -> Targets {
     };
     Targets {
         subsystems: [(host::NQN.to_owned(), subsystem)].into(),
-        ports: vec![Port { id: 1, listen: ADDRESS, advertise: None }],
+        ports: vec![Port { id: 1, fabric: Fabric::Tcp, listen: ADDRESS, advertise: None }],
         ..Targets::default()
     }
 }

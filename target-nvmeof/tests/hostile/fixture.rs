@@ -20,7 +20,7 @@ use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
 use ashlar_nvmeof::view::{
-    Access, AnaState, HostCredentials, Namespace, Port, Subsystem, Targets, TlsPolicy,
+    Access, AnaState, Fabric, HostCredentials, Namespace, Port, Subsystem, Targets, TlsPolicy,
 };
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
@@ -415,7 +415,7 @@ impl Fixture {
             .map(|tls| (TLS_SUBSYSTEM.to_owned(), Subsystem { tls, ..subsystem.clone() }));
         let targets = Arc::new(Targets {
             subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into_iter().chain(second).collect(),
-            ports: vec![Port { id: 1, listen: self.address, advertise: None }],
+            ports: vec![Port { id: 1, fabric: Fabric::Tcp, listen: self.address, advertise: None }],
             hosts: self.credentials.borrow().clone(),
             referrals: Vec::new(),
         });

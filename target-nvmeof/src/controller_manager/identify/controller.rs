@@ -8,8 +8,11 @@ use crate::controller_manager::events::{OAES_DISCOVERY, OAES_IO};
 use crate::controller_manager::keep_alive::KAS;
 use crate::controller_manager::property::VERSION;
 use crate::controller_manager::{ANA_GROUPS_MAX, ManagerConfig, NAMESPACES_MAX};
-use crate::limits::{ABORTS_MAX, ADMIN_QUEUE_ENTRIES_MAX, AERS_MAX, DSM_BLOCKS_ADVISED, IN_CAPSULE_BYTES};
-use crate::view::Subsystem;
+use crate::limits::{
+    ABORTS_MAX, ADMIN_QUEUE_ENTRIES_MAX, AERS_MAX, DSM_BLOCKS_ADVISED, IN_CAPSULE_BYTES,
+    RDMA_IN_CAPSULE_BYTES,
+};
+use crate::view::{Fabric, Subsystem};
 use crate::wire::identify::{IdentifyController, IdentifyControllerNvm};
 
 /// VID and SSVID. The project has no PCI-SIG vendor ID. Hosts only display the value, and display nothing for
@@ -35,7 +38,10 @@ const LPA_EXTENDED_DATA: u8 = 1 << 2;
 const ONCS: u16 = 1 << 0 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 7 | 1 << 8;
 const FUSES_COMPARE_AND_WRITE: u16 = 1 << 0;
 const COPY_FORMAT_0: u16 = 1 << 0;
-const SGLS: u32 = 1 << 0 | 1 << 20 | 1 << 21;
+/// SGLs with offsets into the capsule, and the Transport SGL Data Block descriptor.
+const SGLS_TCP: u32 = 1 << 0 | 1 << 20 | 1 << 21;
+/// SGLs with offsets into the capsule, and the Keyed SGL Data Block descriptor.
+const SGLS_RDMA: u32 = 1 << 0 | 1 << 2 | 1 << 20;
 const VWC_PRESENT: u8 = 1 << 0;
 /// VWC bits 2:1 = 10b: Flush with NSID FFFFFFFFh is not supported.
 const VWC_NO_FLUSH_ALL: u8 = 0b10 << 1;
@@ -66,13 +72,13 @@ pub(super) fn identify(
         frmw: FRMW_ONE_READ_ONLY_SLOT,
         kas: KAS.into(),
         ctratt: CTRATT.into(),
-        sgls: SGLS.into(),
+        sgls: (if controller.fabric == Fabric::Rdma { SGLS_RDMA } else { SGLS_TCP }).into(),
         ..IdentifyController::new_zeroed()
     };
     let name = controller.subsystem.as_bytes();
     identify.subnqn[..name.len()].copy_from_slice(name);
     match subsystem {
-        Some(subsystem) => fill_io_fields(&mut identify, config, subsystem),
+        Some(subsystem) => fill_io_fields(&mut identify, config, controller.fabric, subsystem),
         None => {
             identify.cntrltype = CNTRLTYPE_DISCOVERY;
             identify.oaes = OAES_DISCOVERY.into();
@@ -86,7 +92,12 @@ pub(super) fn identify(
 ///
 /// AWUN, AWUPF and ACWU stay 0 (one block), because hosts read them once and would apply them to
 /// namespaces attached later. Each namespace reports its own values.
-fn fill_io_fields(identify: &mut IdentifyController, config: &ManagerConfig, subsystem: &Subsystem) {
+fn fill_io_fields(
+    identify: &mut IdentifyController,
+    config: &ManagerConfig,
+    fabric: Fabric,
+    subsystem: &Subsystem,
+) {
     identify.serial = padded(&subsystem.serial);
     identify.cmic = CMIC;
     identify.lpa |= LPA_EFFECTS;
@@ -100,11 +111,12 @@ fn fill_io_fields(identify: &mut IdentifyController, config: &ManagerConfig, sub
     identify.mnan = NAMESPACES_MAX.into();
     identify.sqes = 0x66;
     identify.cqes = 0x44;
-    identify.maxcmd = config.limits.io_queue_entries_max.into();
+    identify.maxcmd = config.limits.io_queue_entries_on(fabric).into();
     identify.oncs = ONCS.into();
     identify.fuses = FUSES_COMPARE_AND_WRITE.into();
     identify.copy_formats = COPY_FORMAT_0.into();
-    identify.ioccsz = ((64 + IN_CAPSULE_BYTES) / 16).into();
+    let in_capsule_bytes = if fabric == Fabric::Rdma { RDMA_IN_CAPSULE_BYTES } else { IN_CAPSULE_BYTES };
+    identify.ioccsz = ((64 + in_capsule_bytes) / 16).into();
     identify.iorcsz = 1.into();
     identify.msdbd = 1;
     identify.vwc = VWC_NO_FLUSH_ALL;

@@ -35,8 +35,12 @@ fn a_rejected_connect_reports_the_invalid_field() {
 fn a_subsystem_is_unknown_on_addresses_that_do_not_export_it() {
     let mut fixture = Fixture::new();
     fixture.change(|targets| {
-        let ports =
-            (4420..=4424).map(|port| Port { id: port, listen: ([0; 8], port).into(), advertise: None });
+        let ports = (4420..=4424).map(|port| Port {
+            id: port,
+            fabric: Fabric::Tcp,
+            listen: ([0; 8], port).into(),
+            advertise: None,
+        });
         targets.ports = ports.collect();
     });
     let listen = |fixture: &mut Fixture, addresses: &[&str]| {

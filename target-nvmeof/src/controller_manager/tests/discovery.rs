@@ -59,7 +59,8 @@ fn ports_of_other_nodes_are_listed_for_authorized_hosts() {
     let connection = discover(&mut fixture, HOST, "192.0.2.1:4420");
     let (before, _) = read(&mut fixture, connection);
     let ports = [(65, "192.0.2.2:4420"), (66, "127.0.0.1:4420"), (67, "192.0.2.2:8009")];
-    let ports = ports.map(|(id, at)| crate::view::RemotePort { id, address: address(at) });
+    let ports =
+        ports.map(|(id, at)| crate::view::RemotePort { id, fabric: Fabric::Tcp, address: address(at) });
     fixture.change(|targets| targets.subsystems.get_mut(SUBSYSTEM).unwrap().remote_ports = ports.into());
     let (after, records) = read(&mut fixture, connection);
     assert!(after > before);
@@ -83,12 +84,17 @@ fn unauthorized_hosts_see_no_subsystem() {
 fn ports_are_listed_with_addresses_that_the_host_can_reach() {
     let mut targets = targets();
     targets.ports = vec![
-        Port { id: 1, listen: address("0.0.0.0:8009"), advertise: None },
-        Port { id: 2, listen: address("127.0.0.1:4420"), advertise: None },
-        Port { id: 3, listen: address("192.0.2.1:4420"), advertise: None },
-        Port { id: 4, listen: address("10.0.0.1:4421"), advertise: Some(address("203.0.113.5:4499")) },
-        Port { id: 5, listen: address("[2001:db8::1]:4420"), advertise: None },
-        Port { id: 6, listen: address("[::]:4430"), advertise: None },
+        Port { id: 1, fabric: Fabric::Tcp, listen: address("0.0.0.0:8009"), advertise: None },
+        Port { id: 2, fabric: Fabric::Tcp, listen: address("127.0.0.1:4420"), advertise: None },
+        Port { id: 3, fabric: Fabric::Tcp, listen: address("192.0.2.1:4420"), advertise: None },
+        Port {
+            id: 4,
+            fabric: Fabric::Tcp,
+            listen: address("10.0.0.1:4421"),
+            advertise: Some(address("203.0.113.5:4499")),
+        },
+        Port { id: 5, fabric: Fabric::Tcp, listen: address("[2001:db8::1]:4420"), advertise: None },
+        Port { id: 6, fabric: Fabric::Tcp, listen: address("[::]:4430"), advertise: None },
     ];
     targets.referrals = vec![address("198.51.100.7:8009")];
     let mut fixture = Fixture::with(Limits::default(), targets);
@@ -116,9 +122,14 @@ fn ports_are_listed_with_addresses_that_the_host_can_reach() {
 fn a_subsystem_is_listed_only_on_its_addresses() {
     let mut targets = targets();
     targets.ports = vec![
-        Port { id: 1, listen: address("0.0.0.0:4420"), advertise: None },
-        Port { id: 2, listen: address("192.0.2.1:4421"), advertise: None },
-        Port { id: 3, listen: address("0.0.0.0:4422"), advertise: Some(address("203.0.113.5:4499")) },
+        Port { id: 1, fabric: Fabric::Tcp, listen: address("0.0.0.0:4420"), advertise: None },
+        Port { id: 2, fabric: Fabric::Tcp, listen: address("192.0.2.1:4421"), advertise: None },
+        Port {
+            id: 3,
+            fabric: Fabric::Tcp,
+            listen: address("0.0.0.0:4422"),
+            advertise: Some(address("203.0.113.5:4499")),
+        },
     ];
     let mut fixture = Fixture::with(Limits::default(), targets);
     let connection = discover(&mut fixture, HOST, "192.0.2.1:4420");
@@ -147,7 +158,8 @@ fn a_subsystem_is_listed_only_on_its_addresses() {
 #[test]
 fn the_discovery_port_serves_io_if_it_is_the_only_port() {
     let mut targets = targets();
-    targets.ports = vec![Port { id: 1, listen: address("0.0.0.0:8009"), advertise: None }];
+    targets.ports =
+        vec![Port { id: 1, fabric: Fabric::Tcp, listen: address("0.0.0.0:8009"), advertise: None }];
     let mut fixture = Fixture::with(Limits::default(), targets);
     let connection = discover(&mut fixture, HOST, "192.0.2.1:8009");
     assert_eq!(read(&mut fixture, connection).1[0], record(2, 1, "8009", SUBSYSTEM, "192.0.2.1"));

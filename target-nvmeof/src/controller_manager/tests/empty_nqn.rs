@@ -57,8 +57,10 @@ fn an_empty_nqn_cannot_join_the_controller_of_another_host() {
 
     let params =
         unnamed(0, ConnectParams::io(fixture.enabled(&unnamed(0, ConnectParams::admin())).1.cntlid, 1));
-    let (connection, other_address) =
-        (fixture.connection(), Endpoints { local: local(), peer: [192, 0, 2, 7].into(), tls: None });
+    let (connection, other_address) = (
+        fixture.connection(),
+        Endpoints { fabric: Fabric::Tcp, local: local(), peer: [192, 0, 2, 7].into(), tls: None },
+    );
     let error =
         fixture.manager.connect(connection, other_address, &params.sqe(), &params.data(), fixture.now);
     assert_eq!(error.unwrap_err(), NOT_ITS_CONTROLLER);

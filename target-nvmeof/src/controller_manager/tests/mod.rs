@@ -27,7 +27,7 @@ use ashlar_env::volume::VolumeInfo;
 use uuid::Uuid;
 
 use crate::limits::Limits;
-use crate::view::{Access, AnaState, DISCOVERY_NQN, Namespace, Port, Subsystem, Targets};
+use crate::view::{Access, AnaState, DISCOVERY_NQN, Fabric, Namespace, Port, Subsystem, Targets};
 use crate::wire::sqe::{Sgl, admin, fabrics};
 use crate::wire::{Cqe, Sqe, Status};
 
@@ -70,7 +70,7 @@ pub fn targets() -> Targets {
     };
     Targets {
         subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),
-        ports: vec![Port { id: 7, listen: address("0.0.0.0:4420"), advertise: None }],
+        ports: vec![Port { id: 7, fabric: Fabric::Tcp, listen: address("0.0.0.0:4420"), advertise: None }],
         ..Targets::default()
     }
 }
@@ -88,7 +88,7 @@ pub fn local() -> SocketAddr {
 }
 
 pub fn endpoints(local: SocketAddr) -> Endpoints {
-    Endpoints { local, peer: [192, 0, 2, 100].into(), tls: None }
+    Endpoints { fabric: Fabric::Tcp, local, peer: [192, 0, 2, 100].into(), tls: None }
 }
 
 /// A completion as a host sees it.
