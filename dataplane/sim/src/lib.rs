@@ -1,6 +1,6 @@
 //! A deterministic simulator that implements the environment.
 //!
-//! [`Sim`] runs nodes, their reactors and the links between them, a TCP model and a disk model in virtual
+//! [`Sim`] runs nodes, their reactors and the links between them, models of TCP, RDMA and disks in virtual
 //! time, on one thread and from one seed. Each task receives a [`SimEnv`], which implements the traits of
 //! `ashlar-env`. Two runs of one seed are identical.
 //!
@@ -46,6 +46,7 @@ pub use env::SimEnv;
 pub use env::disk::SimDisk;
 pub use env::listen::{SimAccepted, SimListener};
 pub use env::mesh::SimMesh;
+pub use env::rdma;
 pub use env::stream::SimStream;
 pub use event::{Event, EventLog, Kind};
 pub use executor::{Control, Failure, Report, Sim};

@@ -201,7 +201,7 @@ impl Service {
     }
 
     fn subsystems(&self, volumes: &[Served]) -> ashlar_nvmeof::view::Targets {
-        use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
+        use ashlar_nvmeof::view::{Access, AnaState, Fabric, Namespace, Port, Subsystem, Targets};
         let namespace =
             |(&nsid, &at): (&u32, &usize)| (nsid, Namespace { volume: volumes[at].info(), ana_group: 1 });
         let subsystem = |(number, indexes): (usize, &BTreeMap<u32, usize>)| {
@@ -217,9 +217,11 @@ impl Service {
             };
             (SUBSYSTEMS[number].to_owned(), subsystem)
         };
+        let port =
+            |id, fabric| Port { id, fabric, listen: ([0, 0, 0, 0], NVME_PORT).into(), advertise: None };
         Targets {
             subsystems: self.targets.iter().enumerate().map(subsystem).collect(),
-            ports: vec![Port { id: 1, listen: ([0, 0, 0, 0], NVME_PORT).into(), advertise: None }],
+            ports: vec![port(1, Fabric::Tcp), port(2, Fabric::Rdma)],
             ..Targets::default()
         }
     }
@@ -259,6 +261,15 @@ impl Reactor {
 }
 
 impl Instance {
+    /// Makes the NVMe target listen for RDMA too.
+    pub(crate) fn listen_rdma(&mut self) {
+        let (env, nvme) = (&self.reactors[0].env, self.reactors[0].nvme.clone());
+        env.spawn(async move {
+            nvme.listen_rdma(([0, 0, 0, 0], NVME_PORT).into(), |error| assert_eq!(error, None)).await;
+        });
+        self.idle_tasks_max += 1;
+    }
+
     /// Applies an iSCSI configuration on every reactor.
     pub fn set_iscsi_targets(&self, targets: ashlar_iscsi::view::Targets) {
         let targets = Arc::new(targets);

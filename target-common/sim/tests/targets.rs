@@ -5,7 +5,7 @@ use std::process::Command;
 
 use ashlar_sim::{Failure, Planted, Report};
 use ashlar_target_sim::bugs::Bug;
-use ashlar_target_sim::scenario::{MARKS, RARE_MARKS, run};
+use ashlar_target_sim::scenario::{MARKS, RARE_MARKS, RDMA_MARKS, run, run_over_rdma};
 use ashlar_target_sim::seeds;
 
 /// Default number of seeds.
@@ -18,6 +18,11 @@ fn hosts_of_both_protocols_see_linearizable_volumes() {
     let is_long = seeds::setting("ASHLAR_SEEDS").is_some_and(|count| count >= RARE_COVERAGE_SEEDS);
     let marks = [MARKS, if is_long { RARE_MARKS } else { &[] }].concat();
     seeds::run(SEEDS, &marks, &|seed| run(seed, Planted::default(), None));
+}
+
+#[test]
+fn rdma_hosts_see_linearizable_volumes() {
+    seeds::run(12, RDMA_MARKS, &run_over_rdma);
 }
 
 /// Returns the first failure within `seeds` seeds.

@@ -4,6 +4,7 @@ pub(crate) mod connect;
 pub(crate) mod disk;
 pub(crate) mod listen;
 pub(crate) mod mesh;
+pub mod rdma;
 pub(crate) mod stream;
 
 use std::cell::RefCell;
@@ -175,6 +176,10 @@ impl Net for SimEnv {
 impl Env for SimEnv {
     fn buffers(&self) -> &BufPool {
         &self.inner.pool
+    }
+
+    fn rdma(&self) -> Option<&dyn ashlar_env::rdma::Rdma> {
+        Some(self)
     }
 }
 

@@ -26,6 +26,8 @@ pub(crate) struct Target {
     pub iqn: &'static str,
     pub namespaces: BTreeMap<u32, Rc<Namespace>>,
     pub has_media_errors: bool,
+    /// Whether most NVMe controllers are to use RDMA.
+    pub offers_rdma: bool,
     /// The size of the largest command.
     pub transfer_bytes_max: u64,
     /// Whether the faults have ended, so that hosts must behave well.

@@ -23,7 +23,7 @@ use crate::bugs::Bug;
 use crate::host::thorough::{MEDIA_ERROR, Namespace, Target};
 use crate::host::{Export, Host, ISCSI_PORT, Path, Protocol, Volume};
 use crate::node::{DiskVolume, Instance, SUBSYSTEMS, Service, TARGETS};
-pub use plan::{MARKS, RARE_MARKS};
+pub use plan::{MARKS, RARE_MARKS, RDMA_MARKS};
 use plan::{PRIVATE_BLOCKS, Plan, VolumePlan};
 
 /// Time limit for each phase after the faults. It must exceed the 10 minutes of silence after which the iSCSI
@@ -43,6 +43,24 @@ pub fn run(seed: u64, planted: Planted, bug: Option<Bug>) -> Result<Report, Fail
     let plan = Plan::random(seed, &mut rng);
     let sim = Sim::with_bugs(seed, plan.profile, planted)
         .reproduce_by("ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test -p ashlar-target-sim hosts_of");
+    run_plan(&sim, plan, rng, bug)
+}
+
+/// Runs one seed with only NVMe hosts, which use RDMA for most of their controllers.
+///
+/// # Errors
+/// Returns the first checker failure, with the command that reproduces it.
+pub fn run_over_rdma(seed: u64) -> Result<Report, Failure> {
+    let mut rng = Prng::split(seed, "plan", 0);
+    let plan = Plan::random(seed, &mut rng);
+    let plan =
+        Plan { offers_rdma: true, nvme_hosts: plan.nvme_hosts + plan.iscsi_hosts, iscsi_hosts: 0, ..plan };
+    let sim = Sim::new(seed, plan.profile)
+        .reproduce_by("ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test -p ashlar-target-sim rdma_hosts");
+    run_plan(&sim, plan, rng, None)
+}
+
+fn run_plan(sim: &Sim, plan: Plan, rng: Prng, bug: Option<Bug>) -> Result<Report, Failure> {
     let on_disk = |(number, it): (usize, &VolumePlan)| DiskVolume {
         disk: sim.disk(&format!("disk {number}"), it.disk),
         block: it.block,
@@ -63,17 +81,26 @@ pub fn run(seed: u64, planted: Planted, bug: Option<Bug>) -> Result<Report, Fail
         iqn: TARGETS[number],
         namespaces: indexes.iter().map(|(&nsid, &at)| (nsid, Rc::clone(&namespaces[at]))).collect(),
         has_media_errors: plan.has_media_errors,
+        offers_rdma: plan.offers_rdma,
         transfer_bytes_max: if plan.profile.net.window_bytes < 16 << 10 { 16 << 10 } else { 128 << 10 },
         is_calm: Cell::new(false),
     };
     let targets = plan.targets.iter().enumerate().map(target).map(Rc::new).collect();
-    let (instance, control) = (Some(service.start(&sim, 0)), sim.control());
+    let (instance, control) = (Some(start(&service, &plan, sim, 0)), sim.control());
     sim.goal_on(sim.node("nemesis", 1), 0, |env| {
         let workers = Vec::new();
         Nemesis { env, control, rng, plan, service, instance, namespaces, targets, workers, restarts: 0 }
             .run()
     });
     sim.run()
+}
+
+fn start(service: &Service, plan: &Plan, control: &Control, incarnation: u64) -> Instance {
+    let mut instance = service.start(control, incarnation);
+    if plan.offers_rdma {
+        instance.listen_rdma();
+    }
+    instance
 }
 
 /// Returns the hosts' model of a volume. Each host has the names from its own target.
@@ -222,7 +249,7 @@ impl Nemesis {
         self.pause(2_000_000).await;
         self.control.restart(self.service.node);
         self.restarts += 1;
-        self.instance = Some(self.service.start(&self.control, self.restarts));
+        self.instance = Some(start(&self.service, &self.plan, &self.control, self.restarts));
     }
 
     /// Restricts the iSCSI targets to one of the node's two addresses, which redirects hosts, or lifts the

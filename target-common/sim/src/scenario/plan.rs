@@ -48,6 +48,17 @@ pub const RARE_MARKS: &[&str] = &[
     "mesh: link full",
 ];
 
+/// The marks that a range of seeds with RDMA must reach.
+pub const RDMA_MARKS: &[&str] = &[
+    "host: the target has invalidated a key",
+    "host: controller reset",
+    "host: unknown write",
+    "host: compared equal",
+    "host: dropped its connections",
+    "node: process crash",
+    "node: power failure",
+];
+
 /// The number of blocks at the end of each volume that hosts use exclusively.
 pub const PRIVATE_BLOCKS: u64 = 32;
 
@@ -59,6 +70,7 @@ const OPENINGS: [&[Crash]; 2] = [&[Crash::Power, Crash::Process], &[Crash::Proce
 pub struct Plan {
     pub profile: Profile,
     pub has_media_errors: bool,
+    pub offers_rdma: bool,
     pub nvme_hosts: u64,
     pub iscsi_hosts: u64,
     /// Number of commands per host.
@@ -98,6 +110,7 @@ impl Plan {
         let mut plan = Self {
             profile: profile(seed, has_media_errors, iscsi_hosts == 0 && rng.hits(Rate::percent(70))),
             has_media_errors,
+            offers_rdma: false,
             nvme_hosts,
             iscsi_hosts,
             commands: rng.between(20, 150),

@@ -1,10 +1,11 @@
-//! The NVMe/TCP host model. It initialises controllers like a real host, keeps several commands in flight on
+//! The NVMe host model. It initialises controllers like a real host, keeps several commands in flight on
 //! several queues, reconnects after a failure, and records every command in the checker.
 
 #[allow(dead_code, reason = "shared with tests that use more of it")]
 #[path = "../../../../../target-nvmeof/tests/common/bytes.rs"]
 mod bytes;
 mod queue;
+mod rdma;
 mod request;
 mod thorough;
 
@@ -29,7 +30,7 @@ use super::{Answer, Host, Initiator, Kind, Path, ReadTicket, Request, WriteTicke
 use bytes::{Digests, Identity};
 use queue::{Options, Queue, Reply};
 
-/// The TCP port of NVMe/TCP targets.
+/// The port of NVMe targets, for TCP and RDMA.
 pub const PORT: u16 = 4420;
 /// How long a host waits for one reply, by default.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,7 +40,7 @@ const FUA: u32 = 1 << 30;
 /// The status code type of path errors.
 const PATH_RELATED: u8 = 3;
 
-/// The NVMe/TCP initiator of a host.
+/// The NVMe initiator of a host.
 pub(super) struct NvmeInitiator<'a> {
     host: &'a Host,
     env: &'a SimEnv,
@@ -166,7 +167,9 @@ impl<'a> NvmeInitiator<'a> {
         let short_kato = if is_rough { 1000 * (1 + self.random_below(6) as u32) } else { 5000 };
         let kato =
             [0, short_kato, 120_000][self.random_below(3) as usize] * u32::from(self.may_use_keep_alive);
+        let offers_rdma = self.host.target.as_ref().is_some_and(|target| target.offers_rdma);
         let mut options = Options {
+            uses_rdma: offers_rdma && self.random_below(4) != 0,
             digests,
             hpda,
             max_r2t,
@@ -176,7 +179,8 @@ impl<'a> NvmeInitiator<'a> {
             read_pause_max: self.host.read_pause_max(),
             lost_cids: Rc::clone(&self.host.lost_cids),
         };
-        let admin = within(self.env, self.timeout(), Queue::open(self.env, path, options.clone())).await??;
+        let admin =
+            within(self.env, self.timeout(), Queue::open(self.env, path, 0, options.clone())).await??;
         if kato == 0 {
             self.env.marks().hit("host: keep-alive disabled");
         }
@@ -210,7 +214,7 @@ impl<'a> NvmeInitiator<'a> {
         let mut io = Vec::new();
         for qid in 1..=queues {
             let queue =
-                within(self.env, self.timeout(), Queue::open(self.env, path, options.clone())).await??;
+                within(self.env, self.timeout(), Queue::open(self.env, path, qid, options.clone())).await??;
             self.connect_queue(&queue, cntlid, qid, 0).await?;
             io.push(queue);
         }

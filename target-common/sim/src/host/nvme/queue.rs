@@ -1,4 +1,4 @@
-//! One queue of the host model. This NVMe/TCP connection is written from the specification, independently of
+//! One queue of the host model. Its NVMe/TCP connection is written from the specification, independently of
 //! the target's transport, and strictly validates everything it receives.
 
 use std::cell::{Cell, RefCell};
@@ -21,6 +21,7 @@ use zerocopy::FromBytes;
 use zerocopy::little_endian::{U16, U32};
 
 use super::bytes::{self, Digests};
+use super::rdma::RdmaQueue;
 use crate::host::socket::Socket;
 
 /// A rough host draws its command IDs from below this value, so that it reuses them quickly.
@@ -33,6 +34,7 @@ const IN_CAPSULE_BYTES: usize = 8192;
 /// The parameters that the host requests in ICReq and Connect, and its behaviour.
 #[derive(Clone, Debug)]
 pub struct Options {
+    pub uses_rdma: bool,
     pub digests: Digests,
     pub hpda: u8,
     pub max_r2t: u8,
@@ -45,7 +47,12 @@ pub struct Options {
 }
 
 /// The host's end of a queue. Dropping it closes the connection.
-pub struct Queue {
+pub enum Queue {
+    Tcp(TcpQueue),
+    Rdma(RdmaQueue),
+}
+
+pub struct TcpQueue {
     inner: Rc<Inner>,
 }
 
@@ -88,8 +95,76 @@ impl Reply {
 }
 
 impl Queue {
+    /// Opens the connection of the queue `qid`. Returns `None` if that fails.
+    pub async fn open(env: &SimEnv, address: SocketAddr, qid: u16, options: Options) -> Option<Self> {
+        if options.uses_rdma {
+            RdmaQueue::open(env, address, qid, options).await.map(Self::Rdma)
+        } else {
+            TcpQueue::open(env, address, options).await.map(Self::Tcp)
+        }
+    }
+
+    pub fn is_dead(&self) -> bool {
+        match self {
+            Self::Tcp(queue) => queue.inner.socket.is_dead(),
+            Self::Rdma(queue) => queue.is_dead(),
+        }
+    }
+
+    pub fn options(&self) -> &Options {
+        match self {
+            Self::Tcp(queue) => &queue.inner.options,
+            Self::Rdma(queue) => queue.options(),
+        }
+    }
+
+    /// Closes the connection, with all commands that are in flight.
+    pub fn close(&self) {
+        match self {
+            Self::Tcp(queue) => queue.inner.socket.close(),
+            Self::Rdma(queue) => queue.close(),
+        }
+    }
+
+    /// Sends a command with the data `out`, and waits for its completion and up to `into` bytes of data.
+    /// Returns `None` if the connection closes first.
+    pub async fn call(&self, sqe: Sqe, out: Vec<u8>, into: usize) -> Option<Reply> {
+        let cid = self.submit(sqe, out, into);
+        self.reply(cid).await
+    }
+
+    /// Sends two commands back to back, as a fused operation requires.
+    pub async fn call_pair(&self, calls: [(Sqe, Vec<u8>); 2]) -> [Option<Reply>; 2] {
+        let [first, second] = calls.map(|(sqe, out)| self.submit(sqe, out, 0));
+        [self.reply(first).await, self.reply(second).await]
+    }
+
+    /// Keeps one Asynchronous Event Request outstanding from now on.
+    pub fn request_events(&self) {
+        match self {
+            Self::Tcp(queue) => queue.request_events(),
+            Self::Rdma(queue) => queue.request_events(),
+        }
+    }
+
+    fn submit(&self, sqe: Sqe, out: Vec<u8>, into: usize) -> u16 {
+        match self {
+            Self::Tcp(queue) => queue.submit(sqe, out, into),
+            Self::Rdma(queue) => queue.submit(sqe, out, into),
+        }
+    }
+
+    async fn reply(&self, cid: u16) -> Option<Reply> {
+        match self {
+            Self::Tcp(queue) => queue.reply(cid).await,
+            Self::Rdma(queue) => queue.reply(cid).await,
+        }
+    }
+}
+
+impl TcpQueue {
     /// Connects and exchanges ICReq and ICResp. Returns `None` if the connection fails.
-    pub async fn open(env: &SimEnv, address: SocketAddr, options: Options) -> Option<Self> {
+    async fn open(env: &SimEnv, address: SocketAddr, options: Options) -> Option<Self> {
         let stream = env.connect(address).await.ok()?;
         let mut request = bytes::ic_req(options.digests);
         (request[10], request[12]) = (options.hpda, options.max_r2t);
@@ -117,34 +192,7 @@ impl Queue {
         Some(Self { inner })
     }
 
-    pub fn is_dead(&self) -> bool {
-        self.inner.socket.is_dead()
-    }
-
-    pub fn options(&self) -> &Options {
-        &self.inner.options
-    }
-
-    /// Closes the connection, with all commands that are in flight.
-    pub fn close(&self) {
-        self.inner.socket.close();
-    }
-
-    /// Sends a command with the data `out`, and waits for its completion and up to `into` bytes of data.
-    /// Returns `None` if the connection closes first.
-    pub async fn call(&self, sqe: Sqe, out: Vec<u8>, into: usize) -> Option<Reply> {
-        let cid = self.submit(sqe, out, into);
-        self.reply(cid).await
-    }
-
-    /// Sends two commands back to back, as a fused operation requires.
-    pub async fn call_pair(&self, calls: [(Sqe, Vec<u8>); 2]) -> [Option<Reply>; 2] {
-        let [first, second] = calls.map(|(sqe, out)| self.submit(sqe, out, 0));
-        [self.reply(first).await, self.reply(second).await]
-    }
-
-    /// Keeps one Asynchronous Event Request outstanding from now on.
-    pub fn request_events(&self) {
+    fn request_events(&self) {
         self.inner.event_cid.set(Some(self.submit(bytes::sqe(admin::ASYNC_EVENT, 0, 0), Vec::new(), 0)));
     }
 
@@ -181,7 +229,7 @@ impl Queue {
                 commands.remove(&cid);
                 return Poll::Ready(Some(Reply { cqe, data }));
             }
-            if self.is_dead() {
+            if self.inner.socket.is_dead() {
                 return Poll::Ready(None);
             }
             command.waker = Some(cx.waker().clone());
@@ -191,9 +239,9 @@ impl Queue {
     }
 }
 
-impl Drop for Queue {
+impl Drop for TcpQueue {
     fn drop(&mut self) {
-        self.close();
+        self.inner.socket.close();
     }
 }
 
