@@ -1,4 +1,4 @@
-//! Integration tests of the NVMe/TCP target.
+//! Integration tests of the NVMe-oF target.
 
 mod allocations;
 #[path = "common/bytes.rs"]

@@ -58,7 +58,7 @@ pub mod op {
 
 /// The subsystem.
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:one";
-const DISK_BYTES: usize = 256 << 10;
+pub(crate) const DISK_BYTES: usize = 256 << 10;
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 const CONNECTIONS_MAX: usize = 12;
 /// Maximum memory in bytes of one connection before its Connect succeeds.
@@ -66,10 +66,10 @@ const BYTES_BEFORE_CONNECT: i64 = 16 << 10;
 /// Allowance in bytes for the growth of the server's task and connection lists.
 const SERVER_OVERHEAD_BYTES: i64 = 16 << 10;
 /// Timeout for releasing resources after the hosts have disconnected.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 type TestVolume = BlockVolume<ScriptEnv, ScriptDisk, NoStore>;
-type TestServer = Server<ScriptEnv, TestVolume, Message<usize>, SingleReactorMesh>;
+pub(crate) type TestServer = Server<ScriptEnv, TestVolume, Message<usize>, SingleReactorMesh>;
 
 struct Host {
     pipe: Rc<Pipe>,
@@ -122,32 +122,7 @@ impl Fixture {
     fn new(how: u8, piece: usize) -> Self {
         let env = ScriptEnv::new();
         let disk = ScriptDisk::new(DISK_BYTES, how & 16 != 0);
-        let settings = Settings {
-            id: VOLUME,
-            block_size: BlockSize::B512,
-            read_only: false,
-            reservations: Reservations::default().into(),
-            scratch: scratch_pool(),
-        };
-        let volume = BlockVolume::new(env.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
-        let limits = Limits { controllers_max: 8, io_queues_max: 4, ..Limits::default() };
-        let manager = ManagerConfig {
-            limits: limits.clone(),
-            cntlid_min: 1,
-            cntlid_max: 100,
-            model: "Ashlar".into(),
-            firmware: "0.1.0".into(),
-            first_session: 1,
-        };
-        let max_transfer_bytes = limits.max_transfer_bytes as usize;
-        let server = TestServer::new(
-            env.clone(),
-            SingleReactorMesh,
-            limits,
-            SingleReactorMesh::REACTOR,
-            Some(manager),
-        );
-        server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone()));
+        let server = new_server(&env, &disk);
         server.listen(ADDRESS).expect("the address is free");
         let mut fixture = Self {
             env,
@@ -158,7 +133,7 @@ impl Fixture {
             digests: Digests::of_field(how),
             flow_control: how & 32 != 0,
             piece,
-            max_transfer_bytes,
+            max_transfer_bytes: Limits::default().max_transfer_bytes as usize,
             tasks: 0,
             fresh: true,
             grown_bytes: 0,
@@ -417,6 +392,31 @@ pub fn identity(number: u8) -> Identity {
     }
 }
 
+/// Returns a server that exports `disk` on both fabrics, but does not listen yet.
+pub(crate) fn new_server(env: &ScriptEnv, disk: &ScriptDisk) -> TestServer {
+    let settings = Settings {
+        id: VOLUME,
+        block_size: BlockSize::B512,
+        read_only: false,
+        reservations: Reservations::default().into(),
+        scratch: scratch_pool(),
+    };
+    let volume = BlockVolume::new(env.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
+    let limits = Limits { controllers_max: 8, io_queues_max: 4, ..Limits::default() };
+    let manager = ManagerConfig {
+        limits: limits.clone(),
+        cntlid_min: 1,
+        cntlid_max: 100,
+        model: "Ashlar".into(),
+        firmware: "0.1.0".into(),
+        first_session: 1,
+    };
+    let server =
+        TestServer::new(env.clone(), SingleReactorMesh, limits, SingleReactorMesh::REACTOR, Some(manager));
+    server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone()));
+    server
+}
+
 fn targets(volume: &TestVolume) -> Targets {
     let subsystem = Subsystem {
         serial: "SERIAL-1".into(),
@@ -430,7 +430,9 @@ fn targets(volume: &TestVolume) -> Targets {
     };
     Targets {
         subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),
-        ports: vec![Port { id: 1, fabric: Fabric::Tcp, listen: ADDRESS, advertise: None }],
+        ports: [(1, Fabric::Tcp), (2, Fabric::Rdma)]
+            .map(|(id, fabric)| Port { id, fabric, listen: ADDRESS, advertise: None })
+            .into(),
         ..Targets::default()
     }
 }

@@ -14,7 +14,10 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::net::NetError;
+use ashlar_env::rdma::Rdma;
 use ashlar_env::{Clock, Env, Instant, Listener, Mesh, Net, ReactorId, Rng, Spawn, Stream};
+
+use crate::queue_pair::ScriptRdma;
 
 /// The server's listening address, and the source address of all hosts.
 pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4420);
@@ -44,6 +47,7 @@ struct Inner {
     pipes: RefCell<Vec<Rc<Pipe>>>,
     accepted: Cell<usize>,
     listener: RefCell<Option<Waker>>,
+    device: ScriptRdma,
 }
 
 /// The environment. Clones share the same state.
@@ -64,6 +68,7 @@ impl ScriptEnv {
             pipes: RefCell::default(),
             accepted: Cell::new(0),
             listener: RefCell::default(),
+            device: ScriptRdma::default(),
         }))
     }
 
@@ -75,6 +80,12 @@ impl ScriptEnv {
         self.0.pipes.borrow_mut().push(Rc::clone(&pipe));
         wake(&self.0.listener);
         pipe
+    }
+
+    /// Returns the RDMA device.
+    #[must_use]
+    pub fn device(&self) -> &ScriptRdma {
+        &self.0.device
     }
 
     /// Polls tasks until none is woken.
@@ -217,6 +228,10 @@ impl Net for ScriptEnv {
 impl Env for ScriptEnv {
     fn buffers(&self) -> &BufPool {
         &self.0.pool
+    }
+
+    fn rdma(&self) -> Option<&dyn Rdma> {
+        Some(&self.0.device)
     }
 }
 

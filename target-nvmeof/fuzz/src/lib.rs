@@ -1,4 +1,4 @@
-//! The NVMe/TCP fuzz targets as functions, so that tests and examples can call them too.
+//! The NVMe-oF fuzz targets as functions, so that tests and examples can call them too.
 //!
 //! An input is a script of records (see [`script`]): bytes from the host, interleaved with other events.
 //! `examples/nvmeof_seeds` writes the corpora.
@@ -12,6 +12,8 @@ pub mod env;
 pub mod io_command;
 pub mod manager;
 pub mod output;
+pub mod queue_pair;
+pub mod rdma;
 pub mod script;
 pub mod tls;
 pub mod transport;

@@ -16,16 +16,16 @@ use crate::bytes::{self, Digests};
 use crate::raw::{RESPONSE_TIMEOUT, Raw};
 
 /// The host that has keys. The subsystem allows any host.
-const HOST: u8 = 0xE1;
+pub const HOST: u8 = 0xE1;
 const ANY_CONTROLLER: u16 = 0xFFFF;
-const SUCCESS2: [u8; 16] = [1, 4, 0, 0, 0x34, 0x12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+pub const SUCCESS2: [u8; 16] = [1, 4, 0, 0, 0x34, 0x12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 const FAILURE2: [u8; 8] = [0, 0xF0, 0, 0, 0x34, 0x12, 1, 1];
 const WRONG_CONTROLLER: &str = "wrong controller key";
 
 /// A case's name, its change to a valid message, and the explanation of the failure.
 type Row = (&'static str, fn(&mut Vec<u8>), u8);
 
-fn keys(generation: u8) -> DhchapKeys {
+pub fn keys(generation: u8) -> DhchapKeys {
     let key = |byte| DhchapKey::new(Hash::from_id(generation), &[byte; 32]).unwrap();
     DhchapKeys { host: key(generation), controller: Some(key(!generation)) }
 }
@@ -34,11 +34,11 @@ fn one_way(generation: u8) -> DhchapKeys {
     DhchapKeys { controller: None, ..keys(generation) }
 }
 
-fn settings(generation: u8) -> Dhchap {
+pub fn settings(generation: u8) -> Dhchap {
     Dhchap { current: keys(generation), previous: None, hash: Hash::Sha384, group: DhGroup::Ffdhe2048 }
 }
 
-fn configure(fixture: &Fixture, settings: Dhchap) {
+pub fn configure(fixture: &Fixture, settings: Dhchap) {
     fixture.set_credentials(HOST, HostCredentials { dhchap: Some(settings), ..HostCredentials::default() });
 }
 
@@ -46,14 +46,14 @@ fn failure(explanation: u8) -> Outcome {
     Err(format!("F {explanation:02}"))
 }
 
-fn command(of_type: u8, len: u32) -> Sqe {
+pub fn command(of_type: u8, len: u32) -> Sqe {
     let mut sqe = bytes::fabrics(of_type, 0x77);
     (sqe.cdw10, sqe.cdw11, sqe.sgl.length) = (0xE901_0100.into(), len.into(), len.into());
     sqe
 }
 
 /// Returns the offer of Linux.
-fn negotiate() -> Vec<u8> {
+pub fn negotiate() -> Vec<u8> {
     let mut message = vec![0, 0, 0, 0, 0x34, 0x12, 0, 1, 1, 0, 3, 6, 1, 2, 3];
     message.resize(72, 0);
     message[42..48].copy_from_slice(&[0, 1, 2, 3, 4, 5]);
@@ -61,7 +61,7 @@ fn negotiate() -> Vec<u8> {
 }
 
 /// Returns the reply to the message `challenge`, and the response that the controller owes.
-fn reply_to(challenge: &[u8], keys: &DhchapKeys) -> (Vec<u8>, Option<Vec<u8>>) {
+pub fn reply_to(challenge: &[u8], keys: &DhchapKeys) -> (Vec<u8>, Option<Vec<u8>>) {
     let (hash, group) = (Hash::from_id(challenge[8]).unwrap(), DhGroup::from_id(challenge[9]).unwrap());
     let (c1, rest) = challenge[16..].split_at(challenge[6].into());
     let (value, padding) = rest.split_at(u16::from_le_bytes([challenge[10], challenge[11]]).into());

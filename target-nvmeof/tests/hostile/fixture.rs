@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::mesh::{Mesh, ReactorId};
+use ashlar_env::rdma::Rdma;
 use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation};
@@ -388,6 +389,21 @@ impl Fixture {
         self.env.sleep_until(self.env.now().plus(time)).await;
     }
 
+    /// Lets the target listen for NVMe/RDMA too. The address is in use at first, so the server has to try again.
+    pub async fn with_rdma(self) -> Self {
+        let occupant = self.control.env(self.target, 0).listen_rdma(self.address).await;
+        let failures = Rc::new(RefCell::new(Vec::new()));
+        let reported = Rc::clone(&failures);
+        self.servers[0]
+            .listen_rdma(self.address, move |error| reported.borrow_mut().push(error.is_some()))
+            .await;
+        drop(occupant);
+        self.sleep(Duration::from_secs(1)).await;
+        let baseline = Some(self.idle_resources().await);
+        assert_eq!(failures.take(), [true, false]);
+        Self { baseline, ..self }
+    }
+
     /// Creates or heals a network partition between [`Self::attackers`] and the target.
     pub fn partition_attackers(&self, partitioned: bool) {
         self.control.set_partition(self.attackers.node(), self.target, partitioned);
@@ -415,7 +431,9 @@ impl Fixture {
             .map(|tls| (TLS_SUBSYSTEM.to_owned(), Subsystem { tls, ..subsystem.clone() }));
         let targets = Arc::new(Targets {
             subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into_iter().chain(second).collect(),
-            ports: vec![Port { id: 1, fabric: Fabric::Tcp, listen: self.address, advertise: None }],
+            ports: [(1, Fabric::Tcp), (2, Fabric::Rdma)]
+                .map(|(id, fabric)| Port { id, fabric, listen: self.address, advertise: None })
+                .into(),
             hosts: self.credentials.borrow().clone(),
             referrals: Vec::new(),
         });

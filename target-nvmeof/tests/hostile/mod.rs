@@ -15,6 +15,7 @@ mod fixture;
 mod lifecycle;
 mod lists;
 mod pdus;
+mod rdma;
 mod rows;
 mod scenarios;
 mod tls;
@@ -94,6 +95,26 @@ fn tls_records() {
 #[test]
 fn tls_policies() {
     fixture::run(52, tls::policies);
+}
+
+#[test]
+fn rdma_requests() {
+    fixture::run(60, rdma::requests);
+}
+
+#[test]
+fn rdma_capsules() {
+    fixture::run(61, rdma::capsules);
+}
+
+#[test]
+fn rdma_disconnects() {
+    fixture::run(62, rdma::disconnects);
+}
+
+#[test]
+fn rdma_policies() {
+    fixture::run(63, rdma::policies);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! fuzzer are added by hand, named after the problem they exposed.
 
 mod connection;
+mod rdma;
 
 use std::path::Path;
 use std::{fs, io};
@@ -26,6 +27,7 @@ fn main() -> io::Result<()> {
         ("tls", ashlar_nvmeof_fuzz::tls::seeds()),
         ("admin", admin()),
         ("connection", connection::seeds()),
+        ("rdma", rdma::seeds()),
     ];
     for (target, seeds) in all {
         let folder = corpus.join(target);

@@ -12,6 +12,7 @@ mod keep_alive;
 mod log_pages;
 mod property;
 mod random;
+mod rdma;
 mod reservation;
 mod transfer;
 
