@@ -8,6 +8,7 @@ use std::task::Context;
 use std::time::SystemTime;
 
 use ashlar_env::buf::PoolPlan;
+use ashlar_env::rdma::Rdma;
 use ashlar_env::{BufPool, Clock, Env, Instant, ReactorId, Rng, Spawn};
 
 use crate::disk::Device;
@@ -84,6 +85,10 @@ impl Env for ReactorEnv {
 
     fn pool(&self, plan: PoolPlan) -> BufPool {
         BufPool::borrowing(plan, &self.inner.internal_buffers)
+    }
+
+    fn rdma(&self) -> Option<&dyn Rdma> {
+        Some(self)
     }
 }
 

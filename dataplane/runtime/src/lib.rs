@@ -11,6 +11,7 @@
 //! | `reactor` | the event loop, tasks and wakers, timers |
 //! | `messaging` | queues between reactors and from other threads, and cross-thread wakeups |
 //! | `net` | TCP sockets |
+//! | `rdma` | RDMA connections, on rdma-core |
 //! | `disk` | device backends, backend selection, disk identity |
 //! | `uring` | io_uring submission and completion, and the mapping of its errors |
 //! | `vfio` | PCI access, DMA mappings and driver binding for the userspace NVMe driver |
@@ -30,6 +31,7 @@ mod memory;
 mod messaging;
 mod net;
 mod poller;
+mod rdma;
 mod reactor;
 mod runtime;
 mod stats;

@@ -110,6 +110,7 @@ impl<M: Send + 'static> Poller<M> {
         did_work |= reactor.fire_timers();
         did_work |= self.env.disks().poll_rings();
         did_work |= self.env.disks().poll_devices();
+        did_work |= reactor.polled.poll(reactor.now_ns());
         did_work |= reactor.remote_wakeups.poll();
         did_work |= self.mesh.poll();
         did_work |= self.inbox.poll(&self.env, &self.mesh);
@@ -155,6 +156,7 @@ impl<M: Send + 'static> Poller<M> {
         let has_work = !reactor.remote_wakeups.is_empty()
             || self.mesh.has_work()
             || self.inbox.has_work()
+            || reactor.polled.arm_all()
             || !self.env.disks().prepare_rings_for_sleep();
         if !has_work {
             reactor.sleep(self.env.disks().next_device_ns());

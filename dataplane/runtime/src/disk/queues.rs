@@ -47,6 +47,11 @@ impl DiskQueues {
         &self.reactor
     }
 
+    /// Returns the memory to map for DMA.
+    pub(crate) fn memory(&self) -> &Arc<BufferMemory> {
+        &self.ring_config.memory
+    }
+
     /// Returns the ring for files and block devices, which is created on first use.
     pub(crate) fn ring(&self) -> io::Result<Rc<Ring<Op>>> {
         self.ensure_ring(&self.ring)

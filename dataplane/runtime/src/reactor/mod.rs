@@ -1,5 +1,6 @@
 //! A reactor's event sources: its epoll set and timers. One instance is shared by all its tasks.
 
+pub(crate) mod polled;
 mod random;
 pub(crate) mod readiness;
 mod stalls;
@@ -18,6 +19,7 @@ use readiness::{Readiness, Registry};
 use rustix::event::epoll::{Event, EventFlags};
 
 use crate::messaging::doorbell::Doorbell;
+use crate::reactor::polled::PolledSources;
 use crate::reactor::random::Random;
 use crate::reactor::task::{RemoteWakeups, Tasks};
 use crate::reactor::timers::Timers;
@@ -45,6 +47,7 @@ pub(crate) struct Reactor {
     next_timer_ns: Cell<u64>,
     now_ns: Cell<u64>,
     random: RefCell<Random>,
+    pub(crate) polled: PolledSources,
     pub(crate) tasks: Tasks,
     pub(crate) yield_queue: YieldQueue,
     pub(crate) remote_wakeups: Arc<RemoteWakeups>,
@@ -64,6 +67,7 @@ impl Reactor {
             next_timer_ns: Cell::new(u64::MAX),
             now_ns: Cell::new(sys::monotonic_ns()),
             random: RefCell::new(Random::new()),
+            polled: PolledSources::default(),
             tasks: Tasks::default(),
             yield_queue: YieldQueue::default(),
             remote_wakeups: Arc::new(RemoteWakeups::new(Arc::clone(&doorbell))),

@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpStream as StdStream};
 use std::time::{Duration, Instant};
 
 use ashlar_env::net::NetError;
+use ashlar_env::rdma::Rdma;
 use ashlar_env::{Listener, Mesh, Net, ReactorId, Spawn, Stream};
 use ashlar_runtime::{Accepted, ReactorEnv, Runtime, Spin, TcpStream};
 
@@ -302,4 +303,12 @@ fn listen_and_connect_fail_on_unavailable_addresses() {
         env.listen(address).map(drop)
     });
     assert_eq!(reply.wait(), Ok(Ok(())));
+}
+
+#[test]
+fn listening_for_rdma_without_a_device_or_the_library_says_which_is_missing() {
+    let runtime = runtime::<()>(1, SHORT);
+    let listen = |env: ReactorEnv, _| async move { env.listen_rdma(ANY.parse().unwrap()).await.err() };
+    let error = runtime.reactors()[0].call(listen).wait().unwrap().unwrap().to_string();
+    assert!(error.starts_with("no RDMA device") || error.starts_with("cannot load rdma-core"), "{error}");
 }
