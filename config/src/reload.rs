@@ -47,7 +47,7 @@ fn fixed(old: &Config, new: &Config) -> Vec<Comparison> {
     let mut keys = compare!(old, new:
         node.name, node.data, reactors.cores, reactors.numa_node, reactors.pin, reactors.spin,
         memory.buffers, memory.map_cache, memory.dedup_index, scrub.rate, scrub.period,
-        nvmeof.listen, nvmeof.discovery,
+        nvmeof.listen, nvmeof.discovery, nvmeof.rdma_listen,
         nvmeof.advertise, nvmeof.referrals, nvmeof.limits.max_connections,
         nvmeof.limits.max_connections_per_host, nvmeof.limits.max_controllers,
         nvmeof.limits.max_handshakes_per_address, nvmeof.limits.handshake_timeout,

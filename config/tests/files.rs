@@ -109,6 +109,25 @@ fn discovery_defaults_to_the_listen_addresses() {
 }
 
 #[test]
+fn rdma_addresses_are_specific_and_independent_of_tcp() {
+    let parse = |list: &str| {
+        let text = format!("nvmeof.listen = [\"127.0.0.1:4420\"]\nnvmeof.rdma_listen = [{list}]");
+        Config::parse("node.toml", &text).map_err(|error| error.to_string())
+    };
+    assert_eq!(parse(r#""127.0.0.1:4420", "[fd00::5]:4420""#).unwrap().nvmeof.rdma_listen.len(), 2);
+    let many: String = (1..=63).map(|port| format!("\"10.0.0.5:{port}\",")).collect();
+    for (list, cause) in [
+        (r#""0.0.0.0:4420""#, "cannot listen on 0.0.0.0:4420"),
+        (r#""10.0.0.5:0""#, "cannot listen on 10.0.0.5:0"),
+        (r#""10.0.0.5:4420", "10.0.0.5:4420""#, "an address twice"),
+        (many.as_str(), "63 addresses at most"),
+    ] {
+        let error = parse(list).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[test]
 fn unreadable_and_non_text_files_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("node.toml");

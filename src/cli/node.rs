@@ -357,7 +357,7 @@ fn list_table(list: &MemberList) -> String {
 fn show_table(node: &MemberView) -> String {
     let note =
         figures_age(node).map_or_else(String::new, |age_ms| format!(" ({})", output::last_known(age_ms)));
-    fields(vec![
+    let mut rows = vec![
         ("Name", node.name.clone()),
         ("State", state(node)),
         ("Fault", or_dash(node.fault.clone().unwrap_or_default())),
@@ -375,5 +375,7 @@ fn show_table(node: &MemberView) -> String {
         ("Replicas", format!("{}, of which it serves {}", node.replicas, node.owned_groups)),
         ("Joined", time_ago(node.created_ms)),
         ("UUID", node.id.to_string()),
-    ])
+    ];
+    output::add_rdma_row(&mut rows, &node.rdma_addresses, "\n");
+    fields(rows)
 }

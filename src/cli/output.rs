@@ -1,6 +1,7 @@
 //! Command output. Data goes to standard output as a table or JSON, and everything else to standard error.
 
 use std::io::{self, IsTerminal, Write};
+use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_api::{LastKnownSpaceView, ScrubView, SpaceView};
@@ -103,6 +104,16 @@ pub(crate) fn fields(rows: Vec<(&str, String)>) -> String {
         }
     }
     text
+}
+
+/// Inserts the row of the NVMe/RDMA `addresses` after that of NVMe/TCP, unless there are none.
+pub(crate) fn add_rdma_row(rows: &mut Vec<(&str, String)>, addresses: &[SocketAddr], separator: &str) {
+    if let Some(at) = rows.iter().position(|(name, _)| *name == "NVMe/TCP")
+        && !addresses.is_empty()
+    {
+        let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+        rows.insert(at + 1, ("NVMe/RDMA", addresses.join(separator)));
+    }
 }
 
 /// Replaces control characters by spaces, so that text from a host or user cannot control the terminal.

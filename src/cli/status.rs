@@ -116,6 +116,7 @@ fn table(status: &StatusView) -> String {
             ),
         ),
     ];
+    output::add_rdma_row(&mut rows, &node.rdma_listen, ", ");
     let capacity_row = rows.iter().position(|(name, _)| *name == "Capacity").expect("it is listed above");
     let space_row = (status.space.physical_bytes != Some(0)).then(|| ("Space", space(status)));
     let domains = status.dedup_domains.iter().map(|domain| {

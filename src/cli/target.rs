@@ -273,8 +273,9 @@ fn attached_message(target: &TargetView, volume: &str) -> String {
 }
 
 fn listen_message(target: &TargetView) -> String {
-    let all: Vec<_> =
+    let mut all: Vec<_> =
         target.nvme_addresses.iter().chain(&target.iscsi_addresses).map(ToString::to_string).collect();
+    all.extend(target.rdma_addresses.iter().map(|address| format!("{address} (RDMA)")));
     match all.is_empty() {
         true => format!("{} is unreachable: the node listens on none of these addresses", target.name),
         false => format!("{} now listens on {}", target.name, all.join(", ")),
@@ -319,6 +320,7 @@ fn show_table(target: &TargetView) -> String {
         let host = if host.is_empty() { "(empty host NQN)" } else { host };
         let queues = output::count(controller.io_queues.into(), "I/O queue");
         let flags = [
+            (controller.rdma, ", RDMA"),
             (controller.authenticated, ", DH-HMAC-CHAP"),
             (controller.tls, ", TLS"),
             (controller.uses_previous_key, ", previous key"),
@@ -332,7 +334,7 @@ fn show_table(target: &TargetView) -> String {
     });
     let addresses = |addresses: &[SocketAddr]| addresses.iter().map(ToString::to_string).collect();
     let lines = |lines: Vec<String>| or_dash(lines.join("\n"));
-    fields(vec![
+    let mut rows = vec![
         ("Name", target.name.clone()),
         ("NQN", target.nqn.clone()),
         ("IQN", target.iqn.clone()),
@@ -349,5 +351,7 @@ fn show_table(target: &TargetView) -> String {
         ("Connections", target.connections.to_string()),
         ("Created", time_ago(target.created_ms)),
         ("UUID", target.id.to_string()),
-    ])
+    ];
+    output::add_rdma_row(&mut rows, &target.rdma_addresses, "\n");
+    fields(rows)
 }

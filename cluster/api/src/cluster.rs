@@ -78,6 +78,10 @@ pub struct MemberView {
     /// The addresses at which hosts reach it over NVMe/TCP.
     #[schema(value_type = Vec<String>)]
     pub nvme_addresses: Vec<SocketAddr>,
+    /// The addresses at which hosts reach it over NVMe/RDMA.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub rdma_addresses: Vec<SocketAddr>,
     /// The addresses at which hosts reach it over iSCSI.
     #[schema(value_type = Vec<String>)]
     pub iscsi_addresses: Vec<SocketAddr>,

@@ -106,6 +106,10 @@ pub struct NodeView {
     /// Addresses that NVMe/TCP listens on.
     #[schema(value_type = Vec<String>)]
     pub nvme_listen: Vec<SocketAddr>,
+    /// Configured addresses of NVMe/RDMA. A warning names each one that has no listener.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub rdma_listen: Vec<SocketAddr>,
     /// Addresses that iSCSI listens on.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
@@ -345,6 +349,10 @@ pub struct TargetView {
     /// Effective NVMe/TCP addresses on all gateways, first those of the responding node.
     #[schema(value_type = Vec<String>)]
     pub nvme_addresses: Vec<SocketAddr>,
+    /// Effective NVMe/RDMA addresses on all gateways; none if the target requires TLS.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub rdma_addresses: Vec<SocketAddr>,
     /// Effective iSCSI addresses on all gateways.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
@@ -415,6 +423,9 @@ pub struct ControllerView {
     /// Whether its connections use TLS.
     #[serde(default)]
     pub tls: bool,
+    /// Whether its connections use RDMA.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rdma: bool,
     /// Whether finishing a key rotation would disconnect it.
     #[serde(default)]
     pub uses_previous_key: bool,

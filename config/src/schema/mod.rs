@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::{Bytes, Cores};
 
-/// Default port of the NVMe/TCP target.
+/// Default port of the NVMe/TCP target, and the standard port of NVMe/RDMA.
 pub(crate) const NVME_TCP_PORT: u16 = 4420;
 /// Default port of the NVMe/TCP discovery service.
 pub(crate) const DISCOVERY_PORT: u16 = 8009;
@@ -50,7 +50,7 @@ pub struct Config {
     pub scrub: Scrub,
     /// `[space]`: the low-space warning.
     pub space: Space,
-    /// `[nvmeof]`: the NVMe/TCP target.
+    /// `[nvmeof]`: the NVMe target, over TCP and RDMA.
     pub nvmeof: Nvmeof,
     /// `[iscsi]`: the iSCSI target.
     pub iscsi: Iscsi,
@@ -191,6 +191,9 @@ pub struct Nvmeof {
     /// `referrals`: other discovery services that the discovery log names. May be empty.
     #[serde(deserialize_with = "value::referrals::<_, DISCOVERY_PORT>")]
     pub referrals: Vec<SocketAddr>,
+    /// `rdma_listen`: addresses of RDMA devices for NVMe/RDMA, which also serve discovery. May be empty.
+    #[serde(deserialize_with = "value::rdma_addresses::<_, NVME_TCP_PORT>")]
+    pub rdma_listen: Vec<SocketAddr>,
     /// `[nvmeof.limits]`
     pub limits: Limits,
 }
@@ -482,7 +485,7 @@ impl Config {
 
     /// Returns true if the targets of all protocols listen only on loopback addresses.
     pub fn is_loopback_only(&self) -> bool {
-        let nvmeof = self.nvmeof.listen.iter().chain(&self.nvmeof.discovery);
+        let nvmeof = self.nvmeof.listen.iter().chain(&self.nvmeof.discovery).chain(&self.nvmeof.rdma_listen);
         nvmeof.chain(&self.iscsi.listen).all(|address| address.ip().is_loopback())
     }
 }
@@ -523,6 +526,7 @@ impl Default for Nvmeof {
             discovery: vec![any(DISCOVERY_PORT)],
             advertise: Vec::new(),
             referrals: Vec::new(),
+            rdma_listen: Vec::new(),
             limits: Limits::default(),
         }
     }

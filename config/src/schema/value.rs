@@ -461,6 +461,21 @@ pub(crate) fn referrals<'de, D: Deserializer<'de>, const PORT: u16>(
     })
 }
 
+/// Reads a list of RDMA listen addresses. A listener belongs to one device, and is announced before it exists.
+pub(crate) fn rdma_addresses<'de, D: Deserializer<'de>, const PORT: u16>(
+    value: D,
+) -> Result<Vec<SocketAddr>, D::Error> {
+    address_list(value, PORT, &|text| {
+        let address = parse_address(text, PORT)?;
+        if address.ip().is_unspecified() || address.port() == 0 {
+            let help =
+                format!("specify the address of an RDMA interface and a port, such as \"10.0.0.11:{PORT}\"");
+            return Err(with_help(format!("NVMe/RDMA cannot listen on {address}"), help));
+        }
+        Ok(address)
+    })
+}
+
 fn address_list<'de, D: Deserializer<'de>>(
     value: D,
     port: u16,

@@ -48,6 +48,9 @@ pub struct LiveController {
     pub authenticated: bool,
     /// Whether its connections use TLS.
     pub tls: bool,
+    /// Whether its connections use RDMA.
+    #[serde(default)]
+    pub rdma: bool,
     /// Whether finishing a key rotation would disconnect it.
     pub uses_previous_key: bool,
 }
@@ -78,6 +81,9 @@ pub struct LiveTarget {
     pub controllers: Vec<LiveController>,
     /// Its NVMe/TCP addresses.
     pub nvme_addresses: Vec<SocketAddr>,
+    /// Its NVMe/RDMA addresses.
+    #[serde(default)]
+    pub rdma_addresses: Vec<SocketAddr>,
     /// Sessions of hosts.
     pub sessions: Vec<LiveSession>,
     /// Its iSCSI addresses.
@@ -161,6 +167,9 @@ pub struct Live {
     pub open_to_all: bool,
     /// Addresses that NVMe/TCP listens on.
     pub nvme_listen: Vec<SocketAddr>,
+    /// Configured addresses of NVMe/RDMA.
+    #[serde(default)]
+    pub rdma_listen: Vec<SocketAddr>,
     /// Addresses that iSCSI listens on.
     pub iscsi_listen: Vec<SocketAddr>,
     /// All transport connections, those to discovery and those before Connect or login included.

@@ -85,7 +85,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         });
     }
     let node = state.catalog().node_of_target(target);
-    let [nvme_addresses, iscsi_addresses] = target_addresses(state, target, here);
+    let [nvme_addresses, rdma_addresses, iscsi_addresses] = target_addresses(state, target, here);
     let may_serve = |node: &&_| {
         let is_gateway = || state.gateways().any(|gateway| gateway.node_id == **node);
         **node == state.local_node() || state.incarnation_of(**node).is_some() && is_gateway()
@@ -103,6 +103,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         listen: target.listen.iter().copied().collect(),
         node: node.map(|node| state.node_name(node)),
         nvme_addresses,
+        rdma_addresses,
         iscsi_addresses,
         groups: groups.into_values().collect(),
         created_ms: target.created_ms,
@@ -114,20 +115,23 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
     }
 }
 
-/// Returns the NVMe/TCP and iSCSI addresses of `target` on all gateways, whether they are up or not. Those of the
-/// local node come from `here`, because it may not have recorded them.
-fn target_addresses(state: &State, target: &Target, here: &LiveTarget) -> [Vec<SocketAddr>; 2] {
+/// Returns the NVMe/TCP, NVMe/RDMA and iSCSI addresses of `target` on all gateways, whether they are up or not. Those
+/// of the local node come from `here`, because it may not have recorded them.
+fn target_addresses(state: &State, target: &Target, here: &LiveTarget) -> [Vec<SocketAddr>; 3] {
     let (mut nvme, mut iscsi) = (here.nvme_addresses.clone(), here.iscsi_addresses.clone());
+    let mut rdma = here.rdma_addresses.clone();
     for node in state.gateways().filter(|node| node.node_id != state.local_node()) {
         let profile = &node.profile;
         let of = |recorded| target.addresses_on(profile, recorded).into_iter().map(|(_, address)| address);
         nvme.extend(of(&profile.nvme_addresses));
+        rdma.extend(of(&profile.rdma_addresses));
         iscsi.extend(of(&profile.iscsi_addresses));
     }
     if target.tls == TlsPolicy::Required {
+        rdma.clear();
         iscsi.clear();
     }
-    [nvme, iscsi]
+    [nvme, rdma, iscsi]
 }
 
 fn controller_view(state: &State, controller: &super::LiveController) -> ControllerView {
@@ -140,6 +144,7 @@ fn controller_view(state: &State, controller: &super::LiveController) -> Control
         age_ms: controller.age_ms,
         authenticated: controller.authenticated,
         tls: controller.tls,
+        rdma: controller.rdma,
         uses_previous_key: controller.uses_previous_key,
     }
 }
@@ -240,6 +245,7 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
         peer_address: profile.peer_address,
         api_address: profile.api_address.map(|address| profile.resolve(address)),
         nvme_addresses: resolve(&profile.nvme_addresses),
+        rdma_addresses: profile.rdma_addresses.clone(),
         iscsi_addresses: resolve(&profile.iscsi_addresses),
         devices: devices().count() as u64,
         device_bytes: devices().fold(0, |sum, device| device.size_bytes.saturating_add(sum)),
@@ -302,6 +308,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
             reactors: live.reactors,
             reduced_limits: live.reduced_limits.clone(),
             nvme_listen: live.nvme_listen.clone(),
+            rdma_listen: live.rdma_listen.clone(),
             iscsi_listen: live.iscsi_listen.clone(),
             changes: state.applied(),
         },

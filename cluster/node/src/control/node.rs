@@ -254,13 +254,17 @@ impl<P: Platform> Node<P> {
     async fn record_addresses(&self) {
         let (nvme, iscsi) = self.exports.announced_addresses(&BTreeSet::new());
         let state = self.control.state();
-        let tags = self.exports.portal_tags();
+        let (tags, rdma) = (self.exports.portal_tags(), self.exports.rdma_addresses(&BTreeSet::new()));
         let is_recorded = |profile: &NodeProfile| {
-            profile.nvme_addresses == nvme && profile.iscsi_addresses == iscsi && profile.portal_tags == tags
+            profile.nvme_addresses == nvme
+                && profile.iscsi_addresses == iscsi
+                && profile.portal_tags == tags
+                && profile.rdma_addresses == rdma
         };
         let Some(node) = state.node().filter(|node| !is_recorded(&node.profile)) else { return };
         let change = NodeChange {
             nvme_addresses: Some(nvme),
+            rdma_addresses: Some(rdma).filter(|rdma| *rdma != node.profile.rdma_addresses),
             iscsi_addresses: Some(iscsi),
             portal_tags: Some(tags),
             ..NodeChange::default()
@@ -385,6 +389,7 @@ impl<P: Platform> Node<P> {
             storage,
             open_to_all: self.settings.open_to_all,
             nvme_listen,
+            rdma_listen: self.settings.config.nvmeof.rdma_listen.clone(),
             iscsi_listen,
             faults: self.volumes.faults(),
             bad_links: crate::control::links::bad_links(&self.routes, state),
@@ -426,13 +431,19 @@ impl<P: Platform> Node<P> {
         slices::for_each(state.local_targets(), |target| {
             let entry = live.targets.entry(target.name.clone()).or_default();
             (entry.nvme_addresses, entry.iscsi_addresses) = self.exports.announced_addresses(&target.listen);
+            entry.rdma_addresses = self.exports.rdma_addresses(&target.listen);
             let mut others = state.gateways().filter(|node| node.node_id != state.local_node());
             let has_address = |node: &ashlar_state::Node| {
-                let lists = [&node.profile.nvme_addresses, &node.profile.iscsi_addresses];
+                let lists = [
+                    &node.profile.nvme_addresses,
+                    &node.profile.rdma_addresses,
+                    &node.profile.iscsi_addresses,
+                ];
                 lists.into_iter().any(|recorded| !target.addresses_on(&node.profile, recorded).is_empty())
             };
             if !others.any(has_address)
                 && entry.nvme_addresses.is_empty()
+                && entry.rdma_addresses.is_empty()
                 && entry.iscsi_addresses.is_empty()
                 && !live.nvme_listen.is_empty()
             {

@@ -7,6 +7,7 @@ use ashlar_api::ReactorLoadView;
 use ashlar_control::service::{IoSymptom, Live, LiveController, LiveSession};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Instant, ReactorId};
+use ashlar_nvmeof::view::Fabric;
 use ashlar_state::{State, VolumeId};
 use ashlar_volume::Symptom;
 use futures_lite::future::or;
@@ -115,6 +116,7 @@ pub(crate) async fn add_hosts(live: &mut Live, state: &State, report: &ReactorRe
             age_ms: age_ms(controller.connected),
             authenticated: controller.authenticated,
             tls: controller.tls,
+            rdma: controller.fabric == Fabric::Rdma,
             uses_previous_key: controller.uses_previous_key || controller.uses_previous_tls_key,
         });
     })

@@ -25,6 +25,7 @@ use std::sync::{Arc, Weak};
 
 use ashlar_control::service::ControlHandle;
 use ashlar_env::counts::VolumeCounts;
+use ashlar_env::net::NetError;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
@@ -334,6 +335,11 @@ impl<P: Platform> Reactor<P> {
             Protocol::Iscsi => self.iscsi.listen(address),
         };
         bound.map_err(|error| error.to_string())
+    }
+
+    /// Accepts NVMe/RDMA connections at `address` whenever that is possible. `report` gets the result of each attempt.
+    pub async fn listen_rdma(&self, address: SocketAddr, report: impl Fn(Option<&NetError>) + 'static) {
+        self.nvme.listen_rdma(address, report).await;
     }
 
     /// Lifts all QoS limits, and closes each connection once its commands have completed.

@@ -36,6 +36,8 @@ const SHARD_BYTES: u64 = 16 * MIB;
 const STACK_BYTES: u64 = 2 * MIB;
 /// A connection's staging buffer and command table.
 const CONNECTION_BYTES: u64 = 256 << 10;
+/// The receive buffers and queues of an NVMe/RDMA connection, which are locked in memory.
+const RDMA_CONNECTION_BYTES: u64 = 640 << 10;
 /// Below this cgroup limit, sockets get fixed buffers: the kernel autotunes them to several MiB each, and
 /// charges them to the cgroup.
 const SOCKETS_FIXED_BELOW_BYTES: u64 = 2048 * MIB;
@@ -285,6 +287,8 @@ impl FilePlan {
     fn new(config: &Config, limit: u64, reactors: u64, disks: u64) -> Self {
         let listeners =
             config.nvmeof.listen.len() + config.nvmeof.discovery.len() + config.iscsi.listen.len();
+        // An RDMA listener has its event channel and its mailbox, and its device has two descriptors.
+        let listeners = listeners + 4 * config.nvmeof.rdma_listen.len();
         let api_connections = (limit / 16).clamp(API_CONNECTIONS_MIN, api::CONNECTIONS_MAX as u64);
         let fixed = PROCESS_FILES + (reactors + CONTROL_REACTORS) * REACTOR_FILES + listeners as u64;
         // The spare is optional: a node must start with every disk that it accepted in its last run.
@@ -334,7 +338,9 @@ impl Budget {
         let open_files = resources.open_files.unwrap_or(u64::MAX);
         let has_fixed_sockets = resources.cgroup_bytes.is_some_and(|bytes| bytes < SOCKETS_FIXED_BELOW_BYTES);
         let socket_buffer_bytes = has_fixed_sockets.then_some(SOCKET_BUFFER_BYTES);
-        let connection_bytes = CONNECTION_BYTES + 2 * u64::from(socket_buffer_bytes.unwrap_or(0));
+        let rdma_bytes = if config.nvmeof.rdma_listen.is_empty() { 0 } else { RDMA_CONNECTION_BYTES };
+        let connection_bytes =
+            CONNECTION_BYTES + rdma_bytes.max(2 * u64::from(socket_buffer_bytes.unwrap_or(0)));
 
         let mut reactors = cores;
         if is_automatic {

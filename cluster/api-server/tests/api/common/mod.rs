@@ -130,6 +130,7 @@ impl DataPlane for FakeDataPlane {
                 io_queues: 4,
                 authenticated: false,
                 tls: false,
+                rdma: false,
                 uses_previous_key: false,
                 age_ms: 1000,
             };
@@ -146,6 +147,7 @@ impl DataPlane for FakeDataPlane {
                     connections: 5,
                     controllers: vec![controller.clone()],
                     nvme_addresses: vec!["127.0.0.1:4420".parse().unwrap()],
+                    rdma_addresses: Vec::new(),
                     sessions: vec![session.clone()],
                     iscsi_addresses: vec!["127.0.0.1:3260".parse().unwrap()],
                 };

@@ -446,6 +446,7 @@ fn only_paths_to_the_same_target_through_gateways_in_service_count() {
                 age_ms: 0,
                 authenticated: false,
                 tls: false,
+                rdma: false,
                 uses_previous_key: false,
             },
         ));

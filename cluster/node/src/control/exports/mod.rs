@@ -7,6 +7,7 @@ mod listen;
 mod nvme_keys;
 mod nvmeof;
 mod qos;
+mod rdma;
 mod rollout;
 #[cfg(test)]
 mod tests;
@@ -23,13 +24,14 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{Clock, Instant};
 use ashlar_iscsi::view::Portal;
-use ashlar_nvmeof::view::{Port, addresses_on};
+use ashlar_nvmeof::view::{Fabric, Port, addresses_on};
 use ashlar_state::{AnaState, GroupId, Node, State};
 use ashlar_volume::qos::Limits;
 use ashlar_volume::{Lease, LeasePublisher};
 
 use super::disks::POLL_INTERVAL;
 use super::exports::listen::PendingAddress;
+use super::exports::rdma::RdmaFailures;
 use super::exports::rollout::{Configuration, Rollout};
 use super::slices;
 use super::storage::NodeStorage;
@@ -48,10 +50,11 @@ pub(crate) struct Exports<P: Platform> {
     reactors: Reactors<P>,
     storage: Rc<NodeStorage<P>>,
     volumes: Rc<Volumes<P>>,
-    /// The NVMe/TCP ports for I/O.
+    /// The NVMe ports for I/O, on both fabrics.
     ports: RefCell<Vec<Port>>,
     portals: RefCell<Vec<Portal>>,
     pending: RefCell<Vec<PendingAddress>>,
+    rdma_failures: RdmaFailures,
     /// The QoS limits that the reactors have.
     limits: RefCell<Arc<Limits>>,
     /// The groups that some reactor may still report to hosts as offline.
@@ -140,6 +143,7 @@ impl<P: Platform> Exports<P> {
             ports: RefCell::default(),
             portals: RefCell::default(),
             pending: RefCell::default(),
+            rdma_failures: RdmaFailures::default(),
             limits: RefCell::default(),
             offline: RefCell::default(),
             is_isolated: Cell::new(false),
@@ -181,6 +185,9 @@ impl<P: Platform> Exports<P> {
             self.pending.borrow_mut().push(PendingAddress::new(None, config.api.listen));
         }
         self.set_addresses(state, &addresses).await;
+        for &address in &config.nvmeof.rdma_listen {
+            self.listen_rdma(address).await;
+        }
         Ok(addresses)
     }
 
@@ -194,6 +201,16 @@ impl<P: Platform> Exports<P> {
 
     async fn listen(&self, protocol: Protocol, address: SocketAddr) -> Result<SocketAddr, String> {
         self.reactors.run(MANAGER_REACTOR, move |reactor| reactor.listen(protocol, address)).await?
+    }
+
+    /// Returns after the first attempt. The reactor makes further ones.
+    async fn listen_rdma(&self, address: SocketAddr) {
+        let failures = self.rdma_failures.clone();
+        let listening = self.reactors.call(MANAGER_REACTOR, move |reactor| async move {
+            reactor.listen_rdma(address, move |error| failures.record(address, error)).await;
+        });
+        // A reactor stops only with its node.
+        let _ = listening.await;
     }
 
     /// Listens at each pending address once an interface has it. Returns when none is left, or when
@@ -341,7 +358,10 @@ impl<P: Platform> Exports<P> {
     /// Returns the addresses at which the NVMe/TCP target accepts I/O, and those of the iSCSI target.
     pub fn listen_addresses(&self) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         let (ports, portals) = (self.ports.borrow(), self.portals.borrow());
-        (ports.iter().map(|port| port.listen).collect(), portals.iter().map(|portal| portal.listen).collect())
+        (
+            on(Fabric::Tcp, &ports).map(|(listen, _)| listen).collect(),
+            portals.iter().map(|portal| portal.listen).collect(),
+        )
     }
 
     /// Returns the NVMe/TCP and the iSCSI addresses that discovery announces for a target that is restricted
@@ -349,9 +369,14 @@ impl<P: Platform> Exports<P> {
     pub fn announced_addresses(&self, listen: &BTreeSet<SocketAddr>) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         let (ports, portals) = (self.ports.borrow(), self.portals.borrow());
         (
-            announced(listen, ports.iter().map(|port| (port.listen, port.advertise))),
+            announced(listen, on(Fabric::Tcp, &ports)),
             announced(listen, portals.iter().map(|portal| (portal.listen, portal.advertise))),
         )
+    }
+
+    /// Returns the NVMe/RDMA addresses, like [`Self::announced_addresses`].
+    pub fn rdma_addresses(&self, listen: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
+        announced(listen, on(Fabric::Rdma, &self.ports.borrow()))
     }
 
     /// Returns the portal group tag of each iSCSI address.
@@ -361,7 +386,12 @@ impl<P: Platform> Exports<P> {
 
     /// Returns a warning for each configured address at which the node does not listen yet.
     pub fn warnings(&self) -> Vec<String> {
-        self.pending.borrow().iter().map(PendingAddress::warning).collect()
+        self.pending
+            .borrow()
+            .iter()
+            .map(PendingAddress::warning)
+            .chain(self.rdma_failures.warnings())
+            .collect()
     }
 
     /// Returns a warning if the node is isolated.
@@ -382,6 +412,11 @@ fn local_slot(state: &State) -> u16 {
 /// Returns the gateways other than the local node.
 fn remote_gateways(state: &State) -> impl Iterator<Item = &Node> {
     state.gateways().filter(|node| node.node_id != state.local_node())
+}
+
+/// Returns the bound and the advertised address of each port on `fabric`.
+fn on(fabric: Fabric, ports: &[Port]) -> impl Iterator<Item = (SocketAddr, Option<SocketAddr>)> {
+    ports.iter().filter(move |port| port.fabric == fabric).map(|port| (port.listen, port.advertise))
 }
 
 /// Returns the addresses to announce for a target that is restricted to `wanted`, or unrestricted if that is

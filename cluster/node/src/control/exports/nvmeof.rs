@@ -1,4 +1,4 @@
-//! Derives the NVMe/TCP target's configuration from the control state.
+//! Derives the NVMe target's configuration from the control state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,7 +7,9 @@ use ashlar_config::Nvmeof;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_nvmeof::controller_manager::{ANA_GROUPS_MAX, NAMESPACES_MAX};
-use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, RemotePort, Subsystem, Targets, TlsPolicy};
+use ashlar_nvmeof::view::{
+    Access, AnaState, Fabric, Namespace, Port, RemotePort, Subsystem, Targets, TlsPolicy,
+};
 use ashlar_state::{self as state, GroupId, KeyRing, State};
 
 use super::identifiers::port_id;
@@ -75,23 +77,30 @@ pub(super) async fn targets(
 }
 
 fn remote_ports(state: &State, target: &state::Target) -> Vec<RemotePort> {
-    let of_node = |node: &state::Node| {
-        let slot = node.slot;
-        let addresses = target.addresses_on(&node.profile, &node.profile.nvme_addresses).into_iter();
-        addresses.map(move |(index, address)| RemotePort { id: port_id(slot, index), address })
-    };
-    super::remote_gateways(state).flat_map(of_node).collect()
+    let mut ports = Vec::new();
+    for state::Node { slot, profile, .. } in super::remote_gateways(state) {
+        let (tcp, rdma) = (&profile.nvme_addresses, &profile.rdma_addresses);
+        for (fabric, first, recorded) in [(Fabric::Tcp, 0, tcp), (Fabric::Rdma, tcp.len(), rdma)] {
+            for (index, address) in target.addresses_on(profile, recorded) {
+                ports.push(RemotePort { id: port_id(*slot, first + index), fabric, address });
+            }
+        }
+    }
+    ports
 }
 
-/// Returns the ports of the node in `slot`, which has bound `bound` for I/O. The controller manager serves volumes only at
-/// these ports, and discovery at every address.
+/// Returns the ports of the node in `slot`: those of TCP, which has bound `bound` for I/O, and then those of RDMA. The
+/// controller manager serves volumes only at these ports, and discovery at every address.
 pub(super) fn ports(slot: u16, bound: &[SocketAddr], nvmeof: &Nvmeof) -> Vec<Port> {
-    let port = |(index, &listen): (usize, &SocketAddr)| Port {
+    let tcp = bound.iter().map(|listen| (Fabric::Tcp, *listen));
+    let rdma = nvmeof.rdma_listen.iter().map(|listen| (Fabric::Rdma, *listen));
+    let port = |(index, (fabric, listen)): (usize, (Fabric, SocketAddr))| Port {
         id: port_id(slot, index),
+        fabric,
         listen,
-        advertise: super::advertised(&nvmeof.advertise, index, listen),
+        advertise: super::advertised(&nvmeof.advertise, index, listen).filter(|_| fabric == Fabric::Tcp),
     };
-    bound.iter().enumerate().map(port).collect()
+    tcp.chain(rdma).enumerate().map(port).collect()
 }
 
 fn ana_state(state: state::AnaState) -> AnaState {

@@ -86,6 +86,21 @@ fn only_the_owner_is_optimized_and_every_gateway_announces_the_others() {
 }
 
 #[test]
+fn rdma_ports_have_the_same_ids_on_every_node() {
+    let (mut state, listen) = (cluster(), address(N3, 4420));
+    let change = NodeChange { rdma_addresses: Some(vec![listen]), ..NodeChange::default() };
+    perform(&mut state, N3, Action::UpdateNode { node: N3, change });
+    let view = views(&state, N2).0;
+    let remote = &view.subsystems.values().next().unwrap().remote_ports;
+    let remote: Vec<_> = remote.iter().map(|port| (port.id, port.fabric)).collect();
+    assert_eq!(remote, [(1, Fabric::Tcp), (127, Fabric::Tcp), (128, Fabric::Rdma)]);
+    let advertise = vec![address(N1, 4420)];
+    let config = ashlar_config::Nvmeof { rdma_listen: vec![listen], advertise, ..Default::default() };
+    let own = nvmeof::ports(2, &[listen], &config);
+    assert_eq!(own[1], Port { id: 128, fabric: Fabric::Rdma, listen, advertise: None });
+}
+
+#[test]
 fn all_gateways_report_the_same_port_groups() {
     let state = cluster();
     let targets = NODES.map(|node| views(&state, node).1.targets.values().next().unwrap().clone());

@@ -82,6 +82,9 @@ pub struct NodeProfile {
     pub cluster_versions: Option<RangeInclusive<u16>>,
     /// The addresses at which it accepts NVMe hosts; at most 256.
     pub nvme_addresses: Vec<SocketAddr>,
+    /// The addresses at which it accepts NVMe hosts over RDMA; at most 256.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rdma_addresses: Vec<SocketAddr>,
     /// The addresses at which it accepts iSCSI hosts; at most 256.
     pub iscsi_addresses: Vec<SocketAddr>,
     /// The portal group tag of each of `iscsi_addresses`.
@@ -99,6 +102,7 @@ impl Default for NodeProfile {
             version: String::new(),
             cluster_versions: None,
             nvme_addresses: Vec::new(),
+            rdma_addresses: Vec::new(),
             iscsi_addresses: Vec::new(),
             portal_tags: Vec::new(),
         }
@@ -128,6 +132,7 @@ impl NodeProfile {
             format!("a label or version may have at most {TEXT_BYTES_MAX} bytes, and no control characters")
         } else if self.nvme_addresses.len().max(self.iscsi_addresses.len()).max(self.portal_tags.len())
             > ADDRESSES_MAX
+            || self.rdma_addresses.len() > ADDRESSES_MAX
         {
             format!("a node may have at most {ADDRESSES_MAX} listen addresses per protocol")
         } else {
@@ -194,6 +199,9 @@ pub struct NodeChange {
     pub cluster_versions: Option<RangeInclusive<u16>>,
     /// New list of NVMe addresses.
     pub nvme_addresses: Option<Vec<SocketAddr>>,
+    /// New list of NVMe/RDMA addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rdma_addresses: Option<Vec<SocketAddr>>,
     /// New list of iSCSI addresses.
     pub iscsi_addresses: Option<Vec<SocketAddr>>,
     /// New list of portal group tags.
@@ -229,6 +237,7 @@ impl Node {
             version,
             cluster_versions,
             nvme_addresses,
+            rdma_addresses,
             iscsi_addresses,
             portal_tags,
         } = self.profile;
@@ -246,6 +255,7 @@ impl Node {
             version: change.version.unwrap_or(version),
             cluster_versions: change.cluster_versions.or(cluster_versions),
             nvme_addresses: change.nvme_addresses.unwrap_or(nvme_addresses),
+            rdma_addresses: change.rdma_addresses.unwrap_or(rdma_addresses),
             iscsi_addresses: change.iscsi_addresses.unwrap_or(iscsi_addresses),
             portal_tags: change.portal_tags.unwrap_or(portal_tags),
         };
