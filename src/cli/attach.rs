@@ -41,7 +41,7 @@ impl Identity {
 pub(super) struct HostArgs {
     #[command(flatten)]
     identity: Identity,
-    /// Protocol: nvme (NVMe/TCP) or iscsi
+    /// Protocol: nvme (NVMe/TCP), rdma (NVMe/RDMA) or iscsi
     #[arg(long, env = "ASHLAR_TRANSPORT", hide_env_values = true, default_value_t, value_name = "PROTOCOL")]
     pub transport: Transport,
     /// Number of gateways to connect each volume to. More are added while fewer than 2 of them work

@@ -112,7 +112,8 @@ function step({ description, commands }) {
 }
 
 function instructions({ nvme, iscsi, notes }) {
-  const systems = [...nvme.map((it) => ({ ...it, heading: `NVMe/TCP: ${it.heading}` })), ...iscsi];
+  const title = (it) => (it.name.endsWith("-rdma") ? it.heading : `NVMe/TCP: ${it.heading}`);
+  const systems = [...nvme.map((it) => ({ ...it, heading: title(it) })), ...iscsi];
   const system = systems.find(({ heading }) => heading === chosenSystem) ?? systems[0];
   const options = systems.map(({ heading }) => [heading]);
   return [
@@ -130,7 +131,7 @@ function instructions({ nvme, iscsi, notes }) {
 function connectedHosts({ controllers, sessions, unreported_nodes = [] }) {
   const columns = {
     Host: (it) => it.host ?? code(it.host_nqn ?? it.initiator),
-    Protocol: (it) => ("tsih" in it ? "iSCSI" : "NVMe/TCP"),
+    Protocol: (it) => ("tsih" in it ? "iSCSI" : it.rdma ? "NVMe/RDMA" : "NVMe/TCP"),
     "Connected for": (it) => duration(it.age_ms),
   };
   return [

@@ -26,7 +26,7 @@ secrets:
 driver:
   # Begins the names of new volumes. Kubernetes clusters that share a project need different ones. Never change it.
   prefix: csi-
-  # nvme or iscsi, for storage classes that name none.
+  # nvme, rdma or iscsi, for storage classes that name none.
   transport: nvme
   # The key that each machine gets: dhchap, tls or none. Without keys, one machine can pose as another. iSCSI needs none.
   hostKeys: dhchap

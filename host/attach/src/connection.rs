@@ -21,6 +21,8 @@ pub struct Connection {
     pub nsid: u32,
     /// The NVMe/TCP addresses of each gateway, in the order of preference.
     pub nvme_gateways: Vec<Vec<SocketAddr>>,
+    /// The NVMe/RDMA addresses of each gateway, in the order of preference.
+    pub rdma_gateways: Vec<Vec<SocketAddr>>,
     /// The iSCSI addresses of each gateway, in the order of preference.
     pub iscsi_gateways: Vec<Vec<SocketAddr>>,
 }

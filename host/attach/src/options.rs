@@ -74,13 +74,19 @@ pub enum Transport {
     /// NVMe/TCP.
     #[default]
     Nvme,
+    /// NVMe/RDMA.
+    Rdma,
     /// iSCSI.
     Iscsi,
 }
 
 impl fmt::Display for Transport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::Nvme { "nvme" } else { "iscsi" })
+        f.write_str(match self {
+            Self::Nvme => "nvme",
+            Self::Rdma => "rdma",
+            Self::Iscsi => "iscsi",
+        })
     }
 }
 
@@ -88,7 +94,7 @@ impl FromStr for Transport {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        choose("transport", text, &[Self::Nvme, Self::Iscsi], Self::to_string)
+        choose("transport", text, &[Self::Nvme, Self::Rdma, Self::Iscsi], Self::to_string)
     }
 }
 

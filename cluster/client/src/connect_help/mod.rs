@@ -10,6 +10,8 @@ use ashlar_state::TlsPolicy;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use nvme::Fabric;
+
 /// Connection instructions: complete commands, and notes in prose.
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ConnectHelp {
@@ -19,7 +21,7 @@ pub struct ConnectHelp {
     nqn: String,
     /// iSCSI target name.
     iqn: String,
-    /// Instructions for NVMe/TCP.
+    /// Instructions for NVMe/TCP, and then those for NVMe/RDMA, whose names end with `-rdma`.
     nvme: Vec<System>,
     /// Instructions for iSCSI.
     iscsi: Vec<System>,
@@ -116,11 +118,13 @@ impl ConnectHelp {
         let of = |addresses: &[SocketAddr], systems: &dyn Fn() -> Vec<System>| {
             if addresses.is_empty() { Vec::new() } else { systems() }
         };
+        let mut nvme = of(nvme, &|| nvme::systems(Fabric::Tcp, target, nvme, hosts));
+        nvme.extend(nvme::systems(Fabric::Rdma, target, &target.rdma_addresses, hosts));
         Self {
             target: target.name.clone(),
             nqn: target.nqn.clone(),
             iqn: target.iqn.clone(),
-            nvme: of(nvme, &|| nvme::systems(target, nvme, hosts)),
+            nvme,
             iscsi: of(iscsi, &|| iscsi::systems(target, iscsi, hosts)),
             notes: notes(access),
         }
@@ -148,7 +152,7 @@ impl ConnectHelp {
 /// Returns notes on problems that would keep a host from seeing a disk, and how to fix them.
 fn notes(access: &TargetAccess<'_>) -> Vec<String> {
     let TargetAccess { target, nvme, iscsi, hosts } = access;
-    let addresses: Vec<_> = nvme.iter().chain(iscsi).collect();
+    let addresses: Vec<_> = nvme.iter().chain(iscsi).chain(&target.rdma_addresses).collect();
     let name = &target.name;
     let mut notes = Vec::new();
     if addresses.is_empty() {
@@ -318,6 +322,25 @@ mod tests {
             text.contains("tlshd") && !text.contains("esxcli") && !text.contains("connect-all"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn rdma_is_offered_to_hosts_that_need_no_tls() {
+        let mut target = target(&["10.0.0.11:4420"], &[]);
+        (target.rdma_addresses, target.tls) = (vec!["10.1.0.11:4420".parse().unwrap()], TlsPolicy::Optional);
+        let plain = HostView { nqn: Some("nqn.2014-08.org.example:a".into()), ..host("a", ChapMode::None) };
+        let secure = HostView { name: "b".into(), tls: true, ..plain.clone() };
+        let text = ConnectHelp::of(&target, vec![plain, secure.clone()], None).text();
+        let (_, rdma) = text.split_once("NVMe/RDMA").unwrap();
+        assert!(
+            rdma.contains("  nvme connect -t rdma -a 10.1.0.11 -s 4420 -n nqn.2026-11.io.ashlar:vm\n"),
+            "{text}"
+        );
+        assert!(
+            rdma.contains("modprobe nvme-rdma") && rdma.contains("-p RDMA") && !rdma.contains("tls"),
+            "{text}"
+        );
+        assert!(!ConnectHelp::of(&target, vec![secure], None).text().contains("RDMA"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! NVMe/TCP: nvme-cli on Linux, esxcli on ESXi.
+//! NVMe/TCP and NVMe/RDMA: nvme-cli on Linux, esxcli on ESXi.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,6 +7,13 @@ use ashlar_api::{HostView, TargetView};
 use ashlar_state::TlsPolicy;
 
 use super::{Step, System, quoted};
+
+/// The kind of network.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fabric {
+    Tcp,
+    Rdma,
+}
 
 /// The keys that a host needs for a target.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,17 +54,32 @@ fn variants<'a>(target: &TargetView, hosts: &'a [HostView]) -> Variants<'a> {
 }
 
 /// Returns the commands for each system that can reach one of `addresses`.
-pub(super) fn systems(target: &TargetView, addresses: &[SocketAddr], hosts: &[HostView]) -> Vec<System> {
-    let (nqn, variants) = (quoted(&target.nqn), variants(target, hosts));
-    let mut systems =
-        vec![System::new("linux", "Linux, as root, with nvme-cli", linux(&nqn, addresses, &variants))];
+pub(super) fn systems(
+    fabric: Fabric,
+    target: &TargetView,
+    addresses: &[SocketAddr],
+    hosts: &[HostView],
+) -> Vec<System> {
+    let (nqn, mut variants) = (quoted(&target.nqn), variants(target, hosts));
+    variants.retain(|keys, _| fabric == Fabric::Tcp || !keys.tls);
+    if addresses.is_empty() || variants.is_empty() {
+        return Vec::new();
+    }
+    let (name, heading) = match fabric {
+        Fabric::Tcp => ("linux", "Linux, as root, with nvme-cli"),
+        Fabric::Rdma => ("linux-rdma", "NVMe/RDMA: Linux, as root, with nvme-cli"),
+    };
+    let mut systems = vec![System::new(name, heading, linux(fabric, &nqn, addresses, &variants))];
     let remote: Vec<_> = addresses.iter().filter(|address| !address.ip().is_loopback()).copied().collect();
     if !remote.is_empty() && variants.contains_key(&Keys::default()) {
-        let heading = match variants.len() {
-            1 => "VMware ESXi 7.0 Update 3 or later",
-            _ => "VMware ESXi 7.0 Update 3 or later, for hosts without NVMe keys",
+        let (name, heading) = match (fabric, variants.len()) {
+            (Fabric::Tcp, 1) => ("esxi", "VMware ESXi 7.0 Update 3 or later"),
+            (Fabric::Tcp, _) => ("esxi", "VMware ESXi 7.0 Update 3 or later, for hosts without NVMe keys"),
+            (Fabric::Rdma, _) => {
+                ("esxi-rdma", "NVMe/RDMA: VMware ESXi 7.0 Update 3 or later, without NVMe keys")
+            }
         };
-        systems.push(System::new("esxi", heading, esxi(&nqn, &remote)));
+        systems.push(System::new(name, heading, esxi(fabric, &nqn, &remote)));
     }
     systems
 }
@@ -77,13 +99,15 @@ fn tls_steps(nqn: &str) -> [Step; 2] {
     ]
 }
 
-fn linux(nqn: &str, addresses: &[SocketAddr], variants: &Variants<'_>) -> Vec<Step> {
-    let at = |address: &SocketAddr| format!("-t tcp -a {} -s {}", address.ip(), address.port());
+fn linux(fabric: Fabric, nqn: &str, addresses: &[SocketAddr], variants: &Variants<'_>) -> Vec<Step> {
+    let transport = if fabric == Fabric::Rdma { "rdma" } else { "tcp" };
+    let at = |address: &SocketAddr| format!("-t {transport} -a {} -s {}", address.ip(), address.port());
     let each = |verb: &str, rest: &str| -> Vec<String> {
         addresses.iter().map(|address| format!("nvme {verb} {}{rest}", at(address))).collect()
     };
     let first = |verb: &str| each(verb, "").into_iter().take(1).collect();
-    let mut steps = vec![Step::new("load the driver after each boot", ["modprobe nvme-tcp"])];
+    let mut steps =
+        vec![Step::new("load the driver after each boot", [format!("modprobe nvme-{transport}")])];
     if addresses.len() > 1 {
         steps.push(Step::new(
             "check that native multipath is on (Y); otherwise boot with nvme_core.multipath=Y",
@@ -118,19 +142,29 @@ fn linux(nqn: &str, addresses: &[SocketAddr], variants: &Variants<'_>) -> Vec<St
     steps
 }
 
-fn esxi(nqn: &str, addresses: &[SocketAddr]) -> Vec<Step> {
+fn esxi(fabric: Fabric, nqn: &str, addresses: &[SocketAddr]) -> Vec<Step> {
     let at: Vec<_> =
         addresses.iter().map(|address| format!("-i {} -p {}", address.ip(), address.port())).collect();
     let discover = at.iter().take(1).map(|at| format!("esxcli nvme fabrics discover -a vmhba64 {at}"));
     let connect = at.iter().map(|at| format!("esxcli nvme fabrics connect -a vmhba64 {at} -s {nqn}"));
-    vec![
-        Step::new(
+    let enable = match fabric {
+        Fabric::Tcp => Step::new(
             "once: enable NVMe/TCP on the storage uplink and its VMkernel port (replace vmnic1 and vmk1)",
             [
                 "esxcli nvme fabrics enable -p TCP -d vmnic1",
                 "esxcli network ip interface tag add -i vmk1 -t NVMeTCP",
             ],
         ),
+        Fabric::Rdma => Step::new(
+            "once: enable NVMe/RDMA on the RDMA adapter and its VMkernel port (replace vmrdma0 and vmk1)",
+            [
+                "esxcli nvme fabrics enable -p RDMA -d vmrdma0",
+                "esxcli network ip interface tag add -i vmk1 -t NVMeRDMA",
+            ],
+        ),
+    };
+    vec![
+        enable,
         Step::new(
             "find the new adapter's name, and use it in place of vmhba64 below",
             ["esxcli nvme adapter list"],

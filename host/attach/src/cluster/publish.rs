@@ -399,9 +399,11 @@ fn connection(
             if address.ip().is_unspecified() {
                 address.set_ip(responding_address(client)?);
             }
-            let node = nodes
-                .iter()
-                .find(|it| it.nvme_addresses.iter().chain(&it.iscsi_addresses).any(|it| *it == address));
+            let node = nodes.iter().find(|it| {
+                [&it.nvme_addresses, &it.rdma_addresses, &it.iscsi_addresses]
+                    .iter()
+                    .any(|all| all.contains(&address))
+            });
             let name = node.map_or_else(|| address.ip().to_string(), |node| node.name.clone());
             // The group follows the host, and otherwise most likely moves to a replica. The hash spreads the rest.
             let is_likely_owner = [
@@ -422,6 +424,7 @@ fn connection(
         nqn: target.nqn,
         iqn: target.iqn,
         nvme_gateways: gateways(target.nvme_addresses)?,
+        rdma_gateways: gateways(target.rdma_addresses)?,
         iscsi_gateways: gateways(target.iscsi_addresses)?,
     })
 }

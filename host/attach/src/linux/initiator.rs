@@ -1,5 +1,6 @@
 //! The interface of the kernel's initiators.
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -25,6 +26,11 @@ pub trait Initiator {
 
     /// Prepares for the first session of a publication.
     fn prepare(&self, host: &HostId, volume_id: Uuid) -> Result<()>;
+
+    /// Returns false if a login is worth trying although a TCP connection to its address has failed with `error`.
+    fn is_unreachable(&self, _error: &io::Error) -> bool {
+        true
+    }
 
     /// Returns true if several paths are merged into one device.
     fn has_multipath(&self) -> bool;

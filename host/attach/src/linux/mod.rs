@@ -27,6 +27,7 @@ use crate::{
 use disk::{Disk, open_exclusively};
 use initiator::{Initiator, Session};
 use mounts::Entry;
+use nvme::Nvme;
 use system::{command, run, wait_for};
 
 /// How long the kernel may take to create, resize or remove a device.
@@ -38,7 +39,7 @@ const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a device may stay busy after an unmount, such as while a container's mount namespace is destroyed.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-const INITIATORS: [&dyn Initiator; 2] = [&nvme::Nvme, &iscsi::Iscsi];
+const INITIATORS: [&dyn Initiator; 2] = [&Nvme::Tcp, &iscsi::Iscsi];
 
 /// The machine on which this process runs. It needs root privileges, and the machine's `/dev` and `/sys`.
 #[derive(Debug)]
@@ -102,6 +103,8 @@ impl LinuxHost {
             if !choice.wants(address) {
                 continue;
             }
+            let probed =
+                probed.or_else(|error| if initiator.is_unreachable(&error) { Err(error) } else { Ok(()) });
             match probed.map(|()| initiator.log_in(&self.id, keys, target, address)) {
                 Ok(Ok(())) => {
                     choice.add(address);
@@ -202,20 +205,25 @@ impl Host for LinuxHost {
         let volume_id = connection.volume_id;
         remove_stale_sessions(connection)?;
         // A connected volume keeps its protocol, because a second device would have a separate page cache.
-        let is_nvme = match transport {
-            Transport::Nvme => self.own_sessions(&iscsi::Iscsi, volume_id)?.is_empty(),
-            Transport::Iscsi => !self.own_sessions(&nvme::Nvme, volume_id)?.is_empty(),
+        let transport = match self.own_sessions(&Nvme::Tcp, volume_id)?.first() {
+            Some(session) => nvme::transport(session),
+            None if self.own_sessions(&iscsi::Iscsi, volume_id)?.is_empty() => transport,
+            None => Transport::Iscsi,
         };
-        let (initiator, target, gateways): (&dyn Initiator, _, _) = match is_nvme {
-            true => (&nvme::Nvme, &connection.nqn, &connection.nvme_gateways),
-            false => (&iscsi::Iscsi, &connection.iqn, &connection.iscsi_gateways),
+        let (initiator, target, gateways): (&dyn Initiator, _, _) = match transport {
+            Transport::Nvme => (&Nvme::Tcp, &connection.nqn, &connection.nvme_gateways),
+            Transport::Rdma => (&Nvme::Rdma, &connection.nqn, &connection.rdma_gateways),
+            Transport::Iscsi => (&iscsi::Iscsi, &connection.iqn, &connection.iscsi_gateways),
         };
         let present = self.own_sessions(initiator, volume_id)?;
         if present.is_empty() {
             initiator.prepare(&self.id, volume_id)?;
         }
         let keys = self.keys()?;
-        if is_nvme {
+        if transport == Transport::Rdma && present.is_empty() {
+            nvme::check_rdma(&keys, target, gateways)?;
+        }
+        if transport != Transport::Iscsi {
             nvme::install_keys(&self.id, &keys, target, &present)?;
         } else if present.is_empty() && !keys.is_empty() {
             let cause = "this machine has NVMe keys, which iSCSI would bypass";

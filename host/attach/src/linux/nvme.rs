@@ -1,7 +1,7 @@
-//! The kernel's NVMe/TCP initiator.
+//! The kernel's NVMe initiator, over TCP or RDMA.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -12,21 +12,61 @@ use super::disk::Disk;
 use super::initiator::{Initiator, Session, socket_address};
 use super::keyring;
 use super::system::{attribute, command, entries, run, set_attribute};
-use crate::{Error, HostId, HostKeys, Result};
+use crate::{Error, ErrorKind, HostId, HostKeys, Result, Transport};
 
 const FABRICS: &str = "/dev/nvme-fabrics";
+const RDMA_DEVICES: &str = "/sys/class/infiniband";
 
 /// I/O waits for as long as an outage lasts, because an error would shut the file system down. The default of
 /// one queue per CPU would need thousands of sockets on a host with many volumes.
-const OPTIONS: &str = "transport=tcp,ctrl_loss_tmo=-1,reconnect_delay=2,nr_io_queues=4";
+const OPTIONS: &str = "ctrl_loss_tmo=-1,reconnect_delay=2,nr_io_queues=4";
 
-pub struct Nvme;
+/// The initiator that logs in over one fabric. It lists and ends the sessions of both.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Nvme {
+    Tcp,
+    Rdma,
+}
 
-fn open_fabrics() -> Result<File> {
-    File::options().read(true).write(true).open(FABRICS).map_err(|error| {
-        Error::io("open", Path::new(FABRICS), error)
-            .hint("run as root, after `modprobe nvme-tcp`; a container needs the host's /dev")
-    })
+impl Nvme {
+    fn fabric(self) -> &'static str {
+        if self == Self::Rdma { "rdma" } else { "tcp" }
+    }
+
+    fn open_fabrics(self) -> Result<File> {
+        File::options().read(true).write(true).open(FABRICS).map_err(|error| {
+            let hint = format!(
+                "run as root, after `modprobe nvme-{}`; a container needs the host's /dev",
+                self.fabric()
+            );
+            Error::io("open", Path::new(FABRICS), error).hint(hint)
+        })
+    }
+}
+
+/// Returns the transport of an NVMe session.
+pub fn transport(session: &Session) -> Transport {
+    let is_rdma = attribute(&session.directory, "transport").as_deref() == Some("rdma");
+    if is_rdma { Transport::Rdma } else { Transport::Nvme }
+}
+
+/// Fails if no connection to `gateways` over RDMA can succeed.
+pub fn check_rdma(keys: &HostKeys, target: &str, gateways: &[Vec<SocketAddr>]) -> Result<()> {
+    let (kind, cause, hint) = if keys.tls.is_some() {
+        (ErrorKind::Invalid, "this machine has a TLS key, which RDMA would bypass", "use the transport nvme")
+    } else if gateways.is_empty() {
+        let hint = "set nvmeof.rdma_listen on the gateways, or use the transport nvme";
+        (ErrorKind::Invalid, "no gateway offers it over RDMA", hint)
+    } else if entries(RDMA_DEVICES)?.is_empty() {
+        (
+            ErrorKind::Unavailable,
+            "this machine has no RDMA device",
+            "check `rdma link`, or use the transport nvme",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Error::new(kind, format!("connect to {target}"), cause).hint(hint))
 }
 
 /// Returns the DH-HMAC-CHAP keys by their names as connect options and sysfs attributes, the host key first.
@@ -68,9 +108,14 @@ impl Initiator for Nvme {
     fn prepare(&self, _: &HostId, _: Uuid) -> Result<()> {
         if !Path::new(FABRICS).exists() {
             // If this fails, the next error explains what to do.
-            let _ = run(command("modprobe").arg("nvme-tcp"));
+            let _ = run(command("modprobe").arg(format!("nvme-{}", self.fabric())));
         }
-        open_fabrics().map(drop)
+        self.open_fabrics().map(drop)
+    }
+
+    fn is_unreachable(&self, error: &io::Error) -> bool {
+        // An RDMA address need not have a TCP listener. A refusal shows that its machine is up.
+        *self == Self::Tcp || error.kind() != io::ErrorKind::ConnectionRefused
     }
 
     fn has_multipath(&self) -> bool {
@@ -79,12 +124,15 @@ impl Initiator for Nvme {
 
     fn log_in(&self, host: &HostId, keys: &HostKeys, target: &str, address: SocketAddr) -> Result<()> {
         let (ip, port, nqn, id) = (address.ip(), address.port(), host.nqn(), host.uuid());
-        let mut line = format!("{OPTIONS},nqn={target},traddr={ip},trsvcid={port},hostnqn={nqn},hostid={id}");
+        let fabric = self.fabric();
+        let mut line = format!(
+            "transport={fabric},{OPTIONS},nqn={target},traddr={ip},trsvcid={port},hostnqn={nqn},hostid={id}"
+        );
         line.extend(dhchap_options(keys).map(|(name, key)| format!(",{name}={}", key.expose())));
         if keys.tls.is_some() {
             line.push_str(",tls");
         }
-        open_fabrics()?
+        self.open_fabrics()?
             .write_all(line.as_bytes())
             .map_err(|error| Error::io("write", Path::new(FABRICS), error))
     }
