@@ -20,7 +20,7 @@ const PIECE: u64 = WHOLE + 1;
 const BOUNCE_BYTES: usize = 32 << 10;
 const CACHE_LINE_BYTES: usize = 64;
 
-/// What all queue pairs on one device share.
+/// The keys and capabilities that all queue pairs of a listener share.
 pub(super) struct Shared {
     /// The registered slabs and their keys, by ascending address.
     pub slabs: Vec<(SlabRange, u32)>,

@@ -292,7 +292,7 @@ impl Domain {
     }
 }
 
-/// What a reactor needs to use a queue pair. It is valid until the [`Connection`] is dropped.
+/// A reactor's access to a queue pair. It is valid until the [`Connection`] is dropped.
 #[derive(Clone)]
 pub(super) struct Handles {
     library: &'static Library,
@@ -410,7 +410,7 @@ impl Handles {
     }
 }
 
-/// What a queue pair needs.
+/// The memory and the completion queue of a queue pair.
 struct Resources {
     _region: Owned<abi::Mr>,
     _memory: Memory,

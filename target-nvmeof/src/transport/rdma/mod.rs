@@ -83,7 +83,7 @@ pub fn negotiate(private_data: &[u8], read_depth: u8, limits: &Limits) -> Result
     })
 }
 
-/// What a command's capsule has besides its SQE.
+/// The parts of a command's capsule besides its SQE.
 #[derive(Clone, Copy, Default)]
 struct Capsule {
     /// The index of its receive buffer.

@@ -13,7 +13,7 @@ pub(super) struct SendQueue {
     depth: usize,
     /// The number of sends, writes and reads that have been posted and are incomplete.
     posted: usize,
-    /// The same number, including those in `unposted`.
+    /// The number of incomplete sends, writes and reads, posted or not.
     incomplete: usize,
     written_bytes: usize,
     /// When the last of them completed, or the first was added to an idle queue.
