@@ -15,6 +15,7 @@ pub mod buf;
 pub mod clock;
 pub mod counts;
 pub mod disk;
+pub mod ipc;
 pub mod join;
 pub mod memcpy;
 pub mod mesh;

@@ -31,11 +31,13 @@ pub enum CopyPath {
     PeerReceive,
     /// Moved into or out of the TLS records of a connection to another node.
     PeerTls,
+    /// Moved into or out of the memory of a vhost-user guest, which may change it at any time.
+    GuestMemory,
 }
 
 impl CopyPath {
     /// All variants, in discriminant order.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::NvmeReceive,
         Self::IscsiReceive,
         Self::PartialBlock,
@@ -45,6 +47,7 @@ impl CopyPath {
         Self::LogRead,
         Self::PeerReceive,
         Self::PeerTls,
+        Self::GuestMemory,
     ];
 
     /// Returns the name used in metrics.
@@ -60,6 +63,7 @@ impl CopyPath {
             Self::LogRead => "log_read",
             Self::PeerReceive => "peer_receive",
             Self::PeerTls => "peer_tls",
+            Self::GuestMemory => "guest_memory",
         }
     }
 }

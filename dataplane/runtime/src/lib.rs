@@ -12,6 +12,7 @@
 //! | `messaging` | queues between reactors and from other threads, and cross-thread wakeups |
 //! | `net` | TCP sockets |
 //! | `rdma` | RDMA connections, on rdma-core |
+//! | `ipc` | Unix sockets, shared memory and eventfds of other processes |
 //! | `disk` | device backends, backend selection, disk identity |
 //! | `uring` | io_uring submission and completion, and the mapping of its errors |
 //! | `vfio` | PCI access, DMA mappings and driver binding for the userspace NVMe driver |
@@ -27,6 +28,7 @@ mod crc;
 mod disk;
 mod env;
 mod inbox;
+mod ipc;
 mod memory;
 mod messaging;
 mod net;
@@ -46,6 +48,8 @@ pub use disk::backend::Backend;
 pub use disk::open::{OpenDevice, OpenError, OpenOptions};
 pub use disk::probe::{DiskNames, DiskProbe, unclaimed_block_devices};
 pub use env::ReactorEnv;
+pub use ipc::{Descriptor, EventFdReceiver, EventFdSender, LocalSocket, SharedMapping, SocketListener};
+pub use ipc::{receive_with_descriptors, sealed_memory, send_with_descriptors};
 pub use messaging::mesh::MeshEnd;
 pub use messaging::reply::{NoReply, Reply, spawn_blocking};
 pub use net::{Accepted, TcpListener, TcpStream, listen_freebind};

@@ -44,6 +44,7 @@ mod world;
 
 pub use env::SimEnv;
 pub use env::disk::SimDisk;
+pub use env::ipc::{SimLocalListener, SimLocalStream};
 pub use env::listen::{SimAccepted, SimListener};
 pub use env::mesh::SimMesh;
 pub use env::rdma;
@@ -55,6 +56,7 @@ pub use marks::Marks;
 pub use planted::Planted;
 pub use rng::{Prng, Rate, parse_seed};
 pub use world::disk::{Allocator, Damage, DiskGeometry, DiskId, DiskImage};
+pub use world::local::{SimDescriptor, SimEvent, SimMemory};
 pub use world::net::LinkFault;
 pub use world::node::Crash;
 pub use world::node::NodeId;

@@ -2,6 +2,7 @@
 
 pub(crate) mod connect;
 pub(crate) mod disk;
+pub(crate) mod ipc;
 pub(crate) mod listen;
 pub(crate) mod mesh;
 pub mod rdma;

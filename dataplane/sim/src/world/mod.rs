@@ -4,6 +4,7 @@
 //! scheduled event runs.
 
 pub(crate) mod disk;
+pub(crate) mod local;
 pub(crate) mod net;
 pub(crate) mod node;
 
@@ -11,7 +12,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Wake, Waker};
@@ -103,6 +104,8 @@ pub(crate) struct World {
     pub scheduler: RefCell<Prng>,
     pub nodes: RefCell<Nodes>,
     pub net: RefCell<NetState>,
+    /// The local sockets, by node and path.
+    pub local_sockets: RefCell<BTreeMap<(u16, String), Weak<local::Listening>>>,
     pub disks: RefCell<Disks>,
     pub log: RefCell<EventLog>,
     pub marks: Marks,
@@ -133,6 +136,7 @@ impl World {
             scheduler: RefCell::new(Prng::split(seed, "scheduler", 0)),
             nodes: RefCell::default(),
             net: RefCell::new(NetState::new(seed)),
+            local_sockets: RefCell::default(),
             disks: RefCell::default(),
             log: RefCell::default(),
             marks: Marks::default(),

@@ -1,0 +1,193 @@
+//! Unix stream sockets that carry descriptors.
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::Path;
+use std::task::{Context, Poll};
+
+use ashlar_env::ipc::{DESCRIPTORS_MAX, IpcError, LocalListener, LocalStream};
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, Shutdown, SocketFlags,
+};
+use socket2::{Domain, SockAddr, Socket, Type};
+
+use super::{Descriptor, Watched, ipc_error};
+
+const DIRECTORY_MODE: u32 = 0o750;
+const SOCKET_MODE: u32 = 0o660;
+/// Maximum number of connections that wait to be accepted.
+const BACKLOG: libc::c_int = 16;
+const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX));
+
+/// Creates the missing directories of `path`, whatever the umask. Existing ones retain their permissions.
+fn create_directories(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    path.parent().map_or(Ok(()), create_directories)?;
+    match fs::create_dir(path) {
+        Ok(()) => fs::set_permissions(path, Permissions::from_mode(DIRECTORY_MODE)),
+        // Another reactor was first.
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Creates a non-blocking socket that listens at `path`. Blocks.
+pub(super) fn listen(path: &Path) -> io::Result<OwnedFd> {
+    let address = SockAddr::unix(path)?;
+    let open = || Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None);
+    path.parent().map_or(Ok(()), create_directories)?;
+    // A killed node leaves its sockets behind. Those of a running one must not be taken over.
+    if open()?.connect(&address).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
+        remove(path)?;
+    }
+    let socket = open()?;
+    socket.bind(&address)?;
+    fs::set_permissions(path, Permissions::from_mode(SOCKET_MODE))?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// Removes `path` if it is a socket. Blocks.
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(path)?.file_type().is_socket() { fs::remove_file(path) } else { Ok(()) }
+}
+
+/// Sends `bytes` and at most [`DESCRIPTORS_MAX`] descriptors in one call that does not block.
+///
+/// # Errors
+/// The kernel's, or [`ErrorKind::WriteZero`] if the socket took only a part.
+///
+/// # Panics
+/// If there are too many descriptors.
+pub fn send_with_descriptors(socket: BorrowedFd<'_>, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut space = [MaybeUninit::<u8>::uninit(); CONTROL_BYTES];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    assert!(fds.is_empty() || control.push(SendAncillaryMessage::ScmRights(fds)), "too many descriptors");
+    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+    let sent = retry_on_intr(|| rustix::net::sendmsg(socket, &[IoSlice::new(bytes)], &mut control, flags))?;
+    if sent == bytes.len() { Ok(()) } else { Err(ErrorKind::WriteZero.into()) }
+}
+
+/// Receives into `bytes` without blocking, and appends the descriptors that accompany them. Returns the number of bytes.
+///
+/// # Errors
+/// The kernel's, including [`ErrorKind::WouldBlock`], or that descriptors were lost.
+pub fn receive_with_descriptors<D: From<OwnedFd>>(
+    socket: BorrowedFd<'_>,
+    bytes: &mut [u8],
+    descriptors: &mut Vec<D>,
+) -> io::Result<usize> {
+    let mut space = [MaybeUninit::<u8>::uninit(); CONTROL_BYTES];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let (mut slices, flags) = ([IoSliceMut::new(bytes)], RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC);
+    let received = retry_on_intr(|| rustix::net::recvmsg(socket, &mut slices, &mut control, flags))?;
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(fds) = message {
+            descriptors.extend(fds.map(D::from));
+        }
+    }
+    if received.flags.contains(ReturnFlags::CTRUNC) {
+        return Err(io::Error::other("a message has too many descriptors, or the process has no free one"));
+    }
+    Ok(received.bytes)
+}
+
+/// A listening Unix socket of this reactor.
+pub struct SocketListener(pub(super) Watched);
+
+impl LocalListener for SocketListener {
+    type Stream = LocalSocket;
+
+    fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<Result<LocalSocket, IpcError>> {
+        let Watched { fd, state, reactor, .. } = &self.0;
+        if state.readable() {
+            match retry_on_intr(|| rustix::net::accept_with(fd, SocketFlags::CLOEXEC)) {
+                Err(Errno::AGAIN) => state.drained(true),
+                Err(error) => return Poll::Ready(Err(ipc_error(error))),
+                Ok(fd) => {
+                    return Poll::Ready(Watched::new(reactor, fd.into()).map(LocalSocket).map_err(ipc_error));
+                }
+            }
+        }
+        state.wait_readable(cx);
+        Poll::Pending
+    }
+}
+
+/// A connected Unix socket of this reactor. Another process may share its flags, so each call asks not to block.
+pub struct LocalSocket(pub(super) Watched);
+
+impl LocalStream for LocalSocket {
+    type Descriptor = Descriptor;
+
+    fn poll_receive(
+        &self,
+        cx: &mut Context<'_>,
+        bytes: &mut [u8],
+        descriptors: &mut Vec<Descriptor>,
+    ) -> Poll<Result<usize, IpcError>> {
+        let Watched { fd, state, .. } = &self.0;
+        if state.readable() {
+            match receive_with_descriptors(fd.as_fd(), bytes, descriptors) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => state.drained(true),
+                // The peer has left a message unread.
+                Err(error) if error.kind() == ErrorKind::ConnectionReset => return Poll::Ready(Ok(0)),
+                result => return Poll::Ready(result.map_err(ipc_error)),
+            }
+        }
+        state.wait_readable(cx);
+        Poll::Pending
+    }
+
+    fn send(&self, bytes: &[u8], descriptors: &[&Descriptor]) -> Result<(), IpcError> {
+        let fds: Vec<_> = descriptors.iter().copied().map(Descriptor::as_fd).collect();
+        send_with_descriptors(self.0.fd.as_fd(), bytes, &fds).map_err(ipc_error)
+    }
+
+    fn is_open(&self) -> bool {
+        let mut fds = [PollFd::new(&self.0.fd, PollFlags::RDHUP)];
+        retry_on_intr(|| rustix::event::poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))) == Ok(0)
+    }
+
+    fn shutdown(&self) {
+        // This fails harmlessly if the socket is no longer connected.
+        let _ = rustix::net::shutdown(&self.0.fd, Shutdown::Both);
+    }
+}
+
+impl Drop for LocalSocket {
+    fn drop(&mut self) {
+        // The descriptor is closed later.
+        self.shutdown();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_abandoned_socket_is_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a/b/socket");
+        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        let first = listen(&path).unwrap();
+        assert_eq!((mode(&path), mode(path.parent().unwrap())), (SOCKET_MODE, DIRECTORY_MODE));
+        assert_eq!(listen(&path).unwrap_err().kind(), ErrorKind::AddrInUse);
+        drop(first);
+        listen(&path).unwrap();
+
+        let file = directory.path().join("file");
+        fs::write(&file, "data").unwrap();
+        assert_eq!(listen(&file).unwrap_err().kind(), ErrorKind::AddrInUse);
+        assert_eq!(fs::read(&file).unwrap(), b"data");
+    }
+}

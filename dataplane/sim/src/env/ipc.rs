@@ -1,0 +1,244 @@
+//! Local sockets, shared memory and events.
+//!
+//! A process that is to outlive the crashes of a node runs on another simulated node, and reaches the sockets of the
+//! first with [`SimEnv::connect_at`]. Transfers take no time. A receive may return any part of the available bytes.
+
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+use std::task::{Context, Poll};
+
+use ashlar_env::Rng;
+use ashlar_env::ipc::{
+    EventReceiver, EventSender, Ipc, IpcError, LocalListener, LocalStream, MemoryFault, SharedMemory,
+};
+
+use super::SimEnv;
+use crate::world::local::{Listening, Pipe, SimDescriptor, SimEvent, SimMemory, SocketEnd};
+use crate::world::node::NodeId;
+
+/// The number of unread bytes from which a send fails.
+const UNREAD_BYTES_MAX: usize = 16 << 10;
+
+fn error(text: &str) -> IpcError {
+    IpcError(text.to_owned())
+}
+
+impl SimMemory {
+    /// Creates `bytes` bytes of zeroed memory.
+    #[must_use]
+    pub fn new(bytes: u64) -> Self {
+        Self { file: Rc::new(RefCell::new(vec![0; bytes as usize])), offset: 0, bytes }
+    }
+
+    fn access<T>(
+        &self,
+        offset: u64,
+        bytes: usize,
+        alignment: u64,
+        access: impl FnOnce(&mut [u8]) -> T,
+    ) -> Result<T, MemoryFault> {
+        let is_within = offset <= self.bytes && bytes as u64 <= self.bytes - offset;
+        if !is_within || !(self.offset + offset).is_multiple_of(alignment) {
+            return Err(MemoryFault);
+        }
+        let start = (self.offset + offset) as usize;
+        Ok(access(&mut self.file.borrow_mut()[start..start + bytes]))
+    }
+}
+
+impl SharedMemory for SimMemory {
+    fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MemoryFault> {
+        self.access(offset, to.len(), 1, |bytes| to.copy_from_slice(bytes))
+    }
+
+    fn write(&self, offset: u64, from: &[u8]) -> Result<(), MemoryFault> {
+        self.access(offset, from.len(), 1, |bytes| bytes.copy_from_slice(from))
+    }
+
+    fn load(&self, offset: u64) -> Result<u16, MemoryFault> {
+        self.access(offset, 2, 2, |bytes| u16::from_le_bytes([bytes[0], bytes[1]]))
+    }
+
+    fn store(&self, offset: u64, value: u16) -> Result<(), MemoryFault> {
+        self.access(offset, 2, 2, |bytes| bytes.copy_from_slice(&value.to_le_bytes()))
+    }
+
+    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), MemoryFault> {
+        self.access(offset, 1, 1, |bytes| bytes[0] |= bits)
+    }
+}
+
+impl SimEvent {
+    /// Returns true if the event was signalled since the last call.
+    #[must_use]
+    pub fn take(&self) -> bool {
+        self.0.0.take()
+    }
+}
+
+impl EventReceiver for SimEvent {
+    fn register(&self, cx: &Context<'_>) {
+        self.0.1.register(cx.waker());
+    }
+}
+
+impl EventSender for SimEvent {
+    fn signal(&self) {
+        self.0.0.set(true);
+        self.0.1.notify();
+    }
+}
+
+/// A listening local socket.
+pub struct SimLocalListener {
+    env: SimEnv,
+    listening: Rc<Listening>,
+}
+
+impl LocalListener for SimLocalListener {
+    type Stream = SimLocalStream;
+
+    fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<Result<SimLocalStream, IpcError>> {
+        let Some(end) = self.listening.backlog.borrow_mut().pop_front() else {
+            self.listening.arrived.register(cx.waker());
+            return Poll::Pending;
+        };
+        Poll::Ready(Ok(SimLocalStream { env: self.env.clone(), end }))
+    }
+}
+
+/// One end of a local connection.
+pub struct SimLocalStream {
+    env: SimEnv,
+    end: Rc<SocketEnd>,
+}
+
+impl LocalStream for SimLocalStream {
+    type Descriptor = SimDescriptor;
+
+    fn poll_receive(
+        &self,
+        cx: &mut Context<'_>,
+        bytes: &mut [u8],
+        descriptors: &mut Vec<SimDescriptor>,
+    ) -> Poll<Result<usize, IpcError>> {
+        let mut unread = self.end.incoming.unread.borrow_mut();
+        let mut count = unread.len().min(bytes.len());
+        if count == 0 && self.is_open() {
+            self.end.incoming.changed.register(cx.waker());
+            return Poll::Pending;
+        }
+        if count > 1 && self.env.random_below(4) == 0 {
+            count = 1 + self.env.random_below(count as u64) as usize;
+        }
+        for (to, (byte, attached)) in bytes.iter_mut().zip(unread.drain(..count)) {
+            *to = byte;
+            descriptors.extend(attached);
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    fn send(&self, bytes: &[u8], descriptors: &[&SimDescriptor]) -> Result<(), IpcError> {
+        let pipe = &self.end.outgoing;
+        if !self.is_open() || pipe.unread.borrow().len() >= UNREAD_BYTES_MAX {
+            return Err(error("the connection has ended, or its peer does not read"));
+        }
+        let mut attached: Vec<_> = descriptors.iter().copied().cloned().collect();
+        pipe.unread.borrow_mut().extend(bytes.iter().map(|byte| (*byte, std::mem::take(&mut attached))));
+        pipe.changed.notify();
+        Ok(())
+    }
+
+    fn is_open(&self) -> bool {
+        !self.end.has_ended.get()
+    }
+
+    fn shutdown(&self) {
+        self.end.close();
+    }
+}
+
+impl SimEnv {
+    /// Connects to the socket at `path` of `node`. Returns `None` if nothing listens there.
+    #[must_use]
+    pub fn connect_at(&self, node: NodeId, path: &str) -> Option<SimLocalStream> {
+        let listening = self.world().local_sockets.borrow().get(&(node.0, path.to_owned()))?.upgrade()?;
+        let (stream, end) = self.pair();
+        listening.backlog.borrow_mut().push_back(end);
+        listening.arrived.notify();
+        Some(stream)
+    }
+
+    /// Creates a connection, and a descriptor of its other end.
+    #[must_use]
+    pub fn socket_pair(&self) -> (SimLocalStream, SimDescriptor) {
+        let (stream, end) = self.pair();
+        (stream, SimDescriptor::Socket(end))
+    }
+
+    fn pair(&self) -> (SimLocalStream, Rc<SocketEnd>) {
+        let (one, other, has_ended) =
+            (Rc::<Pipe>::default(), Rc::<Pipe>::default(), Rc::new(Cell::new(false)));
+        let end = |incoming: &Rc<Pipe>, outgoing: &Rc<Pipe>| {
+            let (incoming, outgoing) = (Rc::clone(incoming), Rc::clone(outgoing));
+            Rc::new(SocketEnd { incoming, outgoing, has_ended: Rc::clone(&has_ended) })
+        };
+        (SimLocalStream { env: self.clone(), end: end(&one, &other) }, end(&other, &one))
+    }
+}
+
+impl Ipc for SimEnv {
+    type Descriptor = SimDescriptor;
+    type LocalListener = SimLocalListener;
+    type LocalStream = SimLocalStream;
+    type SharedMemory = SimMemory;
+    type EventReceiver = SimEvent;
+    type EventSender = SimEvent;
+
+    async fn listen_at(&self, path: &str) -> Result<SimLocalListener, IpcError> {
+        let mut sockets = self.world().local_sockets.borrow_mut();
+        let entry: &mut Weak<Listening> = sockets.entry((self.node().0, path.to_owned())).or_default();
+        if entry.strong_count() > 0 {
+            return Err(error("the address is in use"));
+        }
+        let listening = Rc::<Listening>::default();
+        *entry = Rc::downgrade(&listening);
+        Ok(SimLocalListener { env: self.clone(), listening })
+    }
+
+    async fn remove_socket(&self, path: &str) {
+        self.world().local_sockets.borrow_mut().remove(&(self.node().0, path.to_owned()));
+    }
+
+    fn open_stream(&self, descriptor: SimDescriptor) -> Result<SimLocalStream, IpcError> {
+        let SimDescriptor::Socket(end) = descriptor else {
+            return Err(error("a descriptor is not a socket"));
+        };
+        Ok(SimLocalStream { env: self.clone(), end })
+    }
+
+    fn open_receiver(&self, descriptor: SimDescriptor) -> Result<SimEvent, IpcError> {
+        let SimDescriptor::Event(event) = descriptor else {
+            return Err(error("a descriptor is not an event"));
+        };
+        Ok(event)
+    }
+
+    fn open_sender(&self, descriptor: SimDescriptor) -> Result<SimEvent, IpcError> {
+        self.open_receiver(descriptor)
+    }
+
+    fn create_memory(&self, bytes: u64) -> Result<SimDescriptor, IpcError> {
+        Ok(SimDescriptor::Memory(SimMemory::new(bytes)))
+    }
+
+    fn map_memory(&self, descriptor: &SimDescriptor, offset: u64, bytes: u64) -> Result<SimMemory, IpcError> {
+        let SimDescriptor::Memory(memory) = descriptor else {
+            return Err(error("a descriptor is not sealed memory"));
+        };
+        if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > memory.bytes) {
+            return Err(error("a range of memory is empty, or extends beyond its file"));
+        }
+        Ok(SimMemory { file: Rc::clone(&memory.file), offset: memory.offset + offset, bytes })
+    }
+}
