@@ -20,6 +20,7 @@ pub struct IoStats {
     failed: AtomicU64,
     connections: AtomicU64,
     refused: AtomicU64,
+    violations: AtomicU64,
     logins: AtomicU64,
     refused_logins: AtomicU64,
     received_pdus: AtomicU64,
@@ -47,6 +48,8 @@ pub struct IoCounts {
     pub connections: u64,
     /// Connections refused by a limit.
     pub refused: u64,
+    /// Connections and queues that were stopped for violating the protocol (vhost-user-blk only).
+    pub violations: u64,
     /// Successful logins, for discovery or normal sessions (iSCSI only).
     pub logins: u64,
     /// iSCSI logins refused, or NVMe authentications that failed.
@@ -80,6 +83,7 @@ impl IoStats {
         add(&self.failed, batch.failed);
         add(&self.connections, batch.connections);
         add(&self.refused, batch.refused);
+        add(&self.violations, batch.violations);
         add(&self.logins, batch.logins);
         add(&self.refused_logins, batch.refused_logins);
         add(&self.received_pdus, batch.received_pdus);
@@ -101,6 +105,7 @@ impl IoStats {
             failed: get(&self.failed),
             connections: get(&self.connections),
             refused: get(&self.refused),
+            violations: get(&self.violations),
             logins: get(&self.logins),
             refused_logins: get(&self.refused_logins),
             received_pdus: get(&self.received_pdus),

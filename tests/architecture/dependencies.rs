@@ -77,6 +77,7 @@ const TABLE: &[Row] = &[
         &["ashlar-sim", "ashlar-target-sim", "ashlar-volume"],
         true,
     ),
+    row("ashlar-vhost", &["ashlar-env", "ashlar-target-common"], &["ashlar-sim", "ashlar-target-sim"], true),
     row(
         "ashlar-target-sim",
         &["ashlar-codec", "ashlar-env", "ashlar-iscsi", "ashlar-nvmeof", "ashlar-sim", "ashlar-volume"],
@@ -152,6 +153,7 @@ const TABLE: &[Row] = &[
             "ashlar-peer",
             "ashlar-chunk-service",
             "ashlar-state",
+            "ashlar-vhost",
             "ashlar-volume",
         ],
         &["ashlar-sim"],
@@ -228,6 +230,7 @@ const TABLE: &[Row] = &[
             "ashlar-platform",
             "ashlar-runtime",
             "ashlar-state",
+            "ashlar-vhost",
         ],
         &["ashlar-consensus", "ashlar-peer", "ashlar-sim", "ashlar-perf", "ashlar-volume"],
         false,

@@ -28,6 +28,7 @@ const DETERMINISTIC: &[&str] = &[
     "target-common/src/",
     "target-iscsi/src/",
     "target-nvmeof/src/",
+    "target-vhost/src/",
 ];
 
 /// The one folder under them that implements an interface with files.

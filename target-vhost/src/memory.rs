@@ -1,0 +1,158 @@
+//! The guest's memory by guest address, and the dirty log of a live migration.
+
+use ashlar_env::ipc::{MemoryFault, SharedMemory};
+
+use crate::wire::Region;
+
+/// Maximum number of regions.
+pub(crate) const REGIONS_MAX: usize = 64;
+/// Maximum size of all regions, and of the dirty log, so that one device cannot use up the address space.
+pub(crate) const MEMORY_BYTES_MAX: u64 = 4 << 40;
+/// The size of a page in the dirty log, whatever that of the machine.
+pub(crate) const LOG_PAGE_BYTES: u64 = 4096;
+
+/// Why a queue cannot continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Fault(pub &'static str);
+
+impl From<MemoryFault> for Fault {
+    fn from(_: MemoryFault) -> Self {
+        Self("an address is misaligned, or outside the shared memory or its dirty log")
+    }
+}
+
+/// The memory that a front end has shared. Every access checks its address, so regions may come and go while
+/// requests are in flight.
+pub(crate) struct GuestMemory<M> {
+    pub regions: Vec<(Region, M)>,
+    /// One bit for each page.
+    pub log: Option<M>,
+    /// Whether writes must be marked in `log`.
+    pub is_logging: bool,
+    /// See [`crate::inflight`].
+    pub inflight: Option<M>,
+}
+
+impl<M> Default for GuestMemory<M> {
+    fn default() -> Self {
+        Self { regions: Vec::new(), log: None, is_logging: false, inflight: None }
+    }
+}
+
+impl<M: SharedMemory> GuestMemory<M> {
+    /// Returns true if `region` would stay within the limits.
+    pub fn has_space_for(&self, region: Region) -> bool {
+        let mapped_bytes: u64 = self.regions.iter().map(|(region, _)| region.bytes).sum();
+        self.regions.len() < REGIONS_MAX && region.bytes <= MEMORY_BYTES_MAX - mapped_bytes
+    }
+
+    /// Translates an address of the front end's process, if `bytes` bytes from there lie in one region.
+    pub fn guest_address(&self, user_address: u64, bytes: u64) -> Option<u64> {
+        self.regions.iter().find_map(|(region, _)| {
+            let offset = user_address.checked_sub(region.user_address)?;
+            (bytes <= region.bytes.checked_sub(offset)?).then(|| region.guest_address + offset)
+        })
+    }
+
+    /// Returns the mapping that contains `address`, the offset there, and how many of `bytes` bytes it has.
+    #[inline]
+    fn find(&self, address: u64, bytes: usize) -> Result<(&M, u64, usize), MemoryFault> {
+        for (region, mapping) in &self.regions {
+            let offset = address.wrapping_sub(region.guest_address);
+            if offset < region.bytes {
+                return Ok((mapping, offset, (region.bytes - offset).min(bytes as u64) as usize));
+            }
+        }
+        Err(MemoryFault)
+    }
+
+    #[inline]
+    pub fn read(&self, address: u64, to: &mut [u8]) -> Result<(), MemoryFault> {
+        let mut done = 0;
+        while done < to.len() {
+            let (mapping, offset, bytes) = self.find(address + done as u64, to.len() - done)?;
+            mapping.read(offset, &mut to[done..done + bytes])?;
+            done += bytes;
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub fn write(&self, address: u64, from: &[u8]) -> Result<(), MemoryFault> {
+        let mut done = 0;
+        while done < from.len() {
+            let (mapping, offset, bytes) = self.find(address + done as u64, from.len() - done)?;
+            mapping.write(offset, &from[done..done + bytes])?;
+            self.mark(address + done as u64, bytes)?;
+            done += bytes;
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub fn load(&self, address: u64) -> Result<u16, MemoryFault> {
+        let (mapping, offset, _) = self.find(address, 2)?;
+        mapping.load(offset)
+    }
+
+    #[inline]
+    pub fn store(&self, address: u64, value: u16) -> Result<(), MemoryFault> {
+        let (mapping, offset, _) = self.find(address, 2)?;
+        mapping.store(offset, value)?;
+        self.mark(address, 2)
+    }
+
+    /// Marks the pages of a write as dirty. It must follow the write, because the front end may copy a page as soon as
+    /// it sees the mark.
+    #[inline]
+    fn mark(&self, address: u64, bytes: usize) -> Result<(), MemoryFault> {
+        if !self.is_logging {
+            return Ok(());
+        }
+        let log = self.log.as_ref().ok_or(MemoryFault)?;
+        let mut pages = address / LOG_PAGE_BYTES..(address + bytes as u64).div_ceil(LOG_PAGE_BYTES);
+        pages.try_for_each(|page| log.set_bits(page / 8, 1 << (page % 8)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_sim::SimMemory;
+
+    use super::*;
+
+    /// Returns two adjacent regions from page 7 to page 10, whose order is reversed in the front end.
+    fn memory() -> GuestMemory<SimMemory> {
+        let region = |page: u64, user_address| {
+            (Region { guest_address: page << 12, bytes: 8192, user_address, offset: 0 }, SimMemory::new(8192))
+        };
+        GuestMemory { regions: vec![region(7, 1 << 20), region(9, 0)], ..GuestMemory::default() }
+    }
+
+    #[test]
+    fn a_transfer_crosses_regions_but_does_not_leave_them() {
+        let (memory, mut bytes) = (memory(), [0; 4]);
+        memory.write(0x8ffe, &[1, 2, 3, 4]).unwrap();
+        memory.read(0x8ffe, &mut bytes).unwrap();
+        assert_eq!((bytes, memory.regions[1].1.load(0)), ([1, 2, 3, 4], Ok(0x0403)));
+        for address in [0, 0x6fff, 0xaffd, u64::MAX] {
+            assert_eq!(memory.read(address, &mut bytes), Err(MemoryFault), "{address:#x}");
+        }
+        let translated =
+            [(8, 8184), (8, 8185), (u64::MAX, 1)].map(|(at, bytes)| memory.guest_address(at, bytes));
+        assert_eq!(translated, [Some(0x9008), None, None]);
+    }
+
+    #[test]
+    fn exactly_the_written_pages_are_logged() {
+        let log = SimMemory::new(2);
+        let mut memory = GuestMemory { log: Some(log.clone()), ..memory() };
+        memory.write(0x9000, &[1]).unwrap();
+        memory.is_logging = true;
+        memory.write(0x7fff, &[1; 4097]).unwrap();
+        memory.store(0xa000, 1).unwrap();
+        assert_eq!(log.load(0), Ok(0b101_1000_0000));
+        memory.log = Some(SimMemory::new(1));
+        assert_eq!(memory.store(0xa000, 1), Err(MemoryFault));
+    }
+}
