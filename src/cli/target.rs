@@ -231,7 +231,7 @@ fn set_tls_policy(name: &str, policy: TlsPolicy, global: &Global) -> Result<(), 
         TlsPolicy::Required => true,
     };
     if before.controllers.iter().any(|it| it.tls != needs_tls(&it.host_nqn))
-        || (policy == TlsPolicy::Required && !before.sessions.is_empty())
+        || (policy == TlsPolicy::Required && before.sessions.len() + before.vhost_devices.len() > 0)
     {
         output::confirm(global.yes, &format!("Some hosts of target {name} will be disconnected."))?;
     }
@@ -332,6 +332,10 @@ fn show_table(target: &TargetView) -> String {
         let host = session.host.as_deref().unwrap_or(&session.initiator);
         format!("{}: {host}, portal group {}, up {}", session.tsih, session.portal, age(session.age_ms))
     });
+    let disks = target.vhost_devices.iter().map(|device| {
+        let (queues, up) = (output::count(device.queues.into(), "queue"), age(device.age_ms));
+        format!("{}: {} on node {}, {queues}, up {up}", device.nsid, device.host, device.node)
+    });
     let addresses = |addresses: &[SocketAddr]| addresses.iter().map(ToString::to_string).collect();
     let lines = |lines: Vec<String>| or_dash(lines.join("\n"));
     let mut rows = vec![
@@ -353,5 +357,8 @@ fn show_table(target: &TargetView) -> String {
         ("UUID", target.id.to_string()),
     ];
     output::add_rdma_row(&mut rows, &target.rdma_addresses, "\n");
+    if let Some(directory) = &target.vhost_directory {
+        rows.extend([("vhost-user", directory.clone()), ("Guest disks", lines(disks.collect()))]);
+    }
     fields(rows)
 }

@@ -325,7 +325,7 @@ impl Collector for Stalls {
     }
 }
 
-/// The counters of both targets, by reactor.
+/// The counters of the targets, by reactor.
 #[derive(Debug)]
 struct Targets(Vec<TargetCounters>);
 
@@ -361,6 +361,20 @@ const ISCSI: [Row<ashlar_iscsi::server::stats::IoCounts>; 12] = [
     ("ashlar_iscsi_sent_pdus", "iSCSI PDUs sent", None, |c| c.sent_pdus),
 ];
 
+const VHOST: [Row<ashlar_vhost::server::IoCounts>; 9] = [
+    ("ashlar_vhost_reads", "vhost-user-blk read requests completed", None, |c| c.reads),
+    ("ashlar_vhost_writes", "vhost-user-blk write requests completed", None, |c| c.writes),
+    ("ashlar_vhost_other_requests", "Other vhost-user-blk requests completed", None, |c| c.others),
+    ("ashlar_vhost_read", "Bytes read over vhost-user-blk", Some(Unit::Bytes), |c| c.read_bytes),
+    ("ashlar_vhost_written", "Bytes written over vhost-user-blk", Some(Unit::Bytes), |c| c.written_bytes),
+    ("ashlar_vhost_failed_requests", "vhost-user-blk requests that failed", None, |c| c.failed),
+    ("ashlar_vhost_connections", "vhost-user connections accepted", None, |c| c.connections),
+    ("ashlar_vhost_refused_connections", "vhost-user connections refused", None, |c| c.refused),
+    ("ashlar_vhost_violations", "vhost-user connections and queues stopped for bad input", None, |c| {
+        c.violations
+    }),
+];
+
 /// Encodes the sum over the reactors of each row.
 fn encode<C>(
     encoder: &mut DescriptorEncoder<'_>,
@@ -380,7 +394,9 @@ impl Collector for Targets {
         let nvme: Vec<_> = self.0.iter().map(|stats| stats.nvme.snapshot()).collect();
         encode(&mut encoder, &NVME, &nvme)?;
         let iscsi: Vec<_> = self.0.iter().map(|stats| stats.iscsi.snapshot()).collect();
-        encode(&mut encoder, &ISCSI, &iscsi)
+        encode(&mut encoder, &ISCSI, &iscsi)?;
+        let vhost: Vec<_> = self.0.iter().map(|stats| stats.vhost.snapshot()).collect();
+        encode(&mut encoder, &VHOST, &vhost)
     }
 }
 

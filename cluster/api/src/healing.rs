@@ -34,7 +34,7 @@ pub struct SolePathList {
 pub struct SolePathView {
     /// Name of the target.
     pub target: String,
-    /// The NQN or iSCSI name that the host has presented.
+    /// The NQN or iSCSI name that the host has presented, or its name for vhost-user-blk.
     pub initiator: String,
     /// Name of the host; null if it is not a known one.
     pub host: Option<String>,

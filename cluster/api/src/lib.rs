@@ -16,6 +16,7 @@ mod space;
 mod storage;
 pub mod timeout;
 mod tokens;
+mod vhost;
 mod views;
 
 pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
@@ -66,6 +67,7 @@ pub use storage::{
 pub use tokens::{
     CallerView, CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView,
 };
+pub use vhost::{VHOST_PATH_BYTES_MAX, VhostDeviceView, vhost_socket_path};
 pub use views::{
     AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, HostList,
     HostView, IoCountersView, LastKnownClusterSpaceView, NamespaceView, NodeView, Phase, SessionView,

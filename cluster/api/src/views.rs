@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::DhchapView;
 use super::{DeviceBackend, MemberView, RebuildView, ScrubView, SpaceView};
 use crate::health::Health;
+use crate::vhost::VhostDeviceView;
 use ashlar_state::{AnaState, ApiError, Backing, QosLimits, TlsPolicy};
 
 /// Lifecycle phase of a node.
@@ -368,6 +369,13 @@ pub struct TargetView {
     /// iSCSI sessions of hosts that are logged in.
     #[serde(default)]
     pub sessions: Vec<SessionView>,
+    /// Disks of virtual machines that are connected over vhost-user-blk.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vhost_devices: Vec<VhostDeviceView>,
+    /// The directory of the vhost-user-blk sockets on the responding node, or else on another; absent if no gateway has
+    /// one, or if the target requires TLS. A socket in it is named `HOST/VOLUME_ID.sock`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vhost_directory: Option<String>,
     /// Nodes that may be serving hosts but did not report. The lists of controllers and sessions lack theirs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreported_nodes: Vec<String>,

@@ -20,13 +20,15 @@ pub struct Counters {
     pub throttles: ThrottleTable,
 }
 
-/// The counters of both targets on one reactor.
+/// The counters of the targets on one reactor.
 #[derive(Clone, Debug)]
 pub struct TargetCounters {
     /// The counters of the NVMe/TCP target.
     pub nvme: Arc<ashlar_nvmeof::server::stats::IoStats>,
     /// The counters of the iSCSI target.
     pub iscsi: Arc<ashlar_iscsi::server::stats::IoStats>,
+    /// The counters of the vhost-user-blk target.
+    pub vhost: Arc<ashlar_vhost::server::IoStats>,
 }
 
 /// The work that one reactor has done for the node's pool and its lanes.

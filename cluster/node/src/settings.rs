@@ -138,6 +138,8 @@ pub enum Protocol {
     Nvme,
     /// iSCSI.
     Iscsi,
+    /// vhost-user-blk.
+    Vhost,
 }
 
 impl Protocol {
@@ -147,6 +149,7 @@ impl Protocol {
         match self {
             Self::Nvme => "[nvmeof]",
             Self::Iscsi => "[iscsi]",
+            Self::Vhost => "[vhost]",
         }
     }
 }
@@ -156,6 +159,7 @@ impl fmt::Display for Protocol {
         f.write_str(match self {
             Self::Nvme => "NVMe/TCP",
             Self::Iscsi => "iSCSI",
+            Self::Vhost => "vhost-user-blk",
         })
     }
 }

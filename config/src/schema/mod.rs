@@ -54,6 +54,8 @@ pub struct Config {
     pub nvmeof: Nvmeof,
     /// `[iscsi]`: the iSCSI target.
     pub iscsi: Iscsi,
+    /// `[vhost]`: the vhost-user-blk target.
+    pub vhost: Vhost,
     /// `[api]`: the HTTP interface that the command line and other tools use.
     pub api: Api,
     /// `[cluster]`: connections between nodes.
@@ -276,6 +278,24 @@ pub struct IscsiLimits {
     /// `queue_depth`: commands outstanding in one session (the window from ExpCmdSN to MaxCmdSN).
     #[serde(deserialize_with = "value::number::<_, _, 32, 1024>")]
     pub queue_depth: u16,
+}
+
+/// `[vhost]`
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Vhost {
+    /// `directory`: the absolute path under which the sockets are created. `None` disables the target.
+    #[serde(deserialize_with = "value::absolute_directory")]
+    pub directory: Option<String>,
+    /// `max_sockets`: sockets of all hosts and volumes.
+    #[serde(deserialize_with = "value::number::<_, _, 1, 262144>")]
+    pub max_sockets: u32,
+}
+
+impl Default for Vhost {
+    fn default() -> Self {
+        Self { directory: None, max_sockets: 16384 }
+    }
 }
 
 /// `[api]`

@@ -351,6 +351,15 @@ pub(crate) fn directory<'de, D: Deserializer<'de>>(value: D) -> Result<PathBuf, 
     path(value, "a directory")
 }
 
+/// Reads the path of a directory that other processes must find too.
+pub(crate) fn absolute_directory<'de, D: Deserializer<'de>>(value: D) -> Result<Option<String>, D::Error> {
+    text(value, "the absolute path of a directory", &|text| match text {
+        _ if !text.starts_with('/') => Err("must be an absolute path".to_owned()),
+        _ if text.contains('\0') => Err("must be a path; it contains a NUL byte".to_owned()),
+        _ => Ok(Some(text.to_owned())),
+    })
+}
+
 /// Reads the path of a file or a block device.
 pub(crate) fn disk<'de, D: Deserializer<'de>>(value: D) -> Result<Option<PathBuf>, D::Error> {
     path(value, "a disk or a file").map(Some)

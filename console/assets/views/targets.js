@@ -111,9 +111,9 @@ function step({ description, commands }) {
   );
 }
 
-function instructions({ nvme, iscsi, notes }) {
+function instructions({ nvme, iscsi, vhost, notes }) {
   const title = (it) => (it.name.endsWith("-rdma") ? it.heading : `NVMe/TCP: ${it.heading}`);
-  const systems = [...nvme.map((it) => ({ ...it, heading: title(it) })), ...iscsi];
+  const systems = [...nvme.map((it) => ({ ...it, heading: title(it) })), ...iscsi, ...vhost];
   const system = systems.find(({ heading }) => heading === chosenSystem) ?? systems[0];
   const options = systems.map(({ heading }) => [heading]);
   return [
@@ -128,17 +128,17 @@ function instructions({ nvme, iscsi, notes }) {
   ];
 }
 
-function connectedHosts({ controllers, sessions, unreported_nodes = [] }) {
+function connectedHosts({ controllers, sessions, vhost_devices = [], unreported_nodes = [] }) {
   const columns = {
     Host: (it) => it.host ?? code(it.host_nqn ?? it.initiator),
-    Protocol: (it) => ("tsih" in it ? "iSCSI" : it.rdma ? "NVMe/RDMA" : "NVMe/TCP"),
+    Protocol: (it) => ("queues" in it ? "vhost-user-blk" : "tsih" in it ? "iSCSI" : it.rdma ? "NVMe/RDMA" : "NVMe/TCP"),
     "Connected for": (it) => duration(it.age_ms),
   };
   return [
     notices(
       unreported_nodes.map((node) => `The hosts on node ${node} are unknown, because it does not report.`),
     ),
-    table([...controllers, ...sessions], columns, "None reported."),
+    table([...controllers, ...sessions, ...vhost_devices], columns, "None reported."),
   ];
 }
 

@@ -2,6 +2,7 @@
 
 mod iscsi;
 mod nvme;
+mod vhost;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
@@ -25,6 +26,8 @@ pub struct ConnectHelp {
     nvme: Vec<System>,
     /// Instructions for iSCSI.
     iscsi: Vec<System>,
+    /// Instructions for vhost-user-blk.
+    vhost: Vec<System>,
     /// Problems that would keep a host from seeing a disk.
     notes: Vec<String>,
 }
@@ -33,7 +36,7 @@ pub struct ConnectHelp {
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[schema(as = ConnectSystem)]
 struct System {
-    /// `linux`, `esxi`, `windows` or `qemu`.
+    /// `linux`, `esxi`, `windows`, `qemu` or `libvirt`.
     name: &'static str,
     /// The system and its prerequisites.
     heading: &'static str,
@@ -126,6 +129,7 @@ impl ConnectHelp {
             iqn: target.iqn.clone(),
             nvme,
             iscsi: of(iscsi, &|| iscsi::systems(target, iscsi, hosts)),
+            vhost: vhost::systems(target, hosts),
             notes: notes(access),
         }
     }
@@ -136,7 +140,7 @@ impl ConnectHelp {
         for note in &self.notes {
             text.push_str(&format!("note: {note}\n"));
         }
-        for System { heading, steps, .. } in self.nvme.iter().chain(&self.iscsi) {
+        for System { heading, steps, .. } in self.nvme.iter().chain(&self.iscsi).chain(&self.vhost) {
             text.push_str(&format!("\n{heading}:\n"));
             for step in steps {
                 text.push_str(&format!("  # {}\n", step.description));
@@ -216,7 +220,7 @@ fn quoted(word: &str) -> String {
 mod tests {
     use super::*;
 
-    fn target(nvme: &[&str], iscsi: &[&str]) -> TargetView {
+    pub(super) fn target(nvme: &[&str], iscsi: &[&str]) -> TargetView {
         serde_json::from_value(serde_json::json!({
             "id": "00000000-0000-0000-0000-000000000001",
             "name": "vm", "nqn": "nqn.2026-11.io.ashlar:vm", "iqn": "iqn.2026-11.io.ashlar:vm",

@@ -72,6 +72,21 @@ pub struct LiveSession {
     pub age_ms: u64,
 }
 
+/// A connection to a vhost-user-blk socket.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiveVhostDevice {
+    /// The node that has the socket.
+    pub gateway: NodeId,
+    /// Name of the socket's host.
+    pub host: String,
+    /// Namespace id of the volume.
+    pub nsid: u32,
+    /// Number of queues in use.
+    pub queues: u32,
+    /// Milliseconds since it connected.
+    pub age_ms: u64,
+}
+
 /// The runtime state of one target.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveTarget {
@@ -88,6 +103,8 @@ pub struct LiveTarget {
     pub sessions: Vec<LiveSession>,
     /// Its iSCSI addresses.
     pub iscsi_addresses: Vec<SocketAddr>,
+    /// Connections of virtual machines.
+    pub vhost_devices: Vec<LiveVhostDevice>,
 }
 
 /// The objects that a report must cover.
@@ -172,6 +189,8 @@ pub struct Live {
     pub rdma_listen: Vec<SocketAddr>,
     /// Addresses that iSCSI listens on.
     pub iscsi_listen: Vec<SocketAddr>,
+    /// The directory of the vhost-user-blk sockets of this node, or else of another.
+    pub vhost_directory: Option<String>,
     /// All transport connections, those to discovery and those before Connect or login included.
     pub connections: u64,
     /// All controllers, discovery controllers included.

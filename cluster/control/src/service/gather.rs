@@ -102,11 +102,13 @@ fn add(total: &mut Live, state: &State, node: NodeId, mut live: Live) {
     total.connections = total.connections.saturating_add(live.connections);
     total.controllers = total.controllers.saturating_add(live.controllers);
     total.sessions = total.sessions.saturating_add(live.sessions);
+    total.vhost_directory = total.vhost_directory.take().or(live.vhost_directory);
     for (name, target) in live.targets {
         let sum = total.targets.entry(name).or_default();
         sum.connections = sum.connections.saturating_add(target.connections);
         sum.controllers.extend(target.controllers);
         sum.sessions.extend(target.sessions);
+        sum.vhost_devices.extend(target.vhost_devices);
     }
     for (volume, io) in live.remote_io {
         let sum = total.remote_io.remove(&volume).into_iter().fold(io, IoReport::plus);

@@ -39,7 +39,8 @@ mod views;
 pub use ashlar_member::{DataPort, JoinToken, Seeds};
 pub use check::{CheckedGroup, Corruption, check_view};
 pub use data_plane::{
-    DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LocalBoxFuture, Scope, Unanswered,
+    DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LiveVhostDevice, LocalBoxFuture,
+    Scope, Unanswered,
 };
 pub use erasure::check_conversion_space;
 pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};

@@ -10,7 +10,7 @@ use super::{ClusterStatus, Live, LiveTarget};
 use ashlar_api::{
     AnaGroupView, AttachmentView, ChapMode, ControllerView, CountsView, DhchapView, Health, HostView,
     LoadView, MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView,
-    TargetView, VolumeLoadView, VolumeView,
+    TargetView, VhostDeviceView, VolumeLoadView, VolumeView,
 };
 use ashlar_state::{Host, Node, NodeLoad, State, Target, TlsPolicy, Volume};
 
@@ -111,6 +111,8 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         connections: here.connections,
         controllers: here.controllers.iter().map(|controller| controller_view(state, controller)).collect(),
         sessions: here.sessions.iter().map(|session| session_view(state, session)).collect(),
+        vhost_devices: here.vhost_devices.iter().map(|device| vhost_device_view(state, device)).collect(),
+        vhost_directory: live.vhost_directory.clone().filter(|_| target.tls != TlsPolicy::Required),
         unreported_nodes: live.unknown.keys().filter(may_serve).map(|node| state.node_name(*node)).collect(),
     }
 }
@@ -158,6 +160,16 @@ fn session_view(state: &State, session: &super::LiveSession) -> SessionView {
         host: host.map(|host| host.name.to_string()),
         portal: session.portal,
         age_ms: session.age_ms,
+    }
+}
+
+fn vhost_device_view(state: &State, device: &super::LiveVhostDevice) -> VhostDeviceView {
+    VhostDeviceView {
+        host: device.host.clone(),
+        nsid: device.nsid,
+        node: state.node_name(device.gateway),
+        queues: device.queues,
+        age_ms: device.age_ms,
     }
 }
 

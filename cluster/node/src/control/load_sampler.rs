@@ -28,7 +28,7 @@ pub(super) struct LoadSampler<P: Platform> {
 impl<P: Platform> LoadSampler<P> {
     /// Runs until the data reactors stop. It wakes only those that have completed commands.
     pub async fn run(self) {
-        let mut commands_seen = vec![[0; 2]; self.counters.len()];
+        let mut commands_seen = vec![[0; 3]; self.counters.len()];
         let mut tick = tick_at(self.env.wall_ms());
         loop {
             let left = Duration::from_millis(TICK_MS - self.env.wall_ms() % TICK_MS);
@@ -44,7 +44,11 @@ impl<P: Platform> LoadSampler<P> {
             // After a pause, the counters do not tell when the I/O took place.
             let ended = (now.checked_sub(1) == Some(tick)).then_some(tick);
             for ((id, counters), seen) in self.reactors.ids().zip(&self.counters).zip(&mut commands_seen) {
-                let targets = [(Protocol::Nvme, &counters.nvme), (Protocol::Iscsi, &counters.iscsi)];
+                let targets = [
+                    (Protocol::Nvme, &counters.nvme),
+                    (Protocol::Iscsi, &counters.iscsi),
+                    (Protocol::Vhost, &counters.vhost),
+                ];
                 for ((protocol, stats), seen) in targets.into_iter().zip(seen) {
                     let counts = stats.snapshot();
                     let commands = counts.reads + counts.writes + counts.others;

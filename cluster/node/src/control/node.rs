@@ -391,6 +391,7 @@ impl<P: Platform> Node<P> {
             nvme_listen,
             rdma_listen: self.settings.config.nvmeof.rdma_listen.clone(),
             iscsi_listen,
+            vhost_directory: self.settings.config.vhost.directory.clone(),
             faults: self.volumes.faults(),
             bad_links: crate::control::links::bad_links(&self.routes, state),
             impairments: crate::control::links::warnings(&self.routes, state),

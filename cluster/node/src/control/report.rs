@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_api::ReactorLoadView;
-use ashlar_control::service::{IoSymptom, Live, LiveController, LiveSession};
+use ashlar_control::service::{IoSymptom, Live, LiveController, LiveSession, LiveVhostDevice};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Instant, ReactorId};
 use ashlar_nvmeof::view::Fabric;
@@ -74,7 +74,8 @@ pub(crate) async fn add_reactor(
     load: ReactorLoad,
     report: &ReactorReport,
 ) {
-    let connections = (report.nvme_connections + report.iscsi_connections) as u64;
+    let connections =
+        (report.nvme_connections + report.iscsi_connections + report.vhost_devices.len()) as u64;
     live.loads.push(ReactorLoadView {
         number: id.0.into(),
         busy_ns: load.busy.as_nanos() as u64,
@@ -93,13 +94,16 @@ pub(crate) async fn add_reactor(
         live.symptoms.entry(VolumeId(id.0)).or_default().insert((io_symptom(*symptom), state.local_node()));
     }
     live.throttled.extend(report.throttled.iter().map(|id| VolumeId(id.0)));
+    if let Some((count, first)) = &report.vhost_failures {
+        live.warnings.push(format!("cannot create {count} vhost-user-blk socket(s), such as {first}"));
+    }
 }
 
-/// Adds the controllers and sessions of one reactor to their targets in `live`.
+/// Adds the controllers, sessions and vhost-user-blk devices of one reactor to their targets in `live`.
 pub(crate) async fn add_hosts(live: &mut Live, state: &State, report: &ReactorReport) {
     let targets_if = |is_needed: bool| state.targets().values().take_while(move |_| is_needed);
-    let by_nqn: BTreeMap<_, _> =
-        slices::collect(targets_if(!report.controllers.is_empty()).map(|it| (it.nqn.as_str(), it))).await;
+    let has_nqns = !report.controllers.is_empty() || !report.vhost_devices.is_empty();
+    let by_nqn: BTreeMap<_, _> = slices::collect(targets_if(has_nqns).map(|it| (it.nqn.as_str(), it))).await;
     let by_iqn: BTreeMap<_, _> =
         slices::collect(targets_if(!report.sessions.is_empty()).map(|it| (it.iqn.as_str(), it))).await;
     // Discovery controllers and discovery sessions belong to no target.
@@ -132,6 +136,19 @@ pub(crate) async fn add_hosts(live: &mut Live, state: &State, report: &ReactorRe
             initiator: session.initiator.clone(),
             portal: session.portal,
             age_ms: age_ms(session.since),
+        });
+    })
+    .await;
+    slices::for_each(&report.vhost_devices, |device| {
+        let Some(target) = by_nqn.get(device.grant.target.as_str()) else { return };
+        let entry = live.targets.entry(target.name.clone()).or_default();
+        entry.connections += 1;
+        entry.vhost_devices.push(LiveVhostDevice {
+            gateway: state.local_node(),
+            host: device.grant.host.clone(),
+            nsid: device.grant.nsid,
+            queues: device.queues as u32,
+            age_ms: age_ms(device.since),
         });
     })
     .await;

@@ -1,9 +1,10 @@
-//! The hosts of both targets, as forwarding sees them.
+//! The hosts of all targets, as forwarding sees them.
 
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use ashlar_env::ReactorId;
 use ashlar_env::reservation::Notice;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, WritePolicy};
@@ -11,9 +12,9 @@ use ashlar_forwarding::Hosts;
 use ashlar_iscsi::scsi::Shared;
 use ashlar_volume::qos::Throttle;
 
-use super::{ISCSI_SESSION_BIT, MANAGER_REACTOR, Reactors};
+use super::{ISCSI_SESSION_BIT, MANAGER_REACTOR, Reactors, VHOST_REACTOR_SHIFT, VHOST_SESSION_BIT};
 use crate::platform::Platform;
-use crate::settings::Planted;
+use crate::settings::{Planted, Protocol};
 
 /// Reaches every session of the node from any reactor, through the reactor that manages the sessions.
 pub(super) struct NodeHosts<P: Platform> {
@@ -35,8 +36,12 @@ impl<P: Platform> NodeHosts<P> {
     }
 }
 
-fn is_iscsi(session: u64) -> bool {
-    session & ISCSI_SESSION_BIT != 0
+/// Returns the protocol of a session, and the reactor that manages it.
+fn locate(session: u64) -> (Protocol, ReactorId) {
+    if session & VHOST_SESSION_BIT != 0 {
+        return (Protocol::Vhost, ReactorId((session >> VHOST_REACTOR_SHIFT) as u16));
+    }
+    (if session & ISCSI_SESSION_BIT != 0 { Protocol::Iscsi } else { Protocol::Nvme }, MANAGER_REACTOR)
 }
 
 /// Notifies the node's NVMe hosts of reservation changes.
@@ -51,26 +56,26 @@ impl<P: Platform> Hosts for NodeHosts<P> {
         if self.planted.skip_confirmation() {
             return Box::pin(std::future::ready(true));
         }
-        let answer = self.reactors.call(MANAGER_REACTOR, move |reactor| async move {
-            if is_iscsi(session) {
-                reactor.iscsi.confirm(session).await
-            } else {
-                reactor.nvme.confirm(session).await
+        let (protocol, id) = locate(session);
+        let answer = self.reactors.call(id, move |reactor| async move {
+            match protocol {
+                Protocol::Nvme => reactor.nvme.confirm(session).await,
+                Protocol::Iscsi => reactor.iscsi.confirm(session).await,
+                Protocol::Vhost => reactor.vhost.confirm(session),
             }
         });
         Box::pin(async move { answer.await == Ok(true) })
     }
 
     fn disconnect(&self, session: u64) {
-        let is_sent = self.reactors.notify(MANAGER_REACTOR, move |reactor| {
-            if is_iscsi(session) {
-                reactor.iscsi.end_session(session);
-            } else {
-                reactor.nvme.end_session(session);
-            }
+        let (protocol, id) = locate(session);
+        let is_sent = self.reactors.notify(id, move |reactor| match protocol {
+            Protocol::Nvme => reactor.nvme.end_session(session),
+            Protocol::Iscsi => reactor.iscsi.end_session(session),
+            Protocol::Vhost => reactor.vhost.end_session(session),
         });
         if !is_sent {
-            tracing::warn!(session, "cannot end a session: reactor 0 does not respond");
+            tracing::warn!(session, "cannot end a session: reactor {} does not respond", id.0);
         }
     }
 

@@ -38,6 +38,7 @@ use ashlar_nvmeof::authentication::Worker;
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_nvmeof::server::stats::VolumeStats;
 use ashlar_state::State;
+use ashlar_vhost::server::DeviceReport;
 use ashlar_volume::qos::Throttle;
 use ashlar_volume::remote;
 use ashlar_volume::{Lease, Symptom};
@@ -64,6 +65,12 @@ pub(crate) const MANAGER_REACTOR: ReactorId = ReactorId(0);
 /// The bit that distinguishes iSCSI session numbers from those of NVMe.
 const ISCSI_SESSION_BIT: u64 = 1 << 62;
 
+/// The bit that distinguishes the session numbers of vhost-user-blk, which each reactor assigns itself.
+const VHOST_SESSION_BIT: u64 = 1 << 63;
+
+/// The position of the reactor's number in such a session number.
+const VHOST_REACTOR_SHIFT: u32 = 44;
+
 type NvmeServer<P> = ashlar_nvmeof::server::Server<
     <P as DiskAccess>::Env,
     ExportedVolume<P>,
@@ -76,6 +83,7 @@ type IscsiServer<P> = ashlar_iscsi::server::Server<
     MeshMessage<P>,
     <P as Platform>::Mesh,
 >;
+pub(crate) type VhostServer<P> = ashlar_vhost::server::Server<<P as DiskAccess>::Env, ExportedVolume<P>>;
 
 /// The parameters and the shared state with which every data reactor of a node starts.
 #[derive(Clone)]
@@ -126,6 +134,7 @@ pub(crate) struct Reactor<P: Platform> {
     env: P::Env,
     nvme: NvmeServer<P>,
     iscsi: IscsiServer<P>,
+    vhost: VhostServer<P>,
     scsi: Arc<Shared>,
     volumes: VolumeTable<P>,
     engine: Rc<Engine<P>>,
@@ -223,6 +232,7 @@ impl<P: Platform> Reactor<P> {
             env: env.clone(),
             nvme,
             iscsi,
+            vhost: Self::new_vhost(env, mesh.local_id(), time_slicer, this.clone()),
             scsi,
             volumes,
             engine,
@@ -239,6 +249,22 @@ impl<P: Platform> Reactor<P> {
             _ => {}
         }));
         env.spawn(inbox.run(reactor));
+    }
+
+    fn new_vhost(
+        env: &P::Env,
+        id: ReactorId,
+        slicer: TimeSlicer,
+        this: std::rc::Weak<Self>,
+    ) -> VhostServer<P> {
+        let first_session = VHOST_SESSION_BIT | (u64::from(id.0) << VHOST_REACTOR_SHIFT);
+        VhostServer::<P>::new(env.clone(), slicer, first_session, move |id| {
+            this.upgrade()?.volumes.exported(id)
+        })
+    }
+
+    pub fn vhost(&self) -> &VhostServer<P> {
+        &self.vhost
     }
 
     pub fn env(&self) -> &P::Env {
@@ -289,7 +315,7 @@ impl<P: Platform> Reactor<P> {
     }
 
     pub fn counters(&self) -> TargetCounters {
-        TargetCounters { nvme: self.nvme.stats(), iscsi: self.iscsi.stats() }
+        TargetCounters { nvme: self.nvme.stats(), iscsi: self.iscsi.stats(), vhost: self.vhost.stats() }
     }
 
     /// Returns the per-volume counters of one target.
@@ -297,6 +323,7 @@ impl<P: Platform> Reactor<P> {
         match protocol {
             Protocol::Nvme => self.nvme.volume_stats(),
             Protocol::Iscsi => self.iscsi.volume_stats(),
+            Protocol::Vhost => self.vhost.volume_stats(),
         }
     }
 
@@ -310,6 +337,7 @@ impl<P: Platform> Reactor<P> {
     fn forget_counters(&self, volume: VolumeId) {
         self.nvme.forget_volume(volume);
         self.iscsi.forget_volume(volume);
+        self.vhost.volume_stats().remove(volume);
     }
 
     /// Applies a new configuration to both targets. Visits only the targets that the previous one does not share.
@@ -333,6 +361,7 @@ impl<P: Platform> Reactor<P> {
         let bound = match protocol {
             Protocol::Nvme => self.nvme.listen(address),
             Protocol::Iscsi => self.iscsi.listen(address),
+            Protocol::Vhost => return Err(format!("{protocol} has no network address")),
         };
         bound.map_err(|error| error.to_string())
     }
@@ -347,6 +376,7 @@ impl<P: Platform> Reactor<P> {
         self.volumes.set_limits(Arc::default());
         self.nvme.drain();
         self.iscsi.drain();
+        self.vhost.drain();
     }
 
     /// Sets the free space that thin volumes share. iSCSI hosts are notified when it becomes low.
@@ -354,9 +384,9 @@ impl<P: Platform> Reactor<P> {
         self.scsi.set_space(space);
     }
 
-    /// Returns the number of connections of both protocols.
+    /// Returns the number of connections of all protocols.
     pub fn connections(&self) -> usize {
-        self.nvme.connections() + self.iscsi.connections()
+        self.nvme.connections() + self.iscsi.connections() + self.vhost.connections()
     }
 
     /// Returns the volumes on which a command of this reactor's hosts has just failed with a medium error.
@@ -372,7 +402,11 @@ impl<P: Platform> Reactor<P> {
             iscsi_connections: self.iscsi.connections(),
             controllers: self.nvme.controllers(),
             sessions: self.iscsi.sessions(),
-            volumes: [self.nvme.volume_stats().snapshot(), self.iscsi.volume_stats().snapshot()].concat(),
+            vhost_devices: self.vhost.devices(),
+            vhost_failures: self.vhost.failures(),
+            volumes: [self.nvme.volume_stats(), self.iscsi.volume_stats(), self.vhost.volume_stats()]
+                .map(VolumeStats::snapshot)
+                .concat(),
             symptoms: self.volumes.symptoms(),
             throttled: self.volumes.throttled(),
         }
@@ -387,6 +421,9 @@ pub(crate) struct ReactorReport {
     pub iscsi_connections: usize,
     pub controllers: Vec<ControllerReport>,
     pub sessions: Vec<SessionReport>,
+    pub vhost_devices: Vec<DeviceReport>,
+    /// The number of sockets that could not be created, and the path and the error of one.
+    pub vhost_failures: Option<(usize, String)>,
     /// The I/O counts of volumes, with one entry per volume and protocol.
     pub volumes: Vec<(VolumeId, VolumeCounts)>,
     pub symptoms: Vec<(VolumeId, Symptom)>,

@@ -9,6 +9,7 @@ use std::io;
 use std::path::PathBuf;
 
 use ashlar_api::SelectedBackend;
+use ashlar_env::ipc::Ipc;
 use ashlar_env::{Disk, DiskInfo, Env};
 use ashlar_state::{ApiErrorKind, DiskIdentity, Reason};
 
@@ -22,7 +23,7 @@ pub(crate) fn is_pci_path(path: &str) -> bool {
 /// The provided methods describe a machine without links, mounts, NVMe controllers or unconfigured disks.
 pub trait DiskAccess {
     /// The environment of a reactor.
-    type Env: Env;
+    type Env: Env + Ipc;
     /// A disk that is attached to a reactor.
     type Disk: Disk + Clone;
     /// A disk that is open and locked.

@@ -227,7 +227,8 @@ impl User {
     }
 
     fn is_connected(&self) -> bool {
-        !self.target.controllers.is_empty() || !self.target.sessions.is_empty()
+        let TargetView { controllers, sessions, vhost_devices, .. } = &self.target;
+        !controllers.is_empty() || !sessions.is_empty() || !vhost_devices.is_empty()
     }
 
     fn excludes(&self, wanted: Claim) -> bool {

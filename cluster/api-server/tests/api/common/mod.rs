@@ -150,6 +150,7 @@ impl DataPlane for FakeDataPlane {
                     rdma_addresses: Vec::new(),
                     sessions: vec![session.clone()],
                     iscsi_addresses: vec!["127.0.0.1:3260".parse().unwrap()],
+                    vhost_devices: Vec::new(),
                 };
                 (name.clone(), here)
             };

@@ -55,6 +55,11 @@ pub fn sole_paths(state: &State, live: &Live, node: NodeId) -> SolePathList {
             let (target, host) = (name.to_string(), host_of(initiator));
             paths.push(SolePathView { target, initiator: initiator.to_owned(), host, reason });
         }
+        let guests = hosts.vhost_devices.iter().filter(|it| it.gateway == node);
+        for host in guests.map(|it| &it.host).collect::<BTreeSet<_>>() {
+            let (target, reason) = (name.to_string(), "it uses vhost-user-blk on this node".to_owned());
+            paths.push(SolePathView { target, initiator: host.clone(), host: Some(host.clone()), reason });
+        }
     }
     let unreported = state.gateways().filter(|gateway| live.unknown.contains_key(&gateway.node_id));
     let unreported_nodes = unreported.map(|gateway| gateway.name.to_string()).collect();

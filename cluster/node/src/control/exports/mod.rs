@@ -11,6 +11,7 @@ mod rdma;
 mod rollout;
 #[cfg(test)]
 mod tests;
+mod vhost;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,6 +69,7 @@ pub(crate) struct Exports<P: Platform> {
     configuration: RefCell<Configuration>,
     /// Its inputs, unless its rollout is incomplete.
     inputs: Cell<Option<Inputs>>,
+    sockets: vhost::SocketTable,
 }
 
 /// Everything variable on which the configuration depends. Several tasks request an update for the same change.
@@ -152,6 +154,7 @@ impl<P: Platform> Exports<P> {
             updates: Updates::default(),
             configuration: RefCell::default(),
             inputs: Cell::new(None),
+            sockets: vhost::SocketTable::default(),
         })
     }
 
@@ -311,17 +314,22 @@ impl<P: Platform> Exports<P> {
         let rollout = if self.inputs.take().is_some_and(|previous| previous.is_same(&inputs)) {
             Rollout::unchanged(current)
         } else {
+            self.sockets
+                .update(&self.settings.config.vhost, state, &inputs.open, self.reactors.count())
+                .await;
             let names = state.local_targets().map(|target| (target.nqn.to_string(), target.iqn.to_string()));
             Rollout::plan(current, self.derive(&inputs).await, names).await
         };
         let controllers_max = self.settings.targets.nvmeof.controllers_max;
         let cntlids =
             identifiers::controller_ids(local_slot(state), state.nodes().len() <= 1, controllers_max);
+        self.sockets.restrict(&self.reactors).await;
         for step in rollout {
             self.configuration.replace(step.clone());
             let (Configuration { nvmeof, iscsi }, cntlids) = (step, cntlids.clone());
             self.reactors.run_on_all(move |reactor| reactor.set_targets(&nvmeof, &iscsi, cntlids)).await;
         }
+        self.sockets.publish(&self.reactors).await;
         self.offline.replace(inputs.offline.clone());
         self.inputs.set(Some(inputs));
     }
@@ -384,13 +392,14 @@ impl<P: Platform> Exports<P> {
         self.portals.borrow().iter().map(|portal| portal.tag).collect()
     }
 
-    /// Returns a warning for each configured address at which the node does not listen yet.
+    /// Returns a warning for each configured address at which the node does not listen yet, and for missing sockets.
     pub fn warnings(&self) -> Vec<String> {
         self.pending
             .borrow()
             .iter()
             .map(PendingAddress::warning)
             .chain(self.rdma_failures.warnings())
+            .chain(self.sockets.warnings())
             .collect()
     }
 
