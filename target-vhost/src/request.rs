@@ -44,7 +44,7 @@ impl Request {
     #[inline]
     pub fn try_execute<E: Ipc, V: Volume>(&self, connection: &Connection<E, V>) -> Option<Status> {
         let range = match self.command {
-            Ok(Command::Read(range)) => range,
+            Ok(Command::Read(range)) if (1..=MAX_BYTES).contains(&(self.data_bytes() as usize)) => range,
             Ok(_) => return None,
             Err(status) => return Some(status),
         };

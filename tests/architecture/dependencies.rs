@@ -80,7 +80,15 @@ const TABLE: &[Row] = &[
     row("ashlar-vhost", &["ashlar-env", "ashlar-target-common"], &["ashlar-sim", "ashlar-target-sim"], true),
     row(
         "ashlar-target-sim",
-        &["ashlar-codec", "ashlar-env", "ashlar-iscsi", "ashlar-nvmeof", "ashlar-sim", "ashlar-volume"],
+        &[
+            "ashlar-codec",
+            "ashlar-env",
+            "ashlar-iscsi",
+            "ashlar-nvmeof",
+            "ashlar-sim",
+            "ashlar-vhost",
+            "ashlar-volume",
+        ],
         &[],
         true,
     ),

@@ -10,3 +10,4 @@ pub mod host;
 pub mod node;
 pub mod scenario;
 pub mod seeds;
+pub mod vhost;

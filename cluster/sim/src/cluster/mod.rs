@@ -38,6 +38,7 @@ mod reservations;
 pub mod sites;
 mod testbed;
 pub mod transfer;
+pub mod vhost;
 
 use std::cell::Cell;
 use std::rc::Rc;

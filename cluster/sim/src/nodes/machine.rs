@@ -275,7 +275,9 @@ impl Machine {
     }
 
     fn settings(&self) -> Settings {
-        let config = Config { repair: self.plan.repair, placement: self.plan.placement, ..Config::default() };
+        let mut config =
+            Config { repair: self.plan.repair, placement: self.plan.placement, ..Config::default() };
+        config.vhost.directory = self.plan.vhost_directory.map(str::to_owned);
         let mut lanes = self.plan.lanes;
         (lanes.planted, lanes.log.planted) = (self.planted.engine, self.planted.log);
         Settings {

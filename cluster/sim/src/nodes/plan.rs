@@ -108,6 +108,8 @@ pub struct NodePlan {
     pub master_key: Option<u8>,
     pub repair: Repair,
     pub placement: Placement,
+    /// The value of `vhost.directory`.
+    pub vhost_directory: Option<&'static str>,
     pub devices: u8,
     pub disk: DiskGeometry,
     pub lanes: LaneConfig,
@@ -223,6 +225,7 @@ impl NodePlan {
             master_key: None,
             repair: Repair::default(),
             placement: Placement::default(),
+            vhost_directory: None,
             devices: 1,
             disk,
             lanes,

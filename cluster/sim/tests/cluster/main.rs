@@ -19,6 +19,7 @@ mod partial;
 mod recovery;
 mod sites;
 mod transfer;
+mod vhost;
 
 use ashlar_sim::{Failure, Report};
 use ashlar_target_sim::seeds;
