@@ -2,6 +2,7 @@
 //! of the kernel's sockets.
 //!
 //! * [`client`], [`iscsi`]: the NVMe/TCP and iSCSI initiators of [`ashlar_initiator`].
+//! * [`vhost`]: a front end of vhost-user-blk.
 //! * [`load`]: workload generation, data verification and results.
 //! * [`echo`]: a minimal server that returns NVMe/TCP-shaped responses.
 //! * [`report`]: aggregation of measurements.
@@ -18,3 +19,4 @@ pub mod echo;
 pub mod load;
 pub mod report;
 pub mod scale;
+pub mod vhost;

@@ -208,11 +208,12 @@ const TABLE: &[Row] = &[
             "ashlar-initiator",
             "ashlar-nvmeof",
             "ashlar-iscsi",
+            "ashlar-runtime",
             "ashlar-state",
+            "ashlar-vhost",
             "ashlar-volume",
         ],
-        // Benches measure the engine on a real reactor.
-        &["ashlar-sim", "ashlar-erasure", "ashlar-runtime"],
+        &["ashlar-sim", "ashlar-erasure"],
         false,
     ),
     row(

@@ -1,4 +1,4 @@
-//! `ashlar-load`: an NVMe/TCP and iSCSI load generator with data verification.
+//! `ashlar-load`: an NVMe/TCP, iSCSI and vhost-user-blk load generator with data verification.
 //!
 //! Exit codes: 0 success, 1 the load failed, 2 usage error, 3 a read returned wrong data.
 
@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use ashlar_perf::load::{LoadError, Options, pin_to, run};
 use clap::Parser;
 
-/// Load an NVMe/TCP or iSCSI target from one core and report rates, latencies and the target's CPU time.
+/// Load an NVMe/TCP, iSCSI or vhost-user-blk target from one core and report rates, latencies and the target's CPU time.
 #[derive(Parser)]
 #[command(name = "ashlar-load", version)]
 struct Cli {

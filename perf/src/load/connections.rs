@@ -1,10 +1,17 @@
 //! The connections of a load.
 
+use std::rc::Rc;
+
+use ashlar_vhost::driver::Layout;
+use ashlar_vhost::wire::{QUEUE_SIZE_MAX, QUEUES_MAX};
+
 use super::options::{Options, Protocol};
 use super::pattern::Cursor;
 use super::port::{IscsiPort, NvmePort, Port, Unit};
+use super::vhost_port::VhostPort;
 use crate::client::{ClientError, Controller, Digests, KeepAliveThread, Queue, QueueOptions, Result, dial};
 use crate::iscsi::{Session, SessionOptions};
+use crate::vhost::Guest;
 
 /// Assumed capacity of `ashlar-echo` in bytes, unless `--span` is given.
 const ECHO_BYTES: u64 = 1 << 30;
@@ -62,6 +69,7 @@ impl Connections {
         match options.protocol() {
             Protocol::Nvme => Self::connect_nvme(options),
             Protocol::Iscsi => Self::connect_iscsi(options),
+            Protocol::Vhost => Self::connect_vhost(options),
             Protocol::Echo => Self::connect_echo(options),
         }
     }
@@ -113,6 +121,23 @@ impl Connections {
         let port = |session| Port::Iscsi(Box::new(IscsiPort::new(session, options.depth, unit)));
         let conns = Self::conns(options, extent, sessions.into_iter().map(port).collect())?;
         Ok(Self { conns, extent, _controller: None })
+    }
+
+    fn connect_vhost(options: &Options) -> Result<Self> {
+        let (queues, depth, bytes) = (options.connections, options.depth, options.block_size.get());
+        if queues > QUEUES_MAX || depth > QUEUE_SIZE_MAX || bytes > 1 << 30 {
+            return setup(format!(
+                "the limits are {QUEUES_MAX} queues, a depth of {QUEUE_SIZE_MAX} and 1 GiB"
+            ));
+        }
+        let guest = Rc::new(Guest::new(Layout { queues, depth, payload_bytes: bytes as u32 })?);
+        let device = Rc::new(guest.connect(options.vhost.as_deref().expect("it has selected the protocol"))?);
+        let (size, block_bytes) = device.socket.geometry()?;
+        let extent = Extent { blocks: size.checked_div(block_bytes.into()).unwrap_or(0), block_bytes };
+        check_blocks(bytes, extent)?;
+        let port = |index| VhostPort::new(Rc::clone(&guest), Rc::clone(&device), index, options);
+        let ports = (0..queues).map(|index| Port::Vhost(Box::new(port(index)))).collect();
+        Ok(Self { conns: Self::conns(options, extent, ports)?, extent, _controller: None })
     }
 
     fn connect_echo(options: &Options) -> Result<Self> {

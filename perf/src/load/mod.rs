@@ -9,6 +9,7 @@ mod port;
 mod report;
 mod run;
 mod shadow;
+mod vhost_port;
 
 pub use cpu::{cpu_time, pin_to};
 pub use options::{Options, Pattern, Protocol};

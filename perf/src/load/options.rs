@@ -27,18 +27,20 @@ pub enum Protocol {
     Nvme,
     /// iSCSI.
     Iscsi,
+    /// vhost-user-blk.
+    Vhost,
     /// The NVMe/TCP subset that `ashlar-echo` implements.
     Echo,
 }
 
-/// The load to generate. `--nqn`, `--iqn` or `--raw-echo` chooses the protocol.
+/// The load to generate. `--nqn`, `--iqn`, `--vhost` or `--raw-echo` chooses the protocol.
 #[derive(Args, Clone, Debug)]
 pub struct Options {
     /// Address and port of the target. Defaults to 127.0.0.1 and the protocol's standard port.
     #[arg(long, value_parser = parse_address)]
     pub addr: Option<String>,
     /// NQN of the subsystem; selects NVMe/TCP.
-    #[arg(long, required_unless_present_any = ["iqn", "raw_echo"], conflicts_with = "iqn")]
+    #[arg(long, required_unless_present_any = ["iqn", "vhost", "raw_echo"], conflicts_with = "iqn")]
     pub nqn: Option<String>,
     /// NQN of this host (NVMe/TCP).
     #[arg(long)]
@@ -67,10 +69,13 @@ pub struct Options {
     /// Negotiate ImmediateData=No: send no data in command PDUs (iSCSI).
     #[arg(long)]
     pub no_immediate_data: bool,
+    /// Path of a socket; selects vhost-user-blk.
+    #[arg(long, value_name = "SOCKET", conflicts_with_all = ["nqn", "iqn", "raw_echo", "flood"])]
+    pub vhost: Option<PathBuf>,
     /// Namespace to use (NVMe/TCP).
     #[arg(long, default_value_t = 1)]
     pub nsid: u32,
-    /// Number of connections: I/O queues of one controller, or iSCSI sessions.
+    /// Number of connections: I/O queues of one controller or device, or iSCSI sessions.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub connections: u16,
     /// Queue depth per connection.
@@ -161,6 +166,7 @@ impl Options {
         match () {
             () if self.raw_echo => Protocol::Echo,
             () if self.iqn.is_some() => Protocol::Iscsi,
+            () if self.vhost.is_some() => Protocol::Vhost,
             () => Protocol::Nvme,
         }
     }
@@ -195,7 +201,7 @@ impl Options {
     pub fn address(&self) -> String {
         let default = match self.protocol() {
             Protocol::Iscsi => "127.0.0.1:3260",
-            Protocol::Nvme | Protocol::Echo => "127.0.0.1:4420",
+            Protocol::Nvme | Protocol::Vhost | Protocol::Echo => "127.0.0.1:4420",
         };
         self.addr.clone().unwrap_or_else(|| default.into())
     }

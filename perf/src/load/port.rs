@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use ashlar_nvmeof::wire::{Sqe, Status};
 
 use super::connections::{Extent, Kind, Op};
+use super::vhost_port::VhostPort;
 use crate::client::{self, ClientError, Queue, Result, io};
 use crate::iscsi::{self, Outcome, Session, cdb};
 
@@ -16,6 +17,8 @@ pub enum Failure {
     Nvme(Status),
     /// Outcome of a SCSI command.
     Scsi(Outcome),
+    /// Status of a virtio-blk request.
+    Virtio(u8),
 }
 
 impl Failure {
@@ -24,6 +27,7 @@ impl Failure {
         match self {
             Self::Nvme(status) => ClientError::Status { what, status, dw0: 0 },
             Self::Scsi(outcome) => ClientError::Scsi { what, outcome },
+            Self::Virtio(_) => ClientError::Setup(format!("{what} failed with {self}")),
         }
     }
 }
@@ -33,6 +37,7 @@ impl fmt::Display for Failure {
         match self {
             Self::Nvme(status) => write!(f, "status {status:?}"),
             Self::Scsi(outcome) => outcome.fmt(f),
+            Self::Virtio(status) => write!(f, "virtio status {status}"),
         }
     }
 }
@@ -67,6 +72,7 @@ impl Unit {
 pub(super) enum Port {
     Nvme(Box<NvmePort>),
     Iscsi(Box<IscsiPort>),
+    Vhost(Box<VhostPort>),
 }
 
 impl Port {
@@ -76,6 +82,7 @@ impl Port {
         match self {
             Self::Nvme(port) => port.queue.free_slots(),
             Self::Iscsi(port) => port.session.available_slots(),
+            Self::Vhost(port) => port.free.len(),
         }
     }
 
@@ -84,6 +91,7 @@ impl Port {
         match self {
             Self::Nvme(port) => usize::from(port.depth) - port.queue.free_slots(),
             Self::Iscsi(port) => port.session.in_flight(),
+            Self::Vhost(port) => port.in_flight(),
         }
     }
 
@@ -93,6 +101,7 @@ impl Port {
         match self {
             Self::Nvme(port) => port.queue.next_slot(),
             Self::Iscsi(port) => port.session.next_slot(),
+            Self::Vhost(port) => port.free.last().copied(),
         }
     }
 
@@ -100,6 +109,7 @@ impl Port {
         match self {
             Self::Nvme(port) => port.queue.payload(slot),
             Self::Iscsi(port) => port.session.payload(slot),
+            Self::Vhost(port) => &port.payloads[usize::from(slot)],
         }
     }
 
@@ -107,6 +117,7 @@ impl Port {
         match self {
             Self::Nvme(port) => port.queue.payload_mut(slot),
             Self::Iscsi(port) => port.session.payload_mut(slot),
+            Self::Vhost(port) => &mut port.payloads[usize::from(slot)],
         }
     }
 
@@ -116,6 +127,7 @@ impl Port {
         match self {
             Self::Nvme(port) => port.issue(op),
             Self::Iscsi(port) => port.issue(op),
+            Self::Vhost(port) => port.issue(op),
         }
     }
 
@@ -125,6 +137,7 @@ impl Port {
         match self {
             Self::Nvme(port) => port.queue.flush(),
             Self::Iscsi(port) => port.session.flush(),
+            Self::Vhost(port) => port.flush(),
         }
     }
 
@@ -134,6 +147,7 @@ impl Port {
         match self {
             Self::Nvme(port) => port.poll(buffer, done),
             Self::Iscsi(port) => port.poll(buffer, done),
+            Self::Vhost(port) => port.poll(done),
         }
     }
 
@@ -151,6 +165,7 @@ impl AsFd for Port {
         match self {
             Self::Nvme(port) => port.queue.as_fd(),
             Self::Iscsi(port) => port.session.as_fd(),
+            Self::Vhost(port) => port.as_fd(),
         }
     }
 }

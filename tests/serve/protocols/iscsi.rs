@@ -332,7 +332,7 @@ fn reservation_holder_can_write_after_listen_addresses_are_added() {
 }
 
 /// Sends an NVMe reservation command with two keys.
-fn reserve(host: &mut Host, opcode: u8, cdw10: u32, keys: [u64; 2]) {
+pub fn reserve(host: &mut Host, opcode: u8, cdw10: u32, keys: [u64; 2]) {
     let mut sqe = io::flush(1);
     (sqe.opcode, sqe.cdw10) = (opcode, cdw10.into());
     let keys = keys.map(u64::to_le_bytes).concat();

@@ -1,8 +1,9 @@
-//! The node as hosts see it over NVMe/TCP and iSCSI.
+//! The node as hosts see it over NVMe/TCP, iSCSI and vhost-user-blk.
 
 mod discovery;
 pub mod iscsi;
 mod namespace_utilization;
 pub mod nvme_keys;
 mod sequences;
+mod vhost;
 mod zero_copy;
