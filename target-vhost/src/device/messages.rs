@@ -23,7 +23,7 @@ use crate::wire::{
 
 /// The time within which the rest of a message must follow its first byte.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// What a message costs of a time slice, in bytes. Most take several system calls.
+/// The charge for a message in a time slice, in bytes. Most take several system calls.
 const MESSAGE_COST_BYTES: usize = 64 << 10;
 
 const FEATURES: u64 = feature::LOG_ALL

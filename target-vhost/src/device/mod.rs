@@ -30,7 +30,7 @@ const REQUESTS_MAX: usize = 512;
 const BUFFER_BYTES_MAX: usize = 8 << 20;
 /// The number of requests that one queue starts in its turn, and that complete between two interrupts under load.
 const BATCH_MAX: usize = 16;
-/// What a buffer of a request costs of a time slice, in bytes.
+/// The charge for each buffer of a request in a time slice, in bytes.
 const BUFFER_COST_BYTES: usize = 256;
 /// The least time between two warnings of one reactor.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@ use crate::ring::Ring;
 use crate::wire::{RingAddresses, feature};
 
 pub(super) struct Queue<E: Ipc> {
-    /// The settings for the next start.
+    /// The settings with which the queue will next start.
     pub size: Option<u16>,
     pub addresses: Option<RingAddresses>,
     pub base: u16,

@@ -193,7 +193,7 @@ fn an_invalid_message_closes_its_connection() {
 }
 
 #[test]
-fn half_a_message_delays_nobody_and_times_out() {
+fn half_a_message_delays_no_other_guest_and_times_out() {
     check(async |bed| {
         let (bystander, message) = (bed.guest(LAYOUT).await, Request::SetFeatures(0).encode());
         let (halves, idle) = ([silent_guest(bed), silent_guest(bed)], silent_guest(bed));

@@ -41,7 +41,7 @@ fn the_next_process_repeats_exactly_the_unfinished_requests() {
             guest.connect(bed.node, PATH).await.unwrap();
         }
         bed.restart().await;
-        // Its kick reaches nobody.
+        // Its kick is lost.
         guest.submit((0, 2), (kind::FLUSH, 0, 0));
         bed.disk.set_held(false);
         guest.connect(bed.node, PATH).await.unwrap();
