@@ -26,6 +26,9 @@ const ANY_CONTROLLER: u16 = 0xFFFF;
 const ENTRIES: u16 = 32;
 const READ_DEPTH: u8 = 4;
 
+/// A change that makes the address or the key of a region invalid.
+type Edit = fn(&mut RemoteMemory);
+
 /// Returns private data that starts with RECFMT, QID, HRQSIZE and HSQSIZE.
 fn private_data(fields: [u16; 4]) -> Vec<u8> {
     [fields.map(u16::to_le_bytes).concat(), vec![0; 24]].concat()
@@ -168,7 +171,7 @@ pub async fn capsules(fixture: Fixture) -> Outcome {
         };
         fixture.case(&format!("a capsule of {len} bytes"), body).await?;
     }
-    let edits: [(&str, fn(&mut RemoteMemory)); 3] = [
+    let edits: [(&str, Edit); 3] = [
         ("an unknown key", |memory| memory.key += 1),
         ("an address before its region", |memory| memory.address -= 1),
         ("a transfer beyond its region", |memory| memory.address += 1),
