@@ -126,7 +126,7 @@ fn check_listeners(config: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
         let span = first_set(root, &["nvmeof.listen"]);
         errors.add(span, "`nvmeof.listen` is empty, so no host could connect".to_owned(), Some(help));
     }
-    check_rdma_listeners(config, root, errors);
+    check_nvme_ports(config, root, errors);
     let keyed: [(&str, &[SocketAddr]); 5] = [
         ("nvmeof.listen", &config.nvmeof.listen),
         ("nvmeof.discovery", &config.nvmeof.discovery),
@@ -155,14 +155,18 @@ fn check_listeners(config: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
 }
 
 /// The ports of RDMA are independent of those of TCP, but both take port IDs from the node's range.
-fn check_rdma_listeners(Config { nvmeof, .. }: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
+fn check_nvme_ports(Config { nvmeof, .. }: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
     const PORTS_MAX: usize = 63;
-    let (key, addresses) = ("nvmeof.rdma_listen", &nvmeof.rdma_listen);
-    let report = |rule: &str| errors.add(first_set(root, &[key]), format!("`{key}` must {rule}"), None);
-    if BTreeSet::from_iter(addresses).len() < addresses.len() {
-        report("not have an address twice");
-    } else if !addresses.is_empty() && nvmeof.listen.len() + addresses.len() > PORTS_MAX {
-        report(&format!("have {PORTS_MAX} addresses at most, together with `nvmeof.listen`"));
+    let report =
+        |key: &str, rule: &str| errors.add(first_set(root, &[key]), format!("`{key}` must {rule}"), None);
+    let (tcp, rdma) = (&nvmeof.listen, &nvmeof.rdma_listen);
+    if tcp.len() > PORTS_MAX {
+        report("nvmeof.listen", &format!("have {PORTS_MAX} addresses at most; it has {}", tcp.len()));
+    } else if BTreeSet::from_iter(rdma).len() < rdma.len() {
+        report("nvmeof.rdma_listen", "not have an address twice");
+    } else if tcp.len() + rdma.len() > PORTS_MAX {
+        let rule = format!("have {PORTS_MAX} addresses at most, together with `nvmeof.listen`");
+        report("nvmeof.rdma_listen", &rule);
     }
 }
 

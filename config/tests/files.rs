@@ -109,6 +109,17 @@ fn discovery_defaults_to_the_listen_addresses() {
 }
 
 #[test]
+fn a_node_has_no_more_nvme_addresses_than_port_ids() {
+    let parse = |count: u16| {
+        let list: String = (1..=count).map(|port| format!("\"10.0.0.5:{port}\",")).collect();
+        Config::parse("node.toml", &format!("nvmeof.listen = [{list}]")).map_err(|error| error.to_string())
+    };
+    assert_eq!(parse(63).unwrap().nvmeof.listen.len(), 63);
+    let error = parse(64).unwrap_err();
+    assert!(error.contains("`nvmeof.listen` must have 63 addresses at most; it has 64"), "{error}");
+}
+
+#[test]
 fn rdma_addresses_are_specific_and_independent_of_tcp() {
     let parse = |list: &str| {
         let text = format!("nvmeof.listen = [\"127.0.0.1:4420\"]\nnvmeof.rdma_listen = [{list}]");

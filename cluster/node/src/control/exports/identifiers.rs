@@ -11,7 +11,7 @@ const CNTLID_MAX: u16 = 0xFFEF;
 /// of the largest cluster enough, so the first nodes get more.
 const CNTLID_TIERS: [(u16, u16); 3] = [(8, 4096), (32, 512), (NODES_MAX as u16 - 40, 16)];
 
-/// The number of port ids per slot.
+/// The number of port ids per slot. The configuration allows no more addresses.
 const PORT_IDS: u16 = 63;
 
 /// Returns the controller ids of the node in `slot`. A node without peers may exceed its range if it is
