@@ -92,6 +92,10 @@ struct LocalVolume {
     state_dir: PathBuf,
 }
 
+fn read_record(path: &Path) -> Option<Uuid> {
+    fs::read_to_string(path).ok()?.parse().ok()
+}
+
 impl LocalVolume {
     /// Returns the file that has the UUID of the volume that was connected under this name.
     fn record(&self) -> Result<PathBuf, Error> {
@@ -100,6 +104,33 @@ impl LocalVolume {
 
     fn look_up(&self, global: &Global) -> Result<Uuid, Error> {
         Ok(global.cluster().call(|client| client.volume(&self.volume))?.id)
+    }
+
+    /// Returns the volume to disconnect. That is the one which was connected under this name, so that its device can be
+    /// removed while the cluster is down, and after it was renamed or deleted. But if it was renamed, and another volume
+    /// has taken the name, then it may still be in use, and the name means that other one.
+    fn identify(&self, global: &Global) -> Result<Uuid, Error> {
+        let Some(recorded) = read_record(&self.record()?) else { return self.look_up(global) };
+        if let Ok(current) = self.look_up(global)
+            && current != recorded
+            && let Some(renamed) = global.cluster().volume_by_id(recorded)?
+        {
+            output::print_stderr(&format!(
+                "note: the volume that was connected as {} is now named {}, and is left alone",
+                self.volume, renamed.name
+            ));
+            return Ok(current);
+        }
+        Ok(recorded)
+    }
+
+    /// Removes the records of the volume `id` under all its names. The caller must hold the lock.
+    fn forget(&self, id: Uuid) {
+        for path in fs::read_dir(&self.state_dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+            if path.extension().is_some_and(|it| it == "uuid") && read_record(&path) == Some(id) {
+                let _ = fs::remove_file(path);
+            }
+        }
     }
 
     /// Serialises the commands on this machine.
@@ -138,6 +169,7 @@ impl Connect {
         start_log("warn");
         let (name, id) = (&self.local.volume, self.local.look_up(global)?);
         let (record, _lock) = (self.local.record()?, self.local.lock()?);
+        self.local.forget(id);
         fs::write(&record, id.to_string()).map_err(|error| Error::io("write", &record, error))?;
         let host = self.host.host(&self.local.state_dir)?;
         let access = match (self.shared, self.read_only) {
@@ -172,10 +204,7 @@ pub(crate) struct Disconnect {
 
 impl Disconnect {
     pub(super) fn run(self, global: &Global) -> Result<(), CliError> {
-        // The device must be removable while the cluster is down, and after the volume was renamed or deleted.
-        let (name, record, cluster) = (&self.local.volume, self.local.record()?, global.cluster());
-        let recorded = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok());
-        let id = recorded.map_or_else(|| self.local.look_up(global), Ok)?;
+        let (name, id, cluster) = (&self.local.volume, self.local.identify(global)?, global.cluster());
         let host = LinuxHost::new(self.identity.id(&self.local.state_dir)?);
         // The holder of the lock may be waiting for this device.
         match self.force {
@@ -186,7 +215,7 @@ impl Disconnect {
         host.disconnect(id, self.force)?;
         let impact = "the device was removed; repeat the command to release the volume";
         cluster.unpublish_by_id(id, Some(host.id())).map_err(|error| error.impact(impact))?;
-        let _ = fs::remove_file(record);
+        self.local.forget(id);
         output::show(global.output, &json!({ "volume": name }), |_| format!("disconnected {name}"))
     }
 }

@@ -20,6 +20,35 @@ fn volume_connect_fails_for_an_unknown_node_before_it_takes_the_volume() {
 }
 
 #[test]
+fn volume_disconnect_spares_a_volume_whose_name_another_has_taken() {
+    let (dir, node, cluster) = start();
+    let state_dir = dir.path("host");
+    std::fs::create_dir(&state_dir).unwrap();
+    let local = format!("--host-id a --state-dir {}", state_dir.display());
+    let create = || {
+        run(&node, "volume create first --memory --size 1MiB");
+        cluster.publish("first", &id("a"), Exclusive, Never).unwrap().volume_id
+    };
+    let is_published = |name: &str| !cluster.publications(name).unwrap().is_empty();
+
+    std::fs::write(state_dir.join("first.uuid"), create().to_string()).unwrap();
+    run(&node, "volume rename first second");
+    create();
+    run(&node, &format!("volume disconnect first {local}"));
+    assert!(is_published("second") && !is_published("first"));
+
+    // The unknown node ends the command after it has recorded the name, and before it needs the kernel.
+    let connect = format!("volume connect second --node absent {local}");
+    assert_eq!(node.cli(&connect.split(' ').collect::<Vec<_>>()).0, 3);
+    assert!(!state_dir.join("first.uuid").exists());
+
+    // A name that no other volume has taken still leads to the one that was connected under it.
+    run(&node, "volume rename second third");
+    run(&node, &format!("volume disconnect second {local}"));
+    assert!(!is_published("third") && !state_dir.join("second.uuid").exists());
+}
+
+#[test]
 fn the_previous_user_is_fenced_off_for_good() {
     let (_dir, node, cluster) = start();
     let publish = |host, takeover| cluster.publish("db", &id(host), Exclusive, takeover);
