@@ -2,7 +2,7 @@
 //!
 //! This is not a register, so the checker searches for an order of the operations (Wing and Gong).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::Value;
 
@@ -99,8 +99,10 @@ pub fn check(history: &[Operation]) -> Result<(), usize> {
     };
     let unobserved = history.iter().enumerate().filter(|(_, operation)| is_unobserved(operation));
     let omitted = unobserved.fold(0_u128, |omitted, (index, _)| omitted | 1 << index);
-    let (mut seen, mut stack, mut furthest) = (BTreeSet::new(), vec![(omitted, Model::default())], 0);
-    while let Some((placed, model)) = stack.pop() {
+    let (mut seen, mut furthest) = (BTreeSet::new(), 0);
+    // Orders with fewer unanswered operations come first. After an outage, there are too many to try all subsets.
+    let mut queue = VecDeque::from([(omitted, Model::default())]);
+    while let Some((placed, model)) = queue.pop_front() {
         let open =
             || (0..history.len()).filter(|index| placed & 1 << index == 0).map(|it| (it, &history[it]));
         let answered = open().filter(|(_, it)| it.outcome.is_some());
@@ -108,21 +110,27 @@ pub fn check(history: &[Operation]) -> Result<(), usize> {
             return Ok(());
         };
         furthest = furthest.max(first);
-        // Answered operations are pushed last, so that the search tries them first.
-        for is_answered in [false, true] {
-            for (index, operation) in
-                open().filter(|(_, it)| it.began < limit && it.outcome.is_some() == is_answered)
-            {
-                let mut next = model;
-                let outcome = next.apply(operation.host, operation.call);
-                if !operation.outcome.map_or(next != model, |expected| expected == outcome) {
+        let mut tried = Vec::new();
+        for (index, operation) in open().filter(|(_, it)| it.began < limit) {
+            let mut next = model;
+            let outcome = next.apply(operation.host, operation.call);
+            if !operation.outcome.map_or(next != model, |expected| expected == outcome) {
+                continue;
+            }
+            if operation.outcome.is_none() {
+                // Of equal unanswered operations, the first can do whatever a later one can.
+                let class = (operation.host, operation.call, operation.ended);
+                if tried.contains(&class) {
                     continue;
                 }
-                let expired = open().filter(|(_, other)| other.ended < operation.began);
-                let placed = expired.fold(placed | 1 << index, |placed, (other, _)| placed | 1 << other);
-                if seen.insert((placed, next)) {
-                    stack.push((placed, next));
-                }
+                tried.push(class);
+            }
+            let expired = open().filter(|(_, other)| other.ended < operation.began);
+            let placed = expired.fold(placed | 1 << index, |placed, (other, _)| placed | 1 << other);
+            match (seen.insert((placed, next)), operation.outcome) {
+                (true, Some(_)) => queue.push_front((placed, next)),
+                (true, None) => queue.push_back((placed, next)),
+                (false, _) => {}
             }
         }
     }
@@ -159,6 +167,17 @@ mod tests {
         assert!(!then(&[(1, write, done)]));
         assert!(!then(&[(1, write, None), (2, Call::Read, Some(Outcome::Value(Value(7))))]));
         assert!(!then(&[(2, Call::ReadKeys, Some(Outcome::Keys(0)))]));
+    }
+
+    #[test]
+    fn a_long_outage_does_not_exhaust_the_search() {
+        let retried = |host| {
+            [Call::Register, Call::Reserve, Call::Preempt(3 - host), Call::Release].map(|it| (host, it, None))
+        };
+        let mut calls = vec![(3, Call::Register, None)];
+        calls.extend([1, 2].repeat(14).into_iter().flat_map(retried));
+        calls.push((1, Call::ReadKeys, Some(Outcome::Keys(1 << 3))));
+        assert!(is_legal(&calls, 1000));
     }
 
     #[test]
