@@ -1,7 +1,7 @@
 //! A single-reactor, single-threaded environment. It injects no faults itself; the script controls all events
 //! and their timing. Only woken tasks are polled, which exposes lost wake-ups.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::future::{Future, poll_fn, ready};
 use std::io::{IoSlice, IoSliceMut};
@@ -16,8 +16,6 @@ use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::net::NetError;
 use ashlar_env::rdma::Rdma;
 use ashlar_env::{Clock, Env, Instant, Listener, Mesh, Net, ReactorId, Rng, Spawn, Stream};
-
-use crate::queue_pair::ScriptRdma;
 
 /// The server's listening address, and the source address of all hosts.
 pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4420);
@@ -47,7 +45,7 @@ struct Inner {
     pipes: RefCell<Vec<Rc<Pipe>>>,
     accepted: Cell<usize>,
     listener: RefCell<Option<Waker>>,
-    device: ScriptRdma,
+    device: OnceCell<Box<dyn Rdma>>,
 }
 
 /// The environment. Clones share the same state.
@@ -68,7 +66,7 @@ impl ScriptEnv {
             pipes: RefCell::default(),
             accepted: Cell::new(0),
             listener: RefCell::default(),
-            device: ScriptRdma::default(),
+            device: OnceCell::new(),
         }))
     }
 
@@ -82,10 +80,12 @@ impl ScriptEnv {
         pipe
     }
 
-    /// Returns the RDMA device.
-    #[must_use]
-    pub fn device(&self) -> &ScriptRdma {
-        &self.0.device
+    /// Gives the machine an RDMA device.
+    ///
+    /// # Panics
+    /// It has one already.
+    pub fn add_device(&self, device: impl Rdma + 'static) {
+        assert!(self.0.device.set(Box::new(device)).is_ok());
     }
 
     /// Polls tasks until none is woken.
@@ -231,7 +231,7 @@ impl Env for ScriptEnv {
     }
 
     fn rdma(&self) -> Option<&dyn Rdma> {
-        Some(&self.0.device)
+        self.0.device.get().map(Box::as_ref)
     }
 }
 

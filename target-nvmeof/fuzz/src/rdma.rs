@@ -21,7 +21,7 @@ use crate::bytes;
 use crate::connection::{DISK_BYTES, SETTLE_TIMEOUT, TestServer, identity, new_server};
 use crate::disk::ScriptDisk;
 use crate::env::{ADDRESS, ScriptEnv};
-use crate::queue_pair::Peer;
+use crate::queue_pair::{Peer, ScriptRdma};
 use crate::script::Script;
 
 /// Script operations. In the first four, the first byte of the record selects a connection.
@@ -48,6 +48,7 @@ const CONNECTIONS_MAX: usize = 12;
 
 struct Fixture {
     env: ScriptEnv,
+    device: ScriptRdma,
     disk: ScriptDisk,
     server: TestServer,
     hosts: Vec<Rc<RefCell<Peer>>>,
@@ -75,12 +76,14 @@ pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let how = script.byte();
     let (env, disk) = (ScriptEnv::new(), ScriptDisk::new(DISK_BYTES, how & 4 != 0));
+    let device = ScriptRdma::default();
+    env.add_device(device.clone());
     let server = new_server(&env, &disk);
     let listener = server.clone();
     env.spawn(async move { listener.listen_rdma(ADDRESS, |error| assert!(error.is_none())).await });
     env.settle();
     let tasks = env.task_count();
-    let mut fixture = Fixture { env, disk, server, hosts: Vec::new(), held: Vec::new() };
+    let mut fixture = Fixture { env, device, disk, server, hosts: Vec::new(), held: Vec::new() };
     fixture.begin(how & 3, 1);
     while !script.is_at_end() {
         let (operation, record) = script.record();
@@ -144,7 +147,7 @@ impl Fixture {
 
     fn open(&mut self, private_data: &[u8], read_depth: u8) {
         if self.hosts.len() < CONNECTIONS_MAX {
-            self.hosts.push(self.env.device().connect(ADDRESS, private_data, read_depth));
+            self.hosts.push(self.device.connect(ADDRESS, private_data, read_depth));
             self.advance(Duration::ZERO);
         }
     }

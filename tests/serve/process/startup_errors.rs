@@ -75,10 +75,10 @@ fn an_address_that_no_interface_has_is_reported_and_the_others_are_served() {
 #[test]
 fn a_missing_rdma_device_or_library_is_reported_and_tcp_is_served() {
     let dir = NodeDir::new();
-    let text = std::fs::read_to_string(dir.config()).unwrap();
+    let text = fs::read_to_string(dir.config()).unwrap();
     // No RDMA device has a loopback address.
     let text = text.replace("discovery = []", "discovery = []\nrdma_listen = [\"127.0.0.1:4420\"]");
-    std::fs::write(dir.config(), text).unwrap();
+    fs::write(dir.config(), text).unwrap();
     let node = dir.start();
     let warnings = node.client.status().unwrap().warnings.join("\n");
     assert_contains(&warnings, &["NVMe/RDMA is not listening on 127.0.0.1:4420"]);
