@@ -410,12 +410,30 @@ impl Handles {
     }
 }
 
+/// The source of a completion queue's signals.
+struct CompletionChannel {
+    pointer: *mut abi::CompletionChannel,
+    destroy: unsafe extern "C" fn(*mut abi::CompletionChannel) -> c_int,
+}
+
+impl Drop for CompletionChannel {
+    fn drop(&mut self) {
+        // After the removal of the device, rdma-core fails to destroy the queue, and then refuses the channel.
+        // SAFETY: the channel is ours. A refused channel is still allocated, and nothing uses its descriptor again.
+        unsafe {
+            if (self.destroy)(self.pointer) == libc::EBUSY {
+                libc::close((*self.pointer).fd);
+            }
+        }
+    }
+}
+
 /// The memory and the completion queue of a queue pair.
 struct Resources {
     _region: Owned<abi::Mr>,
     _memory: Memory,
     _cq: Owned<abi::Cq>,
-    _channel: Owned<abi::CompletionChannel>,
+    _channel: CompletionChannel,
 }
 
 /// A connection, from its request onward. Dropping it disconnects.
@@ -451,8 +469,8 @@ impl Connection {
         // SAFETY: the ID keeps the context valid. The objects are dropped in reverse order, after the queue pair and
         // before the domain. No one accesses the receive buffers until they complete.
         unsafe {
-            let channel =
-                Owned::new((library.ibv_create_comp_channel)(context), library.ibv_destroy_comp_channel)?;
+            let pointer = created((library.ibv_create_comp_channel)(context))?;
+            let channel = CompletionChannel { pointer, destroy: library.ibv_destroy_comp_channel };
             let vector = c_int::from(sequence) % (*context).interrupt_vectors.max(1);
             let cq = (library.ibv_create_cq)(context, entries, ptr::null_mut(), channel.pointer, vector);
             let owned_cq = Owned::new(cq, library.ibv_destroy_cq)?;
@@ -534,7 +552,26 @@ impl Drop for Connection {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+    use std::os::fd::IntoRawFd;
+    use std::os::unix::net::UnixStream;
+    use std::time::Duration;
+
     use super::*;
+
+    #[test]
+    fn the_descriptor_of_a_removed_device_is_closed() {
+        extern "C" fn refuse(_: *mut abi::CompletionChannel) -> c_int {
+            libc::EBUSY
+        }
+        let (descriptor, mut peer) = UnixStream::pair().unwrap();
+        // SAFETY: the structure consists of integers.
+        let mut raw: abi::CompletionChannel = unsafe { mem::zeroed() };
+        raw.fd = descriptor.into_raw_fd();
+        drop(CompletionChannel { pointer: &raw mut raw, destroy: refuse });
+        peer.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        assert_eq!(peer.read(&mut [0]).unwrap(), 0);
+    }
 
     #[test]
     fn addresses_of_both_families_are_decoded() {
