@@ -231,7 +231,7 @@ where
         local: SocketAddr,
         serve: &impl Fn(NewConnection<E::Stream, R>),
     ) {
-        let Some((to, permit)) = self.admit(peer, local) else { return };
+        let Some((to, permit)) = self.admit(peer, local, false) else { return };
         if to == self.local_id() {
             self.adopt(accepted, permit, serve);
         } else {
@@ -241,12 +241,17 @@ where
 
     /// Returns the reactor that is to serve a new connection, and the connection's share of the limits. Reports the
     /// connection as rejected if a limit has been reached.
-    pub fn admit(&self, peer: SocketAddr, local: SocketAddr) -> Option<(ReactorId, ConnectionPermit)> {
+    pub fn admit(
+        &self,
+        peer: SocketAddr,
+        local: SocketAddr,
+        is_rdma: bool,
+    ) -> Option<(ReactorId, ConnectionPermit)> {
         let Some(permit) = self.limiter.borrow_mut().admit(peer.ip().to_canonical()) else {
             self.stats.add(&IoCounts { refused: 1, ..IoCounts::default() });
             let reason = "too many connections in total, or too many unauthenticated ones from this address";
             let (host, target) = (String::new(), String::new());
-            self.report_rejection(&Rejection { host, target, peer, local, reason });
+            self.report_rejection(&Rejection { host, target, peer, local, is_rdma, reason });
             return None;
         };
         let to = ReactorId(self.next_reactor.get() % self.outbox.reactors());

@@ -15,6 +15,8 @@ pub struct Rejection {
     pub peer: SocketAddr,
     /// The local address that the host connected to.
     pub local: SocketAddr,
+    /// True if the host connected over RDMA.
+    pub is_rdma: bool,
     /// The reason for the rejection. Never contains a secret.
     pub reason: &'static str,
 }

@@ -268,6 +268,7 @@ where
                         target,
                         peer,
                         local,
+                        is_rdma: false,
                         reason,
                     });
                 }

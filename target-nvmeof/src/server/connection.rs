@@ -29,7 +29,7 @@ use super::{Accepted, Server};
 use crate::controller_manager::{self, ConnectedQueue, ConnectionId, Endpoints, QueueKind};
 use crate::io::completion;
 use crate::transport::{Admission, Closed, Event, QueueTransport, Slot, Transfer};
-use crate::view::TlsPeer;
+use crate::view::{Fabric, TlsPeer};
 use crate::wire::sqe::admin;
 use crate::wire::{Cqe, Sqe, Status};
 
@@ -427,6 +427,7 @@ where
                     target,
                     peer,
                     local,
+                    is_rdma: T::FABRIC == Fabric::Rdma,
                     reason: tls_error.unwrap_or(error.reason()),
                 });
                 self.transport.complete(slot, Cqe::new(0, error.status, error.dw0, 0), None, now);
@@ -452,7 +453,8 @@ where
         let (host, target) = (queue.host_nqn.clone(), queue.subsystem.clone());
         let dispatcher = &self.server.inner.dispatcher;
         dispatcher.stats().add(&IoCounts { refused_logins: 1, ..IoCounts::default() });
-        dispatcher.report_rejection(&Rejection { host, target, peer: self.peer, local: self.local, reason });
+        let (peer, local, is_rdma) = (self.peer, self.local, T::FABRIC == Fabric::Rdma);
+        dispatcher.report_rejection(&Rejection { host, target, peer, local, is_rdma, reason });
         self.authentication_failed = true;
     }
 

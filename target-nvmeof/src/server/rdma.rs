@@ -87,7 +87,7 @@ where
     fn admit_rdma(&self, request: ConnectRequest) {
         let (dispatcher, peer, local) = (&self.inner.dispatcher, request.peer, request.local);
         let error = match negotiate(&request.private_data, request.read_depth, &self.inner.limits) {
-            Ok(setup) => match dispatcher.admit(peer, local) {
+            Ok(setup) => match dispatcher.admit(peer, local, true) {
                 Some((to, permit)) if to == dispatcher.local_id() => {
                     return self.adopt_rdma(request, setup, permit);
                 }
@@ -108,7 +108,14 @@ where
 
     fn report_cm_error(&self, peer: SocketAddr, local: SocketAddr, error: CmError) {
         let (host, target, reason) = (String::new(), String::new(), error.reason());
-        self.inner.dispatcher.report_rejection(&Rejection { host, target, peer, local, reason });
+        self.inner.dispatcher.report_rejection(&Rejection {
+            host,
+            target,
+            peer,
+            local,
+            is_rdma: true,
+            reason,
+        });
     }
 
     /// Serves an admitted connection request on this reactor.

@@ -170,6 +170,7 @@ impl Handshakes {
             target: String::new(),
             peer: channel.peer_addr(),
             local: channel.local_addr(),
+            is_rdma: false,
             reason: "the TLS handshake was not completed",
         });
         let handshake = self.handshake(env, channel, (staged, len), deadline, &mut rejection);

@@ -12,6 +12,7 @@ use std::time::Duration;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::rdma::Rdma;
+use ashlar_env::rejection::Rejection;
 use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation};
@@ -449,6 +450,16 @@ impl Fixture {
 
     pub fn controllers(&self) -> Vec<ControllerReport> {
         self.servers[0].controllers()
+    }
+
+    /// Counts the rejections over RDMA that the listening reactor reports from now on.
+    pub fn count_rdma_rejections(&self) -> Rc<Cell<u32>> {
+        let count = Rc::new(Cell::new(0_u32));
+        let counter = Rc::clone(&count);
+        self.servers[0].on_rejection(Rc::new(move |rejection: &Rejection| {
+            counter.set(counter.get() + u32::from(rejection.is_rdma));
+        }));
+        count
     }
 
     pub fn authentication_failures(&self) -> u64 {

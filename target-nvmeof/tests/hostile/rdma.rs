@@ -129,6 +129,7 @@ impl Queue {
 
 pub async fn requests(fixture: Fixture) -> Outcome {
     let fixture = &fixture.with_rdma().await;
+    let reported = fixture.count_rdma_rejections();
     let good = private_data([0, 0, 32, 31]);
     let expect_rejection = async |request: &[u8], read_depth: u8, status: u8| -> Outcome {
         match RdmaHost::connect(&fixture.attackers, fixture.address, request, read_depth).await {
@@ -158,7 +159,9 @@ pub async fn requests(fixture: Fixture) -> Outcome {
         }
         Ok(())
     };
-    fixture.case("connections without a Connect", silent).await
+    fixture.case("connections without a Connect", silent).await?;
+    assert_eq!(reported.get(), 8, "each rejection is reported as one over RDMA");
+    Ok(())
 }
 
 pub async fn capsules(fixture: Fixture) -> Outcome {

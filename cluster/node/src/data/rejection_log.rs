@@ -35,7 +35,8 @@ impl RejectionLog {
             let mut window = window.lock().unwrap_or_else(PoisonError::into_inner);
             let Some(suppressed) = window.admit(rejection, clock.now()) else { return };
             drop(window);
-            let Rejection { host, target, peer, local, reason } = rejection;
+            let Rejection { host, target, peer, local, is_rdma, reason } = rejection;
+            let protocol = if *is_rdma { "NVMe/RDMA".to_owned() } else { protocol.to_string() };
             // Debug formatting quotes the names and escapes control characters.
             let (host, target) = (truncate(host), truncate(target));
             let suppressed = Some(suppressed).filter(|count| *count > 0);
@@ -94,7 +95,7 @@ mod tests {
 
     fn rejection(source: u8, host: &str) -> Rejection {
         let (peer, local) = (([10, 0, 0, source], 1000).into(), ([10, 0, 0, 1], 3260).into());
-        Rejection { host: host.into(), target: "vm".into(), peer, local, reason: "no reason" }
+        Rejection { host: host.into(), target: "vm".into(), peer, local, is_rdma: false, reason: "no reason" }
     }
 
     #[test]
