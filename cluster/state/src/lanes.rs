@@ -226,11 +226,15 @@ impl Lanes {
                 }
                 return Ok(vec![Event::LaneUpdated { group, lane }]);
             }
-            &LaneUpdate::Cut { epoch, replicas: unseen, segment, length, sequence } => {
+            &LaneUpdate::Cut { epoch, replicas: unseen, compared, segment, length, sequence } => {
                 let indexes = (0..replicas).filter(|index| unseen >> index & 1 == 1);
                 let holds = |index: u8| move |node: &NodeId| of.replica_indexes(*node) == 1 << index;
+                let is_compared = |node: NodeId, index: u8| {
+                    compared >> index & 1 == 1 && of.writable_nodes(index.into()).any(|it| it == node)
+                };
                 let holders = indexes
-                    .flat_map(|index| of.replica_holders().filter(holds(index)).map(move |it| (it, index)));
+                    .flat_map(|index| of.replica_holders().filter(holds(index)).map(move |it| (it, index)))
+                    .filter(|&(node, index)| !is_compared(node, index));
                 self.change_cuts(group, |cuts| {
                     for (node, index) in holders {
                         // A node takes no writes until it has checked its cut, so a later one would tell nothing new.

@@ -295,12 +295,33 @@ fn salvage_is_bound_to_its_replicas_and_drops_the_snapshots_that_they_lack() {
 }
 
 #[test]
+fn cut_spares_only_the_writable_nodes_that_the_writer_has_compared() {
+    const N4: NodeId = NodeId(4);
+    let mut before = storage_cluster_of(4);
+    perform(&mut before, N1, create("db"));
+    let replace = Action::ReplaceHolder { group: name("db"), from: N2, to: N4, cause: MoveCause::Drain };
+    perform(&mut before, N1, replace);
+    let lane = db(&before).id;
+    for (compared, held) in [(0, vec![N2, N3, N4]), (0b010, vec![N2, N3]), (0b110, vec![N2])] {
+        let mut state = before.clone();
+        let update =
+            LaneUpdate::Cut { epoch: 5, replicas: 0b110, compared, segment: 3, length: 512, sequence: 9 };
+        perform(&mut state, N1, Action::UpdateLane { group: lane, lane: 0, update });
+        for node in [N1, N2, N3, N4] {
+            state.set_local_node(node);
+            assert_eq!(state.is_held(lane), held.contains(&node), "{node:?} with {compared:#b}");
+        }
+    }
+}
+
+#[test]
 fn cut_follows_a_moved_disk() {
     const N4: NodeId = NodeId(4);
     let mut before = storage_cluster_of(4);
     perform(&mut before, N1, create("db"));
     let lane = db(&before).id;
-    let update = LaneUpdate::Cut { epoch: 5, replicas: 0b010, segment: 3, length: 512, sequence: 9 };
+    let update =
+        LaneUpdate::Cut { epoch: 5, replicas: 0b010, compared: 0, segment: 3, length: 512, sequence: 9 };
     perform(&mut before, N1, Action::UpdateLane { group: lane, lane: 0, update });
     for (to, keeps_disk) in [(N4, true), (N3, false)] {
         let mut state = before.clone();

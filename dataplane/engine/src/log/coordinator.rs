@@ -158,12 +158,13 @@ pub trait Coordinator: 'static {
     }
 
     /// Commits that the `unseen` stores must be compared with `cut` before their chunks change; see
-    /// [`has_diverged`](super::recover::has_diverged). Completes when the commit is durable.
+    /// [`has_diverged`](super::recover::has_diverged). Of the `compared` ones among them, that concerns only the draining
+    /// holders. Completes when the commit is durable.
     ///
     /// # Errors
     /// [`CommitError`]; the cut may have been committed nevertheless.
-    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet) -> Commit<()> {
-        let _ = (lane, cut, unseen);
+    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, compared: ReplicaSet) -> Commit<()> {
+        let _ = (lane, cut, unseen, compared);
         Box::pin(ready(Ok(())))
     }
 

@@ -60,6 +60,8 @@ pub struct Fencing {
     epoch: Epoch,
     /// The stores that have been fenced and then listed.
     fenced: Cell<ReplicaSet>,
+    /// See [`Segments::with_all_devices`].
+    with_all_devices: Cell<ReplicaSet>,
     /// See [`Segments::horizon`].
     horizon: Cell<u32>,
     inventory: Cell<Inventory>,
@@ -84,6 +86,7 @@ impl Fencing {
         Self {
             epoch,
             fenced: Cell::default(),
+            with_all_devices: Cell::default(),
             horizon: Cell::new(0),
             inventory: Cell::default(),
             is_serving: Cell::new(false),
@@ -104,6 +107,11 @@ impl<C: Chunks> Segments<C> {
     /// Returns the stores whose chunks may be relied on.
     pub(crate) fn visible(&self) -> ReplicaSet {
         self.inner.fencing.fenced.get()
+    }
+
+    /// Returns the visible stores that lacked no device when [`Self::fence`] listed them. Ignores draining holders.
+    pub(crate) fn with_all_devices(&self) -> ReplicaSet {
+        self.inner.fencing.with_all_devices.get().and(self.visible())
     }
 
     /// Returns the lowest segment number from which on the visible stores have been listed. Below it, a chunk that a
@@ -242,6 +250,12 @@ impl<C: Chunks> Segments<C> {
                     fencing.fenced.set(fencing.fenced.get().with(store));
                     self.inner.suspended.set(self.inner.suspended.get().without(store));
                     listings.inventory = listings.inventory.max(listed);
+                    let others = fencing.with_all_devices.get().without(store);
+                    fencing.with_all_devices.set(if listed == Inventory::Partial {
+                        others
+                    } else {
+                        others.with(store)
+                    });
                 }
                 Err(fenced @ StoreError::Fenced { .. }) => return Err(fenced),
                 Err(error) => {

@@ -195,14 +195,15 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         self.commit(lane, LaneUpdate::Derived { epoch: epoch.0, record })
     }
 
-    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet) -> Commit {
+    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, compared: ReplicaSet) -> Commit {
         // The replicas on one node are rolled back together.
         if self.control.state().group_of_lane(GroupId(lane.key.0)).is_some_and(|(_, it)| !it.can_fail_over())
         {
             return Box::pin(std::future::ready(Ok(())));
         }
         let Cut { epoch: Epoch(epoch), segment: SegmentId(segment), length, sequence } = cut;
-        self.commit(lane, LaneUpdate::Cut { epoch, replicas: unseen.0, segment, length, sequence })
+        let (replicas, compared) = (unseen.0, compared.0);
+        self.commit(lane, LaneUpdate::Cut { epoch, replicas, compared, segment, length, sequence })
     }
 
     fn sites(&self, lane: LaneId) -> Option<Sites> {

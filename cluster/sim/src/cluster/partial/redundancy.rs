@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_config::Bytes;
 use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, LinkFault, Report};
-use ashlar_state::NodeRole;
+use ashlar_state::{NodeRole, State};
 use futures_lite::future::{or, zip};
 
 use crate::cluster::directed::{Loss, Measured, Script, run, run_adjusted};
@@ -136,6 +136,41 @@ pub fn stand_in_for_a_lost_node(test: &str, seed: u64) -> Measured {
         script.audit().await;
         gap
     })
+}
+
+/// Loses the owner of a default group with 2 replicas, so that the recovery commits a cut. The lost node must get it.
+/// The stand-in must not, because it would refuse the writes of that very recovery.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn cut_with_a_stand_in(test: &str, seed: u64) -> Result<Report, Failure> {
+    let measured = run_adjusted(test, seed, 3, Planted::default(), two_replicas, async move |script| {
+        let (bed, [owner, _, third]) = (&script.bed, script.roles());
+        script.fill(&owner, 20).await;
+        let lost = owner.state().expect("the node is up").local_node();
+        script.tolerate_errors();
+        let _disruption = bed.disrupt();
+        owner.crash(Crash::Power);
+        let watch = async {
+            let held = third.call(async |control| {
+                control.wait_for_state(|state| state.unchecked_cuts().next().map(drop)).await;
+            });
+            held.await.expect("the stand-in is up");
+            bed.fail::<()>("stand-in", "the stand-in refuses changes because of a cut").await;
+        };
+        let fail_over = async {
+            script.audit().await;
+            bed.in_time("writing after the loss", script.tenant.probe()).await;
+        };
+        or(watch, fail_over).await;
+        script.ensure("stand-in", script.is_primary(&third), "writes continue without a stand-in").await;
+        let mut state = State::clone(&bed.state().expect("a node is up"));
+        state.set_local_node(lost);
+        let has_cut = state.unchecked_cuts().next().is_some();
+        script.ensure("stand-in", has_cut, "the lost node has no cut").await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
 }
 
 /// Hangs the disk of a replica node, or the data reactors of the one that is not the owner. Its lease continues.

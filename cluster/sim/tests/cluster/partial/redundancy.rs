@@ -26,6 +26,11 @@ fn a_stand_in_replaces_a_lost_node() {
 }
 
 #[test]
+fn a_cut_holds_the_lost_node_but_not_its_stand_in() {
+    run_seeds(2, &[], |seed| scripts::cut_with_a_stand_in("cut_with_a_stand_in", seed));
+}
+
+#[test]
 fn a_stand_in_replaces_a_hung_node() {
     assert_within(Duration::from_secs(5), |seed| {
         scripts::stand_in_for_a_hung_node("replaces_a_hung_node", seed)

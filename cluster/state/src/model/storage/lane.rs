@@ -148,6 +148,10 @@ pub enum LaneUpdate {
         epoch: u64,
         /// Bit mask of the replicas that were not seen.
         replicas: u8,
+        /// Bit mask of those among them whose primary and extensions the writer has compared with the cut. Only their
+        /// draining holders get it.
+        #[serde(default)]
+        compared: u8,
         /// See [`LaneCut::segment`].
         segment: u32,
         /// See [`LaneCut::length`].

@@ -226,7 +226,8 @@ fn a_replica_is_replaced_if_its_node_cannot_check_a_cut() {
     let (mut world, mut observer) = (World::of(&[100; 4]), Observer::default());
     world.create(N1, "db", THREE, GIB);
     let lane = world.group("db").id;
-    let update = LaneUpdate::Cut { epoch: 5, replicas: 0b010, segment: 3, length: 512, sequence: 9 };
+    let update =
+        LaneUpdate::Cut { epoch: 5, replicas: 0b010, compared: 0, segment: 3, length: 512, sequence: 9 };
     world.run(Action::UpdateLane { group: lane, lane: 0, update });
     for (elapsed_ms, nodes) in
         [(0, [N1, N2, N3]), (GRACE_MS - 1, [N1, N2, N3]), (GRACE_MS, [N1, NodeId(4), N3])]

@@ -4,15 +4,16 @@
 //! acknowledged, so a recovery that sees no other one leaves a [`Cut`] for them.
 
 use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
 
 use super::scan::{Chain, Scan};
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
 use crate::chunks::Chunks;
-use crate::chunks::{ChunkStat, select_chunks};
+use crate::chunks::{ChunkStat, select_chunks_from};
 use crate::encryption::{LaneCipher, XtsKey};
 use crate::format::applied::Position;
-use crate::ids::{LaneId, SegmentKind};
+use crate::ids::{LaneId, ReplicaSet, SegmentKind};
 use crate::log::{Cut, Planted};
 use crate::segment::{Replica, Replicas};
 use crate::slices::SLICE_ITEMS;
@@ -27,9 +28,29 @@ impl<C: Chunks> Recovery<'_, C> {
             return Ok(());
         }
         let cut = Cut { epoch: self.epoch, segment: last.segment, length: last.end, sequence: end.sequence };
-        let committed = self.coordinator.commit_cut(self.segments.lane(), cut, unseen).await;
+        // A node refuses all changes while it has a cut, and this recovery is about to write to those that it has
+        // reached, such as a stand-in. It therefore does their comparison itself.
+        let (segments, mut compared) = (self.segments, ReplicaSet::EMPTY);
+        for at in unseen.and(segments.with_all_devices()).iter() {
+            let comparison =
+                compare(segments.store(at), segments.lane(), segments.cipher(), segments.align_bytes(), cut);
+            if with_deadline(segments.timer(), Box::pin(comparison)).await == Some(Comparison::Agrees) {
+                compared = compared.with(ReplicaSet::single(at));
+            }
+        }
+        let committed = self.coordinator.commit_cut(segments.lane(), cut, unseen, compared).await;
         committed.map_err(|error| RecoverError::Commit(error.to_string()))
     }
+}
+
+/// The result of comparing a store with a [`Cut`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    /// No readable record proves a divergence.
+    Agrees,
+    /// None has been found, but a chunk was unreachable.
+    Interrupted,
+    Diverges,
 }
 
 /// Returns true if a record on `store` proves that the first record beyond `cut` was acknowledged. A record proves
@@ -45,11 +66,28 @@ pub async fn has_diverged<E: Env, C: Chunks>(
     cut: Cut,
 ) -> bool {
     let Ok(cipher) = LaneCipher::of(env, lane, key) else { return false };
+    compare(store, lane, &cipher, align_bytes, cut).await == Comparison::Diverges
+}
+
+/// Searches `store` for the proof of [`has_diverged`]. Skips draining holders, which always compare their own chunks.
+async fn compare<C: Chunks>(
+    store: &C,
+    lane: LaneId,
+    cipher: &LaneCipher,
+    align_bytes: u32,
+    cut: Cut,
+) -> Comparison {
     let is_candidate = |stat: &ChunkStat| {
-        stat.id.kind == SegmentKind::Log && stat.id.segment >= cut.segment && stat.epoch < cut.epoch
+        stat.id.kind == SegmentKind::Log && stat.epoch < cut.epoch && !store.is_draining(stat.id)
     };
-    for stat @ ChunkStat { id, .. } in select_chunks(store, lane, SLICE_ITEMS, is_candidate).await {
-        let Some(chunk) = store.open(id) else { continue };
+    let mut result = Comparison::Agrees;
+    for stat @ ChunkStat { id, .. } in
+        select_chunks_from(store, lane, cut.segment.0, SLICE_ITEMS, is_candidate).await
+    {
+        let Some(chunk) = store.open(id) else {
+            result = Comparison::Interrupted;
+            continue;
+        };
         let limit = stat.sealed.map_or(store.info().chunk_bytes, |seal| seal.length);
         let mut chain = Chain {
             lane,
@@ -63,12 +101,15 @@ pub async fn has_diverged<E: Env, C: Chunks>(
             align_shift: align_bytes.trailing_zeros() as u8,
             planted: Planted::default(),
         };
-        let mut scan = Scan::new(Replicas::from_iter([Replica { replica_index: 0, chunk }]), &cipher, true);
+        let mut scan = Scan::new(Replicas::from_iter([Replica { replica_index: 0, chunk }]), cipher, true);
         let mut is_proven = false;
         scan.run(&mut chain, |record, _| is_proven |= record.acknowledged_below() > cut.sequence).await;
         if is_proven {
-            return true;
+            return Comparison::Diverges;
+        }
+        if scan.is_interrupted() {
+            result = Comparison::Interrupted;
         }
     }
-    false
+    result
 }
