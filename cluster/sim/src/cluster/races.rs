@@ -205,6 +205,9 @@ pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Resu
         bed.in_time("creating the group", tenant.set_up()).await;
         bed.in_time("writing", tenant.probe()).await;
         let _disruption = bed.disrupt();
+        let id = bed.group(tenant.name()).expect("the group exists").id;
+        let lane_epoch = || owner.state().map(|state| state.lane_writer(id, 0).epoch);
+        let epoch_before = lane_epoch();
         lagging.hang_control_store();
         // The node receives its replica, and does not store the change.
         let raise = set_replicas(tenant.name(), 2, 1);
@@ -214,6 +217,20 @@ pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Resu
             owner.call(async |control| control.submit(raise).await.is_ok()),
         )
         .await;
+        // The lane fills the replica by itself, or a later poll of its node starts a rebuild.
+        let filled = async {
+            bed.wait_until(|| lane_epoch() > epoch_before).await;
+            loop {
+                let live = owner.call(async |control| control.live(&control.state(), Scope::All).await);
+                let storage = live.await.expect("the owner is up").storage;
+                if storage.groups.contains_key(&id) && !storage.degraded.contains_key(&id) {
+                    break;
+                }
+                bed.sleep(Duration::from_millis(50)).await;
+            }
+        };
+        bed.in_time("filling the replica", filled).await;
+        // The checkpoint that records the copies follows at once, but no report shows it.
         bed.sleep(Duration::from_millis(400)).await;
         owner.crash(Crash::Power);
         lagging.crash(Crash::Process);
