@@ -93,7 +93,9 @@ impl LevelHandle {
 pub(crate) fn filter(level: &str) -> EnvFilter {
     let filter = EnvFilter::try_from_env("ASHLAR_LOG").unwrap_or_else(|_| EnvFilter::new(level));
     // The HTTP client dumps its traffic there, which has tokens, keys and the data of replicated volumes.
-    let fixed = ["ureq_proto::util=off".to_owned(), format!("{AUDIT_TARGET}=info")];
+    // A guest could flood the log through `virtio_queue`. The target reports those faults itself, at a limited rate.
+    let fixed =
+        ["ureq_proto::util=off".to_owned(), "virtio_queue=off".to_owned(), format!("{AUDIT_TARGET}=info")];
     fixed.iter().fold(filter, |filter, it| filter.add_directive(it.parse().expect("the directive is valid")))
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{Ordering, fence};
 use ashlar_env::ipc::SharedMemory;
 
 use crate::block::{self, HEADER_BYTES, kind};
-use crate::ring::{DESCRIPTOR_BYTES, INDIRECT, NEXT, WRITABLE, has_passed};
+use crate::ring::DESCRIPTOR_BYTES;
 use crate::wire::{EventKind, Reader, Region, Request, RingAddresses, Writer, feature, protocol};
 
 /// The address of the memory in the guest.
@@ -34,6 +34,13 @@ pub const PROTOCOL_FEATURES: u64 = protocol::MULTIQUEUE
     | protocol::CONFIG
     | protocol::INFLIGHT;
 
+/// The flag of a descriptor that has a successor.
+const NEXT: u16 = 1;
+/// The flag of a descriptor of a buffer that the device writes.
+const WRITABLE: u16 = 2;
+/// The flag of a descriptor that refers to a table of descriptors.
+const INDIRECT: u16 = 4;
+
 const PAGE_BYTES: u64 = 4096;
 /// The size of a slot's table of descriptors, header and status.
 const CONTROL_BYTES: u64 = 256;
@@ -44,6 +51,22 @@ const STATUS_OFFSET: u64 = HEADER_OFFSET + HEADER_BYTES as u64;
 /// The status of a request that the device has not completed.
 const NO_STATUS: u8 = 0xff;
 const WITHIN: &str = "the layout lies within the memory";
+
+impl RingAddresses {
+    fn available_index(self) -> u64 {
+        self.available + 2
+    }
+
+    /// Returns the address of an entry of the available ring. The guest's event index follows the last.
+    fn available_entry(self, entry: u16) -> u64 {
+        self.available + 4 + 2 * u64::from(entry)
+    }
+}
+
+/// Returns true if a ring index has passed `event` on its way from `old` to `new`.
+fn has_passed(event: u16, old: u16, new: u16) -> bool {
+    event.wrapping_sub(old) < new.wrapping_sub(old)
+}
 
 /// The arrangement of a guest's memory. Its methods return offsets into that memory.
 #[derive(Clone, Copy, Debug)]
@@ -283,5 +306,17 @@ impl DriverQueue {
         let mut status = [0];
         memory.read(self.layout.control(self.queue, slot) + STATUS_OFFSET, &mut status).expect(WITHIN);
         Some((slot, status[0]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_event_is_passed_once_also_when_the_index_wraps() {
+        let passed = |old, new| [u16::MAX - 1, u16::MAX, 0, 1].map(|event| has_passed(event, old, new));
+        assert_eq!(passed(u16::MAX, 1), [false, true, true, false]);
+        assert_eq!(passed(0, 0), [false; 4]);
     }
 }

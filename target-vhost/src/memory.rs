@@ -1,6 +1,13 @@
 //! The guest's memory by guest address, and the dirty log of a live migration.
 
+use std::iter::FusedIterator;
+
 use ashlar_env::ipc::{MemoryFault, SharedMemory};
+use vm_memory::bitmap::BS;
+use vm_memory::guest_memory::GuestMemorySliceIterator;
+use vm_memory::{
+    GuestAddress, GuestMemoryError, GuestMemoryMmap, GuestMemoryResult, Permissions, VolatileSlice,
+};
 
 use crate::wire::Region;
 
@@ -10,6 +17,8 @@ pub(crate) const REGIONS_MAX: usize = 64;
 pub(crate) const MEMORY_BYTES_MAX: u64 = 4 << 40;
 /// The size of a page in the dirty log, whatever that of the machine.
 pub(crate) const LOG_PAGE_BYTES: u64 = 4096;
+/// The address of [`QueueMemory::private`]. No machine has memory there.
+pub(crate) const PRIVATE_ADDRESS: u64 = u64::MAX - 15;
 
 /// Why a queue cannot continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +68,7 @@ impl<M: SharedMemory> GuestMemory<M> {
     fn find(&self, address: u64, bytes: usize) -> Result<(&M, u64, usize), MemoryFault> {
         for (region, mapping) in &self.regions {
             let offset = address.wrapping_sub(region.guest_address);
-            if offset < region.bytes {
+            if offset < region.bytes && !mapping.has_failed() {
                 return Ok((mapping, offset, (region.bytes - offset).min(bytes as u64) as usize));
             }
         }
@@ -95,17 +104,22 @@ impl<M: SharedMemory> GuestMemory<M> {
         mapping.load(offset)
     }
 
+    /// Fails if the region at `address` is gone, so that earlier accesses through [`QueueMemory`] may have missed it.
     #[inline]
-    pub fn store(&self, address: u64, value: u16) -> Result<(), MemoryFault> {
-        let (mapping, offset, _) = self.find(address, 2)?;
-        mapping.store(offset, value)?;
-        self.mark(address, 2)
+    pub fn check(&self, address: u64) -> Result<(), MemoryFault> {
+        self.find(address, 1).map(drop)
+    }
+
+    /// Returns the memory for `virtio-queue`.
+    #[inline]
+    pub fn for_queue(&self) -> QueueMemory<'_, M> {
+        QueueMemory { shared: self, private: None }
     }
 
     /// Marks the pages of a write as dirty. It must follow the write, because the front end may copy a page as soon as
     /// it sees the mark.
     #[inline]
-    fn mark(&self, address: u64, bytes: usize) -> Result<(), MemoryFault> {
+    pub fn mark(&self, address: u64, bytes: usize) -> Result<(), MemoryFault> {
         if !self.is_logging {
             return Ok(());
         }
@@ -114,6 +128,76 @@ impl<M: SharedMemory> GuestMemory<M> {
         pages.try_for_each(|page| log.set_bits(page / 8, 1 << (page % 8)))
     }
 }
+
+/// The guest's memory as `virtio-queue` sees it. The caller marks what that writes.
+pub(crate) struct QueueMemory<'a, M> {
+    pub shared: &'a GuestMemory<M>,
+    /// A few bytes of the node's own memory, which appear at [`PRIVATE_ADDRESS`].
+    pub private: Option<VolatileSlice<'a>>,
+}
+
+impl<'a, M: SharedMemory> QueueMemory<'a, M> {
+    /// Returns as many of the `bytes` bytes at `address` as are contiguous, and at least one.
+    #[inline]
+    fn part(&self, address: u64, bytes: usize) -> Option<VolatileSlice<'a>> {
+        if let Some(private) = &self.private
+            && let Some(offset) = address.checked_sub(PRIVATE_ADDRESS)
+        {
+            return private.subslice(offset as usize, bytes).ok();
+        }
+        let (mapping, offset, bytes) = self.shared.find(address, bytes).ok()?;
+        mapping.slice().subslice(offset as usize, bytes).ok()
+    }
+}
+
+impl<M: SharedMemory> vm_memory::GuestMemory for QueueMemory<'_, M> {
+    /// Never instantiated.
+    type PhysicalMemory = GuestMemoryMmap<()>;
+    type Bitmap = ();
+
+    fn check_range(&self, address: GuestAddress, bytes: usize, _: Permissions) -> bool {
+        Parts { memory: self, address: address.0, bytes }.all(|part| part.is_ok())
+    }
+
+    #[inline]
+    fn get_slices<'a>(
+        &'a self,
+        address: GuestAddress,
+        bytes: usize,
+        _: Permissions,
+    ) -> GuestMemoryResult<impl GuestMemorySliceIterator<'a, BS<'a, Self::Bitmap>>> {
+        Ok(Parts::<'a, M> { memory: self, address: address.0, bytes })
+    }
+}
+
+/// The contiguous parts of a range. An error is the last item.
+struct Parts<'a, M> {
+    memory: &'a QueueMemory<'a, M>,
+    address: u64,
+    bytes: usize,
+}
+
+impl<'a, M: SharedMemory> Iterator for Parts<'a, M> {
+    type Item = GuestMemoryResult<VolatileSlice<'a>>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.bytes == 0 {
+            return None;
+        }
+        let Some(part) = self.memory.part(self.address, self.bytes) else {
+            self.bytes = 0;
+            return Some(Err(GuestMemoryError::InvalidGuestAddress(GuestAddress(self.address))));
+        };
+        self.address += part.len() as u64;
+        self.bytes -= part.len();
+        Some(Ok(part))
+    }
+}
+
+impl<M: SharedMemory> FusedIterator for Parts<'_, M> {}
+
+impl<'a, M: SharedMemory> GuestMemorySliceIterator<'a, ()> for Parts<'a, M> {}
 
 #[cfg(test)]
 mod tests {
@@ -135,6 +219,9 @@ mod tests {
         memory.write(0x8ffe, &[1, 2, 3, 4]).unwrap();
         memory.read(0x8ffe, &mut bytes).unwrap();
         assert_eq!((bytes, memory.regions[1].1.load(0)), ([1, 2, 3, 4], Ok(0x0403)));
+        let read =
+            |address| vm_memory::Bytes::read_obj::<u32>(&memory.for_queue(), GuestAddress(address)).ok();
+        assert_eq!([0x8ffe, 0xaffd, PRIVATE_ADDRESS].map(read), [Some(0x0403_0201), None, None]);
         for address in [0, 0x6fff, 0xaffd, u64::MAX] {
             assert_eq!(memory.read(address, &mut bytes), Err(MemoryFault), "{address:#x}");
         }
@@ -150,9 +237,9 @@ mod tests {
         memory.write(0x9000, &[1]).unwrap();
         memory.is_logging = true;
         memory.write(0x7fff, &[1; 4097]).unwrap();
-        memory.store(0xa000, 1).unwrap();
+        memory.write(0xa000, &[1]).unwrap();
         assert_eq!(log.load(0), Ok(0b101_1000_0000));
         memory.log = Some(SimMemory::new(1));
-        assert_eq!(memory.store(0xa000, 1), Err(MemoryFault));
+        assert_eq!(memory.write(0xa000, &[1]), Err(MemoryFault));
     }
 }

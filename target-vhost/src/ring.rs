@@ -1,38 +1,25 @@
 //! The device's side of a split virtqueue (VIRTIO 1.2, section 2.7).
 //!
-//! Each field that the guest controls is read once, into a private copy, and validated there.
+//! `virtio-queue` operates the rings. This module adds the dirty log, the record of requests in flight, and the checks
+//! of a chain, which it copies once.
 
 use std::ops::Range;
-use std::sync::atomic::{Ordering, fence};
 
 use ashlar_env::ipc::{MemoryFault, SharedMemory};
+use virtio_queue::{DescriptorChain, Queue, QueueOwnedT, QueueState, QueueT};
+use vm_memory::{ByteValued, Le64};
 
 use crate::inflight::Inflight;
-use crate::memory::{Fault, GuestMemory};
-use crate::wire::{Reader, RingAddresses};
+use crate::memory::{Fault, GuestMemory, PRIVATE_ADDRESS, QueueMemory};
+use crate::wire::RingAddresses;
 
 pub(crate) const DESCRIPTOR_BYTES: u64 = 16;
-/// The flag of a descriptor that has a successor.
-pub(crate) const NEXT: u16 = 1;
-/// The flag of a descriptor of a buffer that the device writes.
-pub(crate) const WRITABLE: u16 = 2;
-/// The flag of a descriptor that refers to a table of descriptors.
-pub(crate) const INDIRECT: u16 = 4;
 /// The flag of the available ring with which a guest declines interrupts.
 const NO_INTERRUPT: u16 = 1;
-/// Maximum number of descriptors of a request, which also ends a loop. Not all drivers obey `seg_max`.
+/// Maximum number of descriptors of a request. Not all drivers obey `seg_max`.
 const DESCRIPTORS_MAX: usize = 1024 + 3;
 
 impl RingAddresses {
-    pub(crate) fn available_index(self) -> u64 {
-        self.available + 2
-    }
-
-    /// Returns the address of an entry of the available ring. The guest's event index follows the last.
-    pub(crate) fn available_entry(self, entry: u16) -> u64 {
-        self.available + 4 + 2 * u64::from(entry)
-    }
-
     pub(crate) fn used_index(self) -> u64 {
         self.used + 2
     }
@@ -43,9 +30,15 @@ impl RingAddresses {
     }
 }
 
-/// Returns true if a ring index has passed `event` on its way from `old` to `new`.
-pub(crate) fn has_passed(event: u16, old: u16, new: u16) -> bool {
-    event.wrapping_sub(old) < new.wrapping_sub(old)
+impl From<virtio_queue::Error> for Fault {
+    fn from(error: virtio_queue::Error) -> Self {
+        match error {
+            virtio_queue::Error::InvalidAvailRingIndex => {
+                Self("the available index has advanced by more than the size of the queue")
+            }
+            _ => MemoryFault.into(),
+        }
+    }
 }
 
 /// The buffers of one request as one sequence of bytes: those that the device reads, and then those that it writes.
@@ -63,7 +56,27 @@ impl Chain {
         self.buffers.len()
     }
 
+    /// Replaces the buffers with those of `descriptors`, and returns their head.
+    fn fill<M: SharedMemory>(
+        &mut self,
+        descriptors: DescriptorChain<&QueueMemory<'_, M>>,
+    ) -> Result<u16, Fault> {
+        self.buffers.clear();
+        (self.readable_bytes, self.total_bytes) = (0, 0);
+        let head = descriptors.head_index();
+        for descriptor in descriptors.take(DESCRIPTORS_MAX) {
+            self.push(descriptor.addr().0, descriptor.len(), descriptor.is_write_only())?;
+            if !descriptor.has_next() {
+                let has_status = self.total_bytes > self.readable_bytes;
+                return if has_status { Ok(head) } else { Err(Fault("a request has no writable buffer")) };
+            }
+        }
+        // The iterator ends without an error at whatever it cannot follow.
+        Err(Fault("a chain of descriptors is too long, has a loop or an invalid table, or leaves its table"))
+    }
+
     fn push(&mut self, address: u64, bytes: u32, is_writable: bool) -> Result<(), Fault> {
+        address.checked_add(bytes.into()).ok_or(Fault("a buffer extends beyond the address space"))?;
         if !is_writable && self.readable_bytes != self.total_bytes {
             return Err(Fault("a readable buffer follows a writable one"));
         }
@@ -137,19 +150,14 @@ pub(crate) struct RingSetup {
 
 /// A queue that has started.
 pub(crate) struct Ring {
-    queue: usize,
-    size: u16,
+    index: usize,
+    queue: Queue,
     /// In the guest.
     addresses: RingAddresses,
-    has_event_index: bool,
-    next_available: u16,
-    /// The available index when it was last read.
-    seen_available: u16,
     /// The available index that the device has last named for the next kick.
     kick_at: Option<u16>,
-    next_used: u16,
-    /// The used index at the last decision about an interrupt.
-    signalled_used: u16,
+    /// True if a request has completed since the last decision about an interrupt.
+    has_completions: bool,
     /// The heads of the requests that an earlier connection has taken and not completed.
     unfinished: Vec<u16>,
 }
@@ -157,7 +165,7 @@ pub(crate) struct Ring {
 impl Ring {
     /// Starts a queue. Writes nothing to the guest's memory.
     pub fn open(memory: &GuestMemory<impl SharedMemory>, setup: RingSetup) -> Result<Self, Fault> {
-        let RingSetup { queue, size, addresses, base, has_event_index } = setup;
+        let RingSetup { queue: index, size, addresses, base, has_event_index } = setup;
         let translate = |address, entry_bytes: u64, other_bytes: u64| {
             let address = memory.guest_address(address, entry_bytes * u64::from(size) + other_bytes);
             address.ok_or(Fault("a ring is outside the shared memory"))
@@ -168,30 +176,34 @@ impl Ring {
             available: translate(addresses.available, 2, 6)?,
         };
         let next_used = memory.load(addresses.used_index())?;
-        let unfinished = Inflight { memory: memory.inflight.as_ref(), queue }.recover(size, next_used)?;
+        let unfinished =
+            Inflight { memory: memory.inflight.as_ref(), queue: index }.recover(size, next_used)?;
         // After a lost connection, the front end does not know how many requests were taken.
-        let next_available = unfinished.as_ref().map_or(base, |it| next_used.wrapping_add(it.len() as u16));
-        Ok(Self {
-            queue,
+        let next_avail = unfinished.as_ref().map_or(base, |it| next_used.wrapping_add(it.len() as u16));
+        let queue = Queue::try_from(QueueState {
+            max_size: size,
             size,
-            addresses,
-            has_event_index,
-            next_available,
-            seen_available: next_available,
-            kick_at: None,
+            next_avail,
             next_used,
-            signalled_used: next_used,
-            unfinished: unfinished.unwrap_or_default(),
-        })
+            event_idx_enabled: has_event_index,
+            ready: true,
+            desc_table: addresses.descriptors,
+            avail_ring: addresses.available,
+            used_ring: addresses.used,
+        })?;
+        // An earlier process may have died between a write to the used ring and its mark.
+        memory.mark(addresses.used, 8 * usize::from(size) + 6)?;
+        let unfinished = unfinished.unwrap_or_default();
+        Ok(Self { index, queue, addresses, kick_at: None, has_completions: false, unfinished })
     }
 
     fn inflight<'a, M>(&self, memory: &'a GuestMemory<M>) -> Inflight<'a, M> {
-        Inflight { memory: memory.inflight.as_ref(), queue: self.queue }
+        Inflight { memory: memory.inflight.as_ref(), queue: self.index }
     }
 
     /// Returns the index of the next available entry.
     pub fn base(&self) -> u16 {
-        self.next_available
+        self.queue.next_avail()
     }
 
     /// Returns true if [`Self::pop`] has yet to return a request that [`Self::base`] counts as taken.
@@ -208,69 +220,52 @@ impl Ring {
         takes_new: bool,
     ) -> Result<Option<u16>, Fault> {
         if let Some(head) = self.unfinished.pop() {
-            return self.walk(memory, head, chain).map(|()| Some(head));
+            return self.resume(memory, head, chain).map(Some);
         }
-        if !takes_new || (self.next_available == self.seen_available && !self.has_more(memory)?) {
+        if !takes_new {
             return Ok(None);
         }
-        let head = memory.load(self.addresses.available_entry(self.next_available & (self.size - 1)))?;
-        self.walk(memory, head, chain)?;
-        self.inflight(memory).start(head)?;
-        self.next_available = self.next_available.wrapping_add(1);
-        Ok(Some(head))
+        let (view, base) = (memory.for_queue(), self.base());
+        let mut next = self.queue.iter(&view)?.next();
+        if next.is_none() && self.queue.event_idx_enabled() && self.kick_at != Some(base) {
+            let has_more = self.queue.enable_notification(&view)?;
+            memory.mark(self.addresses.used_entry(self.queue.size()), 2)?;
+            self.kick_at = Some(base);
+            if has_more {
+                next = self.queue.iter(&view)?.next();
+            }
+        }
+        let take = || -> Result<Option<u16>, Fault> {
+            // A missing page reads as head 0, which would repeat an old request.
+            memory.check(self.addresses.available)?;
+            let Some(descriptors) = next else { return Ok(None) };
+            let head = chain.fill(descriptors)?;
+            self.inflight(memory).start(head)?;
+            Ok(Some(head))
+        };
+        let taken = take();
+        if taken.is_err() {
+            self.queue.set_next_avail(base);
+        }
+        taken
     }
 
-    /// Reads the available index. Asks for a kick if it has not advanced.
-    fn has_more(&mut self, memory: &GuestMemory<impl SharedMemory>) -> Result<bool, Fault> {
-        let mut index = memory.load(self.addresses.available_index())?;
-        if index == self.next_available && self.has_event_index && self.kick_at != Some(index) {
-            memory.store(self.addresses.used_entry(self.size), index)?;
-            self.kick_at = Some(index);
-            // Either the guest sees the request for a kick, or the device sees the guest's next entry.
-            fence(Ordering::SeqCst);
-            index = memory.load(self.addresses.available_index())?;
-        }
-        if index.wrapping_sub(self.next_available) > self.size {
-            return Err(Fault("the available index has advanced by more than the size of the queue"));
-        }
-        self.seen_available = index;
-        Ok(index != self.next_available)
-    }
-
-    fn walk(
+    /// Takes the request at `head` into `chain`. `virtio-queue` follows only the heads in an available ring, where later
+    /// ones may have replaced this one, so it is given a private ring.
+    #[cold]
+    fn resume(
         &self,
         memory: &GuestMemory<impl SharedMemory>,
         head: u16,
         chain: &mut Chain,
-    ) -> Result<(), Fault> {
-        chain.buffers.clear();
-        (chain.readable_bytes, chain.total_bytes) = (0, 0);
-        let (mut table, mut entries) = (self.addresses.descriptors, u64::from(self.size));
-        let (mut index, mut is_indirect) = (u64::from(head), false);
-        for _ in 0..DESCRIPTORS_MAX {
-            if index >= entries {
-                return Err(Fault("a descriptor is outside its table"));
-            }
-            let mut descriptor = [0; DESCRIPTOR_BYTES as usize];
-            memory.read(table + index * DESCRIPTOR_BYTES, &mut descriptor)?;
-            let (address, bytes, flags, next) =
-                decode(&descriptor).ok_or(Fault("a buffer extends beyond the address space"))?;
-            if flags & INDIRECT != 0 {
-                if is_indirect || !u64::from(bytes).is_multiple_of(DESCRIPTOR_BYTES) {
-                    return Err(Fault("an indirect table is nested, or has an invalid size"));
-                }
-                (table, entries, index, is_indirect) =
-                    (address, u64::from(bytes) / DESCRIPTOR_BYTES, 0, true);
-                continue;
-            }
-            chain.push(address, bytes, flags & WRITABLE != 0)?;
-            if flags & NEXT == 0 {
-                let has_status = chain.total_bytes > chain.readable_bytes;
-                return if has_status { Ok(()) } else { Err(Fault("a request has no writable buffer")) };
-            }
-            index = next.into();
-        }
-        Err(Fault("a chain of descriptors is too long, or has a loop"))
+    ) -> Result<u16, Fault> {
+        // No flags, the index 1, and the first entry.
+        let mut available = Le64::from((1_u64 << 16) | (u64::from(head) << 32));
+        let view = QueueMemory { shared: memory, private: Some(available.as_bytes()) };
+        let mut queue =
+            Queue::try_from(QueueState { avail_ring: PRIVATE_ADDRESS, next_avail: 0, ..self.queue.state() })?;
+        let descriptors = queue.iter(&view)?.next().ok_or(MemoryFault)?;
+        chain.fill(descriptors)
     }
 
     /// Returns the request at `head` to the guest, with `written_bytes` bytes in its writable buffers.
@@ -280,48 +275,89 @@ impl Ring {
         head: u16,
         written_bytes: u32,
     ) -> Result<(), MemoryFault> {
-        let (index, next) = (self.next_used, self.next_used.wrapping_add(1));
-        let entry = u64::from(head) | (u64::from(written_bytes) << 32);
-        memory.write(self.addresses.used_entry(index & (self.size - 1)), &entry.to_le_bytes())?;
-        self.inflight(memory).complete(head, index, || memory.store(self.addresses.used_index(), next))?;
-        self.next_used = next;
-        Ok(())
+        let used_index = self.queue.next_used();
+        self.inflight(memory).complete(head, used_index, || {
+            self.queue.add_used(&memory.for_queue(), head, written_bytes).map_err(|_| MemoryFault)?;
+            memory.check(self.addresses.used)
+        })?;
+        self.has_completions = true;
+        memory.mark(self.addresses.used_entry(used_index & (self.queue.size() - 1)), 8)?;
+        memory.mark(self.addresses.used_index(), 2)
     }
 
     /// Returns true if the guest wants an interrupt for the completions since the last call.
     pub fn needs_interrupt(&mut self, memory: &GuestMemory<impl SharedMemory>) -> Result<bool, MemoryFault> {
-        let before = std::mem::replace(&mut self.signalled_used, self.next_used);
-        if before == self.next_used {
+        if !std::mem::take(&mut self.has_completions) {
             return Ok(false);
         }
-        // Either the guest sees the completions, or the device sees its request for an interrupt.
-        fence(Ordering::SeqCst);
-        Ok(match self.has_event_index {
-            true => {
-                has_passed(memory.load(self.addresses.available_entry(self.size))?, before, self.next_used)
-            }
-            false => memory.load(self.addresses.available)? & NO_INTERRUPT == 0,
-        })
+        let is_due = self.queue.needs_notification(&memory.for_queue()).map_err(|_| MemoryFault)?;
+        // `virtio-queue` ignores the flag.
+        Ok(is_due
+            && (self.queue.event_idx_enabled() || memory.load(self.addresses.available)? & NO_INTERRUPT == 0))
     }
-}
-
-/// Returns the address, the size, the flags and the successor of a descriptor, unless its buffer's end overflows.
-#[inline]
-fn decode(descriptor: &[u8]) -> Option<(u64, u32, u16, u16)> {
-    let mut reader = Reader(descriptor);
-    let (address, bytes) = (reader.u64()?, reader.u32()?);
-    address.checked_add(bytes.into())?;
-    Some((address, bytes, reader.u16()?, reader.u16()?))
 }
 
 #[cfg(test)]
 mod tests {
+    use ashlar_sim::SimMemory;
+    use virtio_queue::desc::split::Descriptor;
+
     use super::*;
+    use crate::wire::Region;
+
+    const ADDRESSES: RingAddresses = RingAddresses { descriptors: 0, available: 0x1000, used: 0x2000 };
+    const SETUP: RingSetup =
+        RingSetup { queue: 0, size: 4, addresses: ADDRESSES, base: 0, has_event_index: false };
+
+    /// Returns a memory in which head 2 is available, with an indirect table of `count` writable buffers.
+    fn memory(count: u16) -> GuestMemory<SimMemory> {
+        let region = Region { guest_address: 0, bytes: 0x8000, user_address: 0, offset: 0 };
+        let memory =
+            GuestMemory { regions: vec![(region, SimMemory::new(0x8000))], ..GuestMemory::default() };
+        memory.write(32, Descriptor::new(0x3000, 16 * u32::from(count), 4, 0).as_slice()).unwrap();
+        for index in 0..count {
+            let descriptor = Descriptor::new(0, 1, if index + 1 < count { 3 } else { 2 }, index + 1);
+            memory.write(0x3000 + 16 * u64::from(index), descriptor.as_slice()).unwrap();
+        }
+        memory.write(ADDRESSES.available, &[0, 0, 1, 0, 2, 0]).unwrap();
+        memory
+    }
 
     #[test]
-    fn an_event_is_passed_once_also_when_the_index_wraps() {
-        let passed = |old, new| [u16::MAX - 1, u16::MAX, 0, 1].map(|event| has_passed(event, old, new));
-        assert_eq!(passed(u16::MAX, 1), [false, true, true, false]);
-        assert_eq!(passed(0, 0), [false; 4]);
+    fn an_indirect_chain_may_exceed_the_queue_but_not_the_limit() {
+        for (count, expected) in [(1027, (Some(Some(2)), 1)), (1028, (None, 0))] {
+            let memory = memory(count);
+            let mut ring = Ring::open(&memory, SETUP).unwrap();
+            assert_eq!((ring.pop(&memory, &mut Chain::default(), true).ok(), ring.base()), expected);
+        }
+    }
+
+    #[test]
+    fn a_successor_resumes_a_head_that_has_left_the_ring_and_marks_the_used_ring() {
+        let (mut memory, mut chain, log) = (memory(5), Chain::default(), SimMemory::new(2));
+        memory.inflight = Some(SimMemory::new(crate::inflight::BYTES));
+        assert_eq!(
+            Ring::open(&memory, SETUP).unwrap().pop(&memory, &mut Chain::default(), true),
+            Ok(Some(2))
+        );
+        memory.write(ADDRESSES.available + 4, &[0, 0]).unwrap();
+        (memory.log, memory.is_logging) = (Some(log.clone()), true);
+        let mut ring = Ring::open(&memory, SETUP).unwrap();
+        assert_eq!(ring.pop(&memory, &mut chain, false), Ok(Some(2)));
+        assert_eq!((chain.total_bytes, ring.base(), log.load(0)), (5, 1, Ok(0b100)));
+    }
+
+    #[test]
+    fn a_guest_without_event_indexes_may_decline_interrupts() {
+        let memory = memory(1);
+        let mut ring = Ring::open(&memory, SETUP).unwrap();
+        for flags in [0, 1] {
+            memory.write(ADDRESSES.available, &[flags]).unwrap();
+            ring.push(&memory, 2, 1).unwrap();
+            assert_eq!(
+                [ring.needs_interrupt(&memory), ring.needs_interrupt(&memory)],
+                [Ok(flags == 0), Ok(false)]
+            );
+        }
     }
 }

@@ -1,37 +1,45 @@
 //! The messages of the vhost-user protocol, which QEMU's `docs/interop/vhost-user.rst` specifies.
 //!
-//! The protocol uses the machine's byte order, which is little endian wherever Ashlar runs.
+//! The protocol uses the machine's byte order, which is little endian wherever Ashlar runs. The `vhost` crate supplies
+//! the numbers, the payloads and their validators. Its header is private.
+
+use vhost::vhost_user::message::{
+    BackendReq, FrontendReq, VhostUserConfig, VhostUserConfigFlags, VhostUserHeaderFlag, VhostUserInflight,
+    VhostUserLog, VhostUserMemory, VhostUserMemoryRegion, VhostUserMsgValidator, VhostUserSingleMemoryRegion,
+    VhostUserU64, VhostUserVringAddr, VhostUserVringState,
+};
+use vm_memory::ByteValued;
 
 /// The size of a [`Header`].
 pub const HEADER_BYTES: usize = 12;
 /// Maximum size of the configuration space in one message.
 pub const CONFIG_BYTES_MAX: u32 = 256;
 /// Maximum size of a payload: that of the configuration space, after its offset, size and flags.
-pub const PAYLOAD_BYTES_MAX: usize = 12 + CONFIG_BYTES_MAX as usize;
+pub const PAYLOAD_BYTES_MAX: usize = size_of::<VhostUserConfig>() + CONFIG_BYTES_MAX as usize;
 /// Maximum number of queues of a device.
 pub const QUEUES_MAX: u16 = 64;
 /// Maximum number of entries of a queue.
 pub const QUEUE_SIZE_MAX: u16 = 1024;
 
 const VERSION: u32 = 1;
-const VERSION_MASK: u32 = 0b11;
-const IS_REPLY: u32 = 1 << 2;
-const NEEDS_REPLY: u32 = 1 << 3;
+const VERSION_MASK: u32 = VhostUserHeaderFlag::VERSION.bits();
+const IS_REPLY: u32 = VhostUserHeaderFlag::REPLY.bits();
+const NEEDS_REPLY: u32 = VhostUserHeaderFlag::NEED_REPLY.bits();
 /// Set in the payload that names a queue's event, if no descriptor accompanies it.
 const NO_DESCRIPTOR: u64 = 1 << 8;
-/// The back end's request `CONFIG_CHANGE_MSG`.
-const CONFIG_CHANGE: u32 = 2;
 
 /// The bits of [`Request::GetFeatures`] that are not specific to block devices (VIRTIO 1.2, section 6).
 pub mod feature {
+    use vhost::vhost_user::message::VhostUserVirtioFeatures;
+
     /// Writes to the guest's memory are recorded in the dirty log.
-    pub const LOG_ALL: u64 = 1 << 26;
+    pub const LOG_ALL: u64 = VhostUserVirtioFeatures::LOG_ALL.bits();
     /// A descriptor may refer to a table of descriptors.
     pub const INDIRECT_DESCRIPTORS: u64 = 1 << 28;
     /// Each side names the ring index at which it wants the next notification.
     pub const EVENT_INDEX: u64 = 1 << 29;
     /// There are protocol features, and queues start disabled.
-    pub const PROTOCOL: u64 = 1 << 30;
+    pub const PROTOCOL: u64 = VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits();
     /// The device is not a legacy one.
     pub const VERSION_1: u64 = 1 << 32;
     /// Addresses pass through an IOMMU. Not supported.
@@ -42,20 +50,22 @@ pub mod feature {
 
 /// The bits of [`Request::GetProtocolFeatures`].
 pub mod protocol {
+    use vhost::vhost_user::message::VhostUserProtocolFeatures;
+
     /// There may be several queues.
-    pub const MULTIQUEUE: u64 = 1 << 0;
+    pub const MULTIQUEUE: u64 = VhostUserProtocolFeatures::MQ.bits();
     /// The dirty log is shared memory.
-    pub const LOG_MEMORY: u64 = 1 << 1;
+    pub const LOG_MEMORY: u64 = VhostUserProtocolFeatures::LOG_SHMFD.bits();
     /// Any request may ask for an acknowledgement.
-    pub const REPLY_ACK: u64 = 1 << 3;
+    pub const REPLY_ACK: u64 = VhostUserProtocolFeatures::REPLY_ACK.bits();
     /// The back end has a channel for its own requests.
-    pub const BACKEND_CHANNEL: u64 = 1 << 5;
+    pub const BACKEND_CHANNEL: u64 = VhostUserProtocolFeatures::BACKEND_REQ.bits();
     /// The back end supplies the configuration space.
-    pub const CONFIG: u64 = 1 << 9;
+    pub const CONFIG: u64 = VhostUserProtocolFeatures::CONFIG.bits();
     /// The front end retains the back end's record of requests in flight.
-    pub const INFLIGHT: u64 = 1 << 12;
+    pub const INFLIGHT: u64 = VhostUserProtocolFeatures::INFLIGHT_SHMFD.bits();
     /// Regions of memory are added and removed one at a time.
-    pub const MEMORY_SLOTS: u64 = 1 << 15;
+    pub const MEMORY_SLOTS: u64 = VhostUserProtocolFeatures::CONFIGURE_MEM_SLOTS.bits();
 }
 
 /// The start of every message.
@@ -95,7 +105,7 @@ fn message(code: u32, flags: u32, payload: &[u8]) -> Vec<u8> {
 /// Encodes the back end's notice that the configuration space has changed. It gets no reply.
 #[must_use]
 pub fn config_change() -> Vec<u8> {
-    message(CONFIG_CHANGE, 0, &[])
+    message(BackendReq::CONFIG_CHANGE_MSG.into(), 0, &[])
 }
 
 /// A contiguous part of the guest's memory.
@@ -109,6 +119,26 @@ pub struct Region {
     pub user_address: u64,
     /// Its position in the file that accompanies the message.
     pub offset: u64,
+}
+
+impl Region {
+    /// Returns `None` if the region is empty, or one of its ends overflows.
+    fn decode(region: VhostUserMemoryRegion) -> Option<Self> {
+        VhostUserMsgValidator::is_valid(&region).then_some(Self {
+            guest_address: region.guest_phys_addr,
+            bytes: region.memory_size,
+            user_address: region.user_addr,
+            offset: region.mmap_offset,
+        })
+    }
+
+    fn encode(self) -> VhostUserMemoryRegion {
+        VhostUserMemoryRegion::new(self.guest_address, self.bytes, self.user_address, self.offset)
+    }
+
+    fn encode_single(self) -> VhostUserSingleMemoryRegion {
+        VhostUserSingleMemoryRegion::new(self.guest_address, self.bytes, self.user_address, self.offset)
+    }
 }
 
 /// The addresses of the three parts of a queue.
@@ -139,18 +169,20 @@ impl InflightArea {
     /// Decodes a payload. Returns `None` if it is too short.
     #[must_use]
     pub fn decode(payload: &[u8]) -> Option<Self> {
-        let mut reader = Reader(payload);
+        // The validator would also insist on the number and the size of the queues, which the record does not depend on.
+        let area = Reader(payload).unchecked::<VhostUserInflight>()?;
         Some(Self {
-            bytes: reader.u64()?,
-            offset: reader.u64()?,
-            queues: reader.u16()?,
-            queue_size: reader.u16()?,
+            bytes: area.mmap_size,
+            offset: area.mmap_offset,
+            queues: area.num_queues,
+            queue_size: area.queue_size,
         })
     }
 
     /// Encodes a payload, with the padding that QEMU insists on.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
+        // The bytes of a `VhostUserInflight` would disclose its uninitialized padding.
         Writer::default().u64(self.bytes).u64(self.offset).u16(self.queues).u16(self.queue_size).u32(0).0
     }
 }
@@ -159,11 +191,11 @@ impl InflightArea {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
     /// The guest has added requests. Setting this event starts the queue.
-    Kick = 12,
+    Kick = FrontendReq::SET_VRING_KICK as isize,
     /// The device has completed requests.
-    Call = 13,
+    Call = FrontendReq::SET_VRING_CALL as isize,
     /// The queue has failed.
-    Error = 14,
+    Error = FrontendReq::SET_VRING_ERR as isize,
 }
 
 /// A request of the front end. A first field of type `u32` is the index of a queue, unless stated otherwise.
@@ -231,42 +263,52 @@ impl Request {
     #[must_use]
     pub fn decode(code: u32, payload: &[u8]) -> Option<Self> {
         let mut reader = Reader(payload);
-        Some(match code {
-            1 => Self::GetFeatures,
-            2 => Self::SetFeatures(reader.u64()?),
-            3 | 4 => Self::SetOwner,
-            5 => {
-                let (count, _padding) = (reader.u32()?, reader.u32()?);
-                Self::SetMemoryTable((0..count).map(|_| reader.region()).collect::<Option<_>>()?)
+        Some(match FrontendReq::try_from(code).ok()? {
+            FrontendReq::GET_FEATURES => Self::GetFeatures,
+            FrontendReq::SET_FEATURES => Self::SetFeatures(reader.valid::<VhostUserU64>()?.value),
+            FrontendReq::SET_OWNER | FrontendReq::RESET_OWNER => Self::SetOwner,
+            FrontendReq::SET_MEM_TABLE => {
+                let count = reader.valid::<VhostUserMemory>()?.num_regions;
+                Self::SetMemoryTable(
+                    (0..count).map(|_| Region::decode(reader.unchecked()?)).collect::<Option<_>>()?,
+                )
             }
-            6 => Self::SetLog { bytes: reader.u64()?, offset: reader.u64()? },
-            8 => Self::SetRingSize(reader.u32()?, reader.u32()?),
-            9 => {
-                // The used ring is logged at its own address whenever the data is logged.
-                let (queue, _flags) = (reader.u32()?, reader.u32()?);
-                let (descriptors, used, available) = (reader.u64()?, reader.u64()?, reader.u64()?);
-                Self::SetRingAddresses(queue, RingAddresses { descriptors, used, available })
+            FrontendReq::SET_LOG_BASE => {
+                let log = reader.valid::<VhostUserLog>()?;
+                Self::SetLog { bytes: log.mmap_size, offset: log.mmap_offset }
             }
-            10 => Self::SetRingBase(reader.u32()?, reader.u32()?),
-            11 => Self::GetRingBase(reader.u32()?),
-            12 => reader.event(EventKind::Kick)?,
-            13 => reader.event(EventKind::Call)?,
-            14 => reader.event(EventKind::Error)?,
-            15 => Self::GetProtocolFeatures,
-            16 => Self::SetProtocolFeatures(reader.u64()?),
-            17 => Self::GetQueueCount,
-            18 => Self::EnableRing(reader.u32()?, reader.u32()? != 0),
-            21 => Self::SetBackendChannel,
-            24 => Self::GetConfig {
-                offset: reader.u32()?,
-                bytes: reader.u32().filter(|bytes| *bytes <= CONFIG_BYTES_MAX)?,
-            },
-            25 => Self::SetConfig,
-            31 => Self::GetInflight(InflightArea::decode(payload)?),
-            32 => Self::SetInflight(InflightArea::decode(payload)?),
-            36 => Self::GetRegionCount,
-            37 => Self::AddRegion(reader.single_region()?),
-            38 => Self::RemoveRegion(reader.single_region()?),
+            FrontendReq::SET_VRING_NUM => reader.state(Self::SetRingSize)?,
+            FrontendReq::SET_VRING_ADDR => {
+                // The guest chooses the addresses, so a misaligned one must stop only its queue. The used ring is logged
+                // at its own address whenever the data is logged.
+                let VhostUserVringAddr { index, descriptor, used, available, .. } =
+                    reader.unchecked::<VhostUserVringAddr>()?;
+                Self::SetRingAddresses(index, RingAddresses { descriptors: descriptor, used, available })
+            }
+            FrontendReq::SET_VRING_BASE => reader.state(Self::SetRingBase)?,
+            FrontendReq::GET_VRING_BASE => reader.state(|queue, _| Self::GetRingBase(queue))?,
+            FrontendReq::SET_VRING_KICK => reader.event(EventKind::Kick)?,
+            FrontendReq::SET_VRING_CALL => reader.event(EventKind::Call)?,
+            FrontendReq::SET_VRING_ERR => reader.event(EventKind::Error)?,
+            FrontendReq::GET_PROTOCOL_FEATURES => Self::GetProtocolFeatures,
+            FrontendReq::SET_PROTOCOL_FEATURES => {
+                Self::SetProtocolFeatures(reader.valid::<VhostUserU64>()?.value)
+            }
+            FrontendReq::GET_QUEUE_NUM => Self::GetQueueCount,
+            FrontendReq::SET_VRING_ENABLE => {
+                reader.state(|queue, value| Self::EnableRing(queue, value != 0))?
+            }
+            FrontendReq::SET_BACKEND_REQ_FD => Self::SetBackendChannel,
+            FrontendReq::GET_CONFIG => {
+                let VhostUserConfig { offset, size, .. } = reader.valid::<VhostUserConfig>()?;
+                (size <= CONFIG_BYTES_MAX).then_some(Self::GetConfig { offset, bytes: size })?
+            }
+            FrontendReq::SET_CONFIG => Self::SetConfig,
+            FrontendReq::GET_INFLIGHT_FD => Self::GetInflight(InflightArea::decode(payload)?),
+            FrontendReq::SET_INFLIGHT_FD => Self::SetInflight(InflightArea::decode(payload)?),
+            FrontendReq::GET_MAX_MEM_SLOTS => Self::GetRegionCount,
+            FrontendReq::ADD_MEM_REG => Self::AddRegion(reader.single_region()?),
+            FrontendReq::REM_MEM_REG => Self::RemoveRegion(reader.single_region()?),
             _ => return None,
         })
     }
@@ -274,45 +316,64 @@ impl Request {
     /// Encodes the whole message. It asks for a reply.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let writer = Writer::default();
-        let (code, payload) = match *self {
-            Self::GetFeatures => (1, writer),
-            Self::SetFeatures(features) => (2, writer.u64(features)),
-            Self::SetOwner => (3, writer),
+        let ask = |code: FrontendReq, payload: &[u8]| message(code.into(), NEEDS_REPLY, payload);
+        match *self {
+            Self::GetFeatures => ask(FrontendReq::GET_FEATURES, &[]),
+            Self::SetFeatures(features) => ask(FrontendReq::SET_FEATURES, &features.to_le_bytes()),
+            Self::SetOwner => ask(FrontendReq::SET_OWNER, &[]),
             Self::SetMemoryTable(ref regions) => {
-                (5, regions.iter().copied().fold(writer.u32(regions.len() as u32).u32(0), Writer::region))
+                let mut payload = VhostUserMemory::new(regions.len() as u32).as_slice().to_vec();
+                for region in regions {
+                    payload.extend(region.encode().as_slice());
+                }
+                ask(FrontendReq::SET_MEM_TABLE, &payload)
             }
-            Self::SetLog { bytes, offset } => (6, writer.u64(bytes).u64(offset)),
-            Self::SetRingSize(queue, size) => (8, writer.u32(queue).u32(size)),
-            Self::SetRingAddresses(queue, RingAddresses { descriptors, used, available }) => {
-                (9, writer.u32(queue).u32(0).u64(descriptors).u64(used).u64(available).u64(0))
+            Self::SetLog { bytes, offset } => {
+                ask(FrontendReq::SET_LOG_BASE, VhostUserLog::new(bytes, offset).as_slice())
             }
-            Self::SetRingBase(queue, base) => (10, writer.u32(queue).u32(base)),
-            Self::GetRingBase(queue) => (11, writer.u32(queue).u32(0)),
+            Self::SetRingSize(queue, size) => ask(FrontendReq::SET_VRING_NUM, &ring_state(queue, size)),
+            Self::SetRingAddresses(index, RingAddresses { descriptors, used, available }) => {
+                let payload =
+                    VhostUserVringAddr { index, flags: 0, descriptor: descriptors, used, available, log: 0 };
+                ask(FrontendReq::SET_VRING_ADDR, payload.as_slice())
+            }
+            Self::SetRingBase(queue, base) => ask(FrontendReq::SET_VRING_BASE, &ring_state(queue, base)),
+            Self::GetRingBase(queue) => ask(FrontendReq::GET_VRING_BASE, &ring_state(queue, 0)),
             Self::SetEvent(queue, kind, has_descriptor) => {
-                (kind as u32, writer.u64(u64::from(queue) | if has_descriptor { 0 } else { NO_DESCRIPTOR }))
+                let value = u64::from(queue) | if has_descriptor { 0 } else { NO_DESCRIPTOR };
+                message(kind as u32, NEEDS_REPLY, &value.to_le_bytes())
             }
-            Self::GetProtocolFeatures => (15, writer),
-            Self::SetProtocolFeatures(features) => (16, writer.u64(features)),
-            Self::GetQueueCount => (17, writer),
-            Self::EnableRing(queue, is_enabled) => (18, writer.u32(queue).u32(is_enabled.into())),
-            Self::SetBackendChannel => (21, writer),
-            Self::GetConfig { offset, bytes } => (24, Writer(config_payload(offset, bytes, &[]))),
-            Self::SetConfig => (25, writer),
-            Self::GetInflight(area) => (31, Writer(area.encode())),
-            Self::SetInflight(area) => (32, Writer(area.encode())),
-            Self::GetRegionCount => (36, writer),
-            Self::AddRegion(region) => (37, writer.u64(0).region(region)),
-            Self::RemoveRegion(region) => (38, writer.u64(0).region(region)),
-        };
-        message(code, NEEDS_REPLY, &payload.0)
+            Self::GetProtocolFeatures => ask(FrontendReq::GET_PROTOCOL_FEATURES, &[]),
+            Self::SetProtocolFeatures(features) => {
+                ask(FrontendReq::SET_PROTOCOL_FEATURES, &features.to_le_bytes())
+            }
+            Self::GetQueueCount => ask(FrontendReq::GET_QUEUE_NUM, &[]),
+            Self::EnableRing(queue, is_enabled) => {
+                ask(FrontendReq::SET_VRING_ENABLE, &ring_state(queue, is_enabled.into()))
+            }
+            Self::SetBackendChannel => ask(FrontendReq::SET_BACKEND_REQ_FD, &[]),
+            Self::GetConfig { offset, bytes } => {
+                ask(FrontendReq::GET_CONFIG, &config_payload(offset, bytes, &[]))
+            }
+            Self::SetConfig => ask(FrontendReq::SET_CONFIG, &[]),
+            Self::GetInflight(area) => ask(FrontendReq::GET_INFLIGHT_FD, &area.encode()),
+            Self::SetInflight(area) => ask(FrontendReq::SET_INFLIGHT_FD, &area.encode()),
+            Self::GetRegionCount => ask(FrontendReq::GET_MAX_MEM_SLOTS, &[]),
+            Self::AddRegion(region) => ask(FrontendReq::ADD_MEM_REG, region.encode_single().as_slice()),
+            Self::RemoveRegion(region) => ask(FrontendReq::REM_MEM_REG, region.encode_single().as_slice()),
+        }
     }
+}
+
+/// Encodes a payload of a queue's index and a number.
+pub(crate) fn ring_state(queue: u32, number: u32) -> Vec<u8> {
+    VhostUserVringState::new(queue, number).as_slice().to_vec()
 }
 
 /// Encodes `bytes` bytes of the configuration `space` from `offset`. Those beyond its end are zeros.
 #[must_use]
 pub fn config_payload(offset: u32, bytes: u32, space: &[u8]) -> Vec<u8> {
-    let mut payload = Writer::default().u32(offset).u32(bytes).u32(0).0;
+    let mut payload = VhostUserConfig::new(offset, bytes, VhostUserConfigFlags::empty()).as_slice().to_vec();
     payload.extend(space.iter().skip(offset as usize).chain(std::iter::repeat(&0)).take(bytes as usize));
     payload
 }
@@ -329,11 +390,6 @@ impl Reader<'_> {
     }
 
     #[inline]
-    pub fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_le_bytes)
-    }
-
-    #[inline]
     pub fn u32(&mut self) -> Option<u32> {
         self.array().map(u32::from_le_bytes)
     }
@@ -343,21 +399,25 @@ impl Reader<'_> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// Takes a region whose addresses do not overflow.
-    fn region(&mut self) -> Option<Region> {
-        let (guest_address, bytes, user_address, offset) =
-            (self.u64()?, self.u64()?, self.u64()?, self.u64()?);
-        let fits = guest_address.max(user_address).checked_add(bytes).is_some();
-        fits.then_some(Region { guest_address, bytes, user_address, offset })
+    fn unchecked<T: ByteValued>(&mut self) -> Option<T> {
+        T::read_exact_from(&mut self.0).ok()
     }
 
+    fn valid<T: VhostUserMsgValidator>(&mut self) -> Option<T> {
+        self.unchecked::<T>().filter(T::is_valid)
+    }
+
+    /// The validator of this payload accepts anything, so that of its region is used.
     fn single_region(&mut self) -> Option<Region> {
-        let _padding = self.u64()?;
-        self.region()
+        Region::decode(*self.unchecked::<VhostUserSingleMemoryRegion>()?)
+    }
+
+    fn state(&mut self, request: impl FnOnce(u32, u32) -> Request) -> Option<Request> {
+        self.valid::<VhostUserVringState>().map(|state| request(state.index, state.num))
     }
 
     fn event(&mut self, kind: EventKind) -> Option<Request> {
-        let value = self.u64()?;
+        let value = self.valid::<VhostUserU64>()?.value;
         Some(Request::SetEvent(u32::from(value as u8), kind, value & NO_DESCRIPTOR == 0))
     }
 }
@@ -380,10 +440,6 @@ impl Writer {
     pub fn u64(mut self, value: u64) -> Self {
         self.0.extend(value.to_le_bytes());
         self
-    }
-
-    fn region(self, region: Region) -> Self {
-        self.u64(region.guest_address).u64(region.bytes).u64(region.user_address).u64(region.offset)
     }
 }
 

@@ -3,7 +3,10 @@
 //! The other process is not trusted. It may change shared memory at any time, and pass a descriptor of any kind.
 
 use std::future::Future;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll};
+
+use vm_memory::{Bytes, VolatileMemory, VolatileMemoryResult, VolatileSlice};
 
 use crate::Env;
 
@@ -117,20 +120,54 @@ pub trait LocalStream: 'static {
 /// Memory that another process may change at any time, and that is therefore never borrowed. Integers are little
 /// endian, and must be aligned. Every method fails if its range is not accessible.
 pub trait SharedMemory: 'static {
+    /// Returns the whole memory. An access through it counts only if [`Self::has_failed`] is false afterwards.
+    fn slice(&self) -> VolatileSlice<'_>;
+
+    /// Returns true if an access has found a page missing. The memory is no longer shared from then on.
+    fn has_failed(&self) -> bool;
+
     /// Copies the bytes at `offset` into `to`.
-    fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MemoryFault>;
+    #[inline]
+    fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MemoryFault> {
+        let part = self.slice().subslice(offset as usize, to.len());
+        checked(self, part.map(|part| part.copy_to(to))).map(drop)
+    }
 
     /// Copies `from` to `offset`.
-    fn write(&self, offset: u64, from: &[u8]) -> Result<(), MemoryFault>;
+    #[inline]
+    fn write(&self, offset: u64, from: &[u8]) -> Result<(), MemoryFault> {
+        let part = self.slice().subslice(offset as usize, from.len());
+        checked(self, part.map(|part| part.copy_from(from)))
+    }
 
     /// Reads an integer atomically, before any later access.
-    fn load(&self, offset: u64) -> Result<u16, MemoryFault>;
+    #[inline]
+    fn load(&self, offset: u64) -> Result<u16, MemoryFault> {
+        checked(self, self.slice().load::<u16>(offset as usize, Ordering::Acquire)).map(u16::from_le)
+    }
 
     /// Writes an integer atomically, after all earlier accesses.
-    fn store(&self, offset: u64, value: u16) -> Result<(), MemoryFault>;
+    #[inline]
+    fn store(&self, offset: u64, value: u16) -> Result<(), MemoryFault> {
+        checked(self, self.slice().store(value.to_le(), offset as usize, Ordering::Release))
+    }
 
     /// Sets `bits` in one byte atomically, after all earlier accesses.
-    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), MemoryFault>;
+    #[inline]
+    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), MemoryFault> {
+        let slice = self.slice();
+        let byte = slice.get_atomic_ref::<AtomicU8>(offset as usize);
+        checked(self, byte.map(|byte| byte.fetch_or(bits, Ordering::Release))).map(drop)
+    }
+}
+
+/// Returns the result of an access to `memory`, unless that has failed.
+#[inline]
+fn checked<T>(
+    memory: &(impl SharedMemory + ?Sized),
+    result: VolatileMemoryResult<T>,
+) -> Result<T, MemoryFault> {
+    if memory.has_failed() { Err(MemoryFault) } else { result.map_err(|_| MemoryFault) }
 }
 
 /// The waiting side of an event. It has no state: a woken task must look for the cause itself.

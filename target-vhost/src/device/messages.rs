@@ -18,7 +18,7 @@ use crate::memory::{Fault, LOG_PAGE_BYTES, MEMORY_BYTES_MAX, REGIONS_MAX};
 use crate::ring::{Ring, RingSetup};
 use crate::wire::{
     self, EventKind, HEADER_BYTES, Header, InflightArea, PAYLOAD_BYTES_MAX, QUEUE_SIZE_MAX, QUEUES_MAX,
-    Region, Request, Writer, feature, protocol,
+    Region, Request, feature, protocol,
 };
 
 /// The time within which the rest of a message must follow its first byte.
@@ -329,7 +329,7 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
             self.connection.queues.update(|count| count - 1);
         }
         (queue.has_failed, self.stopping) = (false, None);
-        let state = Writer::default().u32(index as u32).u32(queue.base.into());
-        self.reply(header, &state.0, &[])
+        let state = wire::ring_state(index as u32, queue.base.into());
+        self.reply(header, &state, &[])
     }
 }

@@ -3,15 +3,19 @@
 //! A seal keeps the file from shrinking. Its pages can still be missing: a hole in a file of hugepages cannot be filled
 //! while the machine has no free one. The SIGBUS of such an access fails the mapping instead of ending the process.
 
-use std::cell::Cell;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr;
+use std::rc::Rc;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicUsize, Ordering, compiler_fence};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, compiler_fence};
 
-use ashlar_env::ipc::{MemoryFault, SharedMemory};
+use ashlar_env::ipc::SharedMemory;
 use rustix::fs::{MemfdFlags, SealFlags};
+use vm_memory::VolatileSlice;
 
 use super::Disposable;
 
@@ -23,9 +27,12 @@ static MAPPED_BYTES: AtomicUsize = AtomicUsize::new(0);
 /// The action for SIGBUS that [`on_bus_error`] has replaced.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
+/// Mappings by their first address.
+type Extents = RefCell<BTreeMap<usize, Rc<Extent>>>;
+
 thread_local! {
-    /// The mapping that this thread is accessing, or null.
-    static ACCESSED: Cell<*const SharedMapping> = const { Cell::new(ptr::null()) };
+    /// The mappings of this thread. A signal handler may read them, because no destructor needs to be registered.
+    static EXTENTS: ManuallyDrop<Extents> = const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
 }
 
 /// Creates `bytes` bytes of zeroed memory that can neither shrink nor grow.
@@ -66,13 +73,6 @@ impl Pages {
         unsafe { libc::madvise(start, bytes, libc::MADV_DONTDUMP) };
         Ok(Self { start, bytes })
     }
-
-    /// Puts private memory in place of the file. Returns false on failure. A signal handler may call this.
-    fn detach(&self) -> bool {
-        let flags = libc::MAP_FIXED | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        // SAFETY: the range is this mapping, whose contents may change at any time anyway.
-        unsafe { libc::mmap(self.start, self.bytes, READ_WRITE, flags, -1, 0) != libc::MAP_FAILED }
-    }
 }
 
 impl Drop for Pages {
@@ -83,13 +83,29 @@ impl Drop for Pages {
     }
 }
 
-/// A mapping of a memory file.
-pub struct SharedMapping {
-    pages: Disposable<Pages>,
-    /// The requested range, which lies within `pages`.
-    start: *mut u8,
-    bytes: u64,
+/// What the handler of SIGBUS knows of the [`Pages`] of a mapping.
+struct Extent {
+    start: *mut libc::c_void,
+    bytes: usize,
     has_failed: AtomicBool,
+}
+
+impl Extent {
+    /// Puts private memory in place of the file. Returns false on failure. A signal handler may call this.
+    fn detach(&self) -> bool {
+        let flags = libc::MAP_FIXED | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
+        // SAFETY: the range is this mapping, whose contents may change at any time anyway.
+        unsafe { libc::mmap(self.start, self.bytes, READ_WRITE, flags, -1, 0) != libc::MAP_FAILED }
+    }
+}
+
+/// A mapping of a memory file. It stays on the thread that has created it.
+pub struct SharedMapping {
+    _pages: Disposable<Pages>,
+    extent: Rc<Extent>,
+    /// The requested range, which lies within the pages.
+    start: *mut u8,
+    bytes: usize,
 }
 
 impl SharedMapping {
@@ -119,72 +135,34 @@ impl SharedMapping {
         PREVIOUS_ACTION.get_or_init(catch_bus_errors);
         let pages = Pages::map(file, first, (end.next_multiple_of(page_bytes) - first) as usize)?;
         let start = pages.start.cast::<u8>().wrapping_add((offset - first) as usize);
-        Ok(Self { pages: Disposable::new(pages), start, bytes, has_failed: AtomicBool::new(false) })
+        let extent =
+            Rc::new(Extent { start: pages.start, bytes: pages.bytes, has_failed: AtomicBool::new(false) });
+        EXTENTS.with(|extents| extents.borrow_mut().insert(extent.start.addr(), Rc::clone(&extent)));
+        compiler_fence(Ordering::SeqCst);
+        Ok(Self { _pages: Disposable::new(pages), extent, start, bytes: bytes as usize })
     }
+}
 
-    /// Calls `access` with the address of the `bytes` bytes at `offset`, if they are mapped and have the alignment.
-    #[inline]
-    fn access<T>(
-        &self,
-        offset: u64,
-        bytes: usize,
-        alignment: usize,
-        access: impl FnOnce(*mut u8) -> T,
-    ) -> Result<T, MemoryFault> {
-        let address = self.start.wrapping_add(offset as usize);
-        let is_within = offset <= self.bytes && bytes as u64 <= self.bytes - offset;
-        if !is_within || !address.addr().is_multiple_of(alignment) {
-            return Err(MemoryFault);
-        }
-        ACCESSED.set(ptr::from_ref(self));
-        // The fences also keep the compiler from reading the memory again in place of a copy that was validated.
+impl Drop for SharedMapping {
+    fn drop(&mut self) {
         compiler_fence(Ordering::SeqCst);
-        let result = access(address);
+        EXTENTS.with(|extents| extents.borrow_mut().remove(&self.extent.start.addr()));
         compiler_fence(Ordering::SeqCst);
-        ACCESSED.set(ptr::null());
-        if self.has_failed.load(Ordering::Relaxed) { Err(MemoryFault) } else { Ok(result) }
     }
 }
 
 impl SharedMemory for SharedMapping {
     #[inline]
-    fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MemoryFault> {
-        self.access(offset, to.len(), 1, |from| {
-            // SAFETY: the range is mapped and is never borrowed, so it does not overlap `to`. Any bytes are valid.
-            unsafe { ptr::copy_nonoverlapping(from, to.as_mut_ptr(), to.len()) }
-        })
+    fn slice(&self) -> VolatileSlice<'_> {
+        // SAFETY: the range stays mapped for as long as `self` is borrowed, and is only accessed through such slices.
+        unsafe { VolatileSlice::new(self.start, self.bytes) }
     }
 
     #[inline]
-    fn write(&self, offset: u64, from: &[u8]) -> Result<(), MemoryFault> {
-        self.access(offset, from.len(), 1, |to| {
-            // SAFETY: the range is mapped and is never borrowed, so it does not overlap `from`.
-            unsafe { ptr::copy_nonoverlapping(from.as_ptr(), to, from.len()) }
-        })
-    }
-
-    #[inline]
-    fn load(&self, offset: u64) -> Result<u16, MemoryFault> {
-        self.access(offset, 2, 2, |address| {
-            // SAFETY: the integer is mapped and aligned, and no other thread of this process accesses the mapping.
-            u16::from_le(unsafe { AtomicU16::from_ptr(address.cast()) }.load(Ordering::Acquire))
-        })
-    }
-
-    #[inline]
-    fn store(&self, offset: u64, value: u16) -> Result<(), MemoryFault> {
-        self.access(offset, 2, 2, |address| {
-            // SAFETY: as for `load`.
-            unsafe { AtomicU16::from_ptr(address.cast()) }.store(value.to_le(), Ordering::Release);
-        })
-    }
-
-    #[inline]
-    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), MemoryFault> {
-        self.access(offset, 1, 1, |address| {
-            // SAFETY: as for `load`.
-            unsafe { AtomicU8::from_ptr(address) }.fetch_or(bits, Ordering::Release);
-        })
+    fn has_failed(&self) -> bool {
+        // The fence also keeps the compiler from reading the memory again in place of a copy that was validated.
+        compiler_fence(Ordering::SeqCst);
+        self.extent.has_failed.load(Ordering::Relaxed)
     }
 }
 
@@ -204,15 +182,16 @@ fn catch_bus_errors() -> libc::sigaction {
 /// Lets a faulting access to a [`SharedMapping`] continue in private memory. Any other fault recurs under the previous
 /// action.
 extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {
-    // SAFETY: the kernel passes a valid `info`. A pointer in `ACCESSED` is that of the mapping which the interrupted
-    // code borrows.
-    let (address, mapping) = unsafe { ((*info).si_addr().addr(), ACCESSED.get().as_ref()) };
-    if let Some(SharedMapping { pages, has_failed, .. }) = mapping
-        && address.wrapping_sub(pages.start.addr()) < pages.bytes
-        && pages.detach()
-    {
-        has_failed.store(true, Ordering::Relaxed);
-    } else if let Some(previous) = PREVIOUS_ACTION.get() {
+    // SAFETY: the kernel passes a valid `info`.
+    let address = unsafe { (*info).si_addr() }.addr();
+    let is_handled = EXTENTS.with(|extents| {
+        let Ok(extents) = extents.try_borrow() else { return false };
+        let Some((start, extent)) = extents.range(..=address).next_back() else { return false };
+        let is_detached = address - start < extent.bytes && extent.detach();
+        extent.has_failed.fetch_or(is_detached, Ordering::Relaxed);
+        is_detached
+    });
+    if !is_handled && let Some(previous) = PREVIOUS_ACTION.get() {
         // SAFETY: the kernel has returned this action, and a signal handler may make the call.
         unsafe { libc::sigaction(libc::SIGBUS, previous, ptr::null_mut()) };
     }
@@ -221,6 +200,8 @@ extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut l
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsFd;
+
+    use ashlar_env::ipc::MemoryFault;
 
     use super::*;
 
@@ -250,9 +231,10 @@ mod tests {
         rustix::fs::ftruncate(&file, 8192).unwrap();
         assert!(SharedMapping::new(file.as_fd(), 0, 8192).is_err_and(|it| it.to_string().contains("sealed")));
         let mapping = SharedMapping::unsealed(file.as_fd(), 0, 8192).unwrap();
+        let other = SharedMapping::new(sealed_memory(4096).unwrap().as_fd(), 0, 4096).unwrap();
         assert_eq!(mapping.store(4096, 1), Ok(()));
         rustix::fs::ftruncate(&file, 0).unwrap();
         assert_eq!(mapping.read(4096, &mut [0; 100]), Err(MemoryFault));
-        assert_eq!(mapping.load(0), Err(MemoryFault));
+        assert_eq!((mapping.load(0), other.load(0)), (Err(MemoryFault), Ok(0)));
     }
 }

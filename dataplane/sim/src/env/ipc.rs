@@ -3,14 +3,13 @@
 //! A process that is to outlive the crashes of a node runs on another simulated node, and reaches the sockets of the
 //! first with [`SimEnv::connect_at`]. Transfers take no time. A receive may return any part of the available bytes.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll};
 
 use ashlar_env::Rng;
-use ashlar_env::ipc::{
-    EventReceiver, EventSender, Ipc, IpcError, LocalListener, LocalStream, MemoryFault, SharedMemory,
-};
+use ashlar_env::ipc::{EventReceiver, EventSender, Ipc, IpcError, LocalListener, LocalStream, SharedMemory};
+use vm_memory::{MmapRegion, VolatileMemory, VolatileSlice};
 
 use super::SimEnv;
 use crate::world::local::{Listening, Pipe, SimDescriptor, SimEvent, SimMemory, SocketEnd};
@@ -27,44 +26,20 @@ impl SimMemory {
     /// Creates `bytes` bytes of zeroed memory.
     #[must_use]
     pub fn new(bytes: u64) -> Self {
-        Self { file: Rc::new(RefCell::new(vec![0; bytes as usize])), offset: 0, bytes }
-    }
-
-    fn access<T>(
-        &self,
-        offset: u64,
-        bytes: usize,
-        alignment: u64,
-        access: impl FnOnce(&mut [u8]) -> T,
-    ) -> Result<T, MemoryFault> {
-        let is_within = offset <= self.bytes && bytes as u64 <= self.bytes - offset;
-        if !is_within || !(self.offset + offset).is_multiple_of(alignment) {
-            return Err(MemoryFault);
-        }
-        let start = (self.offset + offset) as usize;
-        Ok(access(&mut self.file.borrow_mut()[start..start + bytes]))
+        let file = MmapRegion::<()>::new(bytes.max(1) as usize).expect("the process has enough memory");
+        Self { file: Rc::new(file), offset: 0, bytes }
     }
 }
 
 impl SharedMemory for SimMemory {
-    fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MemoryFault> {
-        self.access(offset, to.len(), 1, |bytes| to.copy_from_slice(bytes))
+    fn slice(&self) -> VolatileSlice<'_> {
+        self.file
+            .get_slice(self.offset as usize, self.bytes as usize)
+            .expect("the range lies within its file")
     }
 
-    fn write(&self, offset: u64, from: &[u8]) -> Result<(), MemoryFault> {
-        self.access(offset, from.len(), 1, |bytes| bytes.copy_from_slice(from))
-    }
-
-    fn load(&self, offset: u64) -> Result<u16, MemoryFault> {
-        self.access(offset, 2, 2, |bytes| u16::from_le_bytes([bytes[0], bytes[1]]))
-    }
-
-    fn store(&self, offset: u64, value: u16) -> Result<(), MemoryFault> {
-        self.access(offset, 2, 2, |bytes| bytes.copy_from_slice(&value.to_le_bytes()))
-    }
-
-    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), MemoryFault> {
-        self.access(offset, 1, 1, |bytes| bytes[0] |= bits)
+    fn has_failed(&self) -> bool {
+        false
     }
 }
 

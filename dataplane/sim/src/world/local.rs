@@ -20,7 +20,7 @@ pub enum SimDescriptor {
 /// A range of a memory file. Clones share the memory.
 #[derive(Clone)]
 pub struct SimMemory {
-    pub(crate) file: Rc<RefCell<Vec<u8>>>,
+    pub(crate) file: Rc<vm_memory::MmapRegion<()>>,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
 }
