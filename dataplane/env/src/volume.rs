@@ -77,6 +77,9 @@ impl Issuer {
     /// The queue of work that continues after its command has completed. Aborting commands does not abort it.
     pub const BACKGROUND_QUEUE: u16 = u16::MAX - 1;
 
+    /// Set in the session of a host that is known to run on the machine of its gateway.
+    pub const ON_GATEWAY_SESSION_BIT: u64 = 1 << 63;
+
     /// Returns true if pausing this issuer also pauses the operations of `other`, including background work.
     #[must_use]
     pub fn pauses(self, other: Self) -> bool {

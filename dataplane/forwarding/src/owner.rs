@@ -41,11 +41,18 @@ pub struct Source {
     pub gateway: Option<NodeId>,
     /// The host.
     pub initiator: InitiatorKey,
+    /// True if the host is known to run on that node's machine.
+    pub is_on_gateway: bool,
 }
 
 impl Source {
     /// Stands for the sources beyond [`COUNTED_SOURCES_MAX`]. It is local, so that they never draw a group away.
-    const OTHER: Self = Self { gateway: None, initiator: InitiatorKey::NODE };
+    const OTHER: Self = Self { gateway: None, initiator: InitiatorKey::NODE, is_on_gateway: false };
+
+    fn new(gateway: Option<NodeId>, issuer: Issuer) -> Self {
+        let is_on_gateway = issuer.session & Issuer::ON_GATEWAY_SESSION_BIT != 0;
+        Self { gateway, initiator: issuer.initiator, is_on_gateway }
+    }
 }
 
 /// The volumes that one reactor serves to gateways. Clones share it.
@@ -276,7 +283,7 @@ fn reply_for(result: Option<Result<Outcome, VolumeError>>) -> Reply {
 }
 
 /// Returns `issuer` with a rank and a session number for the owner's volumes. The sessions of one process stay distinct.
-/// Two sessions of different processes collide with probability 2^-64.
+/// Two sessions of different processes collide with probability 2^-63. [`Issuer::ON_GATEWAY_SESSION_BIT`] is kept.
 fn localize(node: NodeId, boot: BootId, issuer: Issuer) -> Issuer {
     // The output function of SplitMix64, a bijection.
     let mix = |value: u64| {
@@ -285,7 +292,9 @@ fn localize(node: NodeId, boot: BootId, issuer: Issuer) -> Issuer {
         let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         value ^ (value >> 31)
     };
-    Issuer { session: mix(mix(node.0) ^ boot.0).wrapping_add(issuer.session), ..issuer.forwarded() }
+    let mixed = mix(mix(node.0) ^ boot.0).wrapping_add(issuer.session);
+    let kept = Issuer::ON_GATEWAY_SESSION_BIT;
+    Issuer { session: (mixed & !kept) | (issuer.session & kept), ..issuer.forwarded() }
 }
 
 impl<E: Env, V: Volume> Shared<E, V> {
@@ -498,7 +507,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
             return None;
         }
         if matches!(operation, Operation::Read { .. } | Operation::Write { .. }) {
-            served.count(Source { gateway: origin.map(|(node, _)| node), initiator: issuer.initiator });
+            served.count(Source::new(origin.map(|(node, _)| node), issuer));
         }
         let reserves_unit =
             matches!(&operation, Operation::ReserveNexus(action) if **action == NexusAction::ReserveUnit);
@@ -580,5 +589,23 @@ impl<E: Env, V: Volume> Volume for Local<E, V> {
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
         self.start(issuer, operation)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_env::reservation::HostId;
+
+    use super::*;
+
+    #[test]
+    fn the_owner_knows_whether_a_forwarded_host_is_on_its_gateway() {
+        for boot in 0..16 {
+            let is_on_gateway = [7, 7 | Issuer::ON_GATEWAY_SESSION_BIT].map(|session| {
+                let issuer = localize(NodeId(1), BootId(boot), Issuer::new(HostId([1; 16]), session));
+                Source::new(Some(NodeId(1)), issuer).is_on_gateway
+            });
+            assert_eq!(is_on_gateway, [false, true]);
+        }
     }
 }

@@ -29,6 +29,7 @@ use ashlar_env::net::NetError;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
+use ashlar_env::volume::Issuer;
 use ashlar_env::{Clock, Instant, Mesh, Net, ReactorId, Spawn};
 use ashlar_forwarding::BootId;
 use ashlar_iscsi::scsi::Shared;
@@ -66,7 +67,7 @@ pub(crate) const MANAGER_REACTOR: ReactorId = ReactorId(0);
 const ISCSI_SESSION_BIT: u64 = 1 << 62;
 
 /// The bit that distinguishes the session numbers of vhost-user-blk, which each reactor assigns itself.
-const VHOST_SESSION_BIT: u64 = 1 << 63;
+const VHOST_SESSION_BIT: u64 = Issuer::ON_GATEWAY_SESSION_BIT;
 
 /// The position of the reactor's number in such a session number.
 const VHOST_REACTOR_SHIFT: u32 = 44;

@@ -95,13 +95,16 @@ pub fn loss_of_the_owner(test: &str, seed: u64, loss: Loss) -> Measured {
     })
 }
 
-/// Migrates the guest away from the owner, and waits until the group has followed. Measures the slowest request.
+/// Migrates the guest away from the owner, on which its host stays declared, and waits until the group has followed.
+/// Measures the slowest request.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn migration(test: &str, seed: u64) -> Measured {
     run(test, seed, Duration::from_millis(1200), async |script, socket| {
         let (bed, source, destination) = (&script.bed, script.owner(), Rc::clone(&script.replicas()[0]));
+        let node = bed.state().expect("a node is up").groups().values().next().map(|group| group.owner);
+        script.submit(Action::LocateHost { host: socket.host.clone(), node }).await;
         drop(socket.guest(script, &destination).await);
         let guest = socket.guest(script, &source).await;
         let events = async {

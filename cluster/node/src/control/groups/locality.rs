@@ -1,5 +1,5 @@
 //! Lets a group follow its hosts to the storage node from which its I/O comes: the node on which a host is declared
-//! to be, or else the gateway that it uses.
+//! to be, or else the gateway that it uses. A vhost-user-blk guest counts as declared on the node of its socket.
 //!
 //! The owner only records that node in the control state. The planner then moves the ownership, and a replica if
 //! necessary. Time is counted in *windows*, each a sixth of `placement.follow_after`.
@@ -63,10 +63,13 @@ impl<'a> Tally<'a> {
         let Some(volume) = state.volumes().get(&volume).filter(|it| !it.is_base()) else { return };
         let group = &state.groups()[&volume.group()];
         let gateway = source.gateway.map_or(state.local_node(), |node| NodeId(node.0));
-        // A declaration overrides any gateway. Otherwise a host without a path to its node would draw the group to
-        // another gateway, and from there back again.
-        let declared =
-            self.declared_node(volume.id, source.initiator).filter(|node| state.may_follow(group, *node));
+        let declared = match source.is_on_gateway {
+            true => Some(gateway),
+            // A declaration overrides the gateway. Otherwise a host without a path to its node would draw the group
+            // to another gateway, and from there back again.
+            false => self.declared_node(volume.id, source.initiator),
+        };
+        let declared = declared.filter(|node| state.may_follow(group, *node));
         let operations =
             self.groups.entry(group.id).or_default().entry(declared.unwrap_or(gateway)).or_default();
         operations.all += count;
@@ -359,7 +362,7 @@ mod tests {
         ] {
             perform(&mut state, N1, action);
         }
-        let traffic = |state: &State| {
+        let traffic = |state: &State, is_on_gateway: bool| {
             let mut tally = Tally::new(state);
             for (host, gateway, count) in [
                 ("nqn.2014-08.org.example:nvme", None, 1),
@@ -370,15 +373,16 @@ mod tests {
                 let gateway = gateway.map(|node| ashlar_peer::NodeId(node.0));
                 tally.add(
                     VolumeId(id_of("db")),
-                    Source { gateway, initiator: InitiatorKey::from_name(host) },
+                    Source { gateway, initiator: InitiatorKey::from_name(host), is_on_gateway },
                     count,
                 );
             }
             let nodes = tally.groups.into_values().flatten();
             nodes.map(|(node, it)| (node, it.all, it.declared)).collect::<Vec<_>>()
         };
-        assert_eq!(traffic(&state), [(N1, 8, 0), (N2, 3, 3), (N3, 4, 0)]);
+        assert_eq!(traffic(&state, false), [(N1, 8, 0), (N2, 3, 3), (N3, 4, 0)]);
+        assert_eq!(traffic(&state, true), [(N1, 9, 9), (N3, 6, 6)], "a socket overrides a declaration");
         state.remove_node(N2, 0);
-        assert_eq!(traffic(&state), [(N1, 9, 0), (N3, 6, 0)]);
+        assert_eq!(traffic(&state, false), [(N1, 9, 0), (N3, 6, 0)]);
     }
 }
