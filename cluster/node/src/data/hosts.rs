@@ -36,10 +36,11 @@ impl<P: Platform> NodeHosts<P> {
     }
 }
 
-/// Returns the protocol of a session, and the reactor that manages it.
-fn locate(session: u64) -> (Protocol, ReactorId) {
+/// Returns the protocol of a session, and which of the `reactors` manages it. That one exists also for the arbitrary
+/// number that an owner gives to a session of another node.
+fn locate(session: u64, reactors: u16) -> (Protocol, ReactorId) {
     if session & VHOST_SESSION_BIT != 0 {
-        return (Protocol::Vhost, ReactorId((session >> VHOST_REACTOR_SHIFT) as u16));
+        return (Protocol::Vhost, ReactorId((session >> VHOST_REACTOR_SHIFT) as u16 % reactors));
     }
     (if session & ISCSI_SESSION_BIT != 0 { Protocol::Iscsi } else { Protocol::Nvme }, MANAGER_REACTOR)
 }
@@ -56,7 +57,7 @@ impl<P: Platform> Hosts for NodeHosts<P> {
         if self.planted.skip_confirmation() {
             return Box::pin(std::future::ready(true));
         }
-        let (protocol, id) = locate(session);
+        let (protocol, id) = locate(session, self.reactors.count());
         let answer = self.reactors.call(id, move |reactor| async move {
             match protocol {
                 Protocol::Nvme => reactor.nvme.confirm(session).await,
@@ -68,7 +69,7 @@ impl<P: Platform> Hosts for NodeHosts<P> {
     }
 
     fn disconnect(&self, session: u64) {
-        let (protocol, id) = locate(session);
+        let (protocol, id) = locate(session, self.reactors.count());
         let is_sent = self.reactors.notify(id, move |reactor| match protocol {
             Protocol::Nvme => reactor.nvme.end_session(session),
             Protocol::Iscsi => reactor.iscsi.end_session(session),
@@ -90,5 +91,16 @@ impl<P: Platform> Hosts for NodeHosts<P> {
 
     fn notify_reset(&self, volume: VolumeId) {
         self.scsi.reset_unit(volume);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_session_number_leads_to_an_existing_reactor() {
+        let own = VHOST_SESSION_BIT | (2 << VHOST_REACTOR_SHIFT) | 5;
+        assert_eq!([own, u64::MAX, 5].map(|session| locate(session, 3).1.0), [2, 0, 0]);
     }
 }
