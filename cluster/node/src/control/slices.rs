@@ -7,9 +7,22 @@ const SLICE_ITEMS: usize = 128;
 
 /// Calls `visit` for each of `items`, and lets other tasks run after each slice.
 pub(super) async fn for_each<T>(items: impl IntoIterator<Item = T>, mut visit: impl FnMut(T)) {
-    for (count, item) in (1_usize..).zip(items) {
+    let mut pacer = Pacer::default();
+    for item in items {
         visit(item);
-        if count.is_multiple_of(SLICE_ITEMS) {
+        pacer.step().await;
+    }
+}
+
+/// Slices a walk of nested loops.
+#[derive(Default)]
+pub(super) struct Pacer(usize);
+
+impl Pacer {
+    /// Counts one item, and lets other tasks run if it completes a slice.
+    pub async fn step(&mut self) {
+        self.0 += 1;
+        if self.0.is_multiple_of(SLICE_ITEMS) {
             yield_now().await;
         }
     }

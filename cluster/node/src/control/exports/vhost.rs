@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use ashlar_api::{VHOST_PATH_BYTES_MAX, vhost_socket_path};
@@ -11,10 +12,10 @@ use ashlar_env::join::join;
 use ashlar_env::reservation::HostId;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{InitiatorKey, VolumeInfo};
-use ashlar_state::{AnaState, Host, State, Target, TlsPolicy};
+use ashlar_state::{AnaState, Host, Name, ProjectName, State, Target, TlsPolicy, Volume};
 use ashlar_vhost::view::{Grant, Sockets};
 
-use crate::control::slices;
+use crate::control::slices::Pacer;
 use crate::data::Reactors;
 use crate::platform::Platform;
 
@@ -70,26 +71,54 @@ impl SocketTable {
     }
 }
 
-/// Returns the access of `host` to the volume at `nsid` of `target`, unless the operator has closed its paths.
-fn grant(state: &State, target: &Target, host: &Host, nsid: u32) -> Option<Grant> {
-    let volume = state.volumes().get(target.namespaces.get(&nsid)?)?;
-    let is_accessible =
-        matches!(target.ana_state(&volume.group()), AnaState::Optimized | AnaState::NonOptimized);
+/// Returns true if `target` offers `volume` without TLS, and the operator has not closed its paths.
+fn offers(target: &Target, volume: &Volume) -> bool {
+    target.tls != TlsPolicy::Required
+        && matches!(target.ana_state(&volume.group()), AnaState::Optimized | AnaState::NonOptimized)
+}
+
+/// Returns the access of `host` to `volume`. Of several targets, it prefers a writable one, and then that of `before`.
+fn grant(state: &State, volume: &Volume, host: &Host, before: Option<&Grant>) -> Option<Grant> {
     // Either name leads to the host's rate limit.
     let name = host.nqn.as_ref().map(|it| it.as_str()).or_else(|| host.iqn.as_ref().map(|it| it.as_str()))?;
-    is_accessible.then(|| Grant {
-        volume: VolumeId(volume.id.0),
-        target: target.nqn.to_string(),
-        nsid,
-        read_only: target.read_only,
-        host: host.name.to_string(),
-        host_id: HostId(host.id.into_bytes()),
-        initiator: InitiatorKey::from_name(name),
-    })
+    let grants = state.attachments(volume.id).into_iter().filter_map(|(target, nsid)| {
+        let target = state.targets().get(target)?;
+        (target.access.hosts.contains(&host.name) && offers(target, volume)).then(|| Grant {
+            volume: VolumeId(volume.id.0),
+            target: target.nqn.to_string(),
+            nsid,
+            read_only: target.read_only,
+            host: host.name.to_string(),
+            host_id: HostId(host.id.into_bytes()),
+            initiator: InitiatorKey::from_name(name),
+        })
+    });
+    grants.max_by_key(|grant| (!grant.read_only, Some(grant) == before))
+}
+
+/// Divides `vhost.max_sockets`. A project gets another socket only while it has fewer than are free, so it can take
+/// half of what the others have left.
+struct Budget {
+    free: usize,
+    /// The number of sockets of each project's volumes.
+    taken: BTreeMap<ProjectName, usize>,
+}
+
+impl Budget {
+    fn has_room(&self, project: Option<&ProjectName>) -> bool {
+        project.and_then(|name| self.taken.get(name)).copied().unwrap_or(0) < self.free
+    }
+
+    fn take(&mut self, project: Option<&ProjectName>) {
+        self.free = self.free.saturating_sub(1);
+        if let Some(name) = project {
+            *self.taken.entry(name.clone()).or_default() += 1;
+        }
+    }
 }
 
 /// Returns the sockets of `state` on `reactors` reactors. The `current` ones take precedence, so that a change does not
-/// disturb the guests that it does not concern.
+/// disturb the guests that it does not concern. Revocations wait for this, so it skips the sockets beyond the limit.
 async fn derive(
     config: &Vhost,
     state: &State,
@@ -98,43 +127,57 @@ async fn derive(
     current: &[Arc<Sockets>],
 ) -> Table {
     let Some(directory) = &config.directory else { return Table::default() };
-    let targets = state.local_targets().filter(|target| target.tls != TlsPolicy::Required);
-    let grants = targets.flat_map(|target| {
-        let hosts = target.access.hosts.iter().filter_map(move |name| state.hosts().get(name));
-        hosts
-            .flat_map(move |host| target.namespaces.keys().map(move |nsid| grant(state, target, host, *nsid)))
-    });
+    let open_volume =
+        |id: VolumeId| state.volumes().get(&ashlar_state::VolumeId(id.0)).filter(|_| open.contains_key(&id));
+    let reactor_of = |volume: &Volume| (volume.id.0.as_u128() % reactors as u128) as usize;
+    let project_of =
+        |volume: &Volume| state.tenancy().project_of(volume.name.as_str()).map(|(name, _)| name.clone());
     let mut wanted = vec![Sockets::new(); reactors];
-    let mut free = (config.max_sockets as usize).saturating_sub(current.iter().map(|it| it.len()).sum());
-    let (mut long_name, mut is_full) = (None, false);
-    slices::for_each(grants, |grant| {
-        let Some(grant) = grant.filter(|it| open.contains_key(&it.volume)) else { return };
-        let path = vhost_socket_path(directory, &grant.host, grant.volume.0);
-        let reactor = (grant.volume.0.as_u128() % reactors as u128) as usize;
-        let before = current.get(reactor).and_then(|sockets| sockets.get(&path));
-        let rank = |grant: &Grant| (!grant.read_only, Some(grant) == before);
-        let is_taken = match wanted[reactor].get(&path) {
-            // Another target also gives this host the volume.
-            Some(other) => rank(&grant) > rank(other),
-            None if path.len() > VHOST_PATH_BYTES_MAX => {
-                long_name = Some(grant.host.clone());
-                false
+    let mut budget = Budget { free: config.max_sockets as usize, taken: BTreeMap::new() };
+    let mut pacer = Pacer::default();
+    for sockets in current {
+        for (path, before) in sockets.iter() {
+            pacer.step().await;
+            let host = Name::parse(&before.host).ok().and_then(|name| state.hosts().get(&name));
+            if let (Some(volume), Some(host)) = (open_volume(before.volume), host)
+                && let Some(grant) = grant(state, volume, host, Some(before))
+            {
+                budget.take(project_of(volume).as_ref());
+                wanted[reactor_of(volume)].insert(path.clone(), grant);
             }
-            None if before.is_some() => true,
-            None if free == 0 => {
-                is_full = true;
-                false
-            }
-            None => {
-                free -= 1;
-                true
-            }
-        };
-        if is_taken {
-            wanted[reactor].insert(path, grant);
         }
-    })
-    .await;
+    }
+    let (mut long_name, mut is_full) = (None, false);
+    for target in state.local_targets() {
+        let mut hosts = Vec::new();
+        for host in state.exports().hosts_of(target) {
+            pacer.step().await;
+            // All UUIDs have the same length.
+            if vhost_socket_path(directory, host.name.as_str(), host.id).len() <= VHOST_PATH_BYTES_MAX {
+                hosts.push(host);
+            } else if target.tls != TlsPolicy::Required && !target.namespaces.is_empty() {
+                long_name = Some(host.name.clone());
+            }
+        }
+        for id in target.namespaces.values() {
+            pacer.step().await;
+            let Some(volume) = open_volume(VolumeId(id.0)).filter(|it| offers(target, it)) else { continue };
+            let (sockets, project) = (&mut wanted[reactor_of(volume)], project_of(volume));
+            for &host in &hosts {
+                pacer.step().await;
+                let path = vhost_socket_path(directory, host.name.as_str(), id.0);
+                let Entry::Vacant(entry) = sockets.entry(path) else { continue };
+                if !budget.has_room(project.as_ref()) {
+                    is_full = true;
+                    break;
+                }
+                if let Some(grant) = grant(state, volume, host, None) {
+                    budget.take(project.as_ref());
+                    entry.insert(grant);
+                }
+            }
+        }
+    }
     let too_long = long_name.map(|host| {
         format!(
             "host {host} has no vhost-user-blk sockets, because their paths would exceed {VHOST_PATH_BYTES_MAX} \
@@ -143,7 +186,8 @@ async fn derive(
     });
     let too_many = is_full.then(|| {
         format!(
-            "some vhost-user-blk sockets are missing; raise vhost.max_sockets, which is {}",
+            "some vhost-user-blk sockets are missing; raise vhost.max_sockets, which is {}, and of which a \
+             project can take at most half",
             config.max_sockets
         )
     });
@@ -158,10 +202,10 @@ async fn derive(
 
 #[cfg(test)]
 mod tests {
-    use ashlar_env::Volume;
+    use ashlar_env::Volume as _;
     use ashlar_env::units::BlockSize;
     use ashlar_state::testing::{name, new_host, new_target, new_volume, run, volume_name};
-    use ashlar_state::{Action, NewTarget};
+    use ashlar_state::{Action, NewTarget, ProjectAction, ProjectLimits};
     use futures_lite::future::block_on;
 
     use super::*;
@@ -222,5 +266,39 @@ mod tests {
         let second = table(&state, 1, &first);
         assert_eq!(grants(&second), [("h", "t")]);
         assert!(second.warnings[0].contains(&long) && second.warnings[1].contains("vhost.max_sockets"));
+    }
+
+    #[test]
+    fn a_revocation_frees_its_socket_at_once() {
+        let mut state = state();
+        export(&mut state, new_target("t"));
+        let first = table(&state, 1, &Table::default());
+        let deny = Action::DenyHost { target: name("t"), host: name("h") };
+        run(&mut state, [Action::CreateHost(new_host("a")), allow("t", "a"), deny]);
+        let second = table(&state, 1, &first);
+        assert_eq!((grants(&second), second.warnings.len()), (vec![("a", "t")], 0));
+    }
+
+    #[test]
+    fn a_project_leaves_sockets_for_others() {
+        let mut state = state();
+        let step = ProjectAction::Create { limits: ProjectLimits::default(), adopt: false };
+        run(
+            &mut state,
+            [
+                Action::Project { project: ProjectName::parse("acme").unwrap(), step },
+                Action::CreateVolume(new_volume("acme.v")),
+                Action::CreateTarget(new_target("acme.t")),
+                Action::AttachVolume { target: name("acme.t"), volume: volume_name("acme.v"), nsid: None },
+            ],
+        );
+        for host in ["acme.a", "acme.b", "acme.c", "acme.d"] {
+            run(&mut state, [Action::CreateHost(new_host(host)), allow("acme.t", host)]);
+        }
+        let first = table(&state, 4, &Table::default());
+        export(&mut state, new_target("t"));
+        let second = table(&state, 4, &first);
+        assert_eq!(grants(&second), [("acme.a", "acme.t"), ("acme.b", "acme.t"), ("h", "t")]);
+        assert!(second.warnings[0].contains("vhost.max_sockets"));
     }
 }
