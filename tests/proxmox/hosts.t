@@ -96,6 +96,14 @@ subtest 'the former name of a disk neither leads to it nor disconnects it' => su
     $two->activate($disk);
 };
 
+subtest 'a host drops the device of a renamed disk when a new disk has taken the name' => sub {
+    $one->rename_volume($disk, 101);
+    is $one->allocate(100), $disk;
+    $two->activate($disk);
+    is scalar(my @devices = glob "$two->{root}/dev/ashlar/*"), 1;
+    $one->free_image('vm-101-disk-0');
+};
+
 subtest 'a dead host does not hold a disk' => sub {
     $one->set_guest(100, 0, 'lxc');
     $two->power_off;

@@ -234,9 +234,21 @@ sub _disconnect($self) {
     return if !-l $self->_connection_link;
     my @links = ($self->_snapshot_links, $self->_connection_link);
     $self->_check_unused($_) for @links;
-    $self->{storage}->run_if_exists(qw(volume disconnect), $self->{group}, $self->_state_option);
+    $self->{storage}->run_if_exists(qw(volume disconnect), $self->_connected_name, $self->_state_option);
     unlink $self->path;
     _remove_link($_) for @links;
+}
+
+# Returns the name by which `volume disconnect` finds the connected volume. That is its new one, if another host has
+# renamed it and reused the old one.
+sub _connected_name($self) {
+    my ($storage, $device) = ($self->{storage}, readlink $self->_connection_link);
+    my $is_connected = sub ($volume) { return $storage->device($volume->{id}) eq $device };
+    # The device must be removable while the cluster is down.
+    my $named = eval { $storage->run_if_exists(qw(volume show), $self->{group}) };
+    return $self->{group} if !$named || $is_connected->($named);
+    my $renamed = first { $is_connected->($_) } $storage->run(qw(volume list))->{volumes}->@*;
+    return $renamed ? $renamed->{name} : $self->{group};
 }
 
 # Removes the links that remain of a volume that another host has renamed, before they lead to a device again.
@@ -256,7 +268,7 @@ sub _release($self, $may_fence) {
     $self->_disconnect;
     my @names = _publications($self->find // return);
     for my $target ($may_fence ? () : $self->_targets(@names)) {
-        next if !any { $_ && @$_ } $target->@{qw(controllers sessions unreported_nodes)};
+        next if !any { $_ && @$_ } $target->@{qw(controllers sessions vhost_devices unreported_nodes)};
         die "$self->{name} is active on host @{ $target->{hosts} }, and is unchanged; repeat the command there,"
             . " or fence that host off with 'ashlar target delete --force $target->{name}'\n";
     }
