@@ -348,7 +348,7 @@ mod tests {
                 let shards = || 0..data + parity;
                 for (one, other) in shards().flat_map(|one| shards().map(move |other| (one, other))) {
                     let bad: u32 = 1 << index | 1 << one | 1 << other;
-                    assert!(bad.count_ones() != parity.into() || sets.contains(&bad), "{code}: {bad:b}");
+                    assert!(bad.count_ones() != u32::from(parity) || sets.contains(&bad), "{code}: {bad:b}");
                 }
             }
         }

@@ -18,7 +18,7 @@ fn a_response_confirms_only_what_was_requested_before_its_ping() {
     let first = take_ping(&mut host);
     assert!(host.try_take().is_none());
     host.answer_ping(keep_alive);
-    assert_eq!(host.confirmed, []);
+    assert!(host.confirmed.is_empty());
 
     host.answer_ping(first);
     let second = take_ping(&mut host);

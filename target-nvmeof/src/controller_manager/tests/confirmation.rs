@@ -54,7 +54,7 @@ fn a_reused_cid_confirms_only_earlier_requests() {
     assert_eq!(host.probes(), [31]);
     host.submit(31);
     assert_eq!(later.map(|ticket| host.state(ticket)), [Confirmation::Proven; 2]);
-    assert_eq!(host.probes(), []);
+    assert!(host.probes().is_empty());
 }
 
 #[test]

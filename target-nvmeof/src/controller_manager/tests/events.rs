@@ -56,7 +56,7 @@ fn a_resize_is_reported_once_until_the_log_page_is_read() {
     assert_eq!(events(&mut fixture), [], "RAE = 1 changes nothing");
     assert_eq!(changed(&mut fixture, connection), [1, 2]);
     assert_eq!(events(&mut fixture), [], "the log page reported all changes");
-    assert_eq!(changed(&mut fixture, connection), []);
+    assert!(changed(&mut fixture, connection).is_empty());
     grow(&mut fixture, 3);
     assert_eq!(events(&mut fixture), [(32, NAMESPACES)]);
 }
@@ -151,7 +151,7 @@ fn the_changed_namespace_list_overflows() {
     }
     events(&mut fixture);
     assert_eq!(changed(&mut fixture, connection), [u32::MAX]);
-    assert_eq!(changed(&mut fixture, connection), []);
+    assert!(changed(&mut fixture, connection).is_empty());
 }
 
 #[test]

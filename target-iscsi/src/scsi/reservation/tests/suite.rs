@@ -11,7 +11,7 @@ fn register_and_read_it_back() {
     // Register again without supplying the current key.
     assert_eq!(bed.out(&host, REGISTER, 0, 0, 0xABCE), CONFLICT);
     assert_eq!(bed.out(&host, REGISTER, 0, 0xABCD, 0), None);
-    assert_eq!(bed.keys(&host).1, []);
+    assert!(bed.keys(&host).1.is_empty());
 }
 
 #[test]
