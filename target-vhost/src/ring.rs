@@ -170,10 +170,12 @@ impl Ring {
             let address = memory.guest_address(address, entry_bytes * u64::from(size) + other_bytes);
             address.ok_or(Fault("a ring is outside the shared memory"))
         };
+        // Some drivers, such as that of SeaBIOS, have no room for the event indexes that they do not use.
+        let fields_bytes = if has_event_index { 6 } else { 4 };
         let addresses = RingAddresses {
             descriptors: translate(addresses.descriptors, DESCRIPTOR_BYTES, 0)?,
-            used: translate(addresses.used, 8, 6)?,
-            available: translate(addresses.available, 2, 6)?,
+            used: translate(addresses.used, 8, fields_bytes)?,
+            available: translate(addresses.available, 2, fields_bytes)?,
         };
         let next_used = memory.load(addresses.used_index())?;
         let unfinished =
@@ -192,7 +194,7 @@ impl Ring {
             used_ring: addresses.used,
         })?;
         // An earlier process may have died between a write to the used ring and its mark.
-        memory.mark(addresses.used, 8 * usize::from(size) + 6)?;
+        memory.mark(addresses.used, 8 * usize::from(size) + fields_bytes as usize)?;
         let unfinished = unfinished.unwrap_or_default();
         Ok(Self { index, queue, addresses, kick_at: None, has_completions: false, unfinished })
     }
@@ -345,6 +347,18 @@ mod tests {
         let mut ring = Ring::open(&memory, SETUP).unwrap();
         assert_eq!(ring.pop(&memory, &mut chain, false), Ok(Some(2)));
         assert_eq!((chain.total_bytes, ring.base(), log.load(0)), (5, 1, Ok(0b100)));
+    }
+
+    #[test]
+    fn a_ring_needs_room_for_an_event_index_only_if_it_has_one() {
+        let at_the_end = [
+            RingAddresses { used: 0x8000 - 36, ..ADDRESSES },
+            RingAddresses { available: 0x8000 - 12, ..ADDRESSES },
+        ];
+        for (addresses, has_event_index) in at_the_end.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+            let ring = Ring::open(&memory(1), RingSetup { addresses, has_event_index, ..SETUP });
+            assert_eq!(ring.is_err(), has_event_index);
+        }
     }
 
     #[test]
