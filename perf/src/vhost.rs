@@ -1,6 +1,5 @@
 //! A front end of vhost-user-blk, which takes the place of QEMU and its guest. It also works with other back ends.
 
-use std::cell::RefCell;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -10,7 +9,7 @@ use std::time::{Duration, Instant};
 use ashlar_initiator::wait_readable;
 use ashlar_runtime::{SharedMapping, receive_with_descriptors, sealed_memory, send_with_descriptors};
 use ashlar_vhost::driver::{self, Attachment, Layout};
-use ashlar_vhost::wire::{EventKind, HEADER_BYTES, Header, InflightArea, Request, feature, protocol};
+use ashlar_vhost::wire::{EventKind, HEADER_BYTES, Header, Request, feature, protocol};
 use rustix::event::{EventfdFlags, eventfd};
 
 use crate::client::{ClientError, Result};
@@ -38,12 +37,12 @@ impl Socket {
         Ok(send_with_descriptors(self.0.as_fd(), bytes, descriptors)?)
     }
 
-    /// Waits for a message, and returns its payload and its descriptors.
+    /// Waits for a message, and returns its payload.
     ///
     /// # Errors
     /// The connection has ended, or no valid message has arrived in time.
-    pub fn receive(&self) -> Result<(Vec<u8>, Vec<OwnedFd>)> {
-        let (mut bytes, mut descriptors, mut len) = (vec![0; HEADER_BYTES], Vec::new(), 0);
+    pub fn receive(&self) -> Result<Vec<u8>> {
+        let (mut bytes, mut descriptors, mut len) = (vec![0; HEADER_BYTES], Vec::<OwnedFd>::new(), 0);
         let deadline = Instant::now() + TIMEOUT;
         while len < bytes.len() {
             match receive_with_descriptors(self.0.as_fd(), &mut bytes[len..], &mut descriptors) {
@@ -58,14 +57,14 @@ impl Socket {
                 bytes.resize(HEADER_BYTES + header.payload_bytes, 0);
             }
         }
-        Ok((bytes.split_off(HEADER_BYTES), descriptors))
+        Ok(bytes.split_off(HEADER_BYTES))
     }
 
-    /// Sends a request, and returns the payload and the descriptors of its reply.
+    /// Sends a request, and returns the payload of its reply.
     ///
     /// # Errors
     /// As for [`Self::send`] and [`Self::receive`].
-    pub fn call(&self, request: &Request, descriptors: &[BorrowedFd<'_>]) -> Result<(Vec<u8>, Vec<OwnedFd>)> {
+    pub fn call(&self, request: &Request, descriptors: &[BorrowedFd<'_>]) -> Result<Vec<u8>> {
         self.send(&request.encode(), descriptors)?;
         self.receive()
     }
@@ -75,7 +74,7 @@ impl Socket {
     /// # Errors
     /// As for [`Self::call`].
     pub fn ask(&self, request: &Request) -> Result<u64> {
-        let (payload, _) = self.call(request, &[])?;
+        let payload = self.call(request, &[])?;
         payload.try_into().map(u64::from_le_bytes).map_err(|_| violation("a reply that is not a number"))
     }
 
@@ -84,7 +83,7 @@ impl Socket {
     /// # Errors
     /// As for [`Self::call`].
     pub fn geometry(&self) -> Result<(u64, u32)> {
-        let (payload, _) = self.call(&driver::GET_CONFIG, &[])?;
+        let payload = self.call(&driver::GET_CONFIG, &[])?;
         driver::geometry(&payload).ok_or_else(|| violation("an invalid configuration"))
     }
 
@@ -114,7 +113,7 @@ pub struct Device {
     pub channel: Socket,
 }
 
-/// What outlasts a connection: the guest's memory, its events, and the record of its requests in flight.
+/// What outlasts a connection: the guest's memory and its events.
 pub struct Guest {
     /// The arrangement of the memory.
     pub layout: Layout,
@@ -123,7 +122,6 @@ pub struct Guest {
     file: OwnedFd,
     /// Those of each queue, in the order of [`EventKind`].
     events: Vec<[OwnedFd; 3]>,
-    inflight: RefCell<Option<(InflightArea, OwnedFd)>>,
 }
 
 impl Guest {
@@ -139,7 +137,7 @@ impl Guest {
         for _ in 0..layout.queues {
             events.push([event()?, event()?, event()?]);
         }
-        Ok(Self { layout, memory, file, events, inflight: RefCell::default() })
+        Ok(Self { layout, memory, file, events })
     }
 
     /// Returns an event of a queue.
@@ -193,9 +191,6 @@ impl Guest {
         if protocol_features & protocol::BACKEND_CHANNEL != 0 {
             socket.call(&Request::SetBackendChannel, &[other_end.as_fd()])?;
         }
-        if protocol_features & protocol::INFLIGHT != 0 {
-            self.share_inflight(&socket)?;
-        }
         socket.geometry()?;
         for (request, attachment) in self.layout.start_messages(&self.memory) {
             let descriptor = attachment.map(|attachment| match attachment {
@@ -205,17 +200,5 @@ impl Guest {
             socket.call(&request, descriptor.as_slice())?;
         }
         Ok(Device { socket, channel: Socket(channel) })
-    }
-
-    fn share_inflight(&self, socket: &Socket) -> Result<()> {
-        let mut inflight = self.inflight.borrow_mut();
-        if inflight.is_none() {
-            let (queues, queue_size) = (self.layout.queues, self.layout.size());
-            let wanted = InflightArea { queues, queue_size, ..InflightArea::default() };
-            let (payload, mut descriptors) = socket.call(&Request::GetInflight(wanted), &[])?;
-            *inflight = InflightArea::decode(&payload).zip(descriptors.pop());
-        }
-        let (area, record) = inflight.as_ref().ok_or_else(|| violation("no record of requests in flight"))?;
-        socket.call(&Request::SetInflight(*area), &[record.as_fd()]).map(drop)
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{Ordering, fence};
 use ashlar_env::ipc::SharedMemory;
 
 use crate::block::{self, HEADER_BYTES, kind};
-use crate::ring::DESCRIPTOR_BYTES;
+use crate::ring::{DESCRIPTOR_BYTES, has_passed};
 use crate::wire::{EventKind, Reader, Region, Request, RingAddresses, Writer, feature, protocol};
 
 /// The address of the memory in the guest.
@@ -31,8 +31,7 @@ pub const PROTOCOL_FEATURES: u64 = protocol::MULTIQUEUE
     | protocol::LOG_MEMORY
     | protocol::REPLY_ACK
     | protocol::BACKEND_CHANNEL
-    | protocol::CONFIG
-    | protocol::INFLIGHT;
+    | protocol::CONFIG;
 
 /// The flag of a descriptor that has a successor.
 const NEXT: u16 = 1;
@@ -53,19 +52,9 @@ const NO_STATUS: u8 = 0xff;
 const WITHIN: &str = "the layout lies within the memory";
 
 impl RingAddresses {
-    fn available_index(self) -> u64 {
-        self.available + 2
+    fn used_index(self) -> u64 {
+        self.used + 2
     }
-
-    /// Returns the address of an entry of the available ring. The guest's event index follows the last.
-    fn available_entry(self, entry: u16) -> u64 {
-        self.available + 4 + 2 * u64::from(entry)
-    }
-}
-
-/// Returns true if a ring index has passed `event` on its way from `old` to `new`.
-fn has_passed(event: u16, old: u16, new: u16) -> bool {
-    event.wrapping_sub(old) < new.wrapping_sub(old)
 }
 
 /// The arrangement of a guest's memory. Its methods return offsets into that memory.
@@ -146,7 +135,7 @@ impl Layout {
         }
     }
 
-    /// Returns the messages that start the device, once the features and the record of requests in flight are set.
+    /// Returns the messages that start the device, once the features are set.
     /// Like QEMU after a lost connection, they let each queue continue from its used index.
     #[must_use]
     pub fn start_messages(self, memory: &impl SharedMemory) -> Vec<(Request, Option<Attachment>)> {
@@ -306,17 +295,5 @@ impl DriverQueue {
         let mut status = [0];
         memory.read(self.layout.control(self.queue, slot) + STATUS_OFFSET, &mut status).expect(WITHIN);
         Some((slot, status[0]))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_event_is_passed_once_also_when_the_index_wraps() {
-        let passed = |old, new| [u16::MAX - 1, u16::MAX, 0, 1].map(|event| has_passed(event, old, new));
-        assert_eq!(passed(u16::MAX, 1), [false, true, true, false]);
-        assert_eq!(passed(0, 0), [false; 4]);
     }
 }

@@ -5,8 +5,8 @@
 //!
 //! * [`server`] owns the sockets of one reactor, which [`view`] describes. Start there.
 //! * `device` is the task of one connection: it answers the messages of [`wire`], and serves the queues.
-//! * `ring` is a split virtqueue, `inflight` the record of its requests that outlasts the node's process, and `memory`
-//!   the guest's memory with its dirty log.
+//! * `ring` is a split virtqueue, `used` its used ring with the record of requests in flight, and `memory` the guest's
+//!   memory with its dirty log.
 //! * [`block`] has the formats of virtio-blk, and `request` executes one request on the volume.
 //! * [`driver`] is the other side of all that, for tests and the load generator.
 //!
@@ -18,10 +18,10 @@ pub mod block;
 mod connection;
 mod device;
 pub mod driver;
-mod inflight;
 mod memory;
 mod request;
 mod ring;
 pub mod server;
+mod used;
 pub mod view;
 pub mod wire;

@@ -1,12 +1,13 @@
 //! The guest's memory by guest address, and the dirty log of a live migration.
 
 use std::iter::FusedIterator;
+use std::sync::atomic::Ordering;
 
 use ashlar_env::ipc::{MemoryFault, SharedMemory};
 use vm_memory::bitmap::BS;
 use vm_memory::guest_memory::GuestMemorySliceIterator;
 use vm_memory::{
-    GuestAddress, GuestMemoryError, GuestMemoryMmap, GuestMemoryResult, Permissions, VolatileSlice,
+    Bytes, GuestAddress, GuestMemoryError, GuestMemoryMmap, GuestMemoryResult, Permissions, VolatileSlice,
 };
 
 use crate::wire::Region;
@@ -38,13 +39,11 @@ pub(crate) struct GuestMemory<M> {
     pub log: Option<M>,
     /// Whether writes must be marked in `log`.
     pub is_logging: bool,
-    /// See [`crate::inflight`].
-    pub inflight: Option<M>,
 }
 
 impl<M> Default for GuestMemory<M> {
     fn default() -> Self {
-        Self { regions: Vec::new(), log: None, is_logging: false, inflight: None }
+        Self { regions: Vec::new(), log: None, is_logging: false }
     }
 }
 
@@ -126,6 +125,33 @@ impl<M: SharedMemory> GuestMemory<M> {
         let log = self.log.as_ref().ok_or(MemoryFault)?;
         let mut pages = address / LOG_PAGE_BYTES..(address + bytes as u64).div_ceil(LOG_PAGE_BYTES);
         pages.try_for_each(|page| log.set_bits(page / 8, 1 << (page % 8)))
+    }
+}
+
+/// Atomic access to aligned, little-endian words of the guest's memory.
+pub(crate) trait Words {
+    /// Reads a word, before any later access.
+    fn load_word(&self, address: u64) -> Result<u32, MemoryFault>;
+
+    /// Writes a word, after all earlier accesses, and marks it in the dirty log.
+    fn store_word(&self, address: u64, value: u32) -> Result<(), MemoryFault>;
+}
+
+impl<M: SharedMemory> Words for GuestMemory<M> {
+    fn load_word(&self, address: u64) -> Result<u32, MemoryFault> {
+        let (mapping, offset, _) = self.find(address, 4)?;
+        let loaded = mapping.slice().load::<u32>(offset as usize, Ordering::Acquire);
+        loaded.ok().filter(|_| !mapping.has_failed()).map(u32::from_le).ok_or(MemoryFault)
+    }
+
+    #[inline]
+    fn store_word(&self, address: u64, value: u32) -> Result<(), MemoryFault> {
+        let (mapping, offset, _) = self.find(address, 4)?;
+        let stored = mapping.slice().store(value.to_le(), offset as usize, Ordering::Release);
+        if stored.is_err() || mapping.has_failed() {
+            return Err(MemoryFault);
+        }
+        self.mark(address, 4)
     }
 }
 
@@ -219,8 +245,7 @@ mod tests {
         memory.write(0x8ffe, &[1, 2, 3, 4]).unwrap();
         memory.read(0x8ffe, &mut bytes).unwrap();
         assert_eq!((bytes, memory.regions[1].1.load(0)), ([1, 2, 3, 4], Ok(0x0403)));
-        let read =
-            |address| vm_memory::Bytes::read_obj::<u32>(&memory.for_queue(), GuestAddress(address)).ok();
+        let read = |address| memory.for_queue().read_obj::<u32>(GuestAddress(address)).ok();
         assert_eq!([0x8ffe, 0xaffd, PRIVATE_ADDRESS].map(read), [Some(0x0403_0201), None, None]);
         for address in [0, 0x6fff, 0xaffd, u64::MAX] {
             assert_eq!(memory.read(address, &mut bytes), Err(MemoryFault), "{address:#x}");

@@ -1,16 +1,17 @@
 //! The device's side of a split virtqueue (VIRTIO 1.2, section 2.7).
 //!
-//! `virtio-queue` operates the rings. This module adds the dirty log, the record of requests in flight, and the checks
-//! of a chain, which it copies once.
+//! `virtio-queue` reads the available ring and the descriptors, and asks for kicks. This module adds the dirty log and the
+//! checks of a chain, which it copies once. [`UsedRing`] publishes the completions.
 
 use std::ops::Range;
+use std::sync::atomic::{Ordering, fence};
 
 use ashlar_env::ipc::{MemoryFault, SharedMemory};
 use virtio_queue::{DescriptorChain, Queue, QueueOwnedT, QueueState, QueueT};
 use vm_memory::{ByteValued, Le64};
 
-use crate::inflight::Inflight;
 use crate::memory::{Fault, GuestMemory, PRIVATE_ADDRESS, QueueMemory};
+use crate::used::UsedRing;
 use crate::wire::RingAddresses;
 
 pub(crate) const DESCRIPTOR_BYTES: u64 = 16;
@@ -20,14 +21,24 @@ const NO_INTERRUPT: u16 = 1;
 const DESCRIPTORS_MAX: usize = 1024 + 3;
 
 impl RingAddresses {
-    pub(crate) fn used_index(self) -> u64 {
-        self.used + 2
+    pub(crate) fn available_index(self) -> u64 {
+        self.available + 2
+    }
+
+    /// Returns the address of an entry of the available ring. The guest's event index follows the last.
+    pub(crate) fn available_entry(self, entry: u16) -> u64 {
+        self.available + 4 + 2 * u64::from(entry)
     }
 
     /// Returns the address of an entry of the used ring. The device's event index follows the last.
     pub(crate) fn used_entry(self, entry: u16) -> u64 {
         self.used + 4 + 8 * u64::from(entry)
     }
+}
+
+/// Returns true if a ring index has passed `event` on its way from `old` to `new`.
+pub(crate) fn has_passed(event: u16, old: u16, new: u16) -> bool {
+    event.wrapping_sub(old) < new.wrapping_sub(old)
 }
 
 impl From<virtio_queue::Error> for Fault {
@@ -138,34 +149,32 @@ impl Chain {
 /// The settings with which a queue starts.
 #[derive(Clone, Copy)]
 pub(crate) struct RingSetup {
-    pub queue: usize,
     /// The number of entries, a power of two.
     pub size: u16,
     /// In the front end's process.
     pub addresses: RingAddresses,
-    /// The index of the next available entry, unless there is a record of requests in flight.
-    pub base: u16,
     pub has_event_index: bool,
 }
 
 /// A queue that has started.
 pub(crate) struct Ring {
-    index: usize,
     queue: Queue,
+    used: UsedRing,
     /// In the guest.
     addresses: RingAddresses,
     /// The available index that the device has last named for the next kick.
     kick_at: Option<u16>,
-    /// True if a request has completed since the last decision about an interrupt.
-    has_completions: bool,
+    /// The used index at the last decision about an interrupt.
+    decided_at: u16,
     /// The heads of the requests that an earlier connection has taken and not completed.
     unfinished: Vec<u16>,
 }
 
 impl Ring {
-    /// Starts a queue. Writes nothing to the guest's memory.
+    /// Starts a queue where its used ring says. The front end's index is of no use: after a lost connection, that does
+    /// not know how many requests were taken.
     pub fn open(memory: &GuestMemory<impl SharedMemory>, setup: RingSetup) -> Result<Self, Fault> {
-        let RingSetup { queue: index, size, addresses, base, has_event_index } = setup;
+        let RingSetup { size, addresses, has_event_index } = setup;
         let translate = |address, entry_bytes: u64, other_bytes: u64| {
             let address = memory.guest_address(address, entry_bytes * u64::from(size) + other_bytes);
             address.ok_or(Fault("a ring is outside the shared memory"))
@@ -177,16 +186,11 @@ impl Ring {
             used: translate(addresses.used, 8, fields_bytes)?,
             available: translate(addresses.available, 2, fields_bytes)?,
         };
-        let next_used = memory.load(addresses.used_index())?;
-        let unfinished =
-            Inflight { memory: memory.inflight.as_ref(), queue: index }.recover(size, next_used)?;
-        // After a lost connection, the front end does not know how many requests were taken.
-        let next_avail = unfinished.as_ref().map_or(base, |it| next_used.wrapping_add(it.len() as u16));
-        let queue = Queue::try_from(QueueState {
+        let mut queue = Queue::try_from(QueueState {
             max_size: size,
             size,
-            next_avail,
-            next_used,
+            next_avail: 0,
+            next_used: 0,
             event_idx_enabled: has_event_index,
             ready: true,
             desc_table: addresses.descriptors,
@@ -195,12 +199,21 @@ impl Ring {
         })?;
         // An earlier process may have died between a write to the used ring and its mark.
         memory.mark(addresses.used, 8 * usize::from(size) + fields_bytes as usize)?;
-        let unfinished = unfinished.unwrap_or_default();
-        Ok(Self { index, queue, addresses, kick_at: None, has_completions: false, unfinished })
+        let used = UsedRing::open(memory, addresses.used, size, memory.load(addresses.available_index())?)?;
+        queue.set_next_avail(used.end());
+        let (decided_at, unfinished) = (used.index(), used.unfinished());
+        let ring = Self { queue, used, addresses, kick_at: None, decided_at, unfinished };
+        ring.expose_flags();
+        Ok(ring)
     }
 
-    fn inflight<'a, M>(&self, memory: &'a GuestMemory<M>) -> Inflight<'a, M> {
-        Inflight { memory: memory.inflight.as_ref(), queue: self.index }
+    /// Follows a store that has cleared the flag of the used ring. A guest without event indexes has not kicked while
+    /// that was set, so the next [`Self::pop`] must see what it has added.
+    #[inline]
+    fn expose_flags(&self) {
+        if !self.queue.event_idx_enabled() {
+            fence(Ordering::SeqCst);
+        }
     }
 
     /// Returns the index of the next available entry.
@@ -242,7 +255,7 @@ impl Ring {
             memory.check(self.addresses.available)?;
             let Some(descriptors) = next else { return Ok(None) };
             let head = chain.fill(descriptors)?;
-            self.inflight(memory).start(head)?;
+            self.used.take(memory, head)?;
             Ok(Some(head))
         };
         let taken = take();
@@ -270,32 +283,33 @@ impl Ring {
         chain.fill(descriptors)
     }
 
-    /// Returns the request at `head` to the guest, with `written_bytes` bytes in its writable buffers.
+    /// Returns the request at `head` to the guest, with `written_bytes` bytes in its writable buffers. The caller must
+    /// [`Self::pop`] before it waits for a kick.
     pub fn push(
         &mut self,
         memory: &GuestMemory<impl SharedMemory>,
         head: u16,
         written_bytes: u32,
     ) -> Result<(), MemoryFault> {
-        let used_index = self.queue.next_used();
-        self.inflight(memory).complete(head, used_index, || {
-            self.queue.add_used(&memory.for_queue(), head, written_bytes).map_err(|_| MemoryFault)?;
-            memory.check(self.addresses.used)
-        })?;
-        self.has_completions = true;
-        memory.mark(self.addresses.used_entry(used_index & (self.queue.size() - 1)), 8)?;
-        memory.mark(self.addresses.used_index(), 2)
+        self.used.complete(memory, head, written_bytes)?;
+        self.expose_flags();
+        Ok(())
     }
 
     /// Returns true if the guest wants an interrupt for the completions since the last call.
     pub fn needs_interrupt(&mut self, memory: &GuestMemory<impl SharedMemory>) -> Result<bool, MemoryFault> {
-        if !std::mem::take(&mut self.has_completions) {
+        let new = self.used.index();
+        let old = std::mem::replace(&mut self.decided_at, new);
+        if old == new {
             return Ok(false);
         }
-        let is_due = self.queue.needs_notification(&memory.for_queue()).map_err(|_| MemoryFault)?;
-        // `virtio-queue` ignores the flag.
-        Ok(is_due
-            && (self.queue.event_idx_enabled() || memory.load(self.addresses.available)? & NO_INTERRUPT == 0))
+        // The guest states its wish, and then reads the used index.
+        fence(Ordering::SeqCst);
+        Ok(if self.queue.event_idx_enabled() {
+            has_passed(memory.load(self.addresses.available_entry(self.queue.size()))?, old, new)
+        } else {
+            memory.load(self.addresses.available)? & NO_INTERRUPT == 0
+        })
     }
 }
 
@@ -308,8 +322,7 @@ mod tests {
     use crate::wire::Region;
 
     const ADDRESSES: RingAddresses = RingAddresses { descriptors: 0, available: 0x1000, used: 0x2000 };
-    const SETUP: RingSetup =
-        RingSetup { queue: 0, size: 4, addresses: ADDRESSES, base: 0, has_event_index: false };
+    const SETUP: RingSetup = RingSetup { size: 4, addresses: ADDRESSES, has_event_index: false };
 
     /// Returns a memory in which head 2 is available, with an indirect table of `count` writable buffers.
     fn memory(count: u16) -> GuestMemory<SimMemory> {
@@ -326,6 +339,13 @@ mod tests {
     }
 
     #[test]
+    fn an_event_is_passed_once_also_when_the_index_wraps() {
+        let passed = |old, new| [u16::MAX - 1, u16::MAX, 0, 1].map(|event| has_passed(event, old, new));
+        assert_eq!(passed(u16::MAX, 1), [false, true, true, false]);
+        assert_eq!(passed(0, 0), [false; 4]);
+    }
+
+    #[test]
     fn an_indirect_chain_may_exceed_the_queue_but_not_the_limit() {
         for (count, expected) in [(1027, (Some(Some(2)), 1)), (1028, (None, 0))] {
             let memory = memory(count);
@@ -337,7 +357,6 @@ mod tests {
     #[test]
     fn a_successor_resumes_a_head_that_has_left_the_ring_and_marks_the_used_ring() {
         let (mut memory, mut chain, log) = (memory(5), Chain::default(), SimMemory::new(2));
-        memory.inflight = Some(SimMemory::new(crate::inflight::BYTES));
         assert_eq!(
             Ring::open(&memory, SETUP).unwrap().pop(&memory, &mut Chain::default(), true),
             Ok(Some(2))
@@ -347,6 +366,15 @@ mod tests {
         let mut ring = Ring::open(&memory, SETUP).unwrap();
         assert_eq!(ring.pop(&memory, &mut chain, false), Ok(Some(2)));
         assert_eq!((chain.total_bytes, ring.base(), log.load(0)), (5, 1, Ok(0b100)));
+    }
+
+    #[test]
+    fn the_record_of_a_request_is_logged() {
+        let (mut memory, log) = (memory(1), SimMemory::new(2));
+        let mut ring = Ring::open(&memory, SETUP).unwrap();
+        (memory.log, memory.is_logging) = (Some(log.clone()), true);
+        assert_eq!(ring.pop(&memory, &mut Chain::default(), true), Ok(Some(2)));
+        assert_eq!(log.load(0), Ok(0b100));
     }
 
     #[test]
@@ -363,10 +391,11 @@ mod tests {
 
     #[test]
     fn a_guest_without_event_indexes_may_decline_interrupts() {
-        let memory = memory(1);
-        let mut ring = Ring::open(&memory, SETUP).unwrap();
         for flags in [0, 1] {
+            let memory = memory(1);
+            let mut ring = Ring::open(&memory, SETUP).unwrap();
             memory.write(ADDRESSES.available, &[flags]).unwrap();
+            assert_eq!(ring.pop(&memory, &mut Chain::default(), true), Ok(Some(2)));
             ring.push(&memory, 2, 1).unwrap();
             assert_eq!(
                 [ring.needs_interrupt(&memory), ring.needs_interrupt(&memory)],

@@ -4,9 +4,9 @@
 //! the numbers, the payloads and their validators. Its header is private.
 
 use vhost::vhost_user::message::{
-    BackendReq, FrontendReq, VhostUserConfig, VhostUserConfigFlags, VhostUserHeaderFlag, VhostUserInflight,
-    VhostUserLog, VhostUserMemory, VhostUserMemoryRegion, VhostUserMsgValidator, VhostUserSingleMemoryRegion,
-    VhostUserU64, VhostUserVringAddr, VhostUserVringState,
+    BackendReq, FrontendReq, VhostUserConfig, VhostUserConfigFlags, VhostUserHeaderFlag, VhostUserLog,
+    VhostUserMemory, VhostUserMemoryRegion, VhostUserMsgValidator, VhostUserSingleMemoryRegion, VhostUserU64,
+    VhostUserVringAddr, VhostUserVringState,
 };
 use vm_memory::ByteValued;
 
@@ -62,8 +62,6 @@ pub mod protocol {
     pub const BACKEND_CHANNEL: u64 = VhostUserProtocolFeatures::BACKEND_REQ.bits();
     /// The back end supplies the configuration space.
     pub const CONFIG: u64 = VhostUserProtocolFeatures::CONFIG.bits();
-    /// The front end retains the back end's record of requests in flight.
-    pub const INFLIGHT: u64 = VhostUserProtocolFeatures::INFLIGHT_SHMFD.bits();
     /// Regions of memory are added and removed one at a time.
     pub const MEMORY_SLOTS: u64 = VhostUserProtocolFeatures::CONFIGURE_MEM_SLOTS.bits();
 }
@@ -152,41 +150,6 @@ pub struct RingAddresses {
     pub available: u64,
 }
 
-/// The memory for the record of requests in flight.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct InflightArea {
-    /// Its size.
-    pub bytes: u64,
-    /// Its position in the file that accompanies the message.
-    pub offset: u64,
-    /// The number of queues.
-    pub queues: u16,
-    /// The number of entries of each queue.
-    pub queue_size: u16,
-}
-
-impl InflightArea {
-    /// Decodes a payload. Returns `None` if it is too short.
-    #[must_use]
-    pub fn decode(payload: &[u8]) -> Option<Self> {
-        // The validator would also insist on the number and the size of the queues, which the record does not depend on.
-        let area = Reader(payload).unchecked::<VhostUserInflight>()?;
-        Some(Self {
-            bytes: area.mmap_size,
-            offset: area.mmap_offset,
-            queues: area.num_queues,
-            queue_size: area.queue_size,
-        })
-    }
-
-    /// Encodes a payload, with the padding that QEMU insists on.
-    #[must_use]
-    pub fn encode(self) -> Vec<u8> {
-        // The bytes of a `VhostUserInflight` would disclose its uninitialized padding.
-        Writer::default().u64(self.bytes).u64(self.offset).u16(self.queues).u16(self.queue_size).u32(0).0
-    }
-}
-
 /// The events of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
@@ -245,10 +208,6 @@ pub enum Request {
     },
     /// `SET_CONFIG`. The device has no writable field.
     SetConfig,
-    /// `GET_INFLIGHT_FD`
-    GetInflight(InflightArea),
-    /// `SET_INFLIGHT_FD`, with a descriptor.
-    SetInflight(InflightArea),
     /// `GET_MAX_MEM_SLOTS`
     GetRegionCount,
     /// `ADD_MEM_REG`, with a descriptor.
@@ -304,8 +263,6 @@ impl Request {
                 (size <= CONFIG_BYTES_MAX).then_some(Self::GetConfig { offset, bytes: size })?
             }
             FrontendReq::SET_CONFIG => Self::SetConfig,
-            FrontendReq::GET_INFLIGHT_FD => Self::GetInflight(InflightArea::decode(payload)?),
-            FrontendReq::SET_INFLIGHT_FD => Self::SetInflight(InflightArea::decode(payload)?),
             FrontendReq::GET_MAX_MEM_SLOTS => Self::GetRegionCount,
             FrontendReq::ADD_MEM_REG => Self::AddRegion(reader.single_region()?),
             FrontendReq::REM_MEM_REG => Self::RemoveRegion(reader.single_region()?),
@@ -356,8 +313,6 @@ impl Request {
                 ask(FrontendReq::GET_CONFIG, &config_payload(offset, bytes, &[]))
             }
             Self::SetConfig => ask(FrontendReq::SET_CONFIG, &[]),
-            Self::GetInflight(area) => ask(FrontendReq::GET_INFLIGHT_FD, &area.encode()),
-            Self::SetInflight(area) => ask(FrontendReq::SET_INFLIGHT_FD, &area.encode()),
             Self::GetRegionCount => ask(FrontendReq::GET_MAX_MEM_SLOTS, &[]),
             Self::AddRegion(region) => ask(FrontendReq::ADD_MEM_REG, region.encode_single().as_slice()),
             Self::RemoveRegion(region) => ask(FrontendReq::REM_MEM_REG, region.encode_single().as_slice()),
@@ -450,7 +405,6 @@ mod tests {
     #[test]
     fn requests_have_the_codes_and_sizes_of_the_specification_and_round_trip() {
         let region = Region { guest_address: 1, bytes: 2, user_address: 3, offset: 4 };
-        let area = InflightArea { bytes: 1, offset: 2, queues: 3, queue_size: 4 };
         let requests = [
             (1, 0, Request::GetFeatures),
             (2, 8, Request::SetFeatures(1 << 40)),
@@ -471,8 +425,6 @@ mod tests {
             (21, 0, Request::SetBackendChannel),
             (24, 72, Request::GetConfig { offset: 4, bytes: 60 }),
             (25, 0, Request::SetConfig),
-            (31, 24, Request::GetInflight(area)),
-            (32, 24, Request::SetInflight(area)),
             (36, 0, Request::GetRegionCount),
             (37, 40, Request::AddRegion(region)),
             (38, 40, Request::RemoveRegion(region)),

@@ -5,7 +5,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use ashlar_env::disk::Durability;
-use ashlar_env::ipc::{DESCRIPTORS_MAX, Ipc, IpcError, LocalStream, SharedMemory};
+use ashlar_env::ipc::{DESCRIPTORS_MAX, Ipc, IpcError, LocalStream};
 use ashlar_env::time_slice::TimeSlice;
 use ashlar_env::{Env, Instant, Volume};
 use ashlar_target_common::connection::Timer;
@@ -13,12 +13,11 @@ use ashlar_target_common::connection::Timer;
 use super::Device;
 use super::queue::Queue;
 use crate::block::{self, Status};
-use crate::inflight;
 use crate::memory::{Fault, LOG_PAGE_BYTES, MEMORY_BYTES_MAX, REGIONS_MAX};
 use crate::ring::{Ring, RingSetup};
 use crate::wire::{
-    self, EventKind, HEADER_BYTES, Header, InflightArea, PAYLOAD_BYTES_MAX, QUEUE_SIZE_MAX, QUEUES_MAX,
-    Region, Request, feature, protocol,
+    self, EventKind, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, QUEUE_SIZE_MAX, QUEUES_MAX, Region, Request,
+    feature, protocol,
 };
 
 /// The time within which the rest of a message must follow its first byte.
@@ -36,7 +35,6 @@ const PROTOCOL_FEATURES: u64 = protocol::MULTIQUEUE
     | protocol::REPLY_ACK
     | protocol::BACKEND_CHANNEL
     | protocol::CONFIG
-    | protocol::INFLIGHT
     | protocol::MEMORY_SLOTS;
 
 fn invalid(cause: &str) -> IpcError {
@@ -143,9 +141,8 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
             Request::GetConfig { offset, bytes } => {
                 let info = self.connection.info();
                 self.known_blocks = Some(info.blocks);
-                return self.reply(header, &wire::config_payload(offset, bytes, &block::config(&info)), &[]);
+                return self.reply(header, &wire::config_payload(offset, bytes, &block::config(&info)));
             }
-            Request::GetInflight(area) => return self.create_inflight(header, area),
             Request::GetRingBase(index) => {
                 self.queue(index)?.kick = None;
                 self.stopping = Some((index as usize, header));
@@ -173,7 +170,6 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
                 let is_removed = |region: Region| Region { offset: removed.offset, ..region } == removed;
                 self.connection.memory.borrow_mut().regions.retain(|(region, _)| !is_removed(*region));
             }
-            Request::SetInflight(area) => self.set_inflight(area, &descriptor()?)?,
             Request::SetBackendChannel => {
                 self.channel = Some(self.connection.env.open_stream(descriptor()?)?);
             }
@@ -193,9 +189,9 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
         if header.needs_reply { self.reply_with(header, 0) } else { Ok(()) }
     }
 
-    fn reply(&self, header: Header, payload: &[u8], descriptors: &[&E::Descriptor]) -> Result<(), IpcError> {
+    fn reply(&self, header: Header, payload: &[u8]) -> Result<(), IpcError> {
         let stream = &self.connection.stream;
-        match stream.send(&header.reply(payload), descriptors) {
+        match stream.send(&header.reply(payload), &[]) {
             Err(error) if stream.is_open() => Err(error),
             // The next receive finds the end of the stream.
             _ => Ok(()),
@@ -203,7 +199,7 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
     }
 
     fn reply_with(&self, header: Header, value: u64) -> Result<(), IpcError> {
-        self.reply(header, &value.to_le_bytes(), &[])
+        self.reply(header, &value.to_le_bytes())
     }
 
     /// Returns the queue that the front end has named.
@@ -237,32 +233,6 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
         memory
             .regions
             .push((region, self.connection.env.map_memory(descriptor, region.offset, region.bytes)?));
-        Ok(())
-    }
-
-    /// Replies with an empty record of requests in flight. It is used once the front end has passed it back.
-    fn create_inflight(&self, header: Header, area: InflightArea) -> Result<(), IpcError> {
-        let env = &self.connection.env;
-        let descriptor = env.create_memory(inflight::BYTES)?;
-        let written = env.map_memory(&descriptor, 0, inflight::BYTES)?.write(0, &inflight::MAGIC);
-        written.map_err(|_| invalid("cannot create the record of requests in flight"))?;
-        self.reply(
-            header,
-            &InflightArea { bytes: inflight::BYTES, offset: 0, ..area }.encode(),
-            &[&descriptor],
-        )
-    }
-
-    fn set_inflight(&self, area: InflightArea, descriptor: &E::Descriptor) -> Result<(), IpcError> {
-        let record =
-            self.connection.env.map_memory(descriptor, area.offset, area.bytes.min(inflight::BYTES))?;
-        let mut magic = [0; inflight::MAGIC.len()];
-        if area.bytes < inflight::BYTES || record.read(0, &mut magic).is_err() || magic != inflight::MAGIC {
-            return Err(invalid(
-                "the record of requests in flight is from another back end; reset the guest",
-            ));
-        }
-        self.connection.memory.borrow_mut().inflight = Some(record);
         Ok(())
     }
 
@@ -300,8 +270,7 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
             }
             let ring = match (queue.size, queue.addresses) {
                 (Some(size), Some(addresses)) => {
-                    let setup =
-                        RingSetup { queue: index, size, addresses, base: queue.base, has_event_index };
+                    let setup = RingSetup { size, addresses, has_event_index };
                     Ring::open(&self.connection.memory.borrow(), setup)
                 }
                 _ => Err(Fault("it was started without a size or without addresses")),
@@ -317,8 +286,8 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
         }
     }
 
-    /// Answers the request that stops a queue, once that has nothing in flight. A migration transfers only the index in
-    /// the reply.
+    /// Answers the request that stops a queue, once that has nothing in flight. The guest may then reuse its memory,
+    /// or continue on another machine.
     pub(super) fn finish_stop(&mut self) -> Result<(), IpcError> {
         let Some((index, header)) = self.stopping.filter(|(index, _)| self.queues[*index].is_idle()) else {
             return Ok(());
@@ -330,6 +299,6 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
         }
         (queue.has_failed, self.stopping) = (false, None);
         let state = wire::ring_state(index as u32, queue.base.into());
-        self.reply(header, &state, &[])
+        self.reply(header, &state)
     }
 }

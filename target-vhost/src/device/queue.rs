@@ -10,6 +10,7 @@ pub(super) struct Queue<E: Ipc> {
     /// The settings with which the queue will next start.
     pub size: Option<u16>,
     pub addresses: Option<RingAddresses>,
+    /// The reply to the request that stops the queue. A ring does not start from it.
     pub base: u16,
     pub is_enabled: bool,
     /// Present from when the front end starts the queue until it asks to stop it.

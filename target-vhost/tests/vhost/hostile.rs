@@ -10,7 +10,7 @@ use ashlar_target_sim::vhost::{Bed, Guest, PATH, fuzz};
 use ashlar_vhost::block::kind;
 use ashlar_vhost::driver::{Attachment, Descriptor, GUEST_ADDRESS};
 use ashlar_vhost::server::CONNECTIONS_PER_SOCKET_MAX;
-use ashlar_vhost::wire::{EventKind, InflightArea, Region, Request, RingAddresses, feature};
+use ashlar_vhost::wire::{EventKind, Region, Request, RingAddresses, feature};
 
 use crate::{IO_ERROR, LAYOUT, OK, check, started};
 
@@ -125,9 +125,23 @@ fn changes_to_a_request_in_flight_have_no_effect() {
         let [header, ..] = guest.prepare((0, 0), (kind::WRITE, 1, 1024));
         // The slot's table precedes its header.
         guest.memory.write(header.address - GUEST_ADDRESS - 128, &[0xff; 128]).unwrap();
+        guest.memory.write(LAYOUT.ring(0).used + 4, &[0xff; 32]).unwrap();
         bed.disk.set_held(false);
         assert_eq!(guest.status((0, 0)).await, OK);
         assert!(bed.disk.bytes.borrow()[..1024] == [[1_u8; 512], [0; 512]].concat());
+    });
+}
+
+#[test]
+fn a_head_that_is_in_flight_stops_its_queue_if_it_is_offered_again() {
+    check(async |bed| {
+        let guest = bed.guest(LAYOUT).await;
+        guest.offer((0, 0), &guest.prepare((0, 0), (kind::WRITE, 0, 512)));
+        // The next entry is zero, and so names the same head.
+        guest.memory.store(LAYOUT.ring(0).available + 2, 2).unwrap();
+        guest.kick(0);
+        assert_first_queue_fails(bed, &guest, "one head twice").await;
+        assert_eq!(started(bed), ["write"]);
     });
 }
 
@@ -154,7 +168,6 @@ fn an_invalid_message_closes_its_connection() {
         let event = bystander.descriptor(Attachment::Event(0, EventKind::Error));
         let header = |code: u32, flags: u32, bytes: u32| [code, flags, bytes].map(u32::to_le_bytes).concat();
         let region = |bytes| Request::AddRegion(Region { bytes, ..LAYOUT.region() }).encode();
-        let foreign = InflightArea { bytes: 1 << 20, ..InflightArea::default() };
         let cases = [
             (header(1, 2, 0), vec![]),
             (header(1, 1, u32::MAX), vec![]),
@@ -173,7 +186,6 @@ fn an_invalid_message_closes_its_connection() {
             (Request::SetEvent(0, EventKind::Call, true).encode(), vec![&memory]),
             (Request::SetBackendChannel.encode(), vec![&event]),
             (Request::SetFeatures(feature::PACKED_RING).encode(), vec![]),
-            (Request::SetInflight(foreign).encode(), vec![&memory]),
             // It never reads the replies.
             (Request::GetFeatures.encode().repeat(1000), vec![]),
         ];

@@ -150,20 +150,23 @@ fn throttled_requests_outlast_a_kill_of_the_node() {
     let node = serve(&dir);
     cli(&node, "volume set db --iops-max 1 --iops-burst 1");
     let mut vm = Vm::start(&socket_of(&dir, &node, "host"));
+    let last = LAYOUT.depth - 1;
     for slot in 0..LAYOUT.depth {
-        let table = vm.prepare_write(slot, slot.into(), &[slot as u8 + 1; BLOCK]);
+        // The last is invalid, and overtakes the others. The used index thus does not tell which are unfinished.
+        let block = if slot == last { VOLUME_BYTES / BLOCK as u64 } else { slot.into() };
+        let table = vm.prepare_write(slot, block, &[slot as u8 + 1; BLOCK]);
         vm.submit(slot, table);
     }
-    let has_taken_all = || node.client.volume("db").unwrap().io.unwrap().writes == u64::from(LAYOUT.depth);
-    node.wait_until("the node has taken the requests", has_taken_all);
+    let mut completed: Vec<_> =
+        std::iter::repeat_with(|| vm.reap()).take_while(|(slot, _)| *slot != last).collect();
     node.crash();
-    let mut completed: Vec<_> = std::iter::from_fn(|| vm.queue.reap(&vm.guest.memory)).collect();
-    assert!(completed.len() < usize::from(LAYOUT.depth), "the limit has held back none");
+    completed.extend(std::iter::from_fn(|| vm.queue.reap(&vm.guest.memory)));
+    assert!(completed.len() < usize::from(last), "the limit has held back none");
 
     let node = dir.start();
     cli(&node, "volume set db --iops-max none");
     vm.device = vm.guest.connect(&socket_of(&dir, &node, "host")).unwrap();
-    while completed.len() < usize::from(LAYOUT.depth) {
+    while completed.len() < usize::from(last) {
         completed.push(vm.reap());
     }
     for (slot, status) in completed {

@@ -101,9 +101,9 @@ async fn attack(bed: &Bed, mut input: Input<'_>) {
                 guest.memory.write(offset, input.bytes()).expect("it is within a page");
             }
             5 => {
-                if let Some((_, SimDescriptor::Memory(record))) = &*guest.inflight.borrow() {
-                    record.write(input.number(), input.bytes()).expect("the record exceeds 128 KiB");
-                }
+                // The record of requests in flight, which the next connection reads.
+                let offset = LAYOUT.ring(0).used + input.number() % 36;
+                guest.memory.write(offset, input.bytes()).expect("it is within a page");
             }
             6 => bed.disk.set_held(input.byte() & 1 != 0),
             _ => {

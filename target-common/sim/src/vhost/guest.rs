@@ -16,16 +16,13 @@ use ashlar_sim::conformance::sleep;
 use ashlar_sim::{NodeId, Prng, SimDescriptor, SimEnv, SimEvent, SimLocalStream, SimMemory};
 use ashlar_vhost::block::{SECTOR_BYTES, kind};
 use ashlar_vhost::driver::{self, Attachment, Descriptor, DriverQueue, Layout};
-use ashlar_vhost::wire::{EventKind, HEADER_BYTES, Header, InflightArea, Request, feature};
+use ashlar_vhost::wire::{EventKind, HEADER_BYTES, Header, Request, feature};
 
 /// The time between two attempts to reconnect.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// A queue, and a slot in it.
 pub type Slot = (u16, u16);
-
-/// The payload of a message, and its descriptors.
-type Received = (Vec<u8>, Vec<SimDescriptor>);
 
 struct Queue {
     driver: RefCell<DriverQueue>,
@@ -48,16 +45,14 @@ pub struct Guest {
     pub features: Cell<u64>,
     /// The size of the disk and of its blocks, which it reads when it first connects.
     pub geometry: Cell<Option<(u64, u32)>>,
-    /// The record of requests in flight.
-    pub inflight: RefCell<Option<(InflightArea, SimDescriptor)>>,
     env: SimEnv,
     queues: Vec<Queue>,
     stream: RefCell<Option<Rc<SimLocalStream>>>,
     channel: RefCell<Option<Rc<SimLocalStream>>>,
 }
 
-/// Returns the next message of `stream`, or `None` at its end.
-async fn receive(stream: &SimLocalStream) -> Option<Received> {
+/// Returns the payload of the next message of `stream`, or `None` at its end.
+async fn receive(stream: &SimLocalStream) -> Option<Vec<u8>> {
     let (mut bytes, mut descriptors, mut len) = (vec![0; HEADER_BYTES], Vec::new(), 0);
     while len < bytes.len() {
         let count = poll_fn(|cx| stream.poll_receive(cx, &mut bytes[len..], &mut descriptors)).await;
@@ -66,7 +61,7 @@ async fn receive(stream: &SimLocalStream) -> Option<Received> {
             bytes.resize(len + Header::decode(&bytes).expect("the header is valid").payload_bytes, 0);
         }
     }
-    Some((bytes.split_off(HEADER_BYTES), descriptors))
+    Some(bytes.split_off(HEADER_BYTES))
 }
 
 impl Guest {
@@ -85,7 +80,6 @@ impl Guest {
             memory: SimMemory::new(layout.memory_bytes()),
             features: Cell::new(driver::FEATURES),
             geometry: Cell::new(None),
-            inflight: RefCell::default(),
             env,
             queues: (0..layout.queues).map(queue).collect(),
             stream: RefCell::default(),
@@ -116,8 +110,8 @@ impl Guest {
         self.stream.borrow().as_ref()?.send(bytes, descriptors).ok()
     }
 
-    /// Sends a request, and returns the payload and the descriptors of the reply, or `None` if the connection ends.
-    pub async fn call(&self, request: &Request, descriptors: &[&SimDescriptor]) -> Option<Received> {
+    /// Sends a request, and returns the payload of the reply, or `None` if the connection ends.
+    pub async fn call(&self, request: &Request, descriptors: &[&SimDescriptor]) -> Option<Vec<u8>> {
         self.send(&request.encode(), descriptors)?;
         let stream = self.stream.borrow().clone()?;
         receive(&stream).await
@@ -125,7 +119,7 @@ impl Guest {
 
     /// Sends a request, and returns the number that is its reply.
     pub async fn ask(&self, request: &Request) -> Option<u64> {
-        let (payload, _) = self.call(request, &[]).await?;
+        let payload = self.call(request, &[]).await?;
         Some(u64::from_le_bytes(payload.try_into().expect("the reply has 8 bytes")))
     }
 
@@ -137,7 +131,7 @@ impl Guest {
     }
 
     async fn read_geometry(&self) -> Option<u64> {
-        let (payload, _) = self.call(&driver::GET_CONFIG, &[]).await?;
+        let payload = self.call(&driver::GET_CONFIG, &[]).await?;
         self.geometry.set(driver::geometry(&payload));
         self.geometry.get().map(|(bytes, _)| bytes)
     }
@@ -161,14 +155,6 @@ impl Guest {
     /// Starts the queues.
     pub async fn start(&self) -> Option<()> {
         self.ask(&Request::SetFeatures(self.features.get())).await?;
-        if self.inflight.borrow().is_none() {
-            let (queues, queue_size) = (self.layout.queues, self.layout.size());
-            let wanted = InflightArea { queues, queue_size, ..InflightArea::default() };
-            let (payload, mut descriptors) = self.call(&Request::GetInflight(wanted), &[]).await?;
-            self.inflight.replace(InflightArea::decode(&payload).zip(descriptors.pop()));
-        }
-        let (area, record) = self.inflight.borrow().clone().expect("the device has supplied a record");
-        self.call(&Request::SetInflight(area), &[&record]).await?;
         for (request, attachment) in self.layout.start_messages(&self.memory) {
             let descriptor = attachment.map(|attachment| self.descriptor(attachment));
             self.call(&request, descriptor.as_ref().as_slice()).await?;
@@ -185,10 +171,10 @@ impl Guest {
         Some(bases)
     }
 
-    /// Continues on `node`, like the destination of a live migration, which gets no record of requests in flight.
+    /// Continues on `node`, like the destination of a live migration. If the source is down, that is just
+    /// [`Self::connect`], because only the memory is carried over.
     pub async fn migrate(&self, node: NodeId, path: &str) -> Option<()> {
         self.stop().await?;
-        drop(self.inflight.take());
         self.connect(node, path).await
     }
 
