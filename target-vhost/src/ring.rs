@@ -197,8 +197,6 @@ impl Ring {
             avail_ring: addresses.available,
             used_ring: addresses.used,
         })?;
-        // An earlier process may have died between a write to the used ring and its mark.
-        memory.mark(addresses.used, 8 * usize::from(size) + fields_bytes as usize)?;
         let used = UsedRing::open(memory, addresses.used, size, memory.load(addresses.available_index())?)?;
         queue.set_next_avail(used.end());
         let (decided_at, unfinished) = (used.index(), used.unfinished());
@@ -355,17 +353,16 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_resumes_a_head_that_has_left_the_ring_and_marks_the_used_ring() {
-        let (mut memory, mut chain, log) = (memory(5), Chain::default(), SimMemory::new(2));
+    fn a_successor_resumes_a_head_that_has_left_the_ring() {
+        let (memory, mut chain) = (memory(5), Chain::default());
         assert_eq!(
             Ring::open(&memory, SETUP).unwrap().pop(&memory, &mut Chain::default(), true),
             Ok(Some(2))
         );
         memory.write(ADDRESSES.available + 4, &[0, 0]).unwrap();
-        (memory.log, memory.is_logging) = (Some(log.clone()), true);
         let mut ring = Ring::open(&memory, SETUP).unwrap();
         assert_eq!(ring.pop(&memory, &mut chain, false), Ok(Some(2)));
-        assert_eq!((chain.total_bytes, ring.base(), log.load(0)), (5, 1, Ok(0b100)));
+        assert_eq!((chain.total_bytes, ring.base()), (5, 1));
     }
 
     #[test]

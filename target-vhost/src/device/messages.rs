@@ -221,7 +221,15 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
         self.features = features;
         let flushes = features & block::feature::FLUSH != 0;
         self.connection.durability.set(if flushes { Durability::Cached } else { Durability::Fua });
-        self.connection.memory.borrow_mut().is_logging = features & feature::LOG_ALL != 0;
+        let is_logging = features & feature::LOG_ALL != 0;
+        self.connection.memory.borrow_mut().is_logging = is_logging;
+        self.is_current |= !is_logging;
+        if !self.is_current && self.common.may_warn(self.connection.env.now()) {
+            tracing::warn!(
+                socket = self.connection.path.as_str(),
+                "a vhost-user-blk disk waits, because its guest is migrating or has left; cancel an unfinished migration"
+            );
+        }
         Ok(())
     }
 
@@ -262,6 +270,9 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
     /// Opens the rings of the queues that are both started and enabled. It does not wait for a kick, which an earlier
     /// process may have consumed.
     fn open_rings(&mut self) {
+        if !self.is_current && self.features & feature::LOG_ALL != 0 {
+            return;
+        }
         let has_event_index = self.features & feature::EVENT_INDEX != 0;
         for index in 0..self.queues.len() {
             let queue = &mut self.queues[index];

@@ -48,11 +48,18 @@ impl Common {
     /// Counts and logs a violation of the protocol.
     fn report<E: Ipc, V>(&self, connection: &Connection<E, V>, consequence: &str, cause: &str) {
         self.stats.add(&IoCounts { violations: 1, ..IoCounts::default() });
-        let now = connection.env.now();
-        if now >= self.next_warning.get() {
-            self.next_warning.set(now.plus(WARNING_INTERVAL));
+        if self.may_warn(connection.env.now()) {
             tracing::warn!(socket = connection.path.as_str(), "vhost-user-blk: {consequence}: {cause}");
         }
+    }
+
+    /// Returns true if a warning may be logged at `now`, and counts it.
+    fn may_warn(&self, now: Instant) -> bool {
+        let is_due = now >= self.next_warning.get();
+        if is_due {
+            self.next_warning.set(now.plus(WARNING_INTERVAL));
+        }
+        is_due
     }
 }
 
@@ -75,6 +82,7 @@ pub(crate) async fn serve<E: Ipc, V: Volume>(
         counts: IoCounts::default(),
         inbox: Inbox::default(),
         features: 0,
+        is_current: false,
         stopping: None,
         channel: None,
         known_blocks: None,
@@ -107,6 +115,9 @@ struct Device<E: Ipc, V, F> {
     inbox: Inbox<E::Descriptor>,
     /// The features that the front end has accepted.
     features: u64,
+    /// True once the front end has set features without the dirty log. Until then, it may be the source of a migration
+    /// that has completed, whose requests would overwrite the later writes of the destination.
+    is_current: bool,
     /// The queue that a request has stopped. It is answered when that queue has nothing in flight.
     stopping: Option<(usize, Header)>,
     /// The channel for notices to the front end.

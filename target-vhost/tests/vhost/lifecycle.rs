@@ -120,6 +120,35 @@ fn a_migration_waits_for_requests_and_learns_of_every_page_that_they_write() {
 }
 
 #[test]
+fn the_source_of_a_migration_that_reconnects_repeats_nothing_unless_its_guest_continues_there() {
+    check(async |bed| {
+        let guest = bed.guest(LAYOUT).await;
+        bed.disk.set_held(true);
+        guest.submit((0, 0), (kind::WRITE, 0, 512));
+        bed.sleep_ms(1).await;
+        bed.restart().await;
+        bed.disk.set_held(false);
+        assert_eq!(started(bed), ["write"]);
+        guest.submit((1, 0), (kind::WRITE, 1, 512));
+
+        // QEMU starts the device although the guest is paused, and logs until that runs again.
+        let (features, before) = (guest.features.get(), memory_of(&guest));
+        guest.features.set(features | feature::LOG_ALL);
+        guest.connect(bed.node, PATH).await.unwrap();
+        let log = SimDescriptor::Memory(SimMemory::new(64));
+        guest.call(&Request::SetLog { bytes: 64, offset: 0 }, &[&log]).await.unwrap();
+        assert_eq!(guest.stop().await, Some(vec![0, 0]));
+        guest.start().await.unwrap();
+        bed.sleep_ms(10).await;
+        assert!(started(bed).is_empty() && memory_of(&guest) == before);
+
+        guest.ask(&Request::SetFeatures(features)).await.unwrap();
+        assert_eq!((guest.status((0, 0)).await, guest.status((1, 0)).await), (OK, OK));
+        assert_eq!(started(bed), ["write", "write"]);
+    });
+}
+
+#[test]
 fn a_guest_learns_of_a_resize_also_if_it_was_disconnected() {
     check(async |bed| {
         let guest = bed.guest(LAYOUT).await;
