@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ashlar_api::vhost_socket_path;
 use ashlar_env::timeout::within;
+use ashlar_sim::Crash;
 use ashlar_state::{Action, Name};
 use ashlar_target_sim::vhost::{Guest, Layout};
 
@@ -30,13 +31,18 @@ impl Socket {
     /// Returns a guest that has connected to `machine`.
     async fn guest(&self, script: &Script, machine: &Machine) -> Guest {
         let guest = Guest::new(script.bed.env.clone(), LAYOUT);
+        self.connect(script, &guest, machine).await;
+        guest
+    }
+
+    /// Connects `guest` to `machine`, once that has the socket.
+    async fn connect(&self, script: &Script, guest: &Guest, machine: &Machine) {
         let connect = async {
             while guest.connect(machine.id, &self.path).await.is_none() {
                 script.bed.sleep(Duration::from_millis(20)).await;
             }
         };
         script.bed.in_time("connecting", connect).await;
-        guest
     }
 }
 
@@ -113,6 +119,36 @@ pub fn migration(test: &str, seed: u64) -> Measured {
             bed.wait_until(|| script.owner().id == destination.id).await;
         };
         bed.in_time("following the guest", guest.verify_during(PAUSE_MAX, events)).await
+    })
+}
+
+/// Migrates the guest away from a node that has died with a write in flight, and which may have been the owner.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn evacuation(test: &str, seed: u64, is_owner: bool) -> Measured {
+    run_fixed(test, seed, async move |script, socket| {
+        let (bed, replicas) = (&script.bed, script.replicas());
+        let source = if is_owner { script.owner() } else { Rc::clone(&replicas[1]) };
+        let guest = socket.guest(script, &source).await;
+        assert_eq!(guest.write((0, 0), 0, &[1; 4096]).await, 0);
+        bed.set_cut(std::slice::from_ref(&source), Some(Cut::Outbound));
+        assert_eq!(
+            within(&bed.env, Duration::from_millis(10), guest.write((0, 0), 0, &[2; 4096])).await,
+            None
+        );
+        // An invalid request overtakes it, so the used index does not tell which one is unfinished.
+        assert_ne!(guest.write((0, 1), u64::MAX, &[0; 4096]).await, 0);
+        source.crash(Crash::Process);
+        bed.set_cut(std::slice::from_ref(&source), None);
+
+        socket.connect(script, &guest, &replicas[0]).await;
+        let status = bed.in_time("the write in flight", guest.status((0, 0))).await;
+        let is_written = status == 0 && guest.read((0, 0), 0, 4096).await == Ok(vec![2; 4096]);
+        script.ensure("evacuation", is_written, "the write in flight is lost").await;
+        source.start();
+        bed.in_time("the guest's I/O", guest.verify_during(PAUSE_MAX, bed.sleep(Duration::from_millis(500))))
+            .await
     })
 }
 

@@ -31,6 +31,13 @@ fn vhost_migration_draws_the_group() {
 }
 
 #[test]
+fn vhost_guest_migrates_from_a_dead_node() {
+    assert_within(Duration::MAX, |seed| {
+        vhost::evacuation("vhost_guest_migrates_from_a_dead_node", seed, seed.is_multiple_of(2))
+    });
+}
+
+#[test]
 fn vhost_write_of_a_dead_guest_is_fenced() {
     assert_within(Duration::MAX, |seed| vhost::late_write("vhost_write_of_a_dead_guest", seed));
 }
