@@ -187,9 +187,10 @@ pub fn late_write(test: &str, seed: u64) -> Measured {
 pub fn exclusion(test: &str, seed: u64) -> Measured {
     run_fixed(test, seed, async |script, socket| {
         let (node, holder) = (Rc::clone(&script.replicas()[0]), script.host().await);
+        // Linking reads the first block, and the checker does not know the guest's data.
+        let link = script.link(&holder, &script.owner()).await;
         let guest = socket.guest(script, &node).await;
         assert_eq!(guest.write((0, 0), 0, &[1; 4096]).await, 0);
-        let link = script.link(&holder, &script.owner()).await;
         for request in [Request::Register, Request::Reserve] {
             assert_eq!(link.send(&request).await, Answer::Done);
         }
