@@ -62,12 +62,6 @@ pub trait Ipc: Env {
     /// It is not an event.
     fn open_sender(&self, descriptor: Self::Descriptor) -> Result<Self::EventSender, IpcError>;
 
-    /// Creates `bytes` bytes of zeroed memory, whose size is fixed.
-    ///
-    /// # Errors
-    /// The process lacks the resources.
-    fn create_memory(&self, bytes: u64) -> Result<Self::Descriptor, IpcError>;
-
     /// Maps `bytes` bytes of the memory of `descriptor`, from `offset`.
     ///
     /// # Errors

@@ -169,10 +169,6 @@ impl Ipc for ReactorEnv {
         Ok(EventFdSender(descriptor))
     }
 
-    fn create_memory(&self, bytes: u64) -> Result<Descriptor, IpcError> {
-        sealed_memory(bytes).map(Descriptor::from).map_err(ipc_error)
-    }
-
     fn map_memory(
         &self,
         descriptor: &Descriptor,

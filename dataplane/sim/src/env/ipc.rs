@@ -203,10 +203,6 @@ impl Ipc for SimEnv {
         self.open_receiver(descriptor)
     }
 
-    fn create_memory(&self, bytes: u64) -> Result<SimDescriptor, IpcError> {
-        Ok(SimDescriptor::Memory(SimMemory::new(bytes)))
-    }
-
     fn map_memory(&self, descriptor: &SimDescriptor, offset: u64, bytes: u64) -> Result<SimMemory, IpcError> {
         let SimDescriptor::Memory(memory) = descriptor else {
             return Err(error("a descriptor is not sealed memory"));
