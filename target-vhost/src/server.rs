@@ -278,7 +278,9 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
                     yield_now().await;
                 }
                 Some(Err(error)) => {
-                    tracing::warn!(socket = path.as_str(), %error, "cannot accept connections; retrying");
+                    if self.common.may_warn(self.env.now()) {
+                        tracing::warn!(socket = path.as_str(), %error, "cannot accept connections; retrying");
+                    }
                     self.env.sleep_until(self.env.now().plus(ACCEPT_RETRY_DELAY)).await;
                 }
                 None => return,

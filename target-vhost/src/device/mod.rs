@@ -54,7 +54,7 @@ impl Common {
     }
 
     /// Returns true if a warning may be logged at `now`, and counts it.
-    fn may_warn(&self, now: Instant) -> bool {
+    pub fn may_warn(&self, now: Instant) -> bool {
         let is_due = now >= self.next_warning.get();
         if is_due {
             self.next_warning.set(now.plus(WARNING_INTERVAL));

@@ -10,7 +10,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::LazyLock;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Sender, channel};
 
 use ashlar_env::ipc::{Ipc, IpcError};
 
@@ -23,19 +24,33 @@ use crate::reactor::Reactor;
 use crate::reactor::readiness::Readiness;
 use crate::sys;
 
-/// Maximum number of objects that wait for [`DISPOSER`]. Further ones are dropped at once.
+/// The number of [`DISPOSALS`] beyond which no connections or descriptors are accepted.
 const DISPOSALS_MAX: usize = 4096;
 
+/// The number of objects that wait for [`DISPOSER`].
+static DISPOSALS: AtomicUsize = AtomicUsize::new(0);
+
 /// The queue of a thread that drops what it receives.
-static DISPOSER: LazyLock<SyncSender<Box<dyn Send>>> = LazyLock::new(|| {
-    let (sender, objects) = sync_channel::<Box<dyn Send>>(DISPOSALS_MAX);
+static DISPOSER: LazyLock<Sender<Box<dyn Send>>> = LazyLock::new(|| {
+    let (sender, objects) = channel::<Box<dyn Send>>();
     // Without the thread, every send fails.
     let _ = std::thread::Builder::new().name("disposer".into()).spawn(move || {
         sys::unpin_thread();
-        objects.into_iter().for_each(drop);
+        for object in objects {
+            drop(object);
+            DISPOSALS.fetch_sub(1, Ordering::Relaxed);
+        }
     });
     sender
 });
+
+/// Fails while [`DISPOSER`] is far behind. This bounds its queue, whose objects a reactor must not drop instead.
+fn check_disposals() -> Result<(), IpcError> {
+    match DISPOSALS.load(Ordering::Relaxed) <= DISPOSALS_MAX {
+        true => Ok(()),
+        false => Err(ipc_error("too many descriptors of other processes wait to be closed")),
+    }
+}
 
 /// An object that is dropped on another thread. The last reference to the memory of a dead guest takes seconds to
 /// release, and a descriptor of unknown kind may take any time.
@@ -58,7 +73,10 @@ impl<T: Send + 'static> Deref for Disposable<T> {
 
 impl<T: Send + 'static> Drop for Disposable<T> {
     fn drop(&mut self) {
-        let _ = DISPOSER.try_send(Box::new(self.0.take()));
+        DISPOSALS.fetch_add(1, Ordering::Relaxed);
+        if DISPOSER.send(Box::new(self.0.take())).is_err() {
+            DISPOSALS.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -176,5 +194,38 @@ impl Ipc for ReactorEnv {
         bytes: u64,
     ) -> Result<SharedMapping, IpcError> {
         SharedMapping::new(descriptor.as_fd(), offset, bytes).map_err(ipc_error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::mpsc::Receiver;
+
+    use super::*;
+
+    /// An object whose release lasts until the sender is gone, like that of a lingering socket.
+    struct Lingering(Receiver<()>);
+
+    impl Drop for Lingering {
+        fn drop(&mut self) {
+            let _ = self.0.recv();
+        }
+    }
+
+    #[test]
+    fn a_stalled_disposer_refuses_descriptors_and_leaves_no_release_to_the_caller() {
+        let ((stall, stalled), (last, ended)) = (channel::<()>(), channel::<()>());
+        drop(Disposable::new(Lingering(stalled)));
+        let object = Arc::new(());
+        for _ in 0..2 * DISPOSALS_MAX {
+            drop(Disposable::new(Arc::clone(&object)));
+        }
+        assert_eq!(Arc::strong_count(&object), 2 * DISPOSALS_MAX + 1);
+        assert!(check_disposals().is_err());
+        drop(Disposable::new(last));
+        drop(stall);
+        assert!(ended.recv().is_err());
+        assert!(check_disposals().is_ok());
     }
 }

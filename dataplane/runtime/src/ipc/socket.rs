@@ -17,13 +17,17 @@ use rustix::net::{
 };
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::{Descriptor, Watched, ipc_error};
+use super::{Descriptor, Watched, check_disposals, ipc_error};
 
 const DIRECTORY_MODE: u32 = 0o750;
 const SOCKET_MODE: u32 = 0o660;
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: libc::c_int = 16;
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX));
+/// `SCM_MAX_FD` of Linux. The kernel closes the descriptors that a receiver has no room for on the receiver's thread, which
+/// may take any time.
+const RECEIVED_DESCRIPTORS_MAX: usize = 253;
+const RECEIVED_CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(RECEIVED_DESCRIPTORS_MAX));
 
 /// Creates the missing directories of `path`, whatever the umask. Existing ones retain their permissions.
 fn create_directories(path: &Path) -> io::Result<()> {
@@ -85,7 +89,7 @@ pub fn receive_with_descriptors<D: From<OwnedFd>>(
     bytes: &mut [u8],
     descriptors: &mut Vec<D>,
 ) -> io::Result<usize> {
-    let mut space = [MaybeUninit::<u8>::uninit(); CONTROL_BYTES];
+    let mut space = [MaybeUninit::<u8>::uninit(); RECEIVED_CONTROL_BYTES];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let (mut slices, flags) = ([IoSliceMut::new(bytes)], RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC);
     let received = retry_on_intr(|| rustix::net::recvmsg(socket, &mut slices, &mut control, flags))?;
@@ -95,7 +99,7 @@ pub fn receive_with_descriptors<D: From<OwnedFd>>(
         }
     }
     if received.flags.contains(ReturnFlags::CTRUNC) {
-        return Err(io::Error::other("a message has too many descriptors, or the process has no free one"));
+        return Err(io::Error::other("a message has descriptors, but the process has no free one"));
     }
     Ok(received.bytes)
 }
@@ -109,6 +113,7 @@ impl LocalListener for SocketListener {
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<Result<LocalSocket, IpcError>> {
         let Watched { fd, state, reactor, .. } = &self.0;
         if state.readable() {
+            check_disposals()?;
             match retry_on_intr(|| rustix::net::accept_with(fd, SocketFlags::CLOEXEC)) {
                 Err(Errno::AGAIN) => state.drained(true),
                 Err(error) => return Poll::Ready(Err(ipc_error(error))),
@@ -136,10 +141,14 @@ impl LocalStream for LocalSocket {
     ) -> Poll<Result<usize, IpcError>> {
         let Watched { fd, state, .. } = &self.0;
         if state.readable() {
+            let known = descriptors.len();
             match receive_with_descriptors(fd.as_fd(), bytes, descriptors) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => state.drained(true),
                 // The peer has left a message unread.
                 Err(error) if error.kind() == ErrorKind::ConnectionReset => return Poll::Ready(Ok(0)),
+                Ok(count) if descriptors.len() > known => {
+                    return Poll::Ready(check_disposals().map(|()| count));
+                }
                 result => return Poll::Ready(result.map_err(ipc_error)),
             }
         }
@@ -173,6 +182,20 @@ impl Drop for LocalSocket {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_descriptor_of_a_message_is_left_to_the_kernel() {
+        let (sender, receiver) = std::os::unix::net::UnixStream::pair().unwrap();
+        let file = tempfile::tempfile().unwrap();
+        let fds = [file.as_fd(); RECEIVED_DESCRIPTORS_MAX];
+        let mut space = [MaybeUninit::<u8>::uninit(); RECEIVED_CONTROL_BYTES];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        assert!(control.push(SendAncillaryMessage::ScmRights(&fds)));
+        rustix::net::sendmsg(&sender, &[IoSlice::new(b"x")], &mut control, SendFlags::empty()).unwrap();
+        let mut received = Vec::<OwnedFd>::new();
+        assert_eq!(receive_with_descriptors(receiver.as_fd(), &mut [0], &mut received).unwrap(), 1);
+        assert_eq!(received.len(), RECEIVED_DESCRIPTORS_MAX);
+    }
 
     #[test]
     fn only_an_abandoned_socket_is_replaced() {
