@@ -21,6 +21,8 @@ use super::Disposable;
 
 /// Maximum size of all mappings: half of the address space, so that the process's own allocations never fail.
 const MAPPED_BYTES_MAX: usize = 64 << 40;
+/// Maximum number of mappings: half of the default of `vm.max_map_count`, for the same reason.
+const MAPPINGS_MAX: usize = 32 << 10;
 const READ_WRITE: libc::c_int = libc::PROT_READ | libc::PROT_WRITE;
 
 static MAPPED_BYTES: AtomicUsize = AtomicUsize::new(0);
@@ -46,6 +48,16 @@ pub fn sealed_memory(bytes: u64) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
+/// Returns what a mapping of `bytes` bytes adds to [`MAPPED_BYTES`]. The minimum limits the number of mappings.
+fn charge(bytes: usize) -> usize {
+    bytes.max(MAPPED_BYTES_MAX / MAPPINGS_MAX)
+}
+
+/// Returns the `total` of [`MAPPED_BYTES`] with another mapping, if that fits.
+fn with_mapping(total: usize, bytes: usize) -> Option<usize> {
+    total.checked_add(charge(bytes)).filter(|total| *total <= MAPPED_BYTES_MAX)
+}
+
 /// A range of whole pages, which is unmapped when it is dropped.
 struct Pages {
     start: *mut libc::c_void,
@@ -57,7 +69,7 @@ unsafe impl Send for Pages {}
 
 impl Pages {
     fn map(fd: BorrowedFd<'_>, offset: u64, bytes: usize) -> io::Result<Self> {
-        let add = |total: usize| total.checked_add(bytes).filter(|total| *total <= MAPPED_BYTES_MAX);
+        let add = |total: usize| with_mapping(total, bytes);
         if MAPPED_BYTES.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
             return Err(io::Error::other("the node has mapped too much memory of other processes"));
         }
@@ -66,7 +78,7 @@ impl Pages {
         let start = unsafe { libc::mmap(ptr::null_mut(), bytes, READ_WRITE, flags, fd.as_raw_fd(), offset) };
         if start == libc::MAP_FAILED {
             let error = io::Error::last_os_error();
-            MAPPED_BYTES.fetch_sub(bytes, Ordering::Relaxed);
+            MAPPED_BYTES.fetch_sub(charge(bytes), Ordering::Relaxed);
             return Err(error);
         }
         // SAFETY: this advice only keeps the memory out of core dumps.
@@ -79,7 +91,7 @@ impl Drop for Pages {
     fn drop(&mut self) {
         // SAFETY: the mapping is ours, and is never borrowed.
         unsafe { libc::munmap(self.start, self.bytes) };
-        MAPPED_BYTES.fetch_sub(self.bytes, Ordering::Relaxed);
+        MAPPED_BYTES.fetch_sub(charge(self.bytes), Ordering::Relaxed);
     }
 }
 
@@ -222,6 +234,14 @@ mod tests {
         assert_eq!(part.read(5, &mut bytes), Err(MemoryFault));
         for (offset, bytes) in [(0, 0), (0, 16385), (16384, 1), (u64::MAX, 2)] {
             assert!(SharedMapping::new(file.as_fd(), offset, bytes).is_err(), "{offset} {bytes}");
+        }
+    }
+
+    #[test]
+    fn both_the_size_and_the_number_of_mappings_are_limited() {
+        for (bytes, count) in [(4096, MAPPINGS_MAX), (4 << 40, 16)] {
+            let full = (0..count).try_fold(0, |total, _| with_mapping(total, bytes)).unwrap();
+            assert_eq!(with_mapping(full, 4096), None);
         }
     }
 
