@@ -25,6 +25,9 @@ use crate::sys;
 const EVENTS_PER_ROUND: usize = 64;
 /// The pause after an unexpected error of the event channel.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
+/// rdma-core reports a device that it cannot open like one that does not exist.
+const NO_DEVICE: &str = "no RDMA device has this address, or it cannot be opened; check 'rdma link', \
+                         and access to /dev/infiniband";
 
 enum Command {
     Accept { number: usize, setup: Setup, reply: ReplySender<Result<Handles, NetError>> },
@@ -144,18 +147,21 @@ struct Listener {
     id: Id,
 }
 
+fn explain_bind_error(error: &io::Error) -> String {
+    match error.raw_os_error() {
+        Some(libc::ENODEV | libc::EADDRNOTAVAIL) => NO_DEVICE.to_owned(),
+        _ => error.to_string(),
+    }
+}
+
 fn open(address: SocketAddr, memory: &BufferMemory) -> Result<(Rc<Channel>, Listener), String> {
-    const NO_DEVICE: &str = "no RDMA device has this address; see 'rdma link'";
     let channel = Channel::open(Library::get()?).map_err(|error| {
         format!(
             "no RDMA device is usable ({error}); check 'rdma link', the kernel module rdma_ucm, the package \
              ibverbs-providers, and access to /dev/infiniband"
         )
     })?;
-    let id = channel.bind(address).map_err(|error| match error.raw_os_error() {
-        Some(libc::ENODEV | libc::EADDRNOTAVAIL) => NO_DEVICE.to_owned(),
-        _ => error.to_string(),
-    })?;
+    let id = channel.bind(address).map_err(|error| explain_bind_error(&error))?;
     // With iWARP, a peer could write to any memory that an RDMA READ can fill.
     if !id.is_infiniband().ok_or(NO_DEVICE)? {
         return Err("iWARP is not supported; use RoCE or InfiniBand".to_owned());
@@ -274,5 +280,17 @@ impl Manager {
             Box::new(Ticket { mailbox, number, status, private_data: Vec::new(), work: VecDeque::new() });
         let read_depth = read_depth.min(listener.domain.read_depth_max);
         backlog.push(Ok(ConnectRequest { peer, local: self.address, private_data, read_depth, handle }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_device_may_be_an_inaccessible_one() {
+        let explain = |code| explain_bind_error(&io::Error::from_raw_os_error(code));
+        assert!(explain(libc::ENODEV).contains("/dev/infiniband"));
+        assert!(!explain(libc::EADDRINUSE).contains("/dev/infiniband"));
     }
 }
