@@ -92,7 +92,7 @@ impl Socket {
     /// # Errors
     /// It has.
     pub fn check_idle(&self) -> Result<()> {
-        match receive_with_descriptors::<OwnedFd>(self.0.as_fd(), &mut [0], &mut Vec::new()) {
+        match receive_with_descriptors(self.0.as_fd(), &mut [0], &mut Vec::new()) {
             Ok(0) => Err(ClientError::Closed),
             Ok(_) => Err(violation("an unexpected message")),
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(()),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use ashlar_env::ipc::{Ipc, IpcError, LocalListener, LocalStream};
+use ashlar_env::ipc::{Accounts, Ipc, IpcError, LocalListener, LocalStream};
 use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
 use ashlar_env::time_slice::TimeSlicer;
@@ -51,6 +51,7 @@ struct Shared<E: Ipc, V> {
     env: E,
     resolve: Box<dyn Fn(VolumeId) -> Option<V>>,
     slicer: TimeSlicer,
+    accounts: Accounts,
     common: Rc<Common>,
     volume_stats: VolumeStats,
     next_session: Cell<u64>,
@@ -92,10 +93,11 @@ impl<E: Ipc, V> Drop for Registration<E, V> {
 
 impl<E: Ipc, V: Volume> Server<E, V> {
     /// Creates a target without sockets. `resolve` returns the handle of a volume for a new connection. Sessions are
-    /// numbered consecutively from `first_session`.
+    /// numbered consecutively from `first_session`. All reactors of a node must have the same `accounts`.
     pub fn new(
         env: E,
         slicer: TimeSlicer,
+        accounts: Accounts,
         first_session: u64,
         resolve: impl Fn(VolumeId) -> Option<V> + 'static,
     ) -> Self {
@@ -103,6 +105,7 @@ impl<E: Ipc, V: Volume> Server<E, V> {
             env,
             resolve: Box::new(resolve),
             slicer,
+            accounts,
             common: Rc::default(),
             volume_stats: VolumeStats::default(),
             next_session: Cell::new(first_session),
@@ -234,9 +237,10 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
                 self.env.remove_socket(&path).await;
             }
             let mut failures: Option<(usize, String)> = None;
-            for (count, path) in (1_usize..).zip(wanted.keys()) {
+            for (count, (path, grant)) in (1_usize..).zip(wanted.iter()) {
                 if !listening.contains_key(path) {
-                    match self.env.listen_at(path).await {
+                    let account = self.accounts.of(&grant.host);
+                    match self.env.listen_at(path, &account).await {
                         Ok(listener) => {
                             let closing = Rc::<Closing>::default();
                             listening.insert(path.clone(), Rc::clone(&closing));

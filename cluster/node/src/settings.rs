@@ -6,6 +6,9 @@ use ashlar_config::Config;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::buf::PoolPlan;
 
+/// The descriptors for the connections of vhost-user-blk, which suffice for 9000 disks with 4 queues.
+const VHOST_CONNECTION_DESCRIPTORS: u64 = 128 << 10;
+
 /// The configuration of a node, after the platform has fitted it to the machine.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -78,13 +81,15 @@ impl Default for FlowLimits {
     }
 }
 
-/// The connection and queue limits of both targets.
+/// The connection and queue limits of the targets.
 #[derive(Clone, Debug)]
 pub struct TargetLimits {
     /// The limits of the NVMe/TCP target.
     pub nvmeof: ashlar_nvmeof::limits::Limits,
     /// The limits of the iSCSI target.
     pub iscsi: ashlar_iscsi::limits::Limits,
+    /// The descriptors that the hosts of vhost-user-blk share, including those of their sockets.
+    pub vhost_descriptors: u64,
 }
 
 impl TargetLimits {
@@ -111,6 +116,10 @@ impl TargetLimits {
                 queue_depth: iscsi.queue_depth,
                 login_timeout: iscsi.login_timeout,
                 ..ashlar_iscsi::limits::Limits::default()
+            },
+            vhost_descriptors: match config.vhost.directory {
+                Some(_) => u64::from(config.vhost.max_sockets) + VHOST_CONNECTION_DESCRIPTORS,
+                None => 0,
             },
         }
     }

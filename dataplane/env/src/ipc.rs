@@ -1,6 +1,11 @@
 //! Communication with other processes on the same machine: sockets that carry descriptors, shared memory and events.
 //!
 //! The other process is not trusted. It may change shared memory at any time, and pass a descriptor of any kind.
+//!
+//! Each listener has an [`Account`]. That also pays for its connections, for the descriptors that they receive and for the
+//! mappings of those, each until the kernel has released it. An operation fails if the account cannot pay.
+
+mod account;
 
 use std::future::Future;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -8,15 +13,25 @@ use std::task::{Context, Poll};
 
 use vm_memory::{Bytes, VolatileMemory, VolatileMemoryResult, VolatileSlice};
 
+pub use self::account::{Account, Accounts, Charge, ShareExceeded};
 use crate::Env;
 
 /// Maximum number of descriptors that accompany one transfer.
 pub const DESCRIPTORS_MAX: usize = 8;
+/// The number of descriptors that a hostile peer can attach to a transfer, which is `SCM_MAX_FD` of Linux. An account must
+/// have room for all of them to receive any, because the kernel would close the others on the reactor.
+pub const RECEIVED_DESCRIPTORS_MAX: usize = 253;
 
 /// Why an operation failed. The text is for the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct IpcError(pub String);
+
+impl From<ShareExceeded> for IpcError {
+    fn from(error: ShareExceeded) -> Self {
+        Self(error.to_string())
+    }
+}
 
 /// An access to shared memory was out of bounds or misaligned, or the memory is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,15 +54,19 @@ pub trait Ipc: Env {
 
     /// Listens at the absolute `path`, which only this process's user and group may use. Creates missing directories,
     /// and replaces a socket at which nothing listens.
-    fn listen_at(&self, path: &str) -> impl Future<Output = Result<Self::LocalListener, IpcError>>;
+    fn listen_at(
+        &self,
+        path: &str,
+        account: &Account,
+    ) -> impl Future<Output = Result<Self::LocalListener, IpcError>>;
 
     /// Removes the socket at `path`, if there is one. Its connections are unaffected.
     fn remove_socket(&self, path: &str) -> impl Future<Output = ()>;
 
-    /// Uses `descriptor` as a connection.
+    /// Uses `descriptor` as a connection on which this process only sends.
     ///
     /// # Errors
-    /// It is not a local socket.
+    /// It is not one of a pair of local sockets, or has received something.
     fn open_stream(&self, descriptor: Self::Descriptor) -> Result<Self::LocalStream, IpcError>;
 
     /// Uses `descriptor` as an event to wait for.

@@ -44,7 +44,7 @@ mod world;
 
 pub use env::SimEnv;
 pub use env::disk::SimDisk;
-pub use env::ipc::{SimLocalListener, SimLocalStream};
+pub use env::ipc::{SimLocalListener, SimLocalStream, SimPassedEvent};
 pub use env::listen::{SimAccepted, SimListener};
 pub use env::mesh::SimMesh;
 pub use env::rdma;

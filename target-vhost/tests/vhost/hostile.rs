@@ -1,15 +1,17 @@
 //! Guests and front ends that break the rules. They must harm only themselves.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::ipc::SharedMemory;
-use ashlar_sim::{Prng, SimDescriptor, SimMemory};
+use ashlar_sim::{Prng, SimDescriptor, SimEvent, SimMemory};
 use ashlar_target_sim::seeds;
 use ashlar_target_sim::vhost::{Bed, Guest, PATH, fuzz};
 use ashlar_vhost::block::kind;
 use ashlar_vhost::driver::{Attachment, Descriptor, GUEST_ADDRESS};
 use ashlar_vhost::server::CONNECTIONS_PER_SOCKET_MAX;
+use ashlar_vhost::view::{Grant, Sockets};
 use ashlar_vhost::wire::{EventKind, Region, Request, RingAddresses, feature};
 
 use crate::{IO_ERROR, LAYOUT, OK, check, started};
@@ -225,6 +227,56 @@ fn a_socket_has_a_limited_number_of_connections() {
         bed.sleep_ms(1).await;
         assert_eq!(guests.iter().position(|guest| !guest.is_connected()), Some(CONNECTIONS_PER_SOCKET_MAX));
         assert_eq!(bed.server().stats().snapshot().refused, 1);
+    });
+}
+
+/// Gives the host "greedy" 4 sockets. It repeats `request` 64 times on each of their connections, and the node must stop it
+/// after `granted` connections. Another host must then be able to start a disk, also with such requests.
+async fn assert_share(bed: &Bed, request: fn(u32) -> Request, descriptor: &SimDescriptor, granted: usize) {
+    let paths: Vec<_> = (0..4).map(|index| format!("/run/vhost/greedy/{index}.sock")).collect();
+    let greedy = Grant { host: "greedy".to_owned(), ..bed.grant() };
+    let mut sockets: Sockets = paths.iter().map(|path| (path.clone(), greedy.clone())).collect();
+    sockets.insert(PATH.to_owned(), bed.grant());
+    let (sockets, server) = (Arc::new(sockets), bed.server());
+    server.restrict(Arc::clone(&sockets));
+    server.publish(sockets).await;
+    // The second round finds everything returned.
+    for _ in 0..2 {
+        let mut guests = Vec::new();
+        for path in paths.iter().flat_map(|path| [path; CONNECTIONS_PER_SOCKET_MAX]) {
+            guests.push(take(bed, path, request, descriptor).await);
+        }
+        assert_eq!(guests.iter().filter(|guest| guest.is_connected()).count(), granted);
+        guests.push(take(bed, PATH, request, descriptor).await);
+        assert!(guests.last().unwrap().is_connected());
+        assert_eq!(bed.guest(LAYOUT).await.write((0, 0), 0, &[1; 512]).await, OK);
+        drop(guests);
+        bed.sleep_ms(1).await;
+    }
+}
+
+/// Connects to `path`, and sends 64 requests with `descriptor`.
+async fn take(bed: &Bed, path: &str, request: fn(u32) -> Request, descriptor: &SimDescriptor) -> Guest {
+    let guest = Guest::new(bed.env.clone(), LAYOUT);
+    guest.open(bed.node, path).unwrap();
+    for index in 0..64 {
+        guest.call(&request(index), &[descriptor]).await;
+    }
+    bed.sleep_ms(1).await;
+    guest
+}
+
+#[test]
+fn a_host_leaves_address_space_and_descriptors_for_others() {
+    check(async |bed| {
+        const BYTES: u64 = 64 << 30;
+        let memory = SimDescriptor::Memory(SimMemory::new(BYTES));
+        // 3/4 of 64 TiB, at 4 TiB for each connection.
+        assert_share(bed, |_| Request::AddRegion(Region { bytes: BYTES, ..LAYOUT.region() }), &memory, 12)
+            .await;
+        // 3/4 of the 1299 descriptors that the other socket leaves, less 4 sockets and room for 253, at 65 each.
+        let event = SimDescriptor::Event(SimEvent::default());
+        assert_share(bed, |queue| Request::SetEvent(queue, EventKind::Call, true), &event, 11).await;
     });
 }
 

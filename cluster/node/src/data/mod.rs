@@ -25,6 +25,7 @@ use std::sync::{Arc, Weak};
 
 use ashlar_control::service::ControlHandle;
 use ashlar_env::counts::VolumeCounts;
+use ashlar_env::ipc::Accounts;
 use ashlar_env::net::NetError;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::time_slice::TimeSlicer;
@@ -90,6 +91,7 @@ pub(crate) type VhostServer<P> = ashlar_vhost::server::Server<<P as DiskAccess>:
 #[derive(Clone)]
 pub(crate) struct Common {
     limits: TargetLimits,
+    vhost_accounts: Accounts,
     flow: FlowLimits,
     first_session: u64,
     control: ControlHandle,
@@ -116,6 +118,7 @@ impl Common {
         scsi.set_notice_forwarder(move |notices| hosts::notify_nvme(&manager, notices.to_vec()));
         Self {
             limits: settings.targets.clone(),
+            vhost_accounts: Accounts::new(settings.targets.vhost_descriptors),
             flow: settings.flow,
             first_session: settings.first_session,
             control,
@@ -155,6 +158,7 @@ impl<P: Platform> Reactor<P> {
     ) {
         let Common {
             limits,
+            vhost_accounts,
             flow,
             first_session,
             control,
@@ -233,7 +237,7 @@ impl<P: Platform> Reactor<P> {
             env: env.clone(),
             nvme,
             iscsi,
-            vhost: Self::new_vhost(env, mesh.local_id(), time_slicer, this.clone()),
+            vhost: Self::new_vhost(env, mesh.local_id(), time_slicer, vhost_accounts, this.clone()),
             scsi,
             volumes,
             engine,
@@ -256,10 +260,11 @@ impl<P: Platform> Reactor<P> {
         env: &P::Env,
         id: ReactorId,
         slicer: TimeSlicer,
+        accounts: Accounts,
         this: std::rc::Weak<Self>,
     ) -> VhostServer<P> {
         let first_session = VHOST_SESSION_BIT | (u64::from(id.0) << VHOST_REACTOR_SHIFT);
-        VhostServer::<P>::new(env.clone(), slicer, first_session, move |id| {
+        VhostServer::<P>::new(env.clone(), slicer, accounts, first_session, move |id| {
             this.upgrade()?.volumes.exported(id)
         })
     }

@@ -289,8 +289,11 @@ impl FilePlan {
             config.nvmeof.listen.len() + config.nvmeof.discovery.len() + config.iscsi.listen.len();
         // An RDMA listener has its event channel and its mailbox, and its device has two descriptors.
         let listeners = listeners + 4 * config.nvmeof.rdma_listen.len();
+        // With vhost-user-blk, each reactor has a file through which it signals guests.
+        let signallers = if config.vhost.directory.is_some() { reactors } else { 0 };
         let api_connections = (limit / 16).clamp(API_CONNECTIONS_MIN, api::CONNECTIONS_MAX as u64);
-        let fixed = PROCESS_FILES + (reactors + CONTROL_REACTORS) * REACTOR_FILES + listeners as u64;
+        let fixed =
+            PROCESS_FILES + (reactors + CONTROL_REACTORS) * REACTOR_FILES + listeners as u64 + signallers;
         // The spare is optional: a node must start with every disk that it accepted in its last run.
         let left = limit.saturating_sub(fixed + api_connections + disks * DISK_FILES + CONNECTIONS_MIN);
         let spare = (limit / 16).max(16).min(left);
@@ -375,16 +378,25 @@ impl Budget {
         {
             reduced.push(format!("{key} is {} instead of {most}: {limit}", size(*bytes)));
         }
+        let mut targets = TargetLimits::of(config);
+        let vhost_max = (files.connections() / 2).min(files.connections() - CONNECTIONS_MIN);
+        if vhost_max < targets.vhost_descriptors {
+            reduced.push(format!(
+                "vhost-user-blk has {vhost_max} open files instead of {}: the limit on open files is {open_files}",
+                targets.vhost_descriptors
+            ));
+            targets.vhost_descriptors = vhost_max;
+        }
         // The next startup sets aside the full number before it looks at memory.
-        let files_for_disks_and_hosts = open_files - files.fixed - files.api_connections;
-        let hosts_max = files.connections();
+        let files_for_disks_and_hosts =
+            open_files - files.fixed - files.api_connections - targets.vhost_descriptors;
+        let hosts_max = files.connections() - targets.vhost_descriptors;
         files.api_connections = files.api_connections.min((limit.bytes / (4 * MIB)).max(API_CONNECTIONS_MIN));
 
         let (connections, cause) = match hosts_max < memory.connections() {
             true => (hosts_max, format!("the limit on open files is {open_files}")),
             false => (memory.connections(), limit.to_string()),
         };
-        let mut targets = TargetLimits::of(config);
         let connections = fit_connections(config, &mut targets, connections, &cause, &mut reduced);
         if config.memory.buffers.is_none() && memory.buffer_bytes < UNSOLICITED_BUFFER_BYTES_MIN {
             targets.iscsi.unsolicited_data = false;
@@ -556,7 +568,7 @@ fn fit_connections(
     reduced: &mut Vec<String>,
 ) -> u64 {
     let available = u32::try_from(available).unwrap_or(u32::MAX);
-    let TargetLimits { nvmeof, iscsi } = targets;
+    let TargetLimits { nvmeof, iscsi, .. } = targets;
     let iscsi_wanted = if config.iscsi.listen.is_empty() { 0 } else { iscsi.connections_max };
     // NVMe/TCP gets 3/4, since its hosts open a connection per CPU. Either target gets what the other leaves.
     let nvmeof_max = nvmeof.connections_max.min(available - iscsi_wanted.min(available / 4));

@@ -50,7 +50,7 @@ fn a_large_or_unknown_machine_runs_the_defaults() {
 /// Each volume has 3 gateways, so all may use the same one. The drivers open 5 connections per controller.
 #[test]
 fn a_server_admits_5000_attached_volumes() {
-    let TargetLimits { nvmeof, iscsi } = fit("", &server(), 32).unwrap().targets;
+    let TargetLimits { nvmeof, iscsi, .. } = fit("", &server(), 32).unwrap().targets;
     assert!(
         nvmeof.connections_max >= 5 * 5000 && nvmeof.controllers_max >= 5000 && iscsi.sessions_max >= 5000
     );
@@ -179,6 +179,23 @@ fn connections_get_the_descriptors_that_are_left() {
     let many_images = Budget::fit(&Config::default(), &files(4096), 2, 1000, 0).unwrap();
     assert!(connections(&many_images).0 < 1200);
     assert!(many_images.check_disk(1000).is_ok() && budget.check_disk(1000).is_err());
+}
+
+#[test]
+fn vhost_takes_its_descriptors_from_the_other_targets() {
+    let config = "vhost.directory = \"/run/v\"";
+    let large = fit(config, &server(), 32).unwrap();
+    assert_eq!((large.targets.vhost_descriptors, connections(&large)), (144 << 10, (32768, 8192)));
+    assert_eq!(large.reduced, [""; 0]);
+
+    let (with, without) = (fit(config, &files(4096), 2).unwrap(), fit("", &files(4096), 2).unwrap());
+    let used = |budget: &Budget| {
+        let (nvme, iscsi) = connections(budget);
+        u64::from(nvme + iscsi) + budget.targets.vhost_descriptors + budget.disks_max * DISK_FILES
+    };
+    assert!(with.targets.vhost_descriptors > 1700 && without.targets.vhost_descriptors == 0);
+    assert_eq!(used(&with) + with.reactors as u64, used(&without));
+    assert_says(&with.reduced[0], &["vhost-user-blk has", "open files is 4096"]);
 }
 
 #[test]

@@ -116,6 +116,7 @@ impl Signaller {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_env::ipc::Accounts;
     use rustix::event::{EventfdFlags, eventfd};
 
     use super::*;
@@ -123,7 +124,8 @@ mod tests {
     #[test]
     fn every_signal_counts_and_a_full_eventfd_does_not_block() {
         let event = eventfd(0, EventfdFlags::empty()).unwrap();
-        let sender = EventFdSender(event.try_clone().unwrap().into());
+        let charge = Accounts::new(8).of("events").charge_descriptors(1).unwrap();
+        let sender = EventFdSender(Descriptor::new(event.try_clone().unwrap(), charge));
         (0..1000).for_each(|_| sender.signal());
         let mut count = [0_u8; 8];
         assert_eq!(rustix::io::read(&event, &mut count), Ok(8));

@@ -11,21 +11,16 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr;
 use std::rc::Rc;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, compiler_fence};
+use std::sync::atomic::{AtomicBool, Ordering, compiler_fence};
 
-use ashlar_env::ipc::SharedMemory;
+use ashlar_env::ipc::{Account, Accounts, SharedMemory};
 use rustix::fs::{MemfdFlags, SealFlags};
 use vm_memory::VolatileSlice;
 
-use super::Disposable;
+use super::disposal::Disposable;
 
-/// Maximum size of all mappings: half of the address space, so that the process's own allocations never fail.
-const MAPPED_BYTES_MAX: usize = 64 << 40;
-/// Maximum number of mappings: half of the default of `vm.max_map_count`, for the same reason.
-const MAPPINGS_MAX: usize = 32 << 10;
 const READ_WRITE: libc::c_int = libc::PROT_READ | libc::PROT_WRITE;
 
-static MAPPED_BYTES: AtomicUsize = AtomicUsize::new(0);
 /// The action for SIGBUS that [`on_bus_error`] has replaced.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
@@ -48,16 +43,6 @@ pub fn sealed_memory(bytes: u64) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Returns what a mapping of `bytes` bytes adds to [`MAPPED_BYTES`]. The minimum limits the number of mappings.
-fn charge(bytes: usize) -> usize {
-    bytes.max(MAPPED_BYTES_MAX / MAPPINGS_MAX)
-}
-
-/// Returns the `total` of [`MAPPED_BYTES`] with another mapping, if that fits.
-fn with_mapping(total: usize, bytes: usize) -> Option<usize> {
-    total.checked_add(charge(bytes)).filter(|total| *total <= MAPPED_BYTES_MAX)
-}
-
 /// A range of whole pages, which is unmapped when it is dropped.
 struct Pages {
     start: *mut libc::c_void,
@@ -69,17 +54,11 @@ unsafe impl Send for Pages {}
 
 impl Pages {
     fn map(fd: BorrowedFd<'_>, offset: u64, bytes: usize) -> io::Result<Self> {
-        let add = |total: usize| with_mapping(total, bytes);
-        if MAPPED_BYTES.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
-            return Err(io::Error::other("the node has mapped too much memory of other processes"));
-        }
         let (flags, offset) = (libc::MAP_SHARED | libc::MAP_NORESERVE, offset.cast_signed());
         // SAFETY: a mapping at an address of the kernel's choice touches no memory that exists.
         let start = unsafe { libc::mmap(ptr::null_mut(), bytes, READ_WRITE, flags, fd.as_raw_fd(), offset) };
         if start == libc::MAP_FAILED {
-            let error = io::Error::last_os_error();
-            MAPPED_BYTES.fetch_sub(charge(bytes), Ordering::Relaxed);
-            return Err(error);
+            return Err(io::Error::last_os_error());
         }
         // SAFETY: this advice only keeps the memory out of core dumps.
         unsafe { libc::madvise(start, bytes, libc::MADV_DONTDUMP) };
@@ -91,7 +70,6 @@ impl Drop for Pages {
     fn drop(&mut self) {
         // SAFETY: the mapping is ours, and is never borrowed.
         unsafe { libc::munmap(self.start, self.bytes) };
-        MAPPED_BYTES.fetch_sub(charge(self.bytes), Ordering::Relaxed);
     }
 }
 
@@ -121,21 +99,30 @@ pub struct SharedMapping {
 }
 
 impl SharedMapping {
-    /// Maps `bytes` bytes of `file`, from `offset`.
+    /// Maps `bytes` bytes of `file`, from `offset`, with an account of its own.
     ///
     /// # Errors
     /// The file is not sealed against shrinking or is too small, or the kernel's error.
     pub fn new(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> io::Result<Self> {
+        Self::charged(file, offset, bytes, &Accounts::new(0).of(""))
+    }
+
+    pub(super) fn charged(
+        file: BorrowedFd<'_>,
+        offset: u64,
+        bytes: u64,
+        account: &Account,
+    ) -> io::Result<Self> {
         // Only memory files have seals, so no later call waits for a file system.
         if !rustix::fs::fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK)) {
             return Err(io::Error::other(
                 "the memory is not sealed against shrinking; with QEMU, use memory-backend-memfd",
             ));
         }
-        Self::unsealed(file, offset, bytes)
+        Self::unsealed(file, offset, bytes, account)
     }
 
-    fn unsealed(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> io::Result<Self> {
+    fn unsealed(file: BorrowedFd<'_>, offset: u64, bytes: u64, account: &Account) -> io::Result<Self> {
         let status = rustix::fs::fstat(file)?;
         let is_within = |end: &u64| bytes > 0 && *end <= status.st_size.cast_unsigned();
         let Some(end) = offset.checked_add(bytes).filter(is_within) else {
@@ -145,13 +132,15 @@ impl SharedMapping {
         let page_bytes = (status.st_blksize as u64).max(4096);
         let first = offset - offset % page_bytes;
         PREVIOUS_ACTION.get_or_init(catch_bus_errors);
-        let pages = Pages::map(file, first, (end.next_multiple_of(page_bytes) - first) as usize)?;
+        let mapped_bytes = end.next_multiple_of(page_bytes) - first;
+        let charge = account.charge_mapping(mapped_bytes).map_err(io::Error::other)?;
+        let pages = Pages::map(file, first, mapped_bytes as usize)?;
         let start = pages.start.cast::<u8>().wrapping_add((offset - first) as usize);
         let extent =
             Rc::new(Extent { start: pages.start, bytes: pages.bytes, has_failed: AtomicBool::new(false) });
         EXTENTS.with(|extents| extents.borrow_mut().insert(extent.start.addr(), Rc::clone(&extent)));
         compiler_fence(Ordering::SeqCst);
-        Ok(Self { _pages: Disposable::new(pages), extent, start, bytes: bytes as usize })
+        Ok(Self { _pages: Disposable::new(pages, charge), extent, start, bytes: bytes as usize })
     }
 }
 
@@ -238,11 +227,14 @@ mod tests {
     }
 
     #[test]
-    fn both_the_size_and_the_number_of_mappings_are_limited() {
-        for (bytes, count) in [(4096, MAPPINGS_MAX), (4 << 40, 16)] {
-            let full = (0..count).try_fold(0, |total, _| with_mapping(total, bytes)).unwrap();
-            assert_eq!(with_mapping(full, 4096), None);
-        }
+    fn a_mapping_counts_against_its_account() {
+        let (file, account) = (sealed_memory(8192).unwrap(), Accounts::new(0).of("mappings"));
+        let others = account.charge_mapping(48 << 40).unwrap();
+        let map = || SharedMapping::charged(file.as_fd(), 0, 1, &account);
+        assert!(map().is_err_and(|it| it.to_string().contains("share of the node's address space")));
+        drop(others);
+        let _mapping = map().unwrap();
+        assert!(account.charge_mapping(48 << 40).is_err());
     }
 
     #[test]
@@ -250,7 +242,7 @@ mod tests {
         let file = rustix::fs::memfd_create("test", MemfdFlags::empty()).unwrap();
         rustix::fs::ftruncate(&file, 8192).unwrap();
         assert!(SharedMapping::new(file.as_fd(), 0, 8192).is_err_and(|it| it.to_string().contains("sealed")));
-        let mapping = SharedMapping::unsealed(file.as_fd(), 0, 8192).unwrap();
+        let mapping = SharedMapping::unsealed(file.as_fd(), 0, 8192, &Accounts::new(0).of("")).unwrap();
         let other = SharedMapping::new(sealed_memory(4096).unwrap().as_fd(), 0, 4096).unwrap();
         assert_eq!(mapping.store(4096, 1), Ok(()));
         rustix::fs::ftruncate(&file, 0).unwrap();

@@ -8,25 +8,22 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::task::{Context, Poll};
 
-use ashlar_env::ipc::{DESCRIPTORS_MAX, IpcError, LocalListener, LocalStream};
+use ashlar_env::ipc::{DESCRIPTORS_MAX, IpcError, LocalListener, LocalStream, RECEIVED_DESCRIPTORS_MAX};
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::io::{Errno, retry_on_intr};
+use rustix::io::{ioctl_fionread, retry_on_intr};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, Shutdown, SocketFlags,
 };
-use socket2::{Domain, SockAddr, Socket, Type};
+use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 
-use super::{Descriptor, Watched, check_disposals, ipc_error};
+use super::{Descriptor, Watched, ipc_error};
 
 const DIRECTORY_MODE: u32 = 0o750;
 const SOCKET_MODE: u32 = 0o660;
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: libc::c_int = 16;
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX));
-/// `SCM_MAX_FD` of Linux. The kernel closes the descriptors that a receiver has no room for on the receiver's thread, which
-/// may take any time.
-const RECEIVED_DESCRIPTORS_MAX: usize = 253;
 const RECEIVED_CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(RECEIVED_DESCRIPTORS_MAX));
 
 /// Creates the missing directories of `path`, whatever the umask. Existing ones retain their permissions.
@@ -84,10 +81,10 @@ pub fn send_with_descriptors(socket: BorrowedFd<'_>, bytes: &[u8], fds: &[Borrow
 ///
 /// # Errors
 /// The kernel's, including [`ErrorKind::WouldBlock`], or that descriptors were lost.
-pub fn receive_with_descriptors<D: From<OwnedFd>>(
+pub fn receive_with_descriptors(
     socket: BorrowedFd<'_>,
     bytes: &mut [u8],
-    descriptors: &mut Vec<D>,
+    descriptors: &mut Vec<OwnedFd>,
 ) -> io::Result<usize> {
     let mut space = [MaybeUninit::<u8>::uninit(); RECEIVED_CONTROL_BYTES];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -95,13 +92,57 @@ pub fn receive_with_descriptors<D: From<OwnedFd>>(
     let received = retry_on_intr(|| rustix::net::recvmsg(socket, &mut slices, &mut control, flags))?;
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(fds) = message {
-            descriptors.extend(fds.map(D::from));
+            descriptors.extend(fds);
         }
     }
     if received.flags.contains(ReturnFlags::CTRUNC) {
         return Err(io::Error::other("a message has descriptors, but the process has no free one"));
     }
     Ok(received.bytes)
+}
+
+/// Like [`receive_with_descriptors`], at the expense of the account of `socket`. If that cannot pay, the descriptors stay in
+/// the socket, and are released with it.
+fn receive(socket: &Descriptor, bytes: &mut [u8], descriptors: &mut Vec<Descriptor>) -> io::Result<usize> {
+    let (mut slices, flags) = ([IoSliceMut::new(bytes)], RecvFlags::DONTWAIT | RecvFlags::PEEK);
+    let mut no_room = RecvAncillaryBuffer::default();
+    let next = retry_on_intr(|| rustix::net::recvmsg(socket, &mut slices, &mut no_room, flags))?;
+    if next.bytes == 0 {
+        return Ok(0);
+    }
+    let room = if next.flags.contains(ReturnFlags::CTRUNC) { RECEIVED_DESCRIPTORS_MAX } else { 0 };
+    let mut charge = socket.account().charge_descriptors(room).map_err(io::Error::other)?;
+    let mut fds = Vec::new();
+    let result = receive_with_descriptors(socket.as_fd(), &mut bytes[..next.bytes], &mut fds);
+    descriptors.extend(fds.into_iter().map(|fd| Descriptor::new(fd, charge.split_descriptor())));
+    result
+}
+
+/// Accepts a connection without blocking, at the expense of the account of `listener`.
+fn accept(listener: &Descriptor) -> io::Result<Descriptor> {
+    let charge = listener.account().charge_descriptors(1).map_err(io::Error::other)?;
+    let fd = retry_on_intr(|| rustix::net::accept_with(listener, SocketFlags::CLOEXEC))?;
+    let socket = Descriptor::new(fd, charge);
+    // Otherwise a receive skips urgent data, and closes its descriptors on the reactor.
+    SockRef::from(&socket).set_out_of_band_inline(true)?;
+    Ok(socket)
+}
+
+/// Ends the reception of a socket that a peer has passed. Fails if the socket is, or may hold, the peer's end of a
+/// connection to this process, which would then outlast the peer.
+pub(super) fn restrict_to_sending(fd: BorrowedFd<'_>) -> io::Result<()> {
+    let socket = SockRef::from(&fd);
+    if socket.domain()? != Domain::UNIX
+        || socket.r#type()? != Type::STREAM
+        || !socket.peer_addr()?.is_unnamed()
+    {
+        return Err(io::Error::other("a descriptor is not one of a pair of Unix stream sockets"));
+    }
+    rustix::net::shutdown(fd, Shutdown::Read)?;
+    if ioctl_fionread(fd)? > 0 {
+        return Err(io::Error::other("a socket has unread bytes"));
+    }
+    Ok(())
 }
 
 /// A listening Unix socket of this reactor.
@@ -113,13 +154,9 @@ impl LocalListener for SocketListener {
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<Result<LocalSocket, IpcError>> {
         let Watched { fd, state, reactor, .. } = &self.0;
         if state.readable() {
-            check_disposals()?;
-            match retry_on_intr(|| rustix::net::accept_with(fd, SocketFlags::CLOEXEC)) {
-                Err(Errno::AGAIN) => state.drained(true),
-                Err(error) => return Poll::Ready(Err(ipc_error(error))),
-                Ok(fd) => {
-                    return Poll::Ready(Watched::new(reactor, fd.into()).map(LocalSocket).map_err(ipc_error));
-                }
+            match accept(fd).and_then(|socket| Watched::new(reactor, socket)) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => state.drained(true),
+                result => return Poll::Ready(result.map(LocalSocket).map_err(ipc_error)),
             }
         }
         state.wait_readable(cx);
@@ -141,14 +178,10 @@ impl LocalStream for LocalSocket {
     ) -> Poll<Result<usize, IpcError>> {
         let Watched { fd, state, .. } = &self.0;
         if state.readable() {
-            let known = descriptors.len();
-            match receive_with_descriptors(fd.as_fd(), bytes, descriptors) {
+            match receive(fd, bytes, descriptors) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => state.drained(true),
                 // The peer has left a message unread.
                 Err(error) if error.kind() == ErrorKind::ConnectionReset => return Poll::Ready(Ok(0)),
-                Ok(count) if descriptors.len() > known => {
-                    return Poll::Ready(check_disposals().map(|()| count));
-                }
                 result => return Poll::Ready(result.map_err(ipc_error)),
             }
         }
@@ -181,20 +214,59 @@ impl Drop for LocalSocket {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use ashlar_env::ipc::Accounts;
+
     use super::*;
 
-    #[test]
-    fn no_descriptor_of_a_message_is_left_to_the_kernel() {
-        let (sender, receiver) = std::os::unix::net::UnixStream::pair().unwrap();
+    /// Returns the peer's end of a connection, and the accepted one, in a node with `descriptors` descriptors.
+    fn connection(descriptors: u64) -> (UnixStream, Descriptor) {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("socket");
+        let charge = Accounts::new(descriptors).of("sockets").charge_descriptors(1).unwrap();
+        let listener = Descriptor::new(listen(&path).unwrap(), charge);
+        (UnixStream::connect(&path).unwrap(), accept(&listener).unwrap())
+    }
+
+    /// Sends one byte with as many descriptors as possible.
+    fn flood(sender: &UnixStream, flags: SendFlags) -> rustix::io::Result<usize> {
         let file = tempfile::tempfile().unwrap();
         let fds = [file.as_fd(); RECEIVED_DESCRIPTORS_MAX];
         let mut space = [MaybeUninit::<u8>::uninit(); RECEIVED_CONTROL_BYTES];
         let mut control = SendAncillaryBuffer::new(&mut space);
         assert!(control.push(SendAncillaryMessage::ScmRights(&fds)));
-        rustix::net::sendmsg(&sender, &[IoSlice::new(b"x")], &mut control, SendFlags::empty()).unwrap();
-        let mut received = Vec::<OwnedFd>::new();
-        assert_eq!(receive_with_descriptors(receiver.as_fd(), &mut [0], &mut received).unwrap(), 1);
+        rustix::net::sendmsg(sender, &[IoSlice::new(b"x")], &mut control, flags)
+    }
+
+    #[test]
+    fn no_descriptor_is_left_to_the_kernel_or_exceeds_the_account() {
+        let ((sender, receiver), mut received) = (connection(400), Vec::new());
+        // Some kernels have no urgent data.
+        flood(&sender, SendFlags::OOB).or_else(|_| flood(&sender, SendFlags::empty())).unwrap();
+        assert_eq!(receive(&receiver, &mut [0], &mut received).unwrap(), 1);
         assert_eq!(received.len(), RECEIVED_DESCRIPTORS_MAX);
+
+        send_with_descriptors(sender.as_fd(), b"x", &[]).unwrap();
+        assert_eq!(receive(&receiver, &mut [0], &mut received).unwrap(), 1);
+        flood(&sender, SendFlags::empty()).unwrap();
+        let error = receive(&receiver, &mut [0], &mut received).unwrap_err();
+        assert!(error.to_string().contains("share of the node's open files"), "{error}");
+        assert_eq!((received.len(), ioctl_fionread(&receiver)), (RECEIVED_DESCRIPTORS_MAX, Ok(1)));
+    }
+
+    #[test]
+    fn a_passed_socket_cannot_keep_a_connection_open() {
+        let (own_end, _accepted) = connection(8);
+        assert!(restrict_to_sending(own_end.as_fd()).is_err());
+        let (kept, passed) = UnixStream::pair().unwrap();
+        send_with_descriptors(kept.as_fd(), b"x", &[own_end.as_fd()]).unwrap();
+        assert!(restrict_to_sending(passed.as_fd()).is_err());
+
+        let (kept, passed) = UnixStream::pair().unwrap();
+        restrict_to_sending(passed.as_fd()).unwrap();
+        assert!(send_with_descriptors(kept.as_fd(), b"x", &[own_end.as_fd()]).is_err());
+        send_with_descriptors(passed.as_fd(), b"x", &[]).unwrap();
     }
 
     #[test]

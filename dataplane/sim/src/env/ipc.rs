@@ -8,7 +8,10 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll};
 
 use ashlar_env::Rng;
-use ashlar_env::ipc::{EventReceiver, EventSender, Ipc, IpcError, LocalListener, LocalStream, SharedMemory};
+use ashlar_env::ipc::{
+    Account, Charge, EventReceiver, EventSender, Ipc, IpcError, LocalListener, LocalStream,
+    RECEIVED_DESCRIPTORS_MAX, SharedMemory,
+};
 use vm_memory::{MmapRegion, VolatileMemory, VolatileSlice};
 
 use super::SimEnv;
@@ -22,12 +25,22 @@ fn error(text: &str) -> IpcError {
     IpcError(text.to_owned())
 }
 
+impl SimDescriptor {
+    /// Separates the kernel object from its charge.
+    fn into_parts(self) -> (Self, Option<Rc<Charge>>) {
+        match self {
+            Self::Charged(object, charge) => (*object, Some(charge)),
+            object => (object, None),
+        }
+    }
+}
+
 impl SimMemory {
     /// Creates `bytes` bytes of zeroed memory.
     #[must_use]
     pub fn new(bytes: u64) -> Self {
         let file = MmapRegion::<()>::new(bytes.max(1) as usize).expect("the process has enough memory");
-        Self { file: Rc::new(file), offset: 0, bytes }
+        Self { file: Rc::new(file), offset: 0, bytes, _charge: None }
     }
 }
 
@@ -64,21 +77,42 @@ impl EventSender for SimEvent {
     }
 }
 
+/// An event that another process has passed.
+pub struct SimPassedEvent {
+    event: SimEvent,
+    _charge: Option<Rc<Charge>>,
+}
+
+impl EventReceiver for SimPassedEvent {
+    fn register(&self, cx: &Context<'_>) {
+        self.event.register(cx);
+    }
+}
+
+impl EventSender for SimPassedEvent {
+    fn signal(&self) {
+        self.event.signal();
+    }
+}
+
 /// A listening local socket.
 pub struct SimLocalListener {
     env: SimEnv,
     listening: Rc<Listening>,
+    charge: Charge,
 }
 
 impl LocalListener for SimLocalListener {
     type Stream = SimLocalStream;
 
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<Result<SimLocalStream, IpcError>> {
-        let Some(end) = self.listening.backlog.borrow_mut().pop_front() else {
+        if self.listening.backlog.borrow().is_empty() {
             self.listening.arrived.register(cx.waker());
             return Poll::Pending;
-        };
-        Poll::Ready(Ok(SimLocalStream { env: self.env.clone(), end }))
+        }
+        let charge = Some(Rc::new(self.charge.account().charge_descriptors(1)?));
+        let end = self.listening.backlog.borrow_mut().pop_front().expect("it is not empty");
+        Poll::Ready(Ok(SimLocalStream { env: self.env.clone(), end, charge }))
     }
 }
 
@@ -86,6 +120,8 @@ impl LocalListener for SimLocalListener {
 pub struct SimLocalStream {
     env: SimEnv,
     end: Rc<SocketEnd>,
+    /// Absent at the end that has connected.
+    charge: Option<Rc<Charge>>,
 }
 
 impl LocalStream for SimLocalStream {
@@ -106,9 +142,17 @@ impl LocalStream for SimLocalStream {
         if count > 1 && self.env.random_below(4) == 0 {
             count = 1 + self.env.random_below(count as u64) as usize;
         }
+        let has_descriptors = unread.iter().take(count).any(|(_, attached)| !attached.is_empty());
+        let mut room = match self.charge.as_ref().filter(|_| has_descriptors) {
+            Some(own) => Some(own.account().charge_descriptors(RECEIVED_DESCRIPTORS_MAX)?),
+            None => None,
+        };
         for (to, (byte, attached)) in bytes.iter_mut().zip(unread.drain(..count)) {
             *to = byte;
-            descriptors.extend(attached);
+            descriptors.extend(attached.into_iter().map(|object| match &mut room {
+                Some(room) => SimDescriptor::Charged(Box::new(object), Rc::new(room.split_descriptor())),
+                None => object,
+            }));
         }
         Poll::Ready(Ok(count))
     }
@@ -158,7 +202,7 @@ impl SimEnv {
             let (incoming, outgoing) = (Rc::clone(incoming), Rc::clone(outgoing));
             Rc::new(SocketEnd { incoming, outgoing, has_ended: Rc::clone(&has_ended) })
         };
-        (SimLocalStream { env: self.clone(), end: end(&one, &other) }, end(&other, &one))
+        (SimLocalStream { env: self.clone(), end: end(&one, &other), charge: None }, end(&other, &one))
     }
 }
 
@@ -167,10 +211,11 @@ impl Ipc for SimEnv {
     type LocalListener = SimLocalListener;
     type LocalStream = SimLocalStream;
     type SharedMemory = SimMemory;
-    type EventReceiver = SimEvent;
-    type EventSender = SimEvent;
+    type EventReceiver = SimPassedEvent;
+    type EventSender = SimPassedEvent;
 
-    async fn listen_at(&self, path: &str) -> Result<SimLocalListener, IpcError> {
+    async fn listen_at(&self, path: &str, account: &Account) -> Result<SimLocalListener, IpcError> {
+        let charge = account.charge_descriptors(1)?;
         let mut sockets = self.world().local_sockets.borrow_mut();
         let entry: &mut Weak<Listening> = sockets.entry((self.node().0, path.to_owned())).or_default();
         if entry.strong_count() > 0 {
@@ -178,7 +223,7 @@ impl Ipc for SimEnv {
         }
         let listening = Rc::<Listening>::default();
         *entry = Rc::downgrade(&listening);
-        Ok(SimLocalListener { env: self.clone(), listening })
+        Ok(SimLocalListener { env: self.clone(), listening, charge })
     }
 
     async fn remove_socket(&self, path: &str) {
@@ -186,30 +231,31 @@ impl Ipc for SimEnv {
     }
 
     fn open_stream(&self, descriptor: SimDescriptor) -> Result<SimLocalStream, IpcError> {
-        let SimDescriptor::Socket(end) = descriptor else {
+        let (SimDescriptor::Socket(end), charge) = descriptor.into_parts() else {
             return Err(error("a descriptor is not a socket"));
         };
-        Ok(SimLocalStream { env: self.clone(), end })
+        Ok(SimLocalStream { env: self.clone(), end, charge })
     }
 
-    fn open_receiver(&self, descriptor: SimDescriptor) -> Result<SimEvent, IpcError> {
-        let SimDescriptor::Event(event) = descriptor else {
+    fn open_receiver(&self, descriptor: SimDescriptor) -> Result<SimPassedEvent, IpcError> {
+        let (SimDescriptor::Event(event), charge) = descriptor.into_parts() else {
             return Err(error("a descriptor is not an event"));
         };
-        Ok(event)
+        Ok(SimPassedEvent { event, _charge: charge })
     }
 
-    fn open_sender(&self, descriptor: SimDescriptor) -> Result<SimEvent, IpcError> {
+    fn open_sender(&self, descriptor: SimDescriptor) -> Result<SimPassedEvent, IpcError> {
         self.open_receiver(descriptor)
     }
 
     fn map_memory(&self, descriptor: &SimDescriptor, offset: u64, bytes: u64) -> Result<SimMemory, IpcError> {
-        let SimDescriptor::Memory(memory) = descriptor else {
+        let (SimDescriptor::Memory(memory), charge) = descriptor.clone().into_parts() else {
             return Err(error("a descriptor is not sealed memory"));
         };
         if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > memory.bytes) {
             return Err(error("a range of memory is empty, or extends beyond its file"));
         }
-        Ok(SimMemory { file: Rc::clone(&memory.file), offset: memory.offset + offset, bytes })
+        let charge = charge.map(|it| it.account().charge_mapping(bytes)).transpose()?.map(Rc::new);
+        Ok(SimMemory { file: memory.file, offset: memory.offset + offset, bytes, _charge: charge })
     }
 }

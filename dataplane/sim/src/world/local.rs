@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use ashlar_env::ipc::Charge;
 use ashlar_env::sync::WaitList;
 
 /// A kernel object that a message can carry. Clones refer to the same object.
@@ -15,6 +16,8 @@ pub enum SimDescriptor {
     Event(SimEvent),
     /// One end of a connection.
     Socket(Rc<SocketEnd>),
+    /// One of the others, which an accepted connection has received.
+    Charged(Box<Self>, Rc<Charge>),
 }
 
 /// A range of a memory file. Clones share the memory.
@@ -23,6 +26,7 @@ pub struct SimMemory {
     pub(crate) file: Rc<vm_memory::MmapRegion<()>>,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
+    pub(crate) _charge: Option<Rc<Charge>>,
 }
 
 /// An event. Clones refer to the same event.

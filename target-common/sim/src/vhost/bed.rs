@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::Env;
+use ashlar_env::ipc::Accounts;
 use ashlar_env::reservation::HostId;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::volume::InitiatorKey;
@@ -20,6 +21,8 @@ use super::guest::Guest;
 
 /// The path of the socket.
 pub const PATH: &str = "/run/vhost/host/volume.sock";
+/// The number of descriptors that the hosts of the node share.
+const DESCRIPTORS: u64 = 1300;
 
 /// The node, and the machine of its guests.
 pub struct Bed {
@@ -87,7 +90,9 @@ impl Bed {
     async fn start(&self) {
         let env = self.control.env(self.node, 0);
         let handle = DiskHandle { env: env.clone(), disk: Rc::clone(&self.disk) };
-        let server = Server::new(env, TimeSlicer::default(), 1, move |_| Some(handle.clone()));
+        let server = Server::new(env, TimeSlicer::default(), Accounts::new(DESCRIPTORS), 1, move |_| {
+            Some(handle.clone())
+        });
         self.server.replace(Some(Rc::new(server)));
         self.publish(Some(self.grant())).await;
     }

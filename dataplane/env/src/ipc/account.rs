@@ -1,0 +1,188 @@
+//! Divides the resources that other processes can make this one hold.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Maximum size of all mappings: half of the address space, so that the process's own allocations never fail.
+const MAPPED_BYTES_MAX: u64 = 64 << 40;
+/// Maximum number of mappings: half of the default of `vm.max_map_count`, for the same reason.
+const MAPPINGS_MAX: u64 = 32 << 10;
+/// An account may grow to this many times what remains free, and so to 3/4 of what the others leave.
+const HELD_PER_FREE_MAX: u64 = 3;
+
+/// The names of the elements of [`Amounts`].
+const RESOURCES: [&str; 3] = ["open files", "mappings", "address space"];
+
+type Amounts = [u64; RESOURCES.len()];
+
+/// An account cannot have more of a resource.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("host {name} has reached its share of the node's {resource}")]
+pub struct ShareExceeded {
+    name: String,
+    resource: &'static str,
+}
+
+struct Ledger {
+    free: Amounts,
+    /// Only the accounts that hold something.
+    held: BTreeMap<Arc<str>, Amounts>,
+}
+
+/// The accounts of a node. Clones share them, also across threads.
+#[derive(Clone)]
+pub struct Accounts(Arc<Mutex<Ledger>>);
+
+impl Accounts {
+    /// Creates accounts that share `descriptors` descriptors, and fixed totals of mappings and address space.
+    #[must_use]
+    pub fn new(descriptors: u64) -> Self {
+        let free = [descriptors, MAPPINGS_MAX, MAPPED_BYTES_MAX];
+        Self(Arc::new(Mutex::new(Ledger { free, held: BTreeMap::new() })))
+    }
+
+    /// Returns the account of the host `name`.
+    #[must_use]
+    pub fn of(&self, name: &str) -> Account {
+        Account { accounts: self.clone(), name: name.into() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Ledger> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What the processes of one host make the node hold.
+#[derive(Clone)]
+pub struct Account {
+    accounts: Accounts,
+    name: Arc<str>,
+}
+
+impl Account {
+    /// Returns the name of the host.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Charges for `count` descriptors.
+    ///
+    /// # Errors
+    /// They exceed the account's share.
+    pub fn charge_descriptors(&self, count: usize) -> Result<Charge, ShareExceeded> {
+        self.charge([count as u64, 0, 0])
+    }
+
+    /// Charges for a mapping of `bytes` bytes.
+    ///
+    /// # Errors
+    /// It exceeds the account's share.
+    pub fn charge_mapping(&self, bytes: u64) -> Result<Charge, ShareExceeded> {
+        self.charge([0, 1, bytes])
+    }
+
+    fn charge(&self, amounts: Amounts) -> Result<Charge, ShareExceeded> {
+        let mut ledger = self.accounts.lock();
+        let (mut free, mut held) = (ledger.free, ledger.held.get(self.name()).copied().unwrap_or_default());
+        for (index, amount) in amounts.into_iter().enumerate().filter(|(_, amount)| *amount > 0) {
+            free[index] = free[index].saturating_sub(amount);
+            held[index] = held[index].saturating_add(amount);
+            if held[index] > free[index].saturating_mul(HELD_PER_FREE_MAX) {
+                return Err(ShareExceeded { name: self.name().to_owned(), resource: RESOURCES[index] });
+            }
+        }
+        ledger.free = free;
+        ledger.held.insert(Arc::clone(&self.name), held);
+        Ok(Charge { account: self.clone(), amounts })
+    }
+}
+
+/// Resources that count against an account until this is dropped.
+pub struct Charge {
+    account: Account,
+    amounts: Amounts,
+}
+
+impl Charge {
+    /// Returns the account that pays.
+    #[must_use]
+    pub fn account(&self) -> &Account {
+        &self.account
+    }
+
+    /// Moves one descriptor, if there is one, to a charge of its own.
+    #[must_use]
+    pub fn split_descriptor(&mut self) -> Self {
+        let count = self.amounts[0].min(1);
+        self.amounts[0] -= count;
+        Self { account: self.account.clone(), amounts: [count, 0, 0] }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        let mut ledger = self.account.accounts.lock();
+        let Ledger { free, held } = &mut *ledger;
+        let Some(own) = held.get_mut(self.account.name()) else { return };
+        for (index, amount) in self.amounts.into_iter().enumerate() {
+            free[index] += amount;
+            own[index] -= amount;
+        }
+        if *own == Amounts::default() {
+            held.remove(self.account.name());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Take = fn(&Account) -> Result<Charge, ShareExceeded>;
+
+    #[test]
+    fn a_host_gets_three_quarters_of_what_the_others_leave() {
+        let cases: [(Take, usize); 3] = [
+            (|it| it.charge_descriptors(1), 1024),
+            (|it| it.charge_mapping(4096), MAPPINGS_MAX as usize),
+            (|it| it.charge_mapping(4 << 40), 16),
+        ];
+        for (take, total) in cases {
+            let accounts = Accounts::new(1024);
+            let fill = |name: &str| std::iter::from_fn(|| take(&accounts.of(name)).ok()).collect::<Vec<_>>();
+            let (first, second) = (fill("first"), fill("second"));
+            assert_eq!((first.len(), second.len()), (total * 3 / 4, total * 3 / 16));
+            drop((first, second));
+            assert!(accounts.lock().held.is_empty());
+            assert_eq!(fill("second").len(), total * 3 / 4);
+        }
+    }
+
+    #[test]
+    fn the_parts_of_a_charge_end_separately() {
+        let accounts = Accounts::new(100);
+        let mut charge = accounts.of("host").charge_descriptors(10).unwrap();
+        let part = charge.split_descriptor();
+        drop(charge);
+        assert_eq!(accounts.lock().free[0], 99);
+        drop(part);
+        assert_eq!(accounts.lock().free[0], 100);
+    }
+
+    #[test]
+    fn a_thousand_small_guests_leave_room_for_a_huge_one() {
+        let (accounts, mut charges) = (Accounts::new(128 << 10), Vec::new());
+        let mut start = |name: &str, disks: usize, queues: usize, bytes: u64| {
+            let account = accounts.of(name);
+            for _ in 0..disks {
+                charges.push(account.charge_descriptors(3 + 3 * queues).unwrap());
+                // The memory has a few small regions, and a dirty log.
+                let sizes = [640 << 10, 256 << 10, 2 << 30, bytes, bytes >> 15];
+                charges.extend(sizes.map(|size| account.charge_mapping(size).unwrap()));
+            }
+        };
+        (0..1000).for_each(|index| start(&format!("small{index}"), 2, 4, 6 << 30));
+        start("huge", 16, 64, 2 << 40);
+    }
+}
