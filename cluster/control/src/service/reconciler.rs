@@ -382,8 +382,9 @@ impl<'a, E: Env> Reconciler<'a, E> {
             }
         };
         if intent.origin == self.replica.id() {
-            self.replica
-                .set_result(intent.id, IntentResult { applied: self.state.applied(), result: Err(error) });
+            let result =
+                IntentResult { applied: self.state.applied(), result: Err(error), is_displaced: false };
+            self.replica.set_result(intent.id, result);
         }
         unfinished
     }

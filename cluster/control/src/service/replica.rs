@@ -59,6 +59,8 @@ pub(super) struct IntentResult {
     /// The [`State::applied`] of the state in which the result became known.
     pub applied: u64,
     pub result: Result<Transition, ApiError>,
+    /// See [`Event::IntentEnded`].
+    pub is_displaced: bool,
 }
 
 /// The applied changes that the reconciler has not taken yet.
@@ -244,11 +246,12 @@ impl<E: Env> Replica<E> {
             // A later transition may evict the entries of this one.
             self.audit.advance(&transition.state);
             for event in transition.events.iter() {
-                if let Event::IntentEnded { intent, origin, error, .. } = event
+                if let Event::IntentEnded { intent, origin, error, is_displaced, .. } = event
                     && *origin == id
                 {
                     let result = error.clone().map_or_else(|| Ok(transition.clone()), Err);
-                    self.set_result(*intent, IntentResult { applied: transition.state.applied(), result });
+                    let applied = transition.state.applied();
+                    self.set_result(*intent, IntentResult { applied, result, is_displaced: *is_displaced });
                 }
             }
         }

@@ -29,6 +29,9 @@ const INTENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive failed checks of the responsible node after which an intent is cancelled.
 const FAILED_CHECKS_MAX: u32 = 3;
 
+/// Maximum number of times that a command is submitted again because its group has moved while it waited.
+const RESUBMISSIONS_MAX: u32 = 3;
+
 /// The object of a save. Saves of one object are committed in submission order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SaveKey {
@@ -207,6 +210,8 @@ impl<'a, E: Env> Submitter<'a, E> {
     }
 
     /// Commits a command, and waits for its intent if it has one. Returns `None` if it changes nothing.
+    ///
+    /// A command of an `actor` that has waited behind a move of its group is submitted again, for the new owner.
     async fn command(
         &self,
         state: &State,
@@ -225,22 +230,30 @@ impl<'a, E: Env> Submitter<'a, E> {
         }
         let action =
             protect(self.replica, self.peers, action).await.map_err(|reason| reason.into_error(request))?;
-        let change = self.replica.submission(action, node);
-        // Invalid and redundant commands stay out of the log, so they are answered on a full disk too.
-        if self.replica.preview(&change)?.1.is_empty() {
-            return Ok(None);
-        }
-        let transition = self.replica.propose_as(actor, change, request).await?;
-        match transition.events[..] {
-            [Event::IntentQueued { intent, node }, ..] => {
-                let IntentResult { applied, result } = self.await_intent(intent, node, request).await?;
-                // After a failure too, so that a disk which this node opened for the action is closed again.
-                if node == self.replica.id() {
-                    let _ = self.reconciled(applied).await;
-                }
-                result.map(Some)
+        // The cluster's own tasks have planned for the former placement, and a new owner may have taken them over.
+        let mut resubmissions_left = if actor.is_some() { RESUBMISSIONS_MAX } else { 0 };
+        loop {
+            let change = self.replica.submission(action.clone(), node);
+            // Invalid and redundant commands stay out of the log, so they are answered on a full disk too.
+            if self.replica.preview(&change)?.1.is_empty() {
+                return Ok(None);
             }
-            _ => Ok(Some(transition)),
+            let transition = self.replica.propose_as(actor.clone(), change, request).await?;
+            let Some(&Event::IntentQueued { intent, node: responsible }) = transition.events.first() else {
+                return Ok(Some(transition));
+            };
+            let IntentResult { applied, result, is_displaced } =
+                self.await_intent(intent, responsible, request).await?;
+            if is_displaced && resubmissions_left > 0 {
+                resubmissions_left -= 1;
+                tracing::info!(request, "submitting the request again, because its group was reassigned");
+                continue;
+            }
+            // After a failure too, so that a disk which this node opened for the action is closed again.
+            if responsible == self.replica.id() {
+                let _ = self.reconciled(applied).await;
+            }
+            return result.map(Some);
         }
     }
 

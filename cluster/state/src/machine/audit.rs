@@ -144,7 +144,8 @@ impl<'a> Audit<'a> {
     fn event(&mut self, event: &Event, proposer: Option<NodeId>) -> Option<()> {
         let (before, after) = (self.before, self.after);
         match event {
-            Event::IntentEnded { intent, origin, error, .. } => {
+            // A displaced request is submitted again, and logged with that outcome.
+            Event::IntentEnded { intent, origin, error, is_displaced: false, .. } => {
                 let (intent, failure) =
                     (before.intents().get(intent)?, error.as_ref().map(|it| it.cause.as_str()));
                 if let Some(actor) = &intent.actor {

@@ -128,7 +128,7 @@ impl State {
             return Ok(Vec::new());
         }
         self.placer().check_move(name, to)?;
-        let mut events = self.fail_waiting_intents(name, &format!("its group has moved to node {node}"));
+        let mut events = self.displace_waiting_intents(name, &format!("its group has moved to node {node}"));
         let change =
             |group: &mut Group| (group.owner, group.follows) = (to, group.follows.filter(|it| *it == to));
         let group = self.start_epoch(name, change, &mut events);
@@ -214,7 +214,7 @@ impl State {
             {
                 Vec::new()
             }
-            true => self.fail_waiting_intents(name, CAUSE),
+            true => self.displace_waiting_intents(name, CAUSE),
         };
         let loses_replicas =
             |node: &NodeId| before.replica_indexes(*node) & !after.replica_indexes(*node) != 0;

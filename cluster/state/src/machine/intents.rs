@@ -271,6 +271,20 @@ impl State {
         waiting.into_iter().fold(Vec::new(), |events, id| self.fail_unstarted(id, events, cause))
     }
 
+    /// Like [`Self::fail_waiting_intents`], for a change after which the requests still mean the same.
+    ///
+    /// They cannot move to the queue of a new owner: it is ordered by number, so they would overtake an intent that
+    /// has started.
+    pub(super) fn displace_waiting_intents(&mut self, group: &Name, cause: &str) -> Vec<Event> {
+        let mut events = self.fail_waiting_intents(group, cause);
+        for event in &mut events {
+            if let Event::IntentEnded { is_displaced, .. } = event {
+                *is_displaced = true;
+            }
+        }
+        events
+    }
+
     fn fail_unstarted(&mut self, id: u64, events: Vec<Event>, cause: &str) -> Vec<Event> {
         let error =
             ApiError::new(ApiErrorKind::Unavailable, self.intents.all()[&id].action.describe(), cause);
@@ -279,7 +293,13 @@ impl State {
 
     fn end_intent(&mut self, id: u64, mut events: Vec<Event>, error: Option<ApiError>) -> Vec<Event> {
         let intent = self.intents.dequeue(id);
-        events.push(Event::IntentEnded { intent: id, origin: intent.origin, node: intent.node, error });
+        events.push(Event::IntentEnded {
+            intent: id,
+            origin: intent.origin,
+            node: intent.node,
+            error,
+            is_displaced: false,
+        });
         // A group does not outlive the failure of the intent that it was created for.
         if let Some(name) = &intent.group
             && self.catalog.groups().get(name).is_some_and(Group::has_lanes)

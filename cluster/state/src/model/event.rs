@@ -270,6 +270,9 @@ pub enum Event {
         node: NodeId,
         /// The error, if it failed or was cancelled.
         error: Option<ApiError>,
+        /// True if it failed only because it waited behind a planned change of its group's placement. It has not
+        /// started, so its origin may submit it again.
+        is_displaced: bool,
     },
     /// A node has data to release.
     TombstoneAdded {

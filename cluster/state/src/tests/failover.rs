@@ -229,6 +229,25 @@ fn move_needs_a_live_replica_node_when_it_commits() {
 }
 
 #[test]
+fn only_a_change_of_placement_displaces_waiting_intents() {
+    let changes = [
+        (Action::MoveGroup { group: name("db"), to: N3 }, 1),
+        (set(Some(2), None, None), 1),
+        (Action::RenameGroup { group: name("db"), to: name("other") }, 0),
+    ];
+    for (change, expected) in changes {
+        let mut state = cluster_with_db(3);
+        for action in [create("db/first"), change, create("db/waiting")] {
+            submit(&mut state, N2, action).unwrap();
+        }
+        let events = finish_all(&mut state);
+        let displaced =
+            events.iter().filter(|it| matches!(it, Event::IntentEnded { is_displaced: true, .. }));
+        assert_eq!((displaced.count(), state.volumes().len()), (expected, 2), "{events:?}");
+    }
+}
+
+#[test]
 fn former_single_node_group_is_replicated_and_lowered_again() {
     let mut state = storage_cluster_of(3);
     perform(&mut state, N2, Action::CreateVolume(volume_in_domain("db", "device")));

@@ -146,7 +146,7 @@ fn only_the_responsible_node_finishes_its_intents_and_in_order() {
         propose(&mut state, N2, finish(first)).unwrap().events,
         [
             Event::SnapshotCreated { group: name("v2"), snapshot: 7 },
-            Event::IntentEnded { intent: first, origin: N3, node: N2, error: None }
+            Event::IntentEnded { intent: first, origin: N3, node: N2, error: None, is_displaced: false }
         ]
     );
     assert_eq!(propose(&mut state, N2, finish(first)).unwrap_err().kind, ApiErrorKind::NotFound);

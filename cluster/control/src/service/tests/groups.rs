@@ -10,8 +10,9 @@ use super::{sleep_ms, wait_until};
 use crate::service::*;
 use ashlar_api::{Health, Phase};
 use ashlar_env::Clock;
-use ashlar_state::testing::{log_volume, name, snapshot_name, volume_name};
-use ashlar_state::{Action, ApiErrorKind, Group, LaneUpdate, RESERVED_SEGMENTS};
+use ashlar_env::join::join;
+use ashlar_state::testing::{log_volume, name, new_target, snapshot_name, volume_name};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Group, LaneUpdate, RESERVED_SEGMENTS};
 
 /// Creates the group `db`, which the node `owner` owns.
 async fn create(cluster: &Cluster, owner: usize) -> Group {
@@ -96,6 +97,87 @@ fn move_returns_when_the_new_owner_serves() {
             model.is_opening.set(false);
         };
         zip(moved, open).await;
+    });
+}
+
+/// Submits `action` once `position` intents are queued.
+async fn submit_at(
+    cluster: &Cluster,
+    position: usize,
+    control: &ControlHandle,
+    action: Action,
+) -> Option<ApiError> {
+    wait_until(&cluster.env, "its turn has come", || control.state().intents().len() >= position).await;
+    control.submit(action).await.err()
+}
+
+/// Queues `requests` in order while the `owner` of `db` hangs in a snapshot. Returns their errors.
+async fn queue(
+    cluster: &Cluster,
+    owner: usize,
+    requests: Vec<(&ControlHandle, Action)>,
+) -> Vec<Option<ApiError>> {
+    let (process, count) = (cluster.process(owner), requests.len());
+    process.model.hangs.set(true);
+    let hung = submit_at(cluster, 0, &process.control, snapshot(&format!("db@hung{owner}")));
+    let release = async {
+        wait_until(&cluster.env, "all are queued", || process.control.state().intents().len() > count).await;
+        process.model.hangs.set(false);
+    };
+    let requests = requests.into_iter().enumerate();
+    let errors = join(requests.map(|(at, (control, action))| submit_at(cluster, at + 1, control, action)));
+    let ((hung, ()), errors) = zip(zip(hung, release), errors).await;
+    assert_eq!(hung, None);
+    errors
+}
+
+#[test]
+fn commands_that_wait_behind_a_move_reach_the_new_owner() {
+    // The former owner, the new owner and a third node each receive the commands.
+    for origin in 0..3 {
+        simulate(8, async move |cluster| {
+            create(&cluster, 0).await;
+            let (control, to) = (cluster.process(origin).control, node_id(&cluster, 1));
+            let operator = control.acting_as(name("alice"));
+            control.submit(Action::CreateTarget(new_target("t"))).await.unwrap();
+            let requests = vec![
+                (&control, Action::MoveGroup { group: name("db"), to }),
+                (
+                    &operator,
+                    Action::AttachVolume { target: name("t"), volume: volume_name("db"), nsid: None },
+                ),
+                (&operator, Action::CreateVolume(log_volume("db/second"))),
+                (&operator, snapshot("db@a")),
+            ];
+            assert_eq!(queue(&cluster, 0, requests).await, [None, None, None, None]);
+
+            let state = control.state();
+            assert_eq!((group(&control).owner, state.volumes().len()), (to, 2));
+            assert!(
+                state.targets()[&name("t")].nsid_of(state.volume(&volume_name("db")).unwrap().id).is_some()
+            );
+            assert!(state.find_snapshot(&snapshot_name("db@a")).is_ok());
+            let logged = state.event_log().before(u64::MAX).filter(|(_, entry)| entry.actor.is_some());
+            let mut kinds: Vec<_> = logged.map(|(_, entry)| entry.kind.as_str()).collect();
+            kinds.sort_unstable();
+            assert_eq!(kinds, ["attach_volume", "create_snapshot", "create_volume"]);
+        });
+    }
+}
+
+#[test]
+fn move_that_waits_behind_another_is_repeated_only_for_an_operator() {
+    simulate(9, async |cluster| {
+        create(&cluster, 0).await;
+        let control = cluster.process(2).control;
+        let operator = control.acting_as(name("alice"));
+        let move_to = |index| Action::MoveGroup { group: name("db"), to: node_id(&cluster, index) };
+        let errors = queue(&cluster, 0, vec![(&operator, move_to(1)), (&control, move_to(2))]).await;
+        assert!(matches!(&errors[..], [None, Some(it)] if it.cause.contains("has moved")), "{errors:?}");
+        assert_eq!(group(&control).owner, node_id(&cluster, 1));
+
+        let errors = queue(&cluster, 1, vec![(&control, move_to(0)), (&operator, move_to(2))]).await;
+        assert_eq!((errors, group(&control).owner), (vec![None, None], node_id(&cluster, 2)));
     });
 }
 
