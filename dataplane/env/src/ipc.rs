@@ -102,7 +102,7 @@ pub trait LocalListener: 'static {
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<Result<Self::Stream, IpcError>>;
 }
 
-/// A byte stream that also carries descriptors.
+/// A byte stream that also receives descriptors.
 pub trait LocalStream: 'static {
     /// See [`Ipc::Descriptor`].
     type Descriptor;
@@ -116,11 +116,11 @@ pub trait LocalStream: 'static {
         descriptors: &mut Vec<Self::Descriptor>,
     ) -> Poll<Result<usize, IpcError>>;
 
-    /// Sends a short message without waiting, with at most [`DESCRIPTORS_MAX`] descriptors.
+    /// Sends a short message without waiting.
     ///
     /// # Errors
     /// The connection has ended, or the peer has left too many earlier messages unread.
-    fn send(&self, bytes: &[u8], descriptors: &[&Self::Descriptor]) -> Result<(), IpcError>;
+    fn send(&self, bytes: &[u8]) -> Result<(), IpcError>;
 
     /// Returns true if neither side has ended the connection at the time of the call. Unlike
     /// [`Self::poll_receive`], this does not depend on what the reactor has noticed, or on unread bytes.

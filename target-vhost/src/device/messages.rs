@@ -191,7 +191,7 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
 
     fn reply(&self, header: Header, payload: &[u8]) -> Result<(), IpcError> {
         let stream = &self.connection.stream;
-        match stream.send(&header.reply(payload), &[]) {
+        match stream.send(&header.reply(payload)) {
             Err(error) if stream.is_open() => Err(error),
             // The next receive finds the end of the stream.
             _ => Ok(()),

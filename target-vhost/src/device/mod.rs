@@ -306,7 +306,7 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
             if blocks != self.known_blocks && blocks != self.announced_blocks {
                 self.announced_blocks = blocks;
                 // If this fails, the front end has closed the channel, or has earlier notices to read.
-                let _ = channel.send(&wire::config_change(), &[]);
+                let _ = channel.send(&wire::config_change());
             }
         }
     }

@@ -189,9 +189,8 @@ impl LocalStream for LocalSocket {
         Poll::Pending
     }
 
-    fn send(&self, bytes: &[u8], descriptors: &[&Descriptor]) -> Result<(), IpcError> {
-        let fds: Vec<_> = descriptors.iter().copied().map(Descriptor::as_fd).collect();
-        send_with_descriptors(self.0.fd.as_fd(), bytes, &fds).map_err(ipc_error)
+    fn send(&self, bytes: &[u8]) -> Result<(), IpcError> {
+        send_with_descriptors(self.0.fd.as_fd(), bytes, &[]).map_err(ipc_error)
     }
 
     fn is_open(&self) -> bool {

@@ -124,6 +124,27 @@ pub struct SimLocalStream {
     charge: Option<Rc<Charge>>,
 }
 
+impl SimLocalStream {
+    /// Like [`LocalStream::send`], with `descriptors`, as a front end sends them.
+    ///
+    /// # Errors
+    /// As for that.
+    pub fn send_with_descriptors(
+        &self,
+        bytes: &[u8],
+        descriptors: &[&SimDescriptor],
+    ) -> Result<(), IpcError> {
+        let pipe = &self.end.outgoing;
+        if !self.is_open() || pipe.unread.borrow().len() >= UNREAD_BYTES_MAX {
+            return Err(error("the connection has ended, or its peer does not read"));
+        }
+        let mut attached: Vec<_> = descriptors.iter().copied().cloned().collect();
+        pipe.unread.borrow_mut().extend(bytes.iter().map(|byte| (*byte, std::mem::take(&mut attached))));
+        pipe.changed.notify();
+        Ok(())
+    }
+}
+
 impl LocalStream for SimLocalStream {
     type Descriptor = SimDescriptor;
 
@@ -157,15 +178,8 @@ impl LocalStream for SimLocalStream {
         Poll::Ready(Ok(count))
     }
 
-    fn send(&self, bytes: &[u8], descriptors: &[&SimDescriptor]) -> Result<(), IpcError> {
-        let pipe = &self.end.outgoing;
-        if !self.is_open() || pipe.unread.borrow().len() >= UNREAD_BYTES_MAX {
-            return Err(error("the connection has ended, or its peer does not read"));
-        }
-        let mut attached: Vec<_> = descriptors.iter().copied().cloned().collect();
-        pipe.unread.borrow_mut().extend(bytes.iter().map(|byte| (*byte, std::mem::take(&mut attached))));
-        pipe.changed.notify();
-        Ok(())
+    fn send(&self, bytes: &[u8]) -> Result<(), IpcError> {
+        self.send_with_descriptors(bytes, &[])
     }
 
     fn is_open(&self) -> bool {

@@ -107,7 +107,7 @@ impl Guest {
 
     /// Sends any bytes. Returns `None` on failure.
     pub fn send(&self, bytes: &[u8], descriptors: &[&SimDescriptor]) -> Option<()> {
-        self.stream.borrow().as_ref()?.send(bytes, descriptors).ok()
+        self.stream.borrow().as_ref()?.send_with_descriptors(bytes, descriptors).ok()
     }
 
     /// Sends a request, and returns the payload of the reply, or `None` if the connection ends.
