@@ -29,6 +29,9 @@ pub(crate) struct Connection<E: Ipc, V> {
     pub since: Instant,
     /// The number of queues that have started.
     pub queues: Cell<usize>,
+    /// The queue whose stop has taken too long. Its requests start no further operation, and those that fail stay
+    /// unfinished.
+    pub abandoned_queue: Cell<Option<usize>>,
     /// Wakes the connection's task.
     pub changed: WaitList,
     issuer: Cell<Issuer>,
@@ -59,6 +62,7 @@ impl<E: Ipc, V: Volume> Connection<E, V> {
             memory: RefCell::default(),
             durability: Cell::new(Durability::Fua),
             queues: Cell::new(0),
+            abandoned_queue: Cell::new(None),
             changed: WaitList::default(),
             issuer: Cell::new(issuer),
             has_ended: Cell::new(false),
@@ -97,7 +101,13 @@ impl<E: Ipc, V: Volume> Connection<E, V> {
         }
     }
 
-    fn abort_queued(&self) {
+    /// Returns true if the requests of `queue` are left to its next start, here or on another node.
+    pub fn has_abandoned(&self, queue: usize) -> bool {
+        self.has_ended() || self.abandoned_queue.get() == Some(queue)
+    }
+
+    /// Makes the operations of all queues end soon.
+    pub fn abort_queued(&self) {
         self.volume.abort_queued(Issuer { queue: Issuer::ANY_QUEUE, ..self.issuer() });
     }
 }

@@ -57,7 +57,7 @@ impl Request {
         Some(self.deliver(connection, 0, &data).err().unwrap_or(Status::Ok))
     }
 
-    /// Executes the request, and returns it with its status. It stops early if the connection ends.
+    /// Executes the request, and returns it with its status. It fails early if it is abandoned.
     pub async fn execute<E: Ipc, V: Volume>(self, connection: Rc<Connection<E, V>>) -> (Self, Status) {
         let status = self.run(&connection).await.err().unwrap_or(Status::Ok);
         (self, status)
@@ -116,7 +116,7 @@ impl Request {
                 Command::Flush => Operation::Flush,
                 Command::GetId => unreachable!("the serial number needs no operation"),
             };
-            if connection.has_ended() {
+            if connection.has_abandoned(self.queue) {
                 return Err(Status::IoError);
             }
             if std::mem::take(&mut is_first) {
@@ -124,12 +124,21 @@ impl Request {
             }
             match volume.execute(connection.issuer(), operation).await {
                 Ok(outcome) => break outcome,
-                Err(_) if connection.has_ended() => return Err(Status::IoError),
+                Err(_) if connection.has_abandoned(self.queue) => return Err(Status::IoError),
                 Err(VolumeError::NotServed | VolumeError::Aborted) => {}
                 Err(VolumeError::Unsupported) => return Err(Status::Unsupported),
                 Err(_) => return Err(Status::IoError),
             }
-            env.sleep_until(env.now().plus(RETRY_DELAY)).await;
+            loop {
+                env.sleep_until(env.now().plus(RETRY_DELAY)).await;
+                if connection.has_abandoned(self.queue) {
+                    return Err(Status::IoError);
+                }
+                // QEMU stops the queues in turn, so the next one would have to wait for a new attempt.
+                if connection.abandoned_queue.get().is_none() {
+                    break;
+                }
+            }
         };
         let latency = env.now().since(started);
         if let Outcome::Data(data) = outcome {

@@ -22,6 +22,8 @@ use crate::wire::{
 
 /// The time within which the rest of a message must follow its first byte.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the requests of a stopping device may take before they are abandoned. It exceeds a takeover.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The charge for a message in a time slice, in bytes. Most take several system calls.
 const MESSAGE_COST_BYTES: usize = 64 << 10;
 
@@ -290,7 +292,7 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
                 Ok(ring) => {
                     (queue.ring, queue.owes_interrupt) = (Some(ring), true);
                     self.connection.queues.update(|count| count + 1);
-                    self.announced_blocks = None;
+                    (self.announced_blocks, self.stop_deadline) = (None, None);
                 }
                 Err(fault) => self.fail_queue(index, fault),
             }
@@ -298,12 +300,27 @@ impl<E: Ipc, V: Volume, F: Future<Output = (crate::request::Request, Status)>> D
     }
 
     /// Answers the request that stops a queue, once that has nothing in flight. The guest may then reuse its memory,
-    /// or continue on another machine.
-    pub(super) fn finish_stop(&mut self) -> Result<(), IpcError> {
-        let Some((index, header)) = self.stopping.filter(|(index, _)| self.queues[*index].is_idle()) else {
-            return Ok(());
-        };
+    /// or continue on another machine. The front end hangs meanwhile, so requests that take too long are abandoned.
+    pub(super) fn finish_stop(&mut self, cx: &mut Context<'_>) -> Result<(), IpcError> {
+        let Some((index, header)) = self.stopping else { return Ok(()) };
         let queue = &mut self.queues[index];
+        if !queue.is_idle() {
+            let env = &self.connection.env;
+            let deadline = *self.stop_deadline.get_or_insert_with(|| env.now().plus(STOP_TIMEOUT));
+            while env.now() < deadline {
+                if self.stop_timer.poll(env, cx, deadline).is_pending() {
+                    return Ok(());
+                }
+            }
+            if queue.in_flight > 0 {
+                if self.connection.abandoned_queue.replace(Some(index)).is_none() {
+                    self.connection.abort_queued();
+                }
+                // Only the end of an operation shows that it cannot take effect after its repetition.
+                return Ok(());
+            }
+        }
+        self.connection.abandoned_queue.set(None);
         if let Some(ring) = queue.ring.take() {
             queue.base = ring.base();
             self.connection.queues.update(|count| count - 1);

@@ -13,6 +13,7 @@ use std::time::Duration;
 use ashlar_env::ipc::{EventReceiver, Ipc, IpcError, LocalStream};
 use ashlar_env::time_slice::{SliceHandle, TimeSlice};
 use ashlar_env::{Instant, Slots, Volume};
+use ashlar_target_common::connection::Timer;
 use ashlar_target_common::stats::{IoCounts, IoStats};
 
 use self::messages::Inbox;
@@ -84,6 +85,8 @@ pub(crate) async fn serve<E: Ipc, V: Volume>(
         features: 0,
         is_current: false,
         stopping: None,
+        stop_deadline: None,
+        stop_timer: Timer::default(),
         channel: None,
         known_blocks: None,
         announced_blocks: None,
@@ -120,6 +123,9 @@ struct Device<E: Ipc, V, F> {
     is_current: bool,
     /// The queue that a request has stopped. It is answered when that queue has nothing in flight.
     stopping: Option<(usize, Header)>,
+    /// The time from which a stop abandons requests. All queues share it, until one starts again.
+    stop_deadline: Option<Instant>,
+    stop_timer: Timer,
     /// The channel for notices to the front end.
     channel: Option<E::LocalStream>,
     /// The size that the front end has last read on this connection.
@@ -158,7 +164,7 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
             has_progress |= self.poll_completions(cx, slice);
             has_progress |= self.start_requests(cx, slice);
             self.interrupt_guest();
-            self.finish_stop()?;
+            self.finish_stop(cx)?;
             if slice.is_exhausted() {
                 self.connection.env.yield_task(cx);
                 return Ok(());
@@ -242,9 +248,14 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
         }
     }
 
-    /// Returns a request to the guest.
+    /// Returns a request to the guest, unless it is abandoned.
     fn complete(&mut self, request: Request, status: Status) {
         self.buffer_bytes -= request.buffer_bytes();
+        self.queues[request.queue].in_flight -= 1;
+        if status != Status::Ok && self.connection.has_abandoned(request.queue) {
+            // Its tag stays in the used ring.
+            return;
+        }
         let data_bytes = if status == Status::Ok { request.data_bytes() } else { 0 };
         let Request { queue: index, head, chain, command } = request;
         let (counts, mut written_bytes) = (&mut self.counts, 1);
@@ -268,7 +279,6 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
             self.connection.counter.record_error();
         }
         let queue = &mut self.queues[index];
-        queue.in_flight -= 1;
         let ring = queue.ring.as_mut().expect("a queue stops only after its requests");
         let result = {
             let memory = self.connection.memory.borrow();

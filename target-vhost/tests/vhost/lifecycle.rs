@@ -120,6 +120,54 @@ fn a_migration_waits_for_requests_and_learns_of_every_page_that_they_write() {
 }
 
 #[test]
+fn a_stop_outlasts_a_short_outage_and_leaves_the_requests_of_a_long_one_to_the_next_start() {
+    check(async |bed| {
+        let guest = bed.guest(LAYOUT).await;
+        bed.disk.error.replace(Some(VolumeError::NotServed));
+        guest.submit((0, 0), (kind::WRITE, 0, 512));
+        bed.sleep_ms(1).await;
+        let mut stop = pin!(guest.stop());
+        assert_eq!(within(&bed.env, 2 * SECOND, stop.as_mut()).await, None);
+        bed.disk.error.replace(None);
+        assert_eq!((stop.await, guest.status((0, 0)).await), (Some(vec![1, 0]), OK));
+
+        guest.start().await.unwrap();
+        bed.disk.error.replace(Some(VolumeError::NotServed));
+        guest.put((0, 0), &[7; 512]);
+        guest.submit((0, 0), (kind::WRITE, 0, 512));
+        guest.submit((1, 0), (kind::FLUSH, 0, 0));
+        // It overtakes the write, whose tag moves.
+        assert_eq!(guest.request((0, 1), (kind::WRITE, u64::MAX, 512)).await, IO_ERROR);
+        bed.sleep_ms(1).await;
+        let mut stop = pin!(guest.stop());
+        assert_eq!(within(&bed.env, 2 * SECOND, stop.as_mut()).await, None);
+        assert_eq!(within(&bed.env, 2 * SECOND, stop).await, Some(Some(vec![3, 1])));
+
+        bed.disk.error.replace(None);
+        bed.disk.started.borrow_mut().clear();
+        bed.sleep_ms(500).await;
+        assert!(started(bed).is_empty());
+        guest.start().await.unwrap();
+        assert_eq!((guest.status((0, 0)).await, guest.status((1, 0)).await), (OK, OK));
+        assert_eq!((started(bed).len(), bed.disk.bytes.borrow()[511]), (2, 7));
+    });
+}
+
+#[test]
+fn a_stop_abandons_no_operation_that_can_still_take_effect() {
+    check(async |bed| {
+        let guest = bed.guest(LAYOUT).await;
+        bed.disk.set_held(true);
+        guest.submit((0, 0), (kind::WRITE, 0, 512));
+        bed.sleep_ms(1).await;
+        let mut stop = pin!(guest.stop());
+        assert_eq!(within(&bed.env, 10 * SECOND, stop.as_mut()).await, None);
+        bed.disk.set_held(false);
+        assert_eq!((stop.await, guest.status((0, 0)).await), (Some(vec![1, 0]), OK));
+    });
+}
+
+#[test]
 fn the_source_of_a_migration_that_reconnects_repeats_nothing_unless_its_guest_continues_there() {
     check(async |bed| {
         let guest = bed.guest(LAYOUT).await;

@@ -152,6 +152,31 @@ pub fn evacuation(test: &str, seed: u64, is_owner: bool) -> Measured {
     })
 }
 
+/// Migrates the guest away from a node that is cut off, and which may have been the owner. The source keeps its
+/// connection, and the network later delivers the writes that it has delayed. Measures the slowest request.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn escape(test: &str, seed: u64, is_owner: bool) -> Measured {
+    run_fixed(test, seed, async move |script, socket| {
+        let (bed, replicas) = (&script.bed, script.replicas());
+        let source = if is_owner { script.owner() } else { Rc::clone(&replicas[1]) };
+        drop(socket.guest(script, &replicas[0]).await);
+        let guest = socket.guest(script, &source).await;
+        let _source_connection = guest.hold_connection();
+        let events = async {
+            bed.sleep_below(Duration::from_millis(200)).await;
+            bed.set_cut(std::slice::from_ref(&source), Some(Cut::Both));
+            bed.sleep(2 * PAUSE_MAX).await;
+            guest.migrate(replicas[0].id, &socket.path).await.expect("the device starts");
+            bed.sleep(Duration::from_millis(500)).await;
+            bed.set_cut(std::slice::from_ref(&source), None);
+            bed.sleep(Duration::from_secs(3)).await;
+        };
+        bed.in_time("the guest's I/O", guest.verify_during(PAUSE_MAX, events)).await
+    })
+}
+
 /// Lets a guest die while the network delays its write. That must not replace what its successor writes on another node.
 ///
 /// # Errors

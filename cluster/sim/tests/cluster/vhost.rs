@@ -38,6 +38,14 @@ fn vhost_guest_migrates_from_a_dead_node() {
 }
 
 #[test]
+fn vhost_guest_migrates_from_a_partitioned_node() {
+    // The stop waits for 3 s.
+    assert_within(Duration::from_secs(6), |seed| {
+        vhost::escape("vhost_guest_migrates_from_a_partitioned_node", seed, seed.is_multiple_of(2))
+    });
+}
+
+#[test]
 fn vhost_write_of_a_dead_guest_is_fenced() {
     assert_within(Duration::MAX, |seed| vhost::late_write("vhost_write_of_a_dead_guest", seed));
 }

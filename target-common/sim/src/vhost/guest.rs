@@ -99,6 +99,12 @@ impl Guest {
         drop((self.stream.take(), self.channel.take()));
     }
 
+    /// Returns the connection, which stays open for as long as the caller holds it, like that of a migration's source.
+    #[must_use]
+    pub fn hold_connection(&self) -> Option<Rc<SimLocalStream>> {
+        self.stream.borrow().clone()
+    }
+
     /// Returns true if neither side has closed the connection.
     #[must_use]
     pub fn is_connected(&self) -> bool {
