@@ -3,11 +3,22 @@
 //!
 //! Discovery needs no credentials. An address has a second allowance of the same size for it, so that a host's
 //! persistent discovery connections do not hinder its logins. Further ones count as unauthenticated.
+//!
+//! An RDMA peer can claim any address. RDMA connections that are unauthenticated or for discovery therefore share one
+//! allowance, a quarter of the total. If that or the total is used up, the oldest of them makes room for a newcomer.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use ashlar_env::clock::Instant;
+
+/// The age from which an RDMA connection makes room for another one. Linux opens all queues of a controller before
+/// it sends their Connects, so hosts that reconnect together would otherwise keep evicting each other.
+pub const EVICTION_AGE: Duration = Duration::from_secs(2);
 
 /// Counts the node's connections of one protocol. Only the accepting reactor uses it.
 pub struct ConnectionLimiter {
@@ -15,6 +26,30 @@ pub struct ConnectionLimiter {
     total_max: u32,
     sources: BTreeMap<IpAddr, Arc<Source>>,
     unauthenticated_per_address_max: u32,
+    /// The RDMA connections without credentials and when they were admitted, oldest first.
+    evictable: Vec<(Instant, Weak<Eviction>)>,
+}
+
+/// Tells a connection's task, on any reactor, to close the connection.
+#[derive(Default)]
+struct Eviction {
+    is_due: AtomicBool,
+    waker: Mutex<Option<Waker>>,
+}
+
+impl Eviction {
+    /// Returns false if the connection had been evicted before.
+    fn start(&self) -> bool {
+        let was_due = self.is_due.swap(true, Ordering::Relaxed);
+        if let Some(waker) = self.replace_waker(None) {
+            waker.wake();
+        }
+        !was_due
+    }
+
+    fn replace_waker(&self, waker: Option<Waker>) -> Option<Waker> {
+        std::mem::replace(&mut *self.waker.lock().unwrap_or_else(PoisonError::into_inner), waker)
+    }
 }
 
 /// The connections from one address that have presented no credentials.
@@ -28,8 +63,10 @@ struct Source {
 /// A connection's share of the limits. Dropping it, on any reactor, releases the share.
 pub struct ConnectionPermit {
     total: Arc<AtomicU32>,
-    /// `None` once the connection is authenticated.
+    /// `Some` until a TCP connection is authenticated.
     source: Option<Arc<Source>>,
+    /// `Some` until an RDMA connection is authenticated.
+    eviction: Option<Arc<Eviction>>,
     is_discovery: bool,
 }
 
@@ -37,24 +74,67 @@ impl ConnectionLimiter {
     /// Creates a limiter with no connections.
     #[must_use]
     pub fn new(total_max: u32, unauthenticated_per_address_max: u32) -> Self {
-        Self { total: Arc::default(), total_max, sources: BTreeMap::new(), unauthenticated_per_address_max }
+        Self {
+            total: Arc::default(),
+            total_max,
+            sources: BTreeMap::new(),
+            unauthenticated_per_address_max,
+            evictable: Vec::new(),
+        }
     }
 
-    /// Returns a permit for a new connection from `address`, or `None` if a limit has been reached.
+    /// Returns a permit for a new TCP connection from `address`, or `None` if a limit has been reached.
     pub fn admit(&mut self, address: IpAddr) -> Option<ConnectionPermit> {
         self.sources.retain(|_, source| Arc::strong_count(source) > 1);
         let max = self.unauthenticated_per_address_max;
         let new = || Arc::new(Source { discovery_max: max, ..Source::default() });
         let source = Arc::clone(self.sources.entry(address).or_insert_with(new));
-        if self.count() >= self.total_max || source.unauthenticated.load(Ordering::Relaxed) >= max {
+        if source.unauthenticated.load(Ordering::Relaxed) >= max
+            || self.count() >= self.total_max && !self.evict_oldest(|_| true)
+        {
             return None;
         }
         self.total.fetch_add(1, Ordering::Relaxed);
         source.unauthenticated.fetch_add(1, Ordering::Relaxed);
-        Some(ConnectionPermit { total: Arc::clone(&self.total), source: Some(source), is_discovery: false })
+        Some(ConnectionPermit {
+            total: Arc::clone(&self.total),
+            source: Some(source),
+            eviction: None,
+            is_discovery: false,
+        })
     }
 
-    /// Returns the number of connections.
+    /// Returns a permit for a new RDMA connection, or `None` if there is no room. The connection must heed
+    /// [`ConnectionPermit::poll_evicted`].
+    pub fn admit_rdma(&mut self, now: Instant) -> Option<ConnectionPermit> {
+        self.evictable.retain(|(_, eviction)| eviction.strong_count() > 0);
+        let (held, allowance) = (self.evictable.len(), self.total_max.div_ceil(4) as usize);
+        let is_full = held >= allowance || self.count() >= self.total_max;
+        // Evicted connections count until they have closed, so a hung reactor cannot collect them without bound.
+        if held >= 2 * allowance
+            || is_full && !self.evict_oldest(|admitted| now.since(admitted) >= EVICTION_AGE)
+        {
+            return None;
+        }
+        let eviction = Arc::new(Eviction::default());
+        self.evictable.push((now, Arc::downgrade(&eviction)));
+        self.total.fetch_add(1, Ordering::Relaxed);
+        Some(ConnectionPermit {
+            total: Arc::clone(&self.total),
+            source: None,
+            eviction: Some(eviction),
+            is_discovery: false,
+        })
+    }
+
+    /// Evicts the oldest RDMA connection without credentials if `is_old_enough` accepts its time of admission. Returns
+    /// true if it has evicted one.
+    fn evict_oldest(&self, is_old_enough: impl Fn(Instant) -> bool) -> bool {
+        let candidates = self.evictable.iter().take_while(|(admitted, _)| is_old_enough(*admitted));
+        candidates.filter_map(|(_, eviction)| eviction.upgrade()).any(|eviction| eviction.start())
+    }
+
+    /// Returns the number of connections, including evicted ones that have not closed yet.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.total.load(Ordering::Relaxed)
@@ -62,15 +142,25 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionPermit {
-    /// Stops counting the connection against the per-address limits.
+    /// Returns `Ready` if the connection must close at once, because another has taken its place.
+    #[inline]
+    pub fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {
+        let Some(eviction) = &self.eviction else { return Poll::Pending };
+        // The lock orders this with `Eviction::start`: either that finds the waker, or this sees the flag.
+        eviction.replace_waker(Some(cx.waker().clone()));
+        if eviction.is_due.load(Ordering::Relaxed) { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Stops counting the connection against any limit but the total.
     pub fn mark_authenticated(&mut self) {
+        self.eviction = None;
         if let Some(source) = self.source.take() {
             let count = if self.is_discovery { &source.discovery } else { &source.unauthenticated };
             count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    /// Moves the connection to its address's allowance for discovery, unless that is used up.
+    /// Moves a TCP connection to its address's allowance for discovery, unless that is used up.
     pub fn mark_discovery(&mut self) {
         let Some(source) = self.source.as_ref().filter(|_| !self.is_discovery) else { return };
         let take = |count| (count < source.discovery_max).then(|| count + 1);
@@ -122,5 +212,64 @@ mod tests {
             assert_eq!(flood.len(), 3);
             assert!(discover(2).is_some());
         }
+    }
+
+    fn evicted(permits: &[ConnectionPermit]) -> Vec<bool> {
+        let cx = Context::from_waker(Waker::noop());
+        permits.iter().map(|permit| permit.poll_evicted(&cx).is_ready()).collect()
+    }
+
+    fn flood(limiter: &mut ConnectionLimiter, now: Instant) -> Vec<ConnectionPermit> {
+        std::iter::from_fn(|| limiter.admit_rdma(now)).collect()
+    }
+
+    #[test]
+    fn rdma_connections_without_credentials_leave_the_whole_total_to_tcp_hosts() {
+        let mut limiter = ConnectionLimiter::new(8, 1);
+        let strangers = flood(&mut limiter, Instant(0));
+        assert_eq!(evicted(&strangers), [false; 2]);
+        let log_in = || {
+            let mut permit = limiter.admit(IpAddr::from([127, 0, 0, 1]))?;
+            permit.mark_authenticated();
+            Some(permit)
+        };
+        let hosts: Vec<_> = std::iter::from_fn(log_in).collect();
+        assert_eq!(hosts.len(), 8);
+        assert_eq!(evicted(&strangers), [true; 2]);
+    }
+
+    #[test]
+    fn an_rdma_connection_evicts_only_an_old_one_without_credentials() {
+        let mut limiter = ConnectionLimiter::new(12, 1);
+        let mut old = flood(&mut limiter, Instant(0));
+        old[0].mark_authenticated();
+        old[1].mark_discovery();
+        old.extend(flood(&mut limiter, Instant(1)));
+        assert_eq!(evicted(&old), [false; 4]);
+        let now = Instant(0).plus(EVICTION_AGE);
+        let _first = limiter.admit_rdma(now).unwrap();
+        assert_eq!(evicted(&old), [false, true, false, false]);
+        let _rest = flood(&mut limiter, now);
+        assert_eq!(evicted(&old), [false, true, true, false]);
+        // The evicted ones never close.
+        assert_eq!(flood(&mut limiter, Instant::FAR_FUTURE).len(), 1);
+    }
+
+    #[test]
+    fn some_hosts_of_a_reconnect_storm_open_all_their_queues() {
+        let mut limiter = ConnectionLimiter::new(400, 1);
+        let mut hosts: Vec<Vec<ConnectionPermit>> = (0..50).map(|_| Vec::new()).collect();
+        for _ in 0..32 {
+            // A host that is refused closes its other queues.
+            hosts.retain_mut(|queues| {
+                let Some(permit) = limiter.admit_rdma(Instant(0)) else {
+                    queues.clear();
+                    return false;
+                };
+                queues.push(permit);
+                true
+            });
+        }
+        assert_eq!(hosts.iter().map(|queues| evicted(queues)).collect::<Vec<_>>(), [[false; 32]; 3]);
     }
 }

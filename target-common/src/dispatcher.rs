@@ -247,9 +247,15 @@ where
         local: SocketAddr,
         is_rdma: bool,
     ) -> Option<(ReactorId, ConnectionPermit)> {
-        let Some(permit) = self.limiter.borrow_mut().admit(peer.ip().to_canonical()) else {
-            self.stats.add(&IoCounts { refused: 1, ..IoCounts::default() });
+        let (permit, reason) = if is_rdma {
+            let reason = "too many connections in total, or too many unauthenticated ones over RDMA";
+            (self.limiter.borrow_mut().admit_rdma(self.env.now()), reason)
+        } else {
             let reason = "too many connections in total, or too many unauthenticated ones from this address";
+            (self.limiter.borrow_mut().admit(peer.ip().to_canonical()), reason)
+        };
+        let Some(permit) = permit else {
+            self.stats.add(&IoCounts { refused: 1, ..IoCounts::default() });
             let (host, target) = (String::new(), String::new());
             self.report_rejection(&Rejection { host, target, peer, local, is_rdma, reason });
             return None;

@@ -20,7 +20,7 @@ pub struct Limits {
     pub connections_max: u32,
     /// Maximum number of connected queues per host NQN, across all subsystems.
     pub connections_per_host_max: u32,
-    /// Maximum number of connections per source address that have not completed Connect and authentication.
+    /// Maximum number of TCP connections per source address that have not completed Connect and authentication.
     pub unauthenticated_per_address_max: u32,
     /// Timeout for each handshake step: ICReq, Connect, and the whole authentication.
     pub handshake_timeout: Duration,

@@ -223,6 +223,9 @@ where
         cx: &mut Context<'_>,
         run_slice: impl FnOnce(&mut Context<'_>, Instant, &mut Self) -> Poll<()>,
     ) -> Poll<()> {
+        if self.permit.poll_evicted(cx).is_ready() {
+            return Poll::Ready(());
+        }
         let now = self.server.inner.env.now();
         self.inbox.register(cx);
         self.take_replies(now);

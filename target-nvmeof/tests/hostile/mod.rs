@@ -118,6 +118,11 @@ fn rdma_policies() {
 }
 
 #[test]
+fn rdma_strangers() {
+    fixture::run(64, rdma::strangers);
+}
+
+#[test]
 fn floods() {
     fixture::run(9, scenarios::floods);
 }

@@ -8,18 +8,19 @@ use ashlar_env::rdma::RemoteMemory;
 use ashlar_env::timeout::within;
 use ashlar_nvmeof::transport::STALL_TIMEOUT;
 use ashlar_nvmeof::transport::rdma::{CAPSULE_BYTES_MAX, PROBE_INTERVAL};
-use ashlar_nvmeof::view::{DhchapKeys, TlsPolicy};
+use ashlar_nvmeof::view::{DISCOVERY_NQN, DhchapKeys, TlsPolicy};
 use ashlar_nvmeof::wire::rdma::KeyedSgl;
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, fabrics, io as opcode};
 use ashlar_nvmeof::wire::{Cqe, Sqe, Status};
 use ashlar_sim::SimEnv;
 use ashlar_sim::rdma::{RdmaHost, Refused};
+use ashlar_target_common::admission::EVICTION_AGE;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::authentication::{HOST, SUCCESS2, command, configure, keys, negotiate, reply_to, settings};
-use super::fixture::{ATTACKER, Fixture, TLS_SUBSYSTEM, identity, limits};
+use super::fixture::{ATTACKER, Fixture, Host, TLS_SUBSYSTEM, identity, limits};
 use super::scenarios::{Outcome, expect_status};
-use crate::bytes::{self, Identity};
+use crate::bytes::{self, Digests, Identity};
 use crate::raw::{Done, RESPONSE_TIMEOUT};
 
 const ANY_CONTROLLER: u16 = 0xFFFF;
@@ -150,7 +151,7 @@ pub async fn requests(fixture: Fixture) -> Outcome {
     }
     let silent = async {
         let mut queues = Vec::new();
-        for _ in 0..limits().unauthenticated_per_address_max {
+        for _ in 0..limits().connections_max / 4 {
             queues.push(Queue::open(fixture, &fixture.attackers, 0).await?);
         }
         expect_rejection(&good, 1, 6).await?;
@@ -162,6 +163,36 @@ pub async fn requests(fixture: Fixture) -> Outcome {
     fixture.case("connections without a Connect", silent).await?;
     assert_eq!(reported.get(), 8, "each rejection is reported as one over RDMA");
     Ok(())
+}
+
+/// The strangers have the address of the hosts.
+pub async fn strangers(fixture: Fixture) -> Outcome {
+    let fixture = &fixture.with_rdma().await;
+    let body = async {
+        let (env, mut strangers) = (&fixture.attackers, Vec::new());
+        for _ in 0..limits().connections_max / 4 {
+            strangers.push(Queue::open(fixture, env, 0).await?);
+        }
+        let discovery = Identity { subsystem: DISCOVERY_NQN.to_owned(), ..identity(0xC2) };
+        strangers[0].connect(0, &discovery, ANY_CONTROLLER).await?.ok()?;
+        assert!(Queue::open(fixture, &fixture.env, 0).await.is_err(), "all addresses share the allowance");
+        let mut tcp = Host::connect(env, fixture.address, &identity(0xC2), Digests::NONE).await?;
+        tcp.read(1, 0, 8).await?;
+
+        fixture.sleep(EVICTION_AGE + RESPONSE_TIMEOUT).await;
+        let (_admin, io) = Queue::pair(fixture, env, &identity(0xC2)).await?;
+        strangers[0].expect_close(Duration::ZERO).await?;
+        assert!(!strangers[2].host.is_down(), "a newcomer evicts at most one");
+        // The first takes the place that the host no longer needs.
+        for _ in 0..3 {
+            strangers.push(Queue::open(fixture, env, 0).await?);
+        }
+        // One on each reactor, and long before their time-out.
+        strangers[1].expect_close(Duration::ZERO).await?;
+        strangers[2].expect_close(Duration::ZERO).await?;
+        io.read().await
+    };
+    fixture.case("connections without credentials", body).await
 }
 
 pub async fn capsules(fixture: Fixture) -> Outcome {
