@@ -4,7 +4,7 @@
 //! authenticated. Until then it has no controller, queue ID, session or share of the host's limits. It holds at
 //! most a CNTLID, which it loses if the IDs run out.
 
-use core::net::IpAddr;
+use core::net::{IpAddr, Ipv4Addr};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
@@ -17,7 +17,7 @@ use super::response::{Outcome, Reply, Response};
 use super::transfer::{QueueKind, data_transfer};
 use super::{ConnectionId, ControllerManager, Effect};
 use crate::authentication::{Authenticator, Job, JobOutput, Step};
-use crate::view::DhchapKey;
+use crate::view::{DhchapKey, Fabric};
 use crate::wire::sqe::fabrics;
 use crate::wire::{Sqe, Status};
 
@@ -52,7 +52,11 @@ impl Authentications {
         authenticator: Authenticator,
         pending: PendingConnect,
     ) {
-        let peer = pending.endpoints.peer.to_canonical();
+        let peer = match pending.endpoints.fabric {
+            Fabric::Tcp => pending.endpoints.peer.to_canonical(),
+            // RDMA peers can claim any address, so they count as one.
+            Fabric::Rdma => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        };
         if pending.is_admin() {
             self.reserved.insert(&pending.subsystem, pending.cntlid, (peer, connection));
         }

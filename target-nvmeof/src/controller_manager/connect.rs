@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::HostId;
+use ashlar_target_common::admission::EVICTION_AGE;
 use zerocopy::FromBytes;
 
 use crate::authentication::Authenticator;
@@ -188,6 +189,9 @@ impl ControllerManager {
             return Err(Status::COMMAND_SEQUENCE_ERROR.into());
         }
         self.validate(&request, &endpoints)?;
+        if request.subsystem == DISCOVERY_NQN && endpoints.fabric == Fabric::Rdma {
+            self.make_room_for_rdma_discovery(now)?;
+        }
         let (command, qid) = (request.command, request.command.queue_id.get());
         let cntlid = if qid == 0 {
             self.allocate_cntlid(request.subsystem).ok_or(Status::CONNECT_BUSY)?
@@ -242,23 +246,30 @@ impl ControllerManager {
         }
         let tls = endpoints.tls.as_deref();
         self.targets.check_tls(request.host_nqn, request.subsystem, tls).map_err(|_| Status::CONNECT_HOST)?;
-        let connections: usize = self.controllers_charged_to(request).map(|it| 1 + it.io.len()).sum();
+        let connections: usize =
+            self.controllers_charged_to(request, endpoints.fabric).map(|it| 1 + it.io.len()).sum();
         if connections >= self.config.limits.connections_per_host_max as usize {
             return Err(Status::CONNECT_BUSY.into());
         }
         match request.command.queue_id.get() {
-            0 => self.validate_admin(request),
+            0 => self.validate_admin(request, endpoints.fabric),
             qid => self.validate_io(request, qid, endpoints),
         }
     }
 
     /// Returns the controllers that count against the limits of the requesting host. Any peer can claim an NQN
     /// for discovery, so the discovery controllers of a host with credentials are counted separately, by address.
-    fn controllers_charged_to(&self, request: &Request<'_>) -> impl Iterator<Item = &Controller> {
+    /// An RDMA peer can claim the address too, so those on another fabric never count.
+    fn controllers_charged_to(
+        &self,
+        request: &Request<'_>,
+        fabric: Fabric,
+    ) -> impl Iterator<Item = &Controller> {
         let has_credentials = self.targets.hosts.contains_key(request.host_nqn);
         let account = (request.subsystem == DISCOVERY_NQN).then_some(request.peer);
         self.controllers.values().filter(move |controller| {
             request.is_host_of(controller)
+                && (!controller.discovery || controller.fabric == fabric)
                 && (!has_credentials || controller.discovery.then_some(controller.peer) == account)
         })
     }
@@ -277,7 +288,7 @@ impl ControllerManager {
         if subsystem.access.allows(request.host_nqn) { Ok(()) } else { Err(Status::CONNECT_HOST.into()) }
     }
 
-    fn validate_admin(&self, request: &Request<'_>) -> Result<(), ConnectError> {
+    fn validate_admin(&self, request: &Request<'_>, fabric: Fabric) -> Result<(), ConnectError> {
         if request.cntlid != CONTROLLER_ANY {
             return Err(CONTROLLER_ID);
         }
@@ -285,7 +296,8 @@ impl ControllerManager {
         let cntlids = self.config.cntlid_max - self.config.cntlid_min + 1;
         let capacity = usize::from(self.config.limits.controllers_max);
         let in_subsystem = self.cntlids.of(request.subsystem).count();
-        let same_host = self.controllers_charged_to(request).filter(|it| it.subsystem == request.subsystem);
+        let same_host =
+            self.controllers_charged_to(request, fabric).filter(|it| it.subsystem == request.subsystem);
         if self.controllers.len() >= capacity
             || in_subsystem >= cntlids.into()
             || same_host.count() >= CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX
@@ -293,6 +305,20 @@ impl ControllerManager {
             || request.subsystem == DISCOVERY_NQN && in_subsystem >= capacity.div_ceil(2)
         {
             return Err(Status::CONNECT_BUSY.into());
+        }
+        Ok(())
+    }
+
+    /// Keeps RDMA to half of the discovery controllers, because no limit per address holds there. The oldest one
+    /// makes room for a newcomer, as among connections.
+    fn make_room_for_rdma_discovery(&mut self, now: Instant) -> Result<(), ConnectError> {
+        let cntlids = self.config.cntlid_max - self.config.cntlid_min + 1;
+        let allowance = self.config.limits.controllers_max.div_ceil(2).min(cntlids).div_ceil(2);
+        let held = || self.controllers.values().filter(|it| it.discovery && it.fabric == Fabric::Rdma);
+        if held().count() >= usize::from(allowance) {
+            let oldest = held().next().filter(|it| now.since(it.connected) >= EVICTION_AGE);
+            let key = oldest.ok_or(Status::CONNECT_BUSY)?.key;
+            self.terminate_controller(key);
         }
         Ok(())
     }

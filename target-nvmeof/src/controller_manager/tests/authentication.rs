@@ -37,6 +37,23 @@ fn a_flood_that_exhausts_the_controller_ids_evicts_only_itself() {
 }
 
 #[test]
+fn rdma_peers_count_as_one_address() {
+    let (mut fixture, params) = (fixture(), ConnectParams::admin());
+    fixture.change(|targets| {
+        targets.ports.push(Port { id: 8, fabric: Fabric::Rdma, listen: local(), advertise: None });
+    });
+    let tcp = [(); 2].map(|()| connect_from(&mut fixture, 100, &params).unwrap());
+    for source in 0..=u8::MAX {
+        let connection = fixture.connection();
+        let ends = Endpoints { fabric: Fabric::Rdma, peer: [192, 0, 2, source].into(), ..endpoints(local()) };
+        fixture.manager.connect(connection, ends, &params.sqe(), &params.data(), fixture.now).unwrap();
+    }
+    let closed = fixture.closed();
+    assert_eq!(closed.len(), 2);
+    assert!(!closed.iter().any(|connection| tcp.contains(connection)));
+}
+
+#[test]
 fn discovery_under_the_name_of_a_host_does_not_use_up_its_limits() {
     let mut fixture = fixture();
     let admitted = (0..10).filter_map(|_| connect_from(&mut fixture, INTRUDER, &ConnectParams::discovery()));

@@ -1,5 +1,7 @@
 //! What differs for controllers on NVMe/RDMA.
 
+use ashlar_target_common::admission::EVICTION_AGE;
+
 use super::*;
 use crate::view::{RemotePort, TlsPolicy};
 
@@ -77,4 +79,23 @@ fn the_queues_of_a_controller_share_their_fabric() {
         assert_eq!(connect(&mut fixture, other, &io), Err(Status::CONNECT_PARAMETER));
         assert!(connect(&mut fixture, own, &io).is_ok());
     }
+}
+
+#[test]
+fn discovery_over_rdma_keeps_no_host_from_discovery() {
+    let mut fixture = fixture();
+    // The name and the address of the host, until its limit is reached.
+    let forged = std::iter::from_fn(|| connect(&mut fixture, Fabric::Rdma, &ConnectParams::discovery()).ok());
+    let (oldest, _) = forged.min().unwrap();
+    let named =
+        |number: u32| ConnectParams { host: format!("nqn.{number}").into(), ..ConnectParams::discovery() };
+    let others = (0..300).filter(|&number| connect(&mut fixture, Fabric::Rdma, &named(number)).is_ok());
+    assert_eq!(others.count(), 64, "with those of the host, half of the controller IDs");
+    connect(&mut fixture, Fabric::Tcp, &ConnectParams::discovery()).unwrap();
+
+    fixture.now = fixture.now.plus(EVICTION_AGE);
+    let (newcomer, params) = (fixture.connection(), named(300));
+    let ends = Endpoints { fabric: Fabric::Rdma, ..endpoints(local()) };
+    fixture.manager.connect(newcomer, ends, &params.sqe(), &params.data(), fixture.now).unwrap();
+    assert_eq!(fixture.closed(), [oldest]);
 }
