@@ -24,6 +24,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use ashlar_env::buf::PoolPlan;
 use ashlar_env::clock::Instant;
 use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::rdma::{Completion, RemoteMemory, Setup, Work};
@@ -206,8 +207,11 @@ impl RdmaTransport {
     #[must_use]
     pub fn try_allocate(&self) -> Option<BufMut> {
         let (slot, len) = self.next_transfer()?;
-        // The first command of a fused pair may hold the buffer that the second would wait for.
-        if self.is_control(slot) || self.sqe(slot).fuse() == Fuse::Second {
+        if !self.is_io {
+            // The peer may have no credentials, and have claimed the address, and so the quota, of another host.
+            Some(BufPool::on_heap(PoolPlan { limits: [1; _] }).alloc_now(len as usize))
+        } else if self.is_control(slot) || self.sqe(slot).fuse() == Fuse::Second {
+            // The first command of a fused pair may hold the buffer that the second would wait for.
             Some(self.buffers.alloc_now(len as usize))
         } else {
             self.buffers.try_alloc(len as usize)

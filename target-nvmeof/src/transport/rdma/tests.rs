@@ -1,7 +1,5 @@
 //! The transport alone, with the test in the roles of the queue pair and of the server.
 
-use ashlar_env::buf::PoolPlan;
-
 use super::*;
 use crate::io::completion;
 use crate::transport::STALL_TIMEOUT;
@@ -238,4 +236,16 @@ fn only_a_silent_admin_queue_is_probed() {
     queue.transport.handle_timeout(due);
     assert!(matches!(&queue.work()[..], [Work::Write(data, _)] if data.is_empty()));
     assert_eq!(queue.transport.deadline(), due.plus(STALL_TIMEOUT));
+}
+
+#[test]
+fn only_an_io_queue_takes_buffers_of_the_pool() {
+    for is_io in [false, true] {
+        let mut queue = Queue::new(is_io, 1);
+        queue.transport.buffers = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] });
+        queue.admit(&keyed(admin::FABRICS, 1, 1024), &[], Transfer::FromHost(1024));
+        let work = queue.work();
+        assert!(matches!(work[..], [Work::Read(..)]));
+        assert_eq!(queue.transport.buffers.free_count(), usize::from(!is_io));
+    }
 }
