@@ -104,9 +104,9 @@ export function repositoryPage(name) {
   const listing = use(url`/v1/backup/repositories/${name}/backups`, Infinity);
   const columns = {
     Backup: (it) => it.name,
-    State: (it) => badge(it.corrupt ? "damaged" : "ok"),
+    State: (it) => badge(it.corrupt ? "damaged" : it.verification_failed ? "failed" : "ok"),
     Created: (it) => time(it.created_ms),
-    Verified: (it) => timeOrNever(it.verified_ms),
+    Verified: (it) => (it.verification_failed ? "failed" : timeOrNever(it.verified_ms)),
     Size: (it) => bytes(it.size_bytes),
     Uploaded: (it) => bytes(it.uploaded_bytes),
     Actions: may("operator") && ((it) => actions(backupActions(name, it))),

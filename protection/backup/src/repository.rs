@@ -261,7 +261,8 @@ fn extend_list(list: &mut BackupList, catalog: Catalog) {
     }
     let last = backups.iter().map(|entry| entry.manifest.number).max();
     backups.sort_by_key(|entry| entry.summary.origin.created_ms);
-    list.backups.extend(backups.into_iter().map(|Entry { summary, manifest, corrupt, verified_ms }| {
+    list.backups.extend(backups.into_iter().map(|entry| {
+        let Entry { summary, manifest, corrupt, verified_ms, verification_failed } = entry;
         BackupView {
             name: format!("{group}@{}", summary.name),
             created_ms: summary.origin.created_ms,
@@ -269,7 +270,8 @@ fn extend_list(list: &mut BackupList, catalog: Catalog) {
             uploaded_bytes: summary.uploaded_bytes,
             scheduled: summary.scheduled,
             corrupt,
-            verified_ms,
+            verified_ms: verified_ms.filter(|_| !verification_failed),
+            verification_failed,
             labels: if last == Some(manifest.number) { labels.to_map() } else { BTreeMap::new() },
         }
     }));

@@ -148,10 +148,14 @@ impl Repository {
             tracing::warn!(%backup, %error, "cannot record which backups are damaged");
         }
         let verified_ms = (sink.is_none() && !matches!(result, Err(Error::Refused(..)))).then(now_ms);
+        let has_failed = result.is_err();
         let mut conclude = |catalog: &mut Catalog| {
             catalog.leases.remove(&lease);
-            if let Some(entry) = catalog.backups.iter_mut().find(|entry| entry.manifest.number == number) {
-                entry.verified_ms = verified_ms.or(entry.verified_ms);
+            if verified_ms.is_some()
+                && let Some(entry) = catalog.backups.iter_mut().find(|it| it.manifest.number == number)
+            {
+                entry.verified_ms = verified_ms;
+                entry.verification_failed = has_failed;
             }
             Ok(())
         };

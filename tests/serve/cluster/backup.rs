@@ -176,6 +176,7 @@ fn damage_marks_all_its_backups_and_can_be_skipped() {
     crate::harness::node::overwrite(&pack.unwrap(), b"ASHB altered");
     assert_fails(&node, "backup verify vm@two", 1, "marked as damaged: 2");
     assert_eq!(run(&node, "backup list").lines().filter(|row| row.ends_with("damaged")).count(), 2);
+    assert!(run(&node, "backup list").lines().any(|row| row.contains("vm@two") && row.contains(" failed ")));
     assert!(has_warning(&node, "affect 2 of the backups") && run(&node, "events").contains("affect 2"));
     assert!(node.metrics().contains("ashlar_backup_damaged{group=\"vm\",repository=\"r\"} 2"));
 

@@ -197,8 +197,10 @@ pub struct BackupView {
     pub scheduled: bool,
     /// Whether it needs an object that a job has found missing, truncated or altered.
     pub corrupt: bool,
-    /// When it was last verified, with whatever result.
+    /// When it passed its last verification. Null if there was none, or if that one failed.
     pub verified_ms: Option<u64>,
+    /// Whether its last verification failed.
+    pub verification_failed: bool,
     /// In the last backup of a group, the labels by which selectors find the group; otherwise absent.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,

@@ -230,13 +230,17 @@ pub(crate) struct Entry {
     pub manifest: Reference,
     /// Whether it needs a damaged object.
     pub corrupt: bool,
+    /// When its last verification ended, with whatever result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verified_ms: Option<u64>,
+    /// Whether that verification failed. Unlike `corrupt`, this is stored together with the time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub verification_failed: bool,
 }
 
 impl Entry {
     pub fn new(summary: Summary, manifest: Reference) -> Self {
-        Self { summary, manifest, corrupt: false, verified_ms: None }
+        Self { summary, manifest, corrupt: false, verified_ms: None, verification_failed: false }
     }
 }
 

@@ -29,6 +29,30 @@ async fn marks_follow_the_object() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failed_verification_is_listed_until_one_passes() {
+    let [a, b, _] = history();
+    let fixture = Fixture::with(&[&a, &b]).await;
+    let has_time_and_failure = async || {
+        let backups = fixture.repository.list(None, None, None).await.unwrap().backups;
+        let backup = backups.into_iter().find(|it| it.name == "vm@s2").unwrap();
+        (backup.verified_ms.is_some(), backup.verification_failed)
+    };
+    assert_eq!(has_time_and_failure().await, (false, false));
+    fixture.verify(&b).await.unwrap();
+    assert_eq!(has_time_and_failure().await, (true, false));
+    fixture.corrupt(".pack", Corruption::Alter).await;
+    fixture.verify(&b).await.unwrap_err();
+    assert_eq!(has_time_and_failure().await, (false, true));
+    // The second alteration undoes the first.
+    fixture.corrupt(".pack", Corruption::Alter).await;
+    fixture.verify(&a).await.unwrap();
+    fixture.restore(&b).await.unwrap();
+    assert_eq!(has_time_and_failure().await, (false, true));
+    fixture.verify(&b).await.unwrap();
+    assert_eq!(has_time_and_failure().await, (true, false));
+}
+
+#[tokio::test(start_paused = true)]
 async fn outage_marks_nothing() {
     let [a, b, c] = history();
     let fixture = Fixture::with(&[&a, &b]).await;

@@ -399,13 +399,14 @@ fn describe(schedule: BackupSchedule) -> String {
 
 fn list_table(list: &BackupList) -> String {
     let rows = list.backups.iter().map(|it| {
+        let unverified = if it.verification_failed { "failed" } else { "never" };
         [
             it.name.clone(),
             format_utc(it.created_ms),
             Bytes::new(it.size_bytes).rounded(),
             Bytes::new(it.uploaded_bytes).rounded(),
             if it.scheduled { "scheduled" } else { "manual" }.to_owned(),
-            it.verified_ms.map_or_else(|| "never".to_owned(), output::time_ago),
+            it.verified_ms.map_or_else(|| unverified.to_owned(), output::time_ago),
             if it.corrupt { "damaged" } else { "-" }.to_owned(),
         ]
     });
