@@ -27,6 +27,13 @@ subtest 'a device has its size when an activation or a resize returns' => sub {
     write_file($path, 'later');
 };
 
+subtest 'the refresh finds the target and the paths of a device' => sub {
+    my $connection = $host->connections->{ readlink $path };
+    is $connection->{target}, ($host->targets($disk))[0]{name};
+    like join(' ', $connection->{paths}->%*), qr/\A\S+:\d+ 1\b/;
+    ok $host->refresh_paths;
+};
+
 subtest 'a device that is open or mounted stays' => sub {
     open my $file, '<', $path or die $!;
     fails_with { $host->free_image($disk) } qr/in use by process $$ /;

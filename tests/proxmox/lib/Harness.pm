@@ -13,6 +13,7 @@ use File::Path qw(make_path);
 use JSON::PP qw(decode_json);
 use Test::More ();
 
+use PVE::Storage::Custom::Ashlar::Paths ();
 use PVE::Storage::Custom::AshlarPlugin ();
 
 our @EXPORT = qw($PLUGIN MiB admin fails_with read_file write_file);
@@ -130,6 +131,20 @@ sub names($self, @filter) { return [map { $_->{volid} =~ s/^store://r } $self->l
 sub set_guest($self, $vmid, $is_here, $kind = 'qemu-server') {
     my $path = "$self->{root}/etc/pve/local/$kind/$vmid.conf";
     $is_here ? write_file($path, '') : unlink $path;
+}
+
+# Does what the timer does.
+sub refresh_paths($self) {
+    local $PVE::Storage::Custom::Ashlar::Storage::ROOT = $self->{root};
+    my %stanzas = (local => { type => 'dir' }, store => { $self->{config}->%*, type => 'ashlar' });
+    return PVE::Storage::Custom::Ashlar::Paths::refresh(\%stanzas);
+}
+
+# Returns the connections that the plugin finds in sysfs.
+sub connections($self) {
+    local $PVE::Storage::Custom::Ashlar::Storage::ROOT = $self->{root};
+    my $storage = PVE::Storage::Custom::Ashlar::Storage->new('store', $self->{config});
+    return PVE::Storage::Custom::Ashlar::Paths::connections($storage);
 }
 
 sub power_off($self) { system($fake_kernel, $self->{root}, 'power-off') == 0 or die 'cannot power off' }

@@ -6,7 +6,7 @@ package PVE::Storage::Custom::Ashlar::Disk;
 
 use v5.36;
 
-use Fcntl qw(LOCK_EX);
+use Fcntl qw(LOCK_EX LOCK_NB);
 use File::Path qw(make_path);
 use List::Util qw(any first);
 
@@ -222,7 +222,27 @@ sub _deactivate_snapshot($self, $snapshot) {
     _remove_link($path);
 }
 
-# Returns the name of this host in the cluster. A repetition replaces dead paths.
+# Returns the disks of a storage to which this host is connected.
+sub connected($class, $storage) {
+    return map { /\A\.(.+)/ && $1 =~ $NAME ? $class->new($storage, "$1") : () } _link_names($storage);
+}
+
+# Returns the device of the disk, or undef if this host is not connected.
+sub connected_device($self) { return readlink $self->_connection_link }
+
+# Adds the missing paths to `$target`. Does nothing if another process has the disk, or if that target is gone.
+sub add_paths($self, $target) {
+    my $lock = $self->_lock(LOCK_NB) // return;
+    my $is_published = sub { return any { $_ eq $target } _publications($self->find // return 0) };
+    # Without its target, `volume connect` would create another, and so admit a host that has been fenced off.
+    return if !$self->connected_device || !$is_published->();
+    my $error = eval { $self->_connect; 1 } ? undef : $@;
+    # The fence came in between. The guest's open device never leads to the new target.
+    $self->_disconnect if !$is_published->();
+    die $error if defined $error;
+}
+
+# Returns the name of this host in the cluster. A repetition adds missing paths.
 sub _connect($self) {
     my $storage = $self->{storage};
     my @options = ($self->{is_template} ? '--read-only' : '--shared', $storage->connect_options);
@@ -253,9 +273,8 @@ sub _connected_name($self) {
 
 # Removes the links that remain of a volume that another host has renamed, before they lead to a device again.
 sub _forget_former_names($self, $device) {
-    for my $name (grep { $_ ne $self->{name} } map { /\A\.(.+)/ && $1 =~ $NAME ? $1 : () } $self->_link_names) {
-        my $former = ref($self)->new($self->{storage}, $name);
-        next if (readlink($former->_connection_link) // '') ne $device;
+    for my $former (ref($self)->connected($self->{storage})) {
+        next if $former->{name} eq $self->{name} || ($former->connected_device // '') ne $device;
         unlink $former->path, $former->_snapshot_links, $former->_connection_link;
     }
 }
@@ -303,15 +322,15 @@ sub _detach_where($self, $is_selected) {
     }
 }
 
-sub _link_names($self) {
-    opendir my $directory, $self->{storage}->link_directory or return;
+sub _link_names($storage) {
+    opendir my $directory, $storage->link_directory or return;
     return readdir $directory;
 }
 
 sub _connection_link($self) { return $self->{storage}->link_directory . "/.$self->{name}" }
 
 sub _snapshot_links($self) {
-    return map { /\A\Q$self->{name}\E@(.+)\z/ ? $self->path("$1") : () } $self->_link_names;
+    return map { /\A\Q$self->{name}\E@(.+)\z/ ? $self->path("$1") : () } _link_names($self->{storage});
 }
 
 sub _set_link($self, $path, $device) {
@@ -333,12 +352,14 @@ sub _check_unused($self, $path) {
     die "$name is in use by $user on this host, and stays connected\n";
 }
 
-# Excludes the other processes of this host from the disk, until the result is dropped.
-sub _lock($self) {
+# Excludes the other processes of this host from the disk, until the result is dropped. With LOCK_NB, returns
+# undef instead of waiting.
+sub _lock($self, $flags = 0) {
     make_path($self->{storage}->lock_directory);
     my $path = $self->{storage}->lock_directory . "/$self->{name}.lock";
     open my $lock, '>>', $path or die "cannot create $path: $!\n";
-    until (flock $lock, LOCK_EX) {
+    until (flock $lock, LOCK_EX | $flags) {
+        return undef if $!{EWOULDBLOCK};
         die "cannot lock $path: $!\n" if !$!{EINTR};
     }
     return $lock;
