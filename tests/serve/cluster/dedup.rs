@@ -147,6 +147,8 @@ fn ten_copies_of_an_image_take_the_space_of_one() {
         .map_or_else(|| random_image(256 * MIB), |it| std::fs::read(it).unwrap());
     let (_dirs, nodes) = start();
     let names: Vec<_> = (1..=10).map(|nth| format!("vm{nth}")).collect();
+    // A duplicate write logs one page. In a file, the store first writes zeros there.
+    let zeros_bytes = REPLICAS * 4096 * transfers(&image).count() as u64;
     let mut written = Vec::new();
     for (nth, name) in names.iter().enumerate() {
         let (before, began) = (written_bytes(&nodes), Instant::now());
@@ -156,7 +158,7 @@ fn ten_copies_of_an_image_take_the_space_of_one() {
         match nth {
             0 => {}
             1 => optimize(&nodes[0], name),
-            _ => assert!(written[nth] <= written[0] / 5, "{written:?}"),
+            _ => assert!(written[nth] <= written[0] / 5 + zeros_bytes, "{written:?}"),
         }
     }
     for name in names.iter().map(String::as_str).chain([STORE]) {
