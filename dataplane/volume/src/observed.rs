@@ -52,6 +52,7 @@ struct Activity {
     has_succeeded_since: Cell<bool>,
     /// The latest error that another path would have had too.
     failure: Cell<Option<(u64, Symptom)>>,
+    has_new_medium_error: Cell<bool>,
 }
 
 impl Activity {
@@ -96,6 +97,7 @@ impl Activity {
             VolumeError::NoSpace => self.failure.set(Some((self.advance(), Symptom::NoSpace))),
             VolumeError::ReadFault | VolumeError::WriteFault => {
                 self.failure.set(Some((self.advance(), Symptom::MediumErrors)));
+                self.has_new_medium_error.set(true);
             }
             // The host has caused it.
             _ => {}
@@ -119,9 +121,17 @@ pub struct Observed<V> {
 impl<V> Observed<V> {
     /// Wraps `volume`, on the reactor that owns `clock`.
     pub fn new(clock: impl Clock + 'static, volume: V) -> Self {
-        let (tick, pending, stuck, late, path_error, has_succeeded_since, failure) = Default::default();
-        let now = Box::new(move || clock.now());
-        let activity = Activity { now, tick, pending, stuck, late, path_error, has_succeeded_since, failure };
+        let activity = Activity {
+            now: Box::new(move || clock.now()),
+            tick: Cell::default(),
+            pending: Default::default(),
+            stuck: Cell::default(),
+            late: Cell::default(),
+            path_error: Cell::default(),
+            has_succeeded_since: Cell::default(),
+            failure: Cell::default(),
+            has_new_medium_error: Cell::default(),
+        };
         Self { volume, activity: Rc::new(activity) }
     }
 
@@ -151,6 +161,12 @@ impl<V> Observed<V> {
         };
         let errors = [activity.failure.get(), activity.path_error.get().map(|tick| (tick, of_path))];
         errors.into_iter().flatten().find(|(tick, _)| activity.is_recent(*tick)).map(|(_, symptom)| symptom)
+    }
+
+    /// Returns true if an operation has failed with a medium error since the last call, however long ago.
+    #[must_use]
+    pub fn take_medium_error(&self) -> bool {
+        self.activity.has_new_medium_error.take()
     }
 
     fn entry(&self, operation: &Operation) -> Entry {
@@ -344,5 +360,16 @@ mod tests {
         assert_eq!(volume.errors(), Some(Symptom::MediumErrors));
         clock.pass_ms(600);
         assert_eq!(volume.errors(), None);
+    }
+
+    #[test]
+    fn a_medium_error_is_taken_once_however_late() {
+        let (clock, volume) = observed();
+        complete(&volume, Err(VolumeError::NoSpace));
+        assert!(!volume.take_medium_error());
+        complete(&volume, Err(VolumeError::ReadFault));
+        complete(&volume, Err(VolumeError::NoSpace));
+        clock.pass_ms(60_000);
+        assert_eq!([volume.take_medium_error(), volume.take_medium_error()], [true, false]);
     }
 }

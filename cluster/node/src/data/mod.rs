@@ -395,10 +395,9 @@ impl<P: Platform> Reactor<P> {
         self.nvme.connections() + self.iscsi.connections() + self.vhost.connections()
     }
 
-    /// Returns the volumes on which a command of this reactor's hosts has just failed with a medium error.
-    pub fn medium_errors(&self) -> Vec<VolumeId> {
-        let symptoms = self.volumes.symptoms().into_iter();
-        symptoms.filter(|(_, symptom)| *symptom == Symptom::MediumErrors).map(|(id, _)| id).collect()
+    /// Returns the volumes on which a command of this reactor's hosts has failed with a medium error since the last call.
+    pub fn take_medium_errors(&self) -> Vec<VolumeId> {
+        self.volumes.take_medium_errors()
     }
 
     pub fn report(&self) -> ReactorReport {

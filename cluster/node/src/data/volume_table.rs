@@ -494,6 +494,13 @@ impl<P: Platform> VolumeTable<P> {
         symptoms
     }
 
+    /// Returns the volumes on which an operation has failed with a medium error since the last call.
+    pub(super) fn take_medium_errors(&self) -> Vec<VolumeId> {
+        let exported = self.exported.borrow();
+        let failing = exported.iter().filter(|(_, handle)| handle.volume().volume().take_medium_error());
+        failing.map(|(id, _)| *id).collect()
+    }
+
     /// Returns the volumes whose operations wait for a QoS limit.
     pub(super) fn throttled(&self) -> BTreeSet<VolumeId> {
         self.throttle.delayed_volumes()

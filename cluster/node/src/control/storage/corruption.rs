@@ -13,7 +13,6 @@ use super::dispatch::{Dispatcher, call};
 use crate::data::{Reactor, Stopped};
 use crate::platform::Platform;
 
-/// Shorter than the 4.5 s for which a reactor remembers a medium error.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// The time for which further findings in a group or volume cause no event, so that they cannot flood the log.
 const QUIET_TIME: Duration = Duration::from_secs(600);
@@ -57,7 +56,7 @@ pub(super) async fn watch<P: Platform>(env: P::Env, dispatcher: Rc<Dispatcher<P>
     }
 }
 
-/// Returns the number of unrepaired corruptions of each group that has any, and the volumes with recent medium errors.
+/// Returns the number of unrepaired corruptions of each group that has any, and the volumes with new medium errors.
 async fn poll<P: Platform>(
     dispatcher: &Dispatcher<P>,
 ) -> Result<(BTreeMap<GroupId, u64>, Vec<VolumeId>), Stopped> {
@@ -71,7 +70,8 @@ async fn poll<P: Platform>(
     }
     let mut failing = Vec::new();
     for id in dispatcher.reactors().ids() {
-        let volumes = call(dispatcher.reactors(), id, async |reactor: &Reactor<P>| reactor.medium_errors());
+        let volumes =
+            call(dispatcher.reactors(), id, async |reactor: &Reactor<P>| reactor.take_medium_errors());
         failing.extend(volumes.await?.into_iter().map(|id| VolumeId(id.0)));
     }
     Ok((corrupt, failing))
