@@ -15,7 +15,9 @@ use super::security::tenant::Tenant;
 use super::{optional, parse, report};
 use ashlar_api::{ChapRequest, CreateHostRequest, ErrorBody, HostList, HostView, UpdateHostRequest};
 use ashlar_control::service::{ControlHandle, Scope, host_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Chap, ChapUser, Iqn, Name, NewHost, NodeId, Nqn};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Chap, ChapUser, Iqn, Name, NewHost, NodeId, Nqn, QosChange,
+};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -156,7 +158,9 @@ async fn update(
         limits.map_err(|reason| reason.into_error(&what))?;
         control.submit(Action::SetHostNames { host: host.clone(), nqn, iqn }).await?;
     }
-    control.submit(Action::SetHostLimits { host: host.clone(), change: request.limits }).await?;
+    if request.limits != QosChange::default() {
+        control.submit(Action::SetHostLimits { host: host.clone(), change: request.limits }).await?;
+    }
     if request.node.is_some() {
         control.submit(Action::LocateHost { host: host.clone(), node }).await?;
     }

@@ -208,6 +208,9 @@ fn node_of_a_host_is_set_kept_and_cleared() {
         client.update_host("kvm", &UpdateHostRequest { node: node.map(String::from), ..Default::default() })
     };
     expect_error(update(Some("absent")), 3, ApiErrorKind::NotFound);
+    let request = UpdateHostRequest { node: Some("rack1-a".into()), ..Default::default() };
+    let error = expect_error(client.update_host("absent", &request), 3, ApiErrorKind::NotFound);
+    assert_eq!(error.detail.request, "set the node of host absent");
     for (node, expected) in [(None, Some("rack1-a")), (Some(""), None), (Some("rack1-a"), Some("rack1-a"))] {
         assert_eq!(update(node).unwrap().node.as_deref(), expected);
     }
