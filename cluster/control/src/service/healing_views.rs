@@ -318,7 +318,7 @@ fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
     };
     let (preference, node) = match (group.pinned, group.follows) {
         (Some(node), _) => ("it is pinned to", node),
-        (None, Some(node)) => ("its I/O comes from", node),
+        (None, Some(node)) => ("it follows its hosts to", node),
         (None, None) => {
             return vec![policy, format!("node {owner} serves it; it is not pinned, and may move")];
         }
