@@ -179,7 +179,9 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
     async fn round(&self, full: bool, space: bool) -> Result<(), LaneError> {
         assert!(!self.base.state().is_checkpoint_running(), "a round begins during a full checkpoint");
         let log_age = self.base.segments.next_number() - self.base.log().segment().0;
-        if log_age > self.base.config.recent_segments.max(LOG_AGE_MIN) && self.base.log().backlog() == 0 {
+        let is_log_old = log_age > self.base.config.recent_segments.max(LOG_AGE_MIN);
+        // On a full store, failed creations age the log, and reclaiming its rolled segments would pass for progress.
+        if is_log_old && self.base.log().backlog() == 0 && !self.space.is_nearly_full() {
             // A takeover loads all segments that are newer than the log's before it serves hosts.
             drop(self.base.log().roll());
         }

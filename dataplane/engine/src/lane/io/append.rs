@@ -19,14 +19,10 @@ use crate::rw_lock::{RwLock, SharedGuard};
 
 /// Consecutive GC rounds without progress after which a write asks other lanes for space. The write fails if
 /// they reclaim none either.
-const STALLED_ROUNDS_MAX: u32 = 2;
+const STALLED_ROUNDS_MAX: u32 = 4;
 
-/// The limit on GC rounds without progress for a lane that has a space reservation.
-const STALLED_ROUNDS_MAX_RESERVED: u32 = 16;
-
-/// Further rounds that a write may wait for in all while the lane has many victims, because the checkpoint of a round
-/// can outweigh its gain. Progress does not renew them: gains and losses may alternate forever.
-const EXTRA_ROUNDS_MAX: u32 = 14;
+/// The same limit for a lane that can expect to gain space.
+const STALLED_ROUNDS_MAX_EXTENDED: u32 = 16;
 
 /// The factor by which the log may exceed its limit until the lane is loaded, and can write a checkpoint.
 const LOADING_LOG_FACTOR: u64 = 8;
@@ -91,7 +87,7 @@ impl<E: Env, C: Chunks> Appender<E, C> {
 
     /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
     pub(super) async fn append_locked(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
-        let (mut stalled_rounds, mut extra_rounds, mut has_waited) = (0, 0, false);
+        let (mut stalled_rounds, mut reclaimed_bytes_max, mut has_waited) = (0, i64::MIN, false);
         loop {
             match self.base.log().append(op()).await {
                 Ok(()) => {
@@ -101,20 +97,13 @@ impl<E: Env, C: Chunks> Appender<E, C> {
                     return self.conclude(Ok(()));
                 }
                 Err(LogError::Full) if stalled_rounds < self.stalled_rounds_max() => {
-                    // While GC makes progress, delay the write instead of failing it.
+                    // While GC makes progress, delay the write instead of failing it. Only a new maximum is
+                    // progress, because gains and losses may alternate forever.
+                    let before = reclaimed_bytes_max.max(self.space.reclaimed_bytes());
+                    let has_gained = Box::pin(self.space.try_reclaim_space()).await;
+                    reclaimed_bytes_max = before.max(self.space.reclaimed_bytes());
                     stalled_rounds =
-                        if Box::pin(self.space.try_reclaim_space()).await { 0 } else { stalled_rounds + 1 };
-                    self.base.check()?;
-                }
-                Err(LogError::Full)
-                    if extra_rounds < EXTRA_ROUNDS_MAX
-                        && !self.reservation.is_active()
-                        && self.space.has_many_victims() =>
-                {
-                    extra_rounds += 1;
-                    if Box::pin(self.space.try_reclaim_space()).await {
-                        stalled_rounds = 0;
-                    }
+                        if has_gained && reclaimed_bytes_max > before { 0 } else { stalled_rounds + 1 };
                     self.base.check()?;
                 }
                 // This lane gains nothing more. Ask the others on its stores, then wait for those on other nodes.
@@ -152,9 +141,10 @@ impl<E: Env, C: Chunks> Appender<E, C> {
     }
 
     /// Returns the limit on GC rounds without progress. Reserved space is guaranteed to exist, but may take
-    /// more rounds to reclaim.
+    /// more rounds to reclaim. So may that of many victims, because the checkpoint of a round can outweigh its gain.
     fn stalled_rounds_max(&self) -> u32 {
-        if self.reservation.is_active() { STALLED_ROUNDS_MAX_RESERVED } else { STALLED_ROUNDS_MAX }
+        let expects_gain = self.reservation.is_active() || self.space.has_many_victims();
+        if expects_gain { STALLED_ROUNDS_MAX_EXTENDED } else { STALLED_ROUNDS_MAX }
     }
 
     /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.

@@ -177,7 +177,6 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
         self.finish_stream(stream).await?;
         let next = self.open_stream(stream.kind).await?;
         let full = std::mem::replace(stream, next);
-        self.space.add_reclaimed(-i64::from(full.writer.remaining_bytes()));
         self.seal_stream(full).await
     }
 
@@ -193,6 +192,7 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
             stream.batch.is_none() && stream.in_flight.is_none(),
             "a stream is sealed before it is flushed"
         );
+        self.space.add_reclaimed(-i64::from(stream.writer.remaining_bytes()));
         let index = std::mem::take(&mut stream.index);
         // A failed device takes no index. The lane then reads the batch descriptors instead.
         if self.base.segments.is_writable(stream.segment())

@@ -2,7 +2,7 @@
 
 use crate::workload::random::{Operations, Stats, run};
 
-const REGRESSION_SEEDS: [(u64, Operations, &str); 9] = [
+const REGRESSION_SEEDS: [(u64, Operations, &str); 10] = [
     (
         0x1b0_984a_bffd,
         Operations::Basic,
@@ -19,6 +19,7 @@ const REGRESSION_SEEDS: [(u64, Operations, &str); 9] = [
     (835, Operations::All, "a checkpoint that ran out of space was retried in a busy loop"),
     (1385, Operations::All, "a relocation interrupted by a crash was treated as complete"),
     (3_000_524, Operations::All, "a cancelled write took effect during verification"),
+    (93, Operations::All, "on a full store, writes waited forever for rounds that gained nothing in all"),
     (1428, Operations::All, "a cancelled write changed a map page during verification"),
 ];
 
