@@ -90,6 +90,8 @@ pub struct TargetLimits {
     pub iscsi: ashlar_iscsi::limits::Limits,
     /// The descriptors that the hosts of vhost-user-blk share, including those of their sockets.
     pub vhost_descriptors: u64,
+    /// The address space that they share for the memory of their guests. `u64::MAX` if the process has no limit.
+    pub vhost_mapped_bytes: u64,
 }
 
 impl TargetLimits {
@@ -121,6 +123,7 @@ impl TargetLimits {
                 Some(_) => u64::from(config.vhost.max_sockets) + VHOST_CONNECTION_DESCRIPTORS,
                 None => 0,
             },
+            vhost_mapped_bytes: u64::MAX,
         }
     }
 

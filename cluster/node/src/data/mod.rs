@@ -118,7 +118,10 @@ impl Common {
         scsi.set_notice_forwarder(move |notices| hosts::notify_nvme(&manager, notices.to_vec()));
         Self {
             limits: settings.targets.clone(),
-            vhost_accounts: Accounts::new(settings.targets.vhost_descriptors),
+            vhost_accounts: Accounts::new(
+                settings.targets.vhost_descriptors,
+                settings.targets.vhost_mapped_bytes,
+            ),
             flow: settings.flow,
             first_session: settings.first_session,
             control,

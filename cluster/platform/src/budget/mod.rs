@@ -337,6 +337,8 @@ impl Budget {
     ) -> Result<Self, Reason> {
         let (cores, disks) = (cores as u64, disks as u64);
         let mut reduced = Vec::new();
+        let mut targets = TargetLimits::of(config);
+        let resources = &set_aside_guest_memory(config, resources, &mut targets, &mut reduced);
         let is_automatic = config.reactors.cores == Cores::All;
         let open_files = resources.open_files.unwrap_or(u64::MAX);
         let has_fixed_sockets = resources.cgroup_bytes.is_some_and(|bytes| bytes < SOCKETS_FIXED_BELOW_BYTES);
@@ -378,7 +380,6 @@ impl Budget {
         {
             reduced.push(format!("{key} is {} instead of {most}: {limit}", size(*bytes)));
         }
-        let mut targets = TargetLimits::of(config);
         let vhost_max = (files.connections() / 2).min(files.connections() - CONNECTIONS_MIN);
         if vhost_max < targets.vhost_descriptors {
             reduced.push(format!(
@@ -490,6 +491,25 @@ impl Budget {
         );
         Err(Reason::new(ApiErrorKind::Limit, cause).hint(hint))
     }
+}
+
+/// Gives the guests of vhost-user-blk half of a limited address space, and returns what is left for the node.
+fn set_aside_guest_memory(
+    config: &Config,
+    resources: &Resources,
+    targets: &mut TargetLimits,
+    reduced: &mut Vec<String>,
+) -> Resources {
+    let Some(bytes) = resources.address_space_bytes.filter(|_| config.vhost.directory.is_some()) else {
+        return resources.clone();
+    };
+    let half = bytes / 2;
+    targets.vhost_mapped_bytes = half;
+    reduced.push(format!(
+        "vhost-user-blk maps at most {} of guest memory: half of the address space limit (`ulimit -v`, `ulimit -d`)",
+        size(half)
+    ));
+    Resources { address_space_bytes: Some(half), ..resources.clone() }
 }
 
 /// Returns how many reactors `cores = "all"` may start, and the limit that decides it.

@@ -199,6 +199,17 @@ fn vhost_takes_its_descriptors_from_the_other_targets() {
 }
 
 #[test]
+fn guests_and_the_node_together_fit_into_a_limited_address_space() {
+    let config = "vhost.directory = \"/run/v\"";
+    for bytes in [GIB, 8 * GIB, 256 * GIB] {
+        let budget = fit(config, &Resources { address_space_bytes: Some(bytes), ..server() }, 2).unwrap();
+        assert_eq!(budget.targets.vhost_mapped_bytes, bytes / 2);
+        assert!(budget.planned_bytes + budget.memory_volume_bytes <= bytes / 2);
+        assert_says(&budget.reduced[0], &["vhost-user-blk maps at most", "ulimit -v"]);
+    }
+}
+
+#[test]
 fn a_node_starts_with_all_the_disks_that_it_accepted() {
     for limit in [256, 1024, 4096] {
         let resources = Resources { open_files: Some(limit), ..server() };

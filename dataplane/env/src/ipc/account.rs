@@ -34,10 +34,11 @@ struct Ledger {
 pub struct Accounts(Arc<Mutex<Ledger>>);
 
 impl Accounts {
-    /// Creates accounts that share `descriptors` descriptors, and fixed totals of mappings and address space.
+    /// Creates accounts that share `descriptors` descriptors, a fixed number of mappings, and `mapped_bytes` of address
+    /// space, but at most 64 TiB.
     #[must_use]
-    pub fn new(descriptors: u64) -> Self {
-        let free = [descriptors, MAPPINGS_MAX, MAPPED_BYTES_MAX];
+    pub fn new(descriptors: u64, mapped_bytes: u64) -> Self {
+        let free = [descriptors, MAPPINGS_MAX, mapped_bytes.min(MAPPED_BYTES_MAX)];
         Self(Arc::new(Mutex::new(Ledger { free, held: BTreeMap::new() })))
     }
 
@@ -149,7 +150,7 @@ mod tests {
             (|it| it.charge_mapping(4 << 40), 16),
         ];
         for (take, total) in cases {
-            let accounts = Accounts::new(1024);
+            let accounts = Accounts::new(1024, u64::MAX);
             let fill = |name: &str| std::iter::from_fn(|| take(&accounts.of(name)).ok()).collect::<Vec<_>>();
             let (first, second) = (fill("first"), fill("second"));
             assert_eq!((first.len(), second.len()), (total * 3 / 4, total * 3 / 16));
@@ -160,8 +161,15 @@ mod tests {
     }
 
     #[test]
+    fn a_host_cannot_map_more_than_its_share_of_a_small_address_space() {
+        let account = Accounts::new(0, 4 << 30).of("host");
+        let _held = account.charge_mapping(3 << 30).unwrap();
+        assert!(account.charge_mapping(4096).is_err());
+    }
+
+    #[test]
     fn the_parts_of_a_charge_end_separately() {
-        let accounts = Accounts::new(100);
+        let accounts = Accounts::new(100, u64::MAX);
         let mut charge = accounts.of("host").charge_descriptors(10).unwrap();
         let part = charge.split_descriptor();
         drop(charge);
@@ -172,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_thousand_small_guests_leave_room_for_a_huge_one() {
-        let (accounts, mut charges) = (Accounts::new(128 << 10), Vec::new());
+        let (accounts, mut charges) = (Accounts::new(128 << 10, u64::MAX), Vec::new());
         let mut start = |name: &str, disks: usize, queues: usize, bytes: u64| {
             let account = accounts.of(name);
             for _ in 0..disks {

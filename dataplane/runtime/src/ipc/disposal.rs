@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_stalled_release_counts_against_its_account_and_delays_no_other() {
-        let accounts = Accounts::new(8);
+        let accounts = Accounts::new(8, u64::MAX);
         let (hostile, other) = (accounts.of("hostile"), accounts.of("other"));
         let ((stall, stalled), (last, ended)) = (channel::<()>(), channel::<()>());
         dispose(Lingering(stalled), &hostile);

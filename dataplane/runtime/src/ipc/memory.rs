@@ -104,7 +104,7 @@ impl SharedMapping {
     /// # Errors
     /// The file is not sealed against shrinking or is too small, or the kernel's error.
     pub fn new(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> io::Result<Self> {
-        Self::charged(file, offset, bytes, &Accounts::new(0).of(""))
+        Self::charged(file, offset, bytes, &Accounts::new(0, u64::MAX).of(""))
     }
 
     pub(super) fn charged(
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn a_mapping_counts_against_its_account() {
-        let (file, account) = (sealed_memory(8192).unwrap(), Accounts::new(0).of("mappings"));
+        let (file, account) = (sealed_memory(8192).unwrap(), Accounts::new(0, u64::MAX).of("mappings"));
         let others = account.charge_mapping(48 << 40).unwrap();
         let map = || SharedMapping::charged(file.as_fd(), 0, 1, &account);
         assert!(map().is_err_and(|it| it.to_string().contains("share of the node's address space")));
@@ -242,7 +242,8 @@ mod tests {
         let file = rustix::fs::memfd_create("test", MemfdFlags::empty()).unwrap();
         rustix::fs::ftruncate(&file, 8192).unwrap();
         assert!(SharedMapping::new(file.as_fd(), 0, 8192).is_err_and(|it| it.to_string().contains("sealed")));
-        let mapping = SharedMapping::unsealed(file.as_fd(), 0, 8192, &Accounts::new(0).of("")).unwrap();
+        let mapping =
+            SharedMapping::unsealed(file.as_fd(), 0, 8192, &Accounts::new(0, u64::MAX).of("")).unwrap();
         let other = SharedMapping::new(sealed_memory(4096).unwrap().as_fd(), 0, 4096).unwrap();
         assert_eq!(mapping.store(4096, 1), Ok(()));
         rustix::fs::ftruncate(&file, 0).unwrap();

@@ -223,7 +223,7 @@ mod tests {
     fn connection(descriptors: u64) -> (UnixStream, Descriptor) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
-        let charge = Accounts::new(descriptors).of("sockets").charge_descriptors(1).unwrap();
+        let charge = Accounts::new(descriptors, u64::MAX).of("sockets").charge_descriptors(1).unwrap();
         let listener = Descriptor::new(listen(&path).unwrap(), charge);
         (UnixStream::connect(&path).unwrap(), accept(&listener).unwrap())
     }

@@ -90,9 +90,10 @@ impl Bed {
     async fn start(&self) {
         let env = self.control.env(self.node, 0);
         let handle = DiskHandle { env: env.clone(), disk: Rc::clone(&self.disk) };
-        let server = Server::new(env, TimeSlicer::default(), Accounts::new(DESCRIPTORS), 1, move |_| {
-            Some(handle.clone())
-        });
+        let server =
+            Server::new(env, TimeSlicer::default(), Accounts::new(DESCRIPTORS, u64::MAX), 1, move |_| {
+                Some(handle.clone())
+            });
         self.server.replace(Some(Rc::new(server)));
         self.publish(Some(self.grant())).await;
     }
