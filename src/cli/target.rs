@@ -285,7 +285,9 @@ fn listen_message(target: &TargetView) -> String {
 /// Formats the hosts that may connect to `target`.
 pub(crate) fn allowed_hosts(target: &TargetView) -> String {
     match (target.any_host, target.hosts.is_empty()) {
-        (true, _) => "any host".to_owned(),
+        (true, true) => "any host".to_owned(),
+        // The listed hosts keep their access when the target is closed to the others.
+        (true, false) => format!("{}, and any host", target.hosts.join(", ")),
         (false, true) => "no host".to_owned(),
         (false, false) => target.hosts.join(", "),
     }

@@ -117,6 +117,7 @@ fn host_is_rejected_until_it_is_allowed() {
     assert!(refused.contains("Connect of the admin queue"), "{refused}");
     let (code, output) = node.cli(&["target", "allow", "vm", "--any-host"]);
     assert_eq!(code, 0, "{output}");
+    assert!(output.contains(", and any host"), "the listed host is missing: {output}");
     Host::connect(&unknown_host).unwrap();
     let (code, output) = node.cli(&["target", "deny", "vm", "--any-host"]);
     assert_eq!(code, 0, "{output}");
