@@ -388,6 +388,12 @@ impl State {
         self.lanes.cuts().filter(|(_, cut)| cut.node == self.local_node() && !cut.has_diverged)
     }
 
+    /// Returns the groups whose cuts `node` has yet to compare with its chunks. That needs all its devices.
+    pub fn groups_with_unchecked_cuts(&self, node: NodeId) -> BTreeSet<&Name> {
+        let cuts = self.lanes.cuts().filter(|(_, cut)| cut.node == node && !cut.has_diverged);
+        cuts.filter_map(|(lane, _)| Some(self.group_of_lane(lane)?.0)).collect()
+    }
+
     /// Returns true if the chunks of `lane` on the local node may have writes that its history lacks. They must be
     /// neither changed nor deleted.
     pub fn is_held(&self, lane: GroupId) -> bool {

@@ -263,8 +263,16 @@ impl<'a> Faults<'a> {
             if seen.insert(device.node) && !live.unknown.contains_key(&device.node) {
                 let consequences = self.claim(&[device.node], true);
                 parts.extend(self.describe(&consequences));
+                let unchecked = state.groups_with_unchecked_cuts(device.node);
                 if !consequences.unavailable.is_empty() {
                     parts.push("reconnect the device, if that is possible".into());
+                } else if !unchecked.is_empty() {
+                    parts.push(format!(
+                        "the node takes no writes for {}, because the device may have writes that the other \
+                         replicas lack. Reconnect it, or if it is lost for good, run `ashlar device remove {} --force`",
+                        listing("group", &unchecked),
+                        device.id
+                    ));
                 } else if !consequences.degraded.is_empty() {
                     parts.push("reconnect the device, or add another: `ashlar device add PATH`".into());
                 }
