@@ -32,6 +32,11 @@ fn healing_deletes_the_chunks_of_a_former_replica_index() {
 }
 
 #[test]
+fn healing_asks_the_operator_about_a_disk_that_may_have_newer_writes() {
+    run_cases("healing_asks_the_operator", &[Case::ReturnWithoutDisk]);
+}
+
+#[test]
 fn healing_replaces_a_lost_voter_and_its_replica() {
     assert_within(FAILOVER_MAX, |seed| scripts::lost_voter("healing_replaces", seed));
 }

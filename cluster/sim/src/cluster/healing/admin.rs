@@ -14,6 +14,7 @@ use ashlar_state::{Action, ApiErrorKind, NodeId, NodeRole, State};
 
 use super::checks::{redundancy_problem, replicas_per_domain};
 use super::plan::HealingPlan;
+use super::remove_blocking_devices;
 use crate::agenda::turns;
 use crate::cluster::damage::prepare_loss;
 use crate::cluster::nemesis::Nemesis;
@@ -153,6 +154,14 @@ impl<'a> Admin<'a> {
         }
     }
 
+    /// Waits until the moves of replicas have led to a state that satisfies `condition`.
+    async fn await_moves(&mut self, condition: impl Fn(&State) -> bool) {
+        while !self.bed.state().is_some_and(|state| condition(&state)) {
+            remove_blocking_devices(self.bed, self.disks).await;
+            self.bed.sleep(POLL_INTERVAL / 5).await;
+        }
+    }
+
     async fn id_of(&self, machine: &Machine) -> NodeId {
         self.await_state(|state| id_in(state, machine)).await
     }
@@ -204,10 +213,11 @@ impl<'a> Admin<'a> {
     }
 
     /// Waits until the cluster can lose any node.
-    async fn await_redundancy(&self) {
+    async fn await_redundancy(&mut self) {
         // A node looks at its devices once per second, so one report may predate a loss.
         let mut good_reports = 0;
         while good_reports < 4 {
+            remove_blocking_devices(self.bed, self.disks).await;
             self.bed.sleep(POLL_INTERVAL).await;
             let has_votes = self.bed.voters().await.is_some_and(|all| all.iter().all(|it| it.is_member()));
             let is_good = has_votes && redundancy_problem(self.bed).await.is_none();
@@ -235,10 +245,10 @@ impl<'a> Admin<'a> {
             self.hit("healing: node declared lost");
         }
         // A group at its minimum takes no writes until the replica has a new node.
-        self.await_state(|state| {
+        self.await_moves(|state| {
             let node = id_in(state, &machine);
             let mut groups = state.groups().values();
-            groups.all(|group| node.is_none_or(|node| !group.replica_nodes.contains(&node))).then_some(())
+            groups.all(|group| node.is_none_or(|node| !group.replica_nodes.contains(&node)))
         })
         .await;
         self.nemesis.release(&machine);
@@ -355,7 +365,7 @@ impl<'a> Admin<'a> {
             self.submit(Action::DrainNode { node, draining: false }).await;
             return self.hit("healing: drain cancelled");
         }
-        self.await_state(|state| (state.stored_group_count(node) == 0).then_some(())).await;
+        self.await_moves(|state| state.stored_group_count(node) == 0).await;
         // The votes of lost nodes must have moved, too.
         while !self.bed.voters().await.is_some_and(|voters| voters.iter().all(|it| it.is_member())) {
             self.bed.sleep(POLL_INTERVAL).await;

@@ -3,7 +3,8 @@
 //! 1. **Safety.** Nodes and devices are lost, and nodes return late, join, drain and leave, while the tenants
 //!    and the nemesis run.
 //! 2. **Healing.** Without an operator, all groups must return to their replica counts, all obsolete chunks must
-//!    be deleted, and the planner must stop. [`remove_blocking_devices`] is the one exception.
+//!    be deleted, and the planner must stop. The one exception is a lost disk that may have the proof of a
+//!    rollback, which the operator must give up; see [`remove_blocking_devices`].
 //! 3. **Audit.** The operator removes the records of lost nodes and devices. The rest is as in the cluster
 //!    scenario.
 //!
@@ -109,7 +110,19 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
         })
         .await;
     scenario.calm_disks();
-    or(checks::await_quiet(bed), remove_blocking_devices(bed, &mut scenario.disks)).await;
+    let operator = async {
+        loop {
+            bed.sleep(Duration::from_secs(1)).await;
+            remove_blocking_devices(bed, &mut scenario.disks).await;
+        }
+    };
+    or(checks::await_quiet(bed), operator).await;
+    // A node retains the chunks of a replica that it has given up until it can compare them with their cut.
+    for admin in &mut scenario.disks {
+        if admin.machine().state().is_some_and(|state| state.unchecked_cuts().next().is_some()) {
+            bed.in_time("replacing lost devices", admin.replace_lost_devices()).await;
+        }
+    }
     checks::await_exact_chunks(bed).await;
     for machine in bed.machines.iter().filter(|machine| !machine.is_member()) {
         bed.in_time("removing a lost node", admin::remove(bed, machine, false)).await;
@@ -123,20 +136,17 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
 }
 
 /// Declares the disks of a node lost if one may have the proof of a rollback, and no other node can take the replica.
-/// Only an operator knows that such a disk will not return. Never returns.
+/// Only an operator knows that such a disk will not return, so the status asks for this.
 async fn remove_blocking_devices(bed: &Testbed, disks: &mut [DiskAdmin]) {
-    loop {
-        bed.sleep(Duration::from_secs(1)).await;
-        for admin in &mut *disks {
-            let (label, Some(state)) = (admin.machine().plan.label, admin.machine().state()) else {
-                continue;
-            };
-            let peers = bed.with_role(NodeRole::Storage).into_iter().filter(|it| it.plan.label == label);
-            let peers: Vec<_> = peers.filter_map(|it| admin::id_in(&state, &it)).collect();
-            let mut held = state.unchecked_cuts().filter_map(|(lane, _)| state.group_of_lane(lane));
-            if held.any(|(_, group)| peers.iter().all(|node| group.replica_index(*node).is_some())) {
-                admin.replace_lost_devices().await;
-            }
+    for admin in disks {
+        let (machine, Some(state)) = (admin.machine(), admin.machine().state()) else { continue };
+        let peers = bed.with_role(NodeRole::Storage).into_iter().filter(|it| {
+            it.id != machine.id && it.plan.label == machine.plan.label && !it.bays.disks().is_empty()
+        });
+        let peers: Vec<_> = peers.filter_map(|it| admin::id_in(&state, &it)).collect();
+        let mut held = state.unchecked_cuts().filter_map(|(lane, _)| state.group_of_lane(lane));
+        if held.any(|(_, group)| peers.iter().all(|node| group.replica_index(*node).is_some())) {
+            admin.replace_lost_devices().await;
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::cluster::directed::{Loss, Script, group_plan, run_adjusted};
 use crate::cluster::testbed::Cut;
 use crate::host::Tolerance;
 use crate::nodes::Planted;
-use crate::nodes::disks::DiskEvent;
+use crate::nodes::disks::{DiskAdmin, DiskEvent};
 use crate::nodes::operator::Object;
 use crate::nodes::plan::{GroupPlan, NodePlan};
 
@@ -42,6 +42,8 @@ pub enum Case {
     LossUnderBlockStore,
     /// A node gets another replica index while a disk is missing. The chunks of the former index must be deleted.
     ReturnWithOtherIndex,
+    /// A node misses a recovery from one replica, and returns without a disk. The advice of the status must heal it.
+    ReturnWithoutDisk,
 }
 
 /// Runs `case` on nodes with 2 devices. The cluster must then heal, with all data and without a stray chunk.
@@ -136,6 +138,7 @@ async fn play(script: &mut Script, case: Case) {
             }
             Case::LossUnderBlockStore => lose_disk_under_block_store(script).await,
             Case::ReturnWithOtherIndex => return_with_other_index(script).await,
+            Case::ReturnWithoutDisk => return_without_disk(script, &mut disks).await,
         }
     };
     bed.in_time("the script", steps).await;
@@ -168,6 +171,26 @@ async fn return_with_other_index(script: &Script) {
     let has_former = chunks_on(bed, &machine, &[disk]).await.iter().any(|(id, _)| id.position() != 3);
     script.ensure("script", has_former, "the disk has no chunk of the former replica").await;
     bed.await_health().await;
+}
+
+async fn return_without_disk(script: &Script, disks: &mut DiskAdmin) {
+    let (bed, owner, replicas) = (&script.bed, script.owner(), script.replicas());
+    let (absent, stale, node) = (&replicas[0], &replicas[1], script.id_of(&replicas[0]));
+    stale.crash(Crash::Power);
+    script.host().await.work(40).await;
+    owner.crash(Crash::Power);
+    absent.crash(Crash::Power);
+    disks.lose_disk();
+    owner.start();
+    stale.start();
+    bed.wait_until(|| owner.state().is_some_and(|it| !it.groups_with_unchecked_cuts(node).is_empty())).await;
+    absent.start();
+    let has_advice =
+        |status: String| status.contains("takes no writes for group") && status.contains("--force");
+    while !bed.problem().await.is_some_and(has_advice) {
+        bed.sleep(Duration::from_millis(500)).await;
+    }
+    disks.replace_lost_devices().await;
 }
 
 async fn interrupt_creation(script: &Script) {
