@@ -21,7 +21,7 @@ use crate::rw_lock::{RwLock, SharedGuard};
 /// they reclaim none either.
 const STALLED_ROUNDS_MAX: u32 = 4;
 
-/// The same limit for a lane that can expect to gain space.
+/// The limit on GC rounds without progress for a lane that has a space reservation or many victims.
 const STALLED_ROUNDS_MAX_EXTENDED: u32 = 16;
 
 /// The factor by which the log may exceed its limit until the lane is loaded, and can write a checkpoint.
