@@ -239,18 +239,24 @@ fn dropping_futures_cancels_no_submitted_write_and_loses_no_waiter() {
 
 #[test]
 fn a_busy_polling_reactor_sleeps_while_kernel_workers_run() {
-    let dir = temp_dir();
-    let device = OpenDevice::create(&dir.path().join("disk"), MIB, OpenOptions::default()).unwrap();
+    let Some(fs) = ScratchFs::mount() else { return };
+    let device = OpenDevice::create(&fs.path().join("disk"), MIB, OpenOptions::default()).unwrap();
     let runtime = runtime::<()>(1, Spin::Always);
-    let parks = runtime.reactors()[0].call(|env, _| async move {
-        let disk = device.attach(&env).unwrap();
-        for _ in 0..20 {
-            disk.write(0, filled(&env, 4096, 1).freeze(), Durability::Fua).await.unwrap();
-        }
-        env.stats().parks.get()
+    let reactor = &runtime.reactors()[0];
+    // Otherwise the operation could complete before the reactor is idle.
+    fs.freeze();
+    let discarded = reactor.call(|env, _| async move {
+        device.attach(&env).unwrap().discard(ByteRange { start: 0, len: MIB }).await
     });
+    let until = Instant::now() + Duration::from_secs(30);
+    while reactor.stats().parks.get() == 0 && Instant::now() < until {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let parks = reactor.stats().parks.get();
+    fs.thaw();
+    discarded.wait().unwrap().unwrap();
     // Kernel workers may need its core, and the scheduler would preempt it only after milliseconds.
-    assert!(parks.wait().unwrap() > 0, "it never slept");
+    assert!(parks > 0, "it never slept");
 }
 
 #[test]
@@ -415,6 +421,42 @@ impl Loop {
 impl Drop for Loop {
     fn drop(&mut self) {
         let _ = Command::new("losetup").arg("--detach").arg(&self.path).status();
+    }
+}
+
+/// An ext4 file system on a loop device, mounted for as long as this value lives.
+struct ScratchFs {
+    dir: tempfile::TempDir,
+    _device: Loop,
+}
+
+impl ScratchFs {
+    fn mount() -> Option<Self> {
+        let (device, dir) = (Loop::new(16 * MIB)?, temp_dir());
+        assert!(Command::new("mkfs.ext4").arg("-q").arg(&device.path).status().unwrap().success());
+        assert!(Command::new("mount").arg(&device.path).arg(dir.path()).status().unwrap().success());
+        Some(Self { dir, _device: device })
+    }
+
+    fn path(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Blocks every change to the file system until [`Self::thaw`].
+    fn freeze(&self) {
+        assert!(Command::new("fsfreeze").arg("--freeze").arg(self.path()).status().unwrap().success());
+    }
+
+    fn thaw(&self) {
+        let _ = Command::new("fsfreeze").arg("--unfreeze").arg(self.path()).output();
+    }
+}
+
+impl Drop for ScratchFs {
+    fn drop(&mut self) {
+        self.thaw();
+        // The kernel releases a stopped reactor's files some time later.
+        let _ = Command::new("umount").arg("--lazy").arg(self.path()).status();
     }
 }
 
