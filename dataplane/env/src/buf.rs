@@ -593,6 +593,14 @@ impl Buf {
         if cached_key == key { cached } else { extend(seed, self) }
     }
 
+    /// Returns true if the address is a multiple of `align_bytes`, which is at most [`ALIGN_BYTES`]. Heap memory never
+    /// counts as aligned: that would be up to the allocator, and make a simulation depend on earlier ones.
+    #[inline]
+    #[must_use]
+    pub fn is_aligned(&self, align_bytes: usize) -> bool {
+        !matches!(self.inner, Inner::Heap(_)) && self.as_ptr().addr().is_multiple_of(align_bytes)
+    }
+
     /// Returns the index of the slab that contains the buffer, if any.
     #[must_use]
     pub fn slab(&self) -> Option<u16> {
@@ -675,6 +683,15 @@ mod tests {
         assert!(pool.try_alloc(MAX_BYTES + 1).is_none());
         drop(b);
         assert!(pool.try_alloc(4096).is_some());
+    }
+
+    #[test]
+    fn alignment_does_not_depend_on_the_allocator() {
+        let pooled = tiny().try_alloc(ALIGN_BYTES).unwrap().freeze();
+        assert!(pooled.is_aligned(ALIGN_BYTES) && Buf::zeroes(1).is_aligned(ALIGN_BYTES));
+        assert!(pooled.slice(512, 1).is_aligned(512) && !pooled.slice(512, 1).is_aligned(1024));
+        let heap = Buf::from_heap(vec![0; 512].into());
+        assert!((0..512).all(|start| !heap.slice(start, 1).is_aligned(512)));
     }
 
     #[test]

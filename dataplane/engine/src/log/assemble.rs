@@ -106,7 +106,7 @@ impl Assembler {
             let mut zero_copy_bytes = 0;
             if let Item::Op(op) = &queued.item {
                 if let Op::Data { payload, .. } = op {
-                    let aligned = at % self.align == 0 && payload.as_ptr().addr().is_multiple_of(self.align);
+                    let aligned = at % self.align == 0 && payload.is_aligned(self.align);
                     if aligned && payload.len() >= self.zero_copy_bytes_min.max(self.align) {
                         zero_copy_bytes = payload.len() - payload.len() % self.align;
                         self.runs.push(run);
