@@ -57,6 +57,13 @@ fn slot_headers_are_restored_by_a_scrub_and_before_lowering_the_count() {
 }
 
 #[test]
+fn shards_on_a_node_that_refuses_fences_are_read() {
+    crate::run_seeds(2, &["damage: Shard chunk rebuilt"], |seed| {
+        scripts::unfenced_intact_shard("shards_on_a_node", seed)
+    });
+}
+
+#[test]
 fn drain_rebuilds_unreadable_chunks() {
     crate::run_seeds(1, &["damage: BadSector read and repaired"], |seed| {
         scripts::unreadable_drain_source("drain_rebuilds_unreadable", seed)

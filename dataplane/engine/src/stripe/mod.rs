@@ -47,11 +47,21 @@ pub(crate) struct Shard<K> {
     pub is_beyond_repair: bool,
     /// True if the drain of its device cannot copy it.
     pub is_undrainable: bool,
+    /// False if a deposed owner may still be able to delete it. It is then read, but does not count as redundancy.
+    is_fenced: bool,
 }
 
 impl<K: Chunk> Shard<K> {
     fn new(chunk: K, store: usize, id: ChunkId) -> Self {
-        Self { chunk, store, id, is_corrupt: false, is_beyond_repair: false, is_undrainable: false }
+        Self {
+            chunk,
+            store,
+            id,
+            is_corrupt: false,
+            is_beyond_repair: false,
+            is_undrainable: false,
+            is_fenced: true,
+        }
     }
 
     /// Returns true if the shard is on a working device, and not known to be corrupt.
@@ -61,7 +71,7 @@ impl<K: Chunk> Shard<K> {
 
     /// Returns true if the shard counts as redundancy. Damage beyond repair costs only its blocks.
     pub fn is_usable(&self) -> bool {
-        (!self.is_corrupt || self.is_beyond_repair) && !self.chunk.is_failing()
+        self.is_fenced && (!self.is_corrupt || self.is_beyond_repair) && !self.chunk.is_failing()
     }
 
     fn is_same(&self, other: &Self) -> bool {
@@ -95,7 +105,7 @@ impl<K: Chunk> Stripe<K> {
         0..self.record.code.shards() as u8
     }
 
-    /// Returns shard `index`, unless no visible store has it.
+    /// Returns shard `index`, unless no listed store has it.
     pub fn shard(&self, index: u8) -> Option<Shard<K>> {
         self.shards.borrow()[usize::from(index)].clone()
     }
@@ -239,7 +249,8 @@ impl<C: Chunks> Stripes<C> {
     ) -> Result<bool, StoreError> {
         let (fenced, responded) = (RefCell::new(None), WaitList::default());
         let visible = || self.stores.iter().filter(|store| store.is_visible()).count();
-        let visible_before = visible();
+        let listed = || self.stores.iter().filter(|store| store.is_listed()).count();
+        let (visible_before, listed_before) = (visible(), listed());
         let refresh = async |store: &TrackedStore<C>| {
             if let Err(error @ StoreError::Fenced { .. }) = store.refresh(self.lane, epoch, first).await {
                 fenced.replace(Some(error));
@@ -256,7 +267,7 @@ impl<C: Chunks> Stripes<C> {
             return Ok(false);
         }
         let has_timed_out = with_deadline(expiry, join(stores.into_iter().map(refresh))).await.is_none();
-        if all || visible() > visible_before {
+        if all || visible() > visible_before || listed() > listed_before {
             self.locate_all().await;
             self.work.notify();
         }
@@ -414,7 +425,7 @@ impl<C: Chunks> Stripes<C> {
     pub fn locate(&self, stripe: &Stripe<C::Chunk>) {
         let StripeRecord { number, length, .. } = *stripe.record;
         for (index, current) in (0..).zip(stripe.shards.borrow_mut().iter_mut()) {
-            let stores = self.stores.iter().enumerate().filter(|(_, store)| store.may_have(index));
+            let stores = self.stores.iter().enumerate().filter(|(_, store)| store.may_serve(index));
             let names =
                 [false, true].map(|is_alternate| ChunkId::shard(self.lane, number, index, is_alternate));
             let found = stores.flat_map(|store| names.map(|id| (store, id))).filter_map(|((at, it), id)| {
@@ -424,6 +435,7 @@ impl<C: Chunks> Stripes<C> {
                 if let Some(same) = same {
                     shard = Shard { chunk: shard.chunk, ..*same };
                 }
+                shard.is_fenced = it.is_visible();
                 Some(((shard.is_usable(), it.is_home_of(index), same.is_some()), shard))
             });
             // The writer of a claimed shard decides which chunk is used.

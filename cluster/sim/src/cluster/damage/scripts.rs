@@ -9,11 +9,11 @@ use ashlar_engine::ids::{LaneKey, SegmentKind};
 use ashlar_env::disk::Durability;
 use ashlar_env::{Disk, Env};
 use ashlar_sim::{Crash, Damage, Failure, Report};
-use ashlar_state::Group;
+use ashlar_state::{ErasureCode, Group, State};
 use futures_lite::future::zip;
 
 use super::survey::{SECTOR_BYTES, Stored};
-use super::{Fault, SCRUB_INTERVAL, await_repair, inject, review};
+use super::{Fault, SCRUB_INTERVAL, await_repair, inject, repair_all, review};
 use crate::cluster::admin::set_replicas;
 use crate::cluster::directed::{Script, run_adjusted};
 use crate::cluster::healing::admin::remove;
@@ -253,6 +253,65 @@ pub fn unreadable_drain_source(test: &str, seed: u64) -> Result<Report, Failure>
         }
         filler.verify().await;
     })
+}
+
+/// Leaves one fenced shard of each 2+2 stripe intact: another has bit rot, and the node of the third is down. The fourth
+/// is on a node that refuses fences, because a missing device keeps it from comparing its replica with a cut. Reads and
+/// repairs must use that shard.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn unfenced_intact_shard(test: &str, seed: u64) -> Result<Report, Failure> {
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        group.erasure_code = Some(ErasureCode::parse("2+2").expect("a valid code"));
+        (group.lanes, group.is_thin) = (1, true);
+        for node in nodes {
+            (node.devices, node.lanes.checkpoint_bytes) = (1, 512 << 10);
+            (node.repair.grace, node.placement.rebalance) = (Duration::from_secs(600), false);
+        }
+    };
+    let measured = run_adjusted(test, seed, 4, Planted::default(), adjust, async move |script| {
+        let (owner, replicas) = (script.owner(), script.replicas());
+        let (held, stale, node) = (&replicas[0], &replicas[1], script.id_of(&replicas[0]));
+        let down = script.all_but(&[owner.clone(), held.clone(), stale.clone()]).remove(0);
+        let (mut disks, with_shards) = (script.take_disks(held), held.bays.disks());
+        let (bed, filler) = (&script.bed, script.filler(3 << 20).await);
+        bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
+        checks::await_repair(bed).await;
+        disks.add_device().await;
+        let added = held.bays.disks().into_iter().find(|it| !with_shards.contains(it)).expect("it was added");
+
+        script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
+        let disruption = bed.disrupt();
+        stale.crash(Crash::Power);
+        script.fill(&owner, 4).await;
+        owner.crash(Crash::Power);
+        held.crash(Crash::Power);
+        let path = held.bays.unplug(&bed.control, added);
+        owner.start();
+        stale.start();
+        let has_cut = |state: &State| !state.groups_with_unchecked_cuts(node).is_empty();
+        let is_held = || owner.state().is_some_and(|state| has_cut(&state));
+        bed.in_time("the recovery from one replica", bed.wait_until(is_held)).await;
+        held.start();
+        bed.in_time("writing without the held node", script.fill(&owner, 4)).await;
+
+        down.crash(Crash::Power);
+        let is_target = |_: &Group, it: &Stored| it.node == stale.name && it.id.kind == SegmentKind::Shard;
+        let count = std::iter::from_fn(|| inject(bed, Fault::BitRot, &is_target)).count();
+        script.ensure("script", count > 0, "there is no shard to damage").await;
+        filler.verify().await;
+        drop(bed.in_time("repairing the shards", repair_all(bed)).await);
+        script.ensure("script", is_held(), "the node was released before the repair").await;
+
+        down.start();
+        held.bays.plug(&path, added);
+        drop(disruption);
+        checks::await_repair(bed).await;
+        filler.verify().await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
 }
 
 /// Seals the open `chunk` of a node that is down, as if it had received one more sector.

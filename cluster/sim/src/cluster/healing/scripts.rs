@@ -56,7 +56,7 @@ impl Script {
         self.bed.in_time("writing the filler", write).await
     }
 
-    pub(super) fn id_of(&self, machine: &Machine) -> NodeId {
+    pub(in crate::cluster) fn id_of(&self, machine: &Machine) -> NodeId {
         self.bed.state().and_then(|state| id_in(&state, machine)).expect("the node is in the cluster")
     }
 
