@@ -9,7 +9,6 @@ use ashlar_state::{Action, NodeId, SecretHash};
 use futures_lite::future::or;
 
 use crate::cluster::directed::{Measured, Script, Victim, run, run_adjusted};
-use crate::cluster::healing::admin::id_in;
 use crate::cluster::healing::scripts::destroy;
 use crate::cluster::probe::connect;
 use crate::host::{Path, Tolerance};
@@ -20,13 +19,9 @@ use crate::nodes::plan::{GroupPlan, NodePlan};
 /// The pause between two commands of the operator.
 const COMMAND_INTERVAL: Duration = Duration::from_millis(100);
 
-fn id_of(script: &Script, machine: &Machine) -> NodeId {
-    script.bed.state().and_then(|state| id_in(&state, machine)).expect("the node is in the cluster")
-}
-
 fn incarnations(script: &Script, machines: &[Rc<Machine>]) -> Vec<Option<u64>> {
     let state = script.bed.state().expect("a node is up");
-    machines.iter().map(|machine| state.incarnation_of(id_of(script, machine))).collect()
+    machines.iter().map(|machine| state.incarnation_of(script.id_of(machine))).collect()
 }
 
 /// Commits commands through any node, each of which must succeed.
@@ -58,7 +53,7 @@ async fn accused(script: &Script, machine: &Machine, symptom: &str) -> Vec<NodeI
             .iter()
             .any(|warning| warning.contains(&format!("control state of node {} {symptom}", it.name)))
     };
-    script.bed.machines.iter().filter(is_accused).map(|it| id_of(script, it)).collect()
+    script.bed.machines.iter().filter(is_accused).map(|it| script.id_of(it)).collect()
 }
 
 /// Slows the state disks of all nodes, of a majority or of one, and then loses the leader, which owns the group.
@@ -85,7 +80,7 @@ pub fn slow_disks(test: &str, seed: u64) -> Measured {
             .ensure("liveness", bed.leader().await.is_some_and(|it| it.id == leader.id), "a new leader")
             .await;
         let named = accused(script, &others[0], "is slow").await;
-        let expected: Vec<_> = slow.iter().map(|machine| id_of(script, machine)).collect();
+        let expected: Vec<_> = slow.iter().map(|machine| script.id_of(machine)).collect();
         script.ensure("status", named == expected, format!("{named:?} are said to be slow")).await;
 
         // A gateway fails the commands that have waited for 10 s, and hosts repeat them.
@@ -120,14 +115,14 @@ pub fn hung_disk(test: &str, seed: u64) -> Measured {
         let gap = keep_serving(script, Duration::from_secs(7)).await;
         let named = accused(script, &other, "has not completed a write").await;
         script
-            .ensure("status", named == [id_of(script, &victim)], format!("{named:?} are said to hang"))
+            .ensure("status", named == [script.id_of(&victim)], format!("{named:?} are said to hang"))
             .await;
         victim.slow_control_store(None);
         // The quorum now depends on the recovered disk.
         other.hang_control_store();
         script.move_to(&script.replicas()[0]).await;
         let named = accused(script, &other, "has not completed a write").await;
-        script.ensure("status", !named.contains(&id_of(script, &victim)), "the warning remains").await;
+        script.ensure("status", !named.contains(&script.id_of(&victim)), "the warning remains").await;
         script.audit().await;
         gap
     })
@@ -144,7 +139,7 @@ pub fn slow_planner(test: &str, seed: u64) -> Measured {
     };
     run_adjusted(test, seed, 4, Planted::default(), adjust, async |script| {
         let (bed, victim) = (&script.bed, script.arrange(Victim::Replica).await);
-        let (others, lost) = (script.all_but(std::slice::from_ref(&victim)), id_of(script, &victim));
+        let (others, lost) = (script.all_but(std::slice::from_ref(&victim)), script.id_of(&victim));
         let passes = || others.iter().map(|it| it.slow_computations(Duration::from_secs(2))).sum::<u64>();
         let (before, first_pass) = (incarnations(script, &others), passes());
         let healing = async {
