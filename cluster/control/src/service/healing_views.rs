@@ -351,7 +351,7 @@ fn cause_text(cause: MoveCause) -> &'static str {
     match cause {
         MoveCause::Heal => "that node was lost",
         MoveCause::Return => "the former node has returned",
-        MoveCause::Drain => "that node is being drained",
+        MoveCause::Drain => "that node is being drained, or lacks the master key",
         MoveCause::Full => "that node is nearly full",
         MoveCause::Locality => "the group is wanted there",
         MoveCause::Balance => "this evens out the utilization",

@@ -84,7 +84,8 @@ pub(super) fn run(
     run_adjusted(test, seed, nodes, planted, |_, _| {}, script)
 }
 
-/// Runs `script` on `nodes` nodes, after `adjust` has changed the plans of the nodes and of the group.
+/// Runs `script` on `nodes` nodes, after `adjust` has changed the plans of the nodes and of the group. The group is
+/// encrypted if a node has a master key.
 pub(super) fn run_adjusted(
     test: &str,
     seed: u64,
@@ -104,13 +105,14 @@ pub(super) fn run_adjusted(
     let lanes = rng.between(1, reactors) as u8;
     let mut plan = group_plan(3, 2, lanes);
     adjust(&mut nodes, &mut plan);
+    let encrypts = nodes.iter().any(|node| node.master_key.is_some());
     let measured = Rc::new(Cell::new(Duration::ZERO));
     let result = Rc::clone(&measured);
     let report = simulate(test, seed, &Profile::fault_free(), nodes, planted, async move |bed| {
         let disks = bed.form().await;
         // A change of voters delays the end of a lease by up to one lease period.
         bed.sleep(Duration::from_millis(1_300)).await;
-        let mut tenant = bed.tenant("g", plan, Tolerance::default());
+        let mut tenant = bed.tenant("g", plan, Tolerance::default()).with_encryption(encrypts);
         let volume = bed.in_time("creating the group", tenant.set_up()).await;
         bed.await_health().await;
         result.set(script(&mut Script { bed, disks, tenant, volume }).await);

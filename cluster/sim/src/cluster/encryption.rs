@@ -15,6 +15,7 @@ use ashlar_state::NodeRole::{Gateway, Storage};
 use ashlar_state::{Compression, KeyId};
 use futures_lite::future::zip;
 
+use super::directed::{Measured, run_adjusted};
 use super::healing::admin::Event;
 use super::healing::plan::HealingPlan;
 use super::healing::simulate_plan;
@@ -26,6 +27,7 @@ use crate::agenda::row_of;
 use crate::nodes::Planted;
 use crate::nodes::keys::{KeyFault, master_key};
 use crate::nodes::machine::Machine;
+use crate::nodes::plan::{GroupPlan, NodePlan};
 
 /// Coverage marks of [`run`].
 pub const MARKS: &[&str] = &[
@@ -136,6 +138,41 @@ pub fn run_with_unencrypted_filler() -> Result<Report, Failure> {
     plan.cluster.encrypts = false;
     plan.filler.iter_mut().for_each(|(_, bytes)| *bytes = 64 << 10);
     simulate_plan("plaintext_is_found", 0, plan)
+}
+
+/// Restarts all 3 replica nodes of a group without the master key, out of 5. Another node must take the group over,
+/// with all its data, before any key source is repaired.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn replicas_without_key(test: &str, seed: u64) -> Measured {
+    let adjust = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        for node in nodes {
+            (node.master_key, node.placement.rebalance) = (Some(FIRST_KEY), false);
+        }
+    };
+    run_adjusted(test, seed, 5, Planted::default(), adjust, async |script| {
+        let bed = &script.bed;
+        script.fill(&script.owner(), 50).await;
+        let victims: Vec<_> = script.replicas().into_iter().chain([script.owner()]).collect();
+        for machine in &victims {
+            machine.keys.set_fault(Some(KeyFault::Missing));
+            machine.crash(Crash::Power);
+        }
+        bed.sleep_below(RETRY_INTERVAL).await;
+        victims.iter().for_each(|machine| machine.start());
+        let has_moved = || {
+            let owner = bed.owner_of(script.tenant.name());
+            owner.is_some_and(|owner| victims.iter().all(|victim| victim.id != owner.id))
+        };
+        bed.in_time("the move to a node with the key", bed.wait_until(has_moved)).await;
+        script.audit().await;
+        script.fill(&script.owner(), 10).await;
+        victims.iter().for_each(|machine| machine.keys.set_fault(None));
+        bed.await_health().await;
+        script.audit().await;
+        Duration::ZERO
+    })
 }
 
 /// Rotates the master key and injects key faults at the same time, if the plan has encrypted groups.

@@ -29,6 +29,13 @@ fn encrypted_mirror() {
     crate::run_seeds(1, &["keys: devices searched"], sites::run_encrypted);
 }
 
+#[test]
+fn a_node_with_the_key_takes_over_from_replicas_without_it() {
+    crate::run_seeds(2, &[], |seed| {
+        encryption::replicas_without_key("a_node_with_the_key", seed).map(|(report, _)| report)
+    });
+}
+
 /// The seed has clones and a dedup domain.
 #[test]
 fn encryption_is_deterministic() {

@@ -130,8 +130,9 @@ impl Placer<'_> {
         }
         self.master_keys.check_new_owner(self.membership, group, &after)?;
         let is_optional = matches!(cause, MoveCause::Balance | MoveCause::Full | MoveCause::Locality);
+        // A node with a key source may lack the key only until that is repaired.
         if is_optional
-            && self.master_keys.can_open(from, group)
+            && self.master_keys.keys_of(from).is_some()
             && !self.master_keys.can_open(to, group)
             && self.master_keys.needs_key_holder(group, from)
         {

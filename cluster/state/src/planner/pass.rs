@@ -217,7 +217,7 @@ impl<'a> Pass<'a> {
         self.update(to, |it| it.owned += 1);
     }
 
-    fn update(&mut self, node: NodeId, change: impl FnOnce(&mut NodeView)) {
+    pub fn update(&mut self, node: NodeId, change: impl FnOnce(&mut NodeView)) {
         let view = self.nodes.entry(node).or_default();
         self.by_level.remove(&(view.level(), view.stored, node));
         change(view);

@@ -191,13 +191,36 @@ impl<'a> Pass<'a> {
         let lacks_key = |node| used.iter().any(|key| !state.master_keys().has_key(node, Some(*key)));
         for node in self.nodes_where(|node, view| view.owned > 0 && lacks_key(node)) {
             for (name, group) in state.groups_of(node).filter(|(_, group)| !state.can_open(node, group)) {
-                if let Some(to) = state.placer().successor(group).filter(|to| state.can_open(*to, group))
-                    && self.node(node).intents < HANDOVERS_MAX
-                    && self.is_idle(name)
-                {
-                    let reason = format!("node {} lacks its master key", state.node_name(node));
-                    self.move_owner(name, to, MoveCause::Drain, reason);
+                if self.node(node).intents >= HANDOVERS_MAX || !self.is_idle(name) {
+                    continue;
                 }
+                let reason = format!("node {} lacks its master key", state.node_name(node));
+                match state.placer().successor(group).filter(|to| state.can_open(*to, group)) {
+                    Some(to) => self.move_owner(name, to, MoveCause::Drain, reason),
+                    None if self.settings.heal => self.move_replica_to_key(name, group, reason),
+                    None => {}
+                }
+            }
+        }
+    }
+
+    /// Moves a replica of `group` to a node with its master key, which can then own it. Any primary may give way,
+    /// because the failure domains can restrict that node to the place of one of them.
+    fn move_replica_to_key(&mut self, name: &'a Name, group: &'a Group, reason: String) {
+        // While nodes start or stop one after the other, the key may be about to return.
+        let down_ms = group.replica_nodes.iter().filter_map(|node| self.seen.down_ms.get(node));
+        if down_ms.chain(self.seen.up_ms.get(&group.owner)).any(|ms| *ms < self.settings.settle_ms) {
+            return;
+        }
+        let mut primaries = group.replica_nodes.clone();
+        primaries.sort_by_key(|node| (self.node(*node).is_working, *node != group.owner));
+        for from in primaries {
+            let cause = if self.node(from).is_working { MoveCause::Drain } else { MoveCause::Heal };
+            let request = self.request(group, from, cause, HEAL_PERCENT);
+            let request = Request { needs_key: true, may_wait: false, ..request };
+            if let Search::Found(to) = self.search(request, |_| true) {
+                self.update(group.owner, |it| it.intents += 1);
+                return self.replace(name, (from, to), cause, reason);
             }
         }
     }

@@ -248,6 +248,55 @@ fn encrypted_groups_are_owned_by_nodes_with_the_key() {
 }
 
 #[test]
+fn a_replica_moves_to_the_key_if_no_primary_has_it() {
+    let mut world = World::of(&[100; 6]);
+    protect(&mut world.state, &(1..=6).map(NodeId).collect::<Vec<_>>());
+    world.run(encrypted(volume_in_domain("db", "node")));
+    let primaries = world.group("db").replica_nodes.clone();
+    (1..=6).for_each(|node| report(&mut world.state, NodeId(node), &[9]));
+    world.settle();
+    assert_eq!(world.group("db").replica_nodes, primaries);
+
+    let outsider = (1..=6).map(NodeId).find(|node| !primaries.contains(node)).unwrap();
+    report(&mut world.state, outsider, &[1]);
+    world.settle();
+    assert_eq!(world.group("db").owner, outsider);
+}
+
+#[test]
+fn a_node_with_the_key_replaces_the_primary_that_is_down_first() {
+    let mut world = World::of(&[100; 4]);
+    protect(&mut world.state, &(1..=4).map(NodeId).collect::<Vec<_>>());
+    world.run(encrypted(volume_in_domain("db", "node")));
+    let primaries = world.group("db").replica_nodes.clone();
+    let (down, keyless) = primaries.split_last().unwrap();
+    keyless.iter().for_each(|node| report(&mut world.state, *node, &[9]));
+    world.stop(*down, 1_000);
+    world.settle();
+    assert_eq!(world.group("db").replica_nodes, primaries, "the node may be restarting");
+
+    world.stop(*down, 10_000);
+    world.settle();
+    let group = world.group("db");
+    assert!(world.state.can_open(group.owner, group) && !primaries.contains(&group.owner));
+    assert!(keyless.iter().all(|node| group.replica_nodes.contains(node)));
+}
+
+#[test]
+fn balancing_keeps_a_replica_on_a_node_whose_key_source_has_failed() {
+    let mut world = World::of(&[100; 6]);
+    let holders = [5, 6].map(NodeId);
+    protect(&mut world.state, &holders);
+    world.run(encrypted(volume_in_domain("db", "node")));
+    let group = world.group("db").clone();
+    let from = holders.into_iter().find(|node| *node != group.owner).unwrap();
+    let to = (1..=4).map(NodeId).find(|node| !group.replica_nodes.contains(node)).unwrap();
+    report(&mut world.state, from, &[9]);
+    let action = Action::ReplaceHolder { group: name("db"), from, to, cause: MoveCause::Balance };
+    assert_refused(&mut world.state, action, "master key");
+}
+
+#[test]
 fn ring_retains_a_key_in_use_that_its_source_has_lost() {
     let ring = ring(&[1, 2]);
     ring.set(parse_master_keys(b"0303"));
