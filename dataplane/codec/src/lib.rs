@@ -1,11 +1,41 @@
-//! Checksums. CRC32C (Castagnoli: RFC 3720, section 12.1) is the NVMe/TCP digest and the engine's block
-//! checksum.
+//! Checksums.
 //!
-//! The values are finalised CRCs: initial value all ones, reflected, final inversion.
+//! CRC32C (Castagnoli: RFC 3720, section 12.1) is the digest of NVMe/TCP and iSCSI, and protects the fixed structures
+//! of a device. Its values are finalised CRCs: initial value all ones, reflected, final inversion.
+//!
+//! [`data_checksum`] protects stored data.
 
+use std::hash::Hasher;
 use std::sync::OnceLock;
 
 use crc_fast::{CrcAlgorithm, Digest, checksum_combine, crc32_iscsi};
+use twox_hash::XxHash3_64;
+
+/// Returns the checksum of stored data: the low 32 bits of the 64-bit XXH3 hash, with the default secret and no seed.
+///
+/// A CRC would not do, because it is linear. All blocks that end in their own CRC32C, as the pages of some databases
+/// do, have the same CRC32C, so one such block could be returned in place of another.
+#[must_use]
+pub fn data_checksum(data: &[u8]) -> u32 {
+    XxHash3_64::oneshot(data) as u32
+}
+
+/// Computes the [`data_checksum`] of data that arrives in pieces.
+#[derive(Clone, Default)]
+pub struct DataChecksum(Box<XxHash3_64>);
+
+impl DataChecksum {
+    /// Adds the next piece. The result does not depend on where the data is split.
+    pub fn update(&mut self, piece: &[u8]) {
+        self.0.write(piece);
+    }
+
+    /// Returns the checksum of all pieces so far.
+    #[must_use]
+    pub fn value(&self) -> u32 {
+        self.0.finish() as u32
+    }
+}
 
 /// Block size, in bytes, of the implementation installed by [`use_for_blocks`].
 pub const CRC_BLOCK_BYTES: usize = 4096;
@@ -81,7 +111,33 @@ mod tests {
         assert_eq!(crc32c(b""), 0);
     }
 
+    #[test]
+    fn data_checksum_is_xxh3() {
+        // The reference implementation gives 2D06800538D394C2h for the empty input.
+        assert_eq!(data_checksum(b""), 0x38D3_94C2);
+    }
+
+    #[test]
+    fn data_checksum_tells_apart_blocks_that_end_in_their_own_crc() {
+        let [first, second] = [1, 2].map(|byte| {
+            let body = [byte; CRC_BLOCK_BYTES - 4];
+            [&body[..], &crc32c(&body).to_le_bytes()].concat()
+        });
+        assert_eq!(crc32c(&first), crc32c(&second));
+        assert_ne!(data_checksum(&first), data_checksum(&second));
+    }
+
     proptest! {
+        #[test]
+        fn data_checksum_does_not_depend_on_the_pieces(
+            data in proptest::collection::vec(any::<u8>(), 0..3000),
+            piece_bytes in 1_usize..1500,
+        ) {
+            let mut checksum = DataChecksum::default();
+            data.chunks(piece_bytes).for_each(|piece| checksum.update(piece));
+            prop_assert_eq!(checksum.value(), data_checksum(&data));
+        }
+
         #[test]
         fn all_functions_match_the_bitwise_reference(
             a in proptest::collection::vec(any::<u8>(), 0..600),
