@@ -16,7 +16,7 @@ use ashlar_engine::format::relocation_index;
 use ashlar_engine::format::store::{Content, HEADER_BYTES, Label, PAGE_BYTES, SlotHeader, Superblock};
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::{Run, Runs, Target, granules as granules_of};
-use ashlar_engine::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChunkId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChunkId, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::lane::LaneConfig;
 use ashlar_engine::stripe::Code;
 
@@ -26,7 +26,10 @@ const PAGE: usize = PAGE_BYTES as usize;
 const SEARCHED_SLOTS: u32 = 8192;
 
 /// The distance from the lane's next segment number to the ballast, which exceeds any reserved range.
-const NUMBER_GAP: u32 = 1 << 20;
+const NUMBER_GAP: u64 = 1 << 20;
+
+/// The secret of all added segments, to which no host ever writes.
+const SECRET: SegmentSecret = SegmentSecret([1; 16]);
 
 /// What to add, and where.
 #[derive(Debug, Clone, clap::Args)]
@@ -68,18 +71,18 @@ impl Device {
         self.chunks.iter().map(|(_, it)| *it).filter(|it| it.id.kind == kind).max_by_key(|it| it.id.segment)
     }
 
-    /// Returns the device's checkpoints other than parts, each with its offset on the device.
-    fn checkpoints(&self) -> Result<Vec<(u64, Checkpoint)>> {
+    /// Returns the device's checkpoints other than parts, each with its offset on the device and the secret of its
+    /// segment.
+    fn checkpoints(&self) -> Result<Vec<((u64, SegmentSecret), Checkpoint)>> {
         let (geometry, mut found) = (self.superblock.geometry, Vec::new());
         for (slot, label) in self.chunks.iter().filter(|(_, it)| it.id.kind == SegmentKind::Checkpoint) {
             let (mut bytes, mut at) = (vec![0; geometry.chunk_bytes() as usize], 0);
             self.file.read_exact_at(&mut bytes, geometry.data_start(*slot))?;
-            while let Some(record) =
-                Checkpoint::decode(&bytes[at..]).filter(|it| it.segment == label.id.segment)
-            {
+            while let Some(record) = Checkpoint::decode(&bytes[at..], label.secret.at(at as u32)) {
                 let start = geometry.data_start(*slot) + at as u64;
-                at += record.encode().len().next_multiple_of(PAGE) * (1 + usize::from(record.has_duplicate));
-                found.extend((!record.is_part).then_some((start, record)));
+                at += record.encode(label.secret).len().next_multiple_of(PAGE)
+                    * (1 + usize::from(record.has_duplicate));
+                found.extend((!record.is_part).then_some(((start, label.secret), record)));
             }
         }
         Ok(found)
@@ -100,9 +103,13 @@ impl Device {
 
     /// Adds a replica of `segment`, if the device has one of the lane's checkpoints.
     fn add_replica(&mut self, segment: SegmentId, kind: SegmentKind, length: u32, tail: &[u8]) -> Result<()> {
-        let Some(Label { id, epoch }) = self.newest(SegmentKind::Checkpoint) else { return Ok(()) };
+        let Some(Label { id, epoch, .. }) = self.newest(SegmentKind::Checkpoint) else { return Ok(()) };
         self.add(
-            Label { id: ChunkId { segment, kind, replica_index: id.position(), ..id }, epoch },
+            Label {
+                id: ChunkId { segment, kind, replica_index: id.position(), ..id },
+                epoch,
+                secret: SECRET,
+            },
             length,
             tail,
         )
@@ -161,9 +168,9 @@ pub fn add(plan: &Plan) -> Result<()> {
     let (table, end) = add_segments(&mut devices, &record, first, plan.gib, code)?;
     record.next_segment = end;
     add_parts(&mut devices, &mut record, &table)?;
-    let bytes = padded(record.encode()).repeat(1 + usize::from(record.has_duplicate));
     for (device, checkpoints) in devices.iter().zip(checkpoints) {
-        for (offset, _) in checkpoints.iter().filter(|(_, it)| it.sequence == record.sequence) {
+        for ((offset, secret), _) in checkpoints.iter().filter(|(_, it)| it.sequence == record.sequence) {
+            let bytes = padded(record.encode(*secret)).repeat(1 + usize::from(record.has_duplicate));
             device.file.write_all_at(&bytes, *offset)?;
         }
         device.file.sync_all()?;
@@ -175,16 +182,15 @@ pub fn add(plan: &Plan) -> Result<()> {
 fn add_segments(
     devices: &mut [Device],
     record: &Checkpoint,
-    first: u32,
+    first: u64,
     gib: u32,
     code: Option<Code>,
-) -> Result<(Vec<SegmentRecord>, u32)> {
+) -> Result<(Vec<SegmentRecord>, u64)> {
     let geometry = devices[0].superblock.geometry;
-    let (length, width) = (geometry.chunk_bytes(), code.map_or(1, Code::data) as u32);
+    let (length, width) = (geometry.chunk_bytes(), code.map_or(1, Code::data) as u64);
     // The batch descriptors take the rest.
     let blocks = length / (BLOCK_BYTES as u32 + 72) / 6 * 6;
-    let count =
-        (((u64::from(gib) << 30) / u64::from(geometry.slot_bytes)) as u32).next_multiple_of(2 * width);
+    let count = ((u64::from(gib) << 30) / u64::from(geometry.slot_bytes)).next_multiple_of(2 * width);
     let (first_target, first_stripe) = (first + count / 2 * 3, first + count / 2 * 5);
     let entry = |id, targets, stripe, live| SegmentRecord {
         id: SegmentId(id),
@@ -196,7 +202,7 @@ fn add_segments(
         live,
     };
     let live = blocks / 3 * 2 * u32::from(BLOCK_GRANULES);
-    let source = |nth: u32| {
+    let source = |nth: u64| {
         let target = |offset, granules| Target {
             segment: SegmentId(first_target + nth / 3 * 2 + offset),
             granules,
@@ -212,24 +218,29 @@ fn add_segments(
     for nth in 0..count {
         let (target, source) = (SegmentId(first_target + nth), first + nth / 2 * 3 + nth % 2);
         let sources: Vec<_> = (source..).map(SegmentId).zip(runs[nth as usize % 2].clone()).collect();
-        let index = relocation_index::encode(&sources, record.lane, target, length as usize, PAGE);
-        let index = index.expect("an index is smaller than its segment");
+        let index_at = |offset| {
+            let index = relocation_index::encode(&sources, SECRET.at(offset), length as usize, PAGE);
+            index.expect("an index is smaller than its segment")
+        };
+        // The index ends the segment, so its offset follows from its length.
+        let index = index_at(length - index_at(0).len() as u32);
         let stripe = code.map(|code| {
             let (number, checksums) = (SegmentId(first_stripe + nth / width), vec![0; code.shards()]);
             StripeSource {
                 stripe: Arc::new(StripeRecord { number, code, length, checksums }),
                 index: (nth % width) as u8,
+                secret: SECRET,
             }
         });
         for device in &mut *devices {
             match (&stripe, device.newest(SegmentKind::Shard)) {
                 (None, _) => device.add_replica(target, SegmentKind::Relocated, length, &index)?,
-                (Some(source), Some(Label { id, epoch })) => {
+                (Some(source), Some(Label { id, epoch, .. })) => {
                     let id = ChunkId::shard(id.lane, source.stripe.number, id.position(), false);
                     if id.position() == source.index {
-                        device.add(Label { id, epoch }, length, &index)?;
-                    } else if source.index == 0 && u32::from(id.position()) >= width {
-                        device.add(Label { id, epoch }, length, &[])?;
+                        device.add(Label { id, epoch, secret: SegmentSecret::NONE }, length, &index)?;
+                    } else if source.index == 0 && u64::from(id.position()) >= width {
+                        device.add(Label { id, epoch, secret: SegmentSecret::NONE }, length, &[])?;
                     }
                 }
                 (Some(_), None) => {}
@@ -258,7 +269,7 @@ fn add_parts(devices: &mut [Device], record: &mut Checkpoint, table: &[SegmentRe
                 has_duplicate: false,
                 ..record.part(entries.to_vec())
             };
-            bytes.append(&mut padded(part.encode()));
+            bytes.append(&mut padded(part.encode(SECRET)));
             record.table_parts.push(TablePart::of(&part));
         }
         // A recovery reads beyond the last record.

@@ -71,7 +71,7 @@ pub struct CorruptionView {
     /// The slot on that device.
     pub slot: Option<u32>,
     /// The segment.
-    pub segment: Option<u32>,
+    pub segment: Option<u64>,
     /// Offset in the segment, in bytes.
     pub offset_bytes: Option<u32>,
     /// Whether the data was repaired from another replica.

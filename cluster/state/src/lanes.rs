@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The segment numbers that a recovered cluster skips, because the lost part of the log may have reserved them.
-const REBUILD_SEGMENT_GAP: u32 = 1 << 24;
+const REBUILD_SEGMENT_GAP: u64 = 1 << 24;
 
 /// The epochs that a recovered cluster skips. The engine accepts only epochs below 2^31, because it uses them as
 /// the upper half of checkpoint numbers.

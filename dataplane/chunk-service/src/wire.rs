@@ -3,7 +3,9 @@
 //! Only chunk data and the entries of a listing are payload. Every value has exactly one encoding.
 
 use ashlar_engine::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind};
+use ashlar_engine::ids::{
+    ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret,
+};
 use ashlar_engine::protocol::{
     ChunkState, Detail, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus,
 };
@@ -14,7 +16,7 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 /// The maximum size of an encoded [`ChunkState`], in bytes.
-const STATE_BYTES_MAX: usize = 72;
+const STATE_BYTES_MAX: usize = 96;
 
 /// The offset in an append at which its omitted padding ends, in bytes: the end of a log record's header.
 pub(crate) const PADDING_END: usize = 4096;
@@ -141,10 +143,9 @@ integers!(u8 u16 u32 u64 u128);
 structs! {
     LaneKey { 0 }
     Epoch { 0 }
-    SegmentId { 0 }
     LaneId { key, index }
     Seal { length, next }
-    ChunkStat { id, epoch, sealed }
+    ChunkStat { id, epoch, secret, sealed }
     ReactorId { 0 }
     Place { device, driver, slot }
     ChunkState { stat, place, device_offset, is_failing, blocks_drain }
@@ -162,7 +163,7 @@ enums! {
     }
     PoolRequest {
         1 => Status {},
-        2 => Create { id, epoch, from_reserve, indexes },
+        2 => Create { id, epoch, secret, from_reserve, indexes },
         3 => Seal { id, epoch, seal },
         4 => Delete { id, epoch },
         5 => Locate { id },
@@ -234,6 +235,26 @@ impl Wire for Uuid {
 
     fn take(input: &mut &[u8]) -> Option<Self> {
         u128::take(input).map(Self::from_u128)
+    }
+}
+
+impl Wire for SegmentId {
+    fn put(&self, out: &mut Bytes) {
+        self.0.put(out);
+    }
+
+    fn take(input: &mut &[u8]) -> Option<Self> {
+        Self::checked(u64::take(input)?)
+    }
+}
+
+impl Wire for SegmentSecret {
+    fn put(&self, out: &mut Bytes) {
+        out.extend(self.0);
+    }
+
+    fn take(input: &mut &[u8]) -> Option<Self> {
+        u128::take(input).map(|number| Self(number.to_le_bytes()))
     }
 }
 
@@ -379,11 +400,11 @@ mod tests {
 
     const LANE: LaneId = LaneId { key: LaneKey(0x0807_0605_0403_0201), index: 0x0A09 };
 
-    fn state(segment: u32) -> ChunkState {
+    fn state(segment: u64) -> ChunkState {
         let id =
             ChunkId { lane: LANE, segment: SegmentId(segment), kind: SegmentKind::Map, replica_index: 5 };
         let sealed = Some(Seal { length: 4096, next: Some(SegmentId(9)) });
-        let stat = ChunkStat { id, epoch: Epoch(3), sealed };
+        let stat = ChunkStat { id, epoch: Epoch(3), secret: SegmentSecret([4; 16]), sealed };
         let place = Place { device: Uuid::max(), driver: ReactorId(6), slot: 7 };
         ChunkState { stat, place, device_offset: 8, is_failing: true, blocks_drain: false }
     }
@@ -392,7 +413,7 @@ mod tests {
     fn the_layout_of_an_append_is_stable() {
         let ChunkState { stat, place, .. } = state(11);
         let append = Header::Append { id: stat.id, place, offset: 8192, epoch: Epoch(3), padding_bytes: 64 };
-        let id = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 0, 0, 0, 2, 5];
+        let id = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 0, 0, 0, 0, 0, 0, 0, 2, 5];
         let place = [&[255; 16][..], &[6, 0], &[7, 0, 0, 0]].concat();
         let bytes = [&[1], &id[..], &place, &[0, 32, 0, 0], &[3, 0, 0, 0, 0, 0, 0, 0], &[64, 0]].concat();
         assert_eq!(append.encode()[..], bytes);
@@ -429,7 +450,7 @@ mod tests {
 
     #[test]
     fn a_page_must_ascend_within_its_range() {
-        let decode = |segments: &[u32], after: Option<u32>, last: Option<u32>| {
+        let decode = |segments: &[u64], after: Option<u64>, last: Option<u64>| {
             let payload: Vec<u8> = segments.iter().flat_map(|segment| state(*segment).encode()).collect();
             let id = |segment| state(segment).stat.id;
             decode_page(&payload, LANE, after.map(id), last.map(id)).map(|chunks| chunks.len())

@@ -13,14 +13,14 @@ use ashlar_env::buf::{Buf, BufMut, PoolPlan};
 use ashlar_env::disk::DiskError;
 use rustc_hash::FxHasher;
 
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentSecret};
 use crate::slices::walk;
 
 /// A range of segment or stripe numbers.
-pub type Numbers = RangeInclusive<u32>;
+pub type Numbers = RangeInclusive<u64>;
 
 /// Every segment and stripe number.
-pub const ALL_NUMBERS: Numbers = 0..=u32::MAX;
+pub const ALL_NUMBERS: Numbers = 0..=u64::MAX;
 
 /// An error from a chunk store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -194,6 +194,8 @@ pub struct ChunkStat {
     pub id: ChunkId,
     /// The epoch of the writer that created the chunk.
     pub epoch: Epoch,
+    /// The secret of the chunk's segment.
+    pub secret: SegmentSecret,
     /// The chunk's length and successor, once sealed. The length of an open chunk is not stored; recovery
     /// finds it by reading.
     pub sealed: Option<Seal>,
@@ -263,6 +265,9 @@ pub trait Chunk: Clone + 'static {
         true
     }
 
+    /// Returns the secret of the chunk's segment, which verifies the structures in the chunk.
+    fn secret(&self) -> SegmentSecret;
+
     /// Returns the chunk's last known device.
     fn device(&self) -> Option<uuid::Uuid>;
 
@@ -331,11 +336,13 @@ pub trait Chunks: Clone + 'static {
         }
     }
 
-    /// Durably creates a chunk in a free slot.
+    /// Durably creates a chunk in a free slot, which may still hold the bytes of any earlier chunk. All chunks of a
+    /// segment must get the same `secret`.
     fn create(
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static;
 
     /// Durably creates a chunk, using the store's reserve if necessary. Intended for operations that free
@@ -344,8 +351,9 @@ pub trait Chunks: Clone + 'static {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        self.create(id, epoch)
+        self.create(id, epoch, secret)
     }
 
     /// Creates a chunk like [`Self::create_reserved`], on the node that has chunk `old`. A later listing then
@@ -355,9 +363,10 @@ pub trait Chunks: Clone + 'static {
         id: ChunkId,
         old: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
         let _ = old;
-        self.create_reserved(id, epoch)
+        self.create_reserved(id, epoch, secret)
     }
 
     /// Returns a handle to the chunk, if it exists.
@@ -441,7 +450,7 @@ pub trait Chunks: Clone + 'static {
     fn list_draining(
         &self,
         key: LaneKey,
-        first: u32,
+        first: u64,
     ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         let _ = (key, first);
         ready(Ok(Inventory::Complete))
@@ -467,7 +476,7 @@ pub(crate) async fn select_chunks(
 pub(crate) async fn select_chunks_from(
     store: &impl Chunks,
     lane: LaneId,
-    first: u32,
+    first: u64,
     slice_items: usize,
     mut condition: impl FnMut(&ChunkStat) -> bool,
 ) -> Vec<ChunkStat> {

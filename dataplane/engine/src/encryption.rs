@@ -5,20 +5,16 @@
 //! directly applies the lane's [`LaneCipher`] itself.
 
 use std::cell::RefCell;
-use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_crypto::xts::{BLOCK_BYTES, Xts};
 use ashlar_env::Env;
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 
-use crate::format::checkpoint::Checkpoint;
-use crate::ids::{LaneId, SegmentId};
+use crate::format::checkpoint::{Checkpoint, LABEL};
+use crate::ids::{LaneId, SegmentId, SegmentSecret};
 
 pub use ashlar_crypto::xts::XtsKey;
-
-/// The bytes in which the first checkpoint of a segment names its lane and its segment. They stay in the clear.
-const LABEL: Range<usize> = 32..48;
 
 /// The buffers for encrypted copies. Memory is allocated on demand.
 const PLAN: PoolPlan = PoolPlan { limits: [64, 256, 128, 64, 32] };
@@ -113,17 +109,18 @@ impl LaneCipher {
 }
 
 impl Keyed {
-    /// Returns the tweak of the segment's first unit. A segment has at most 4096 units.
+    /// Returns the tweak of the segment's first unit. A segment has at most 4096 units, and its number at most 40
+    /// bits. A node's lanes all have the index 0.
     fn region(&self, segment: SegmentId) -> u128 {
         (u128::from(self.lane.key.0) << 64)
-            | (u128::from(segment.0) << 32)
-            | (u128::from(self.lane.index) << 16)
+            | (u128::from(segment.0) << 24)
+            | (u128::from(self.lane.index as u8) << 16)
     }
 
     /// Returns the label in `data`, if it is the start of a segment of checkpoints.
-    fn label(&self, segment: SegmentId, offset: u32, data: &[u8]) -> Option<[u8; BLOCK_BYTES]> {
+    fn label(&self, segment: SegmentId, offset: u32, data: &[u8]) -> Option<[u8; LABEL.end - LABEL.start]> {
         let is_labeled = offset == 0 && Checkpoint::location(data) == Some((self.lane, segment));
-        is_labeled.then(|| data[LABEL].try_into().expect("the label is one block"))
+        is_labeled.then(|| data[LABEL].try_into().expect("the range has that length"))
     }
 
     fn in_place(
@@ -158,8 +155,9 @@ impl Keyed {
 /// Returns true if `start`, the decrypted first sector of a segment of checkpoints, was written with another key than
 /// the reader's. Either of the two may have had no key.
 ///
-/// The label proves that the sector was written for this segment, so it is neither blank nor stale. Both the magic
+/// The mark in the label proves that the sector was written for the segment with `secret`,
+/// so it is neither blank nor stale. Both the magic
 /// number and the version must be garbled, so that a flipped bit in an unencrypted lane still counts as corruption.
-pub(crate) fn has_other_key(lane: LaneId, segment: SegmentId, start: &[u8]) -> bool {
-    Checkpoint::location(start) == Some((lane, segment)) && Checkpoint::is_garbled(start)
+pub(crate) fn has_other_key(secret: SegmentSecret, start: &[u8]) -> bool {
+    Checkpoint::is_marked(start, secret) && Checkpoint::is_garbled(start)
 }

@@ -29,5 +29,7 @@ ashlar_env::planted_bugs! {
         repair_from_corrupt,
         /// Derives the log of a recovered lane from whichever replicas respond.
         open_stale_replica,
+        /// Derives the secrets of segments from the lane's key, which follows from the UUID of a volume.
+        predictable_secrets,
     }
 }

@@ -16,7 +16,7 @@ use crate::ids::SegmentId;
 pub(crate) const SLICE_ITEMS: usize = 512;
 
 /// The number of segment numbers in a [`SegmentRange`].
-const RANGE_SEGMENTS: u32 = 256;
+const RANGE_SEGMENTS: u64 = 256;
 
 /// Returns what `select` makes of the items of a collection. `following` returns as many items as it is asked for
 /// after the given one, or fewer at the end. A collection of less than one slice is visited in one step.
@@ -83,7 +83,7 @@ pub(crate) fn dispose_large(
 
 /// Consecutive segment numbers, which are summarized together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SegmentRange(u32);
+pub(crate) struct SegmentRange(u64);
 
 impl SegmentRange {
     pub(crate) const fn ids(self) -> RangeInclusive<SegmentId> {

@@ -23,7 +23,7 @@ use crate::chunks::revision_of;
 use crate::chunks::{
     ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Reservation, StoreError, StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentSecret};
 use crate::segment::probe;
 
 /// The time for which a deletion waits for a draining holder. Half of the lag timeout of a lane, so
@@ -161,7 +161,13 @@ impl<C: Chunks> SpanStore<C> {
 
     /// Creates a chunk on the primary, or on the holder with the most free slots if the primary is short of
     /// space. Tries the others if that one is full: a space reservation may be on any of them.
-    fn place(&self, id: ChunkId, epoch: Epoch, reserved: bool) -> Boxed<Result<C::Chunk, StoreError>> {
+    fn place(
+        &self,
+        id: ChunkId,
+        epoch: Epoch,
+        secret: SegmentSecret,
+        reserved: bool,
+    ) -> Boxed<Result<C::Chunk, StoreError>> {
         let mut order: Vec<C> = self.active().cloned().collect();
         let primary = self.primary().info();
         let first_sorted = usize::from(primary.free > primary.slots / SHORT_DIVISOR);
@@ -169,9 +175,9 @@ impl<C: Chunks> SpanStore<C> {
         boxed(async move {
             for store in order {
                 let created = if reserved {
-                    store.create_reserved(id, epoch).await
+                    store.create_reserved(id, epoch, secret).await
                 } else {
-                    store.create(id, epoch).await
+                    store.create(id, epoch, secret).await
                 };
                 if !matches!(created, Err(StoreError::Full)) {
                     return created;
@@ -186,14 +192,14 @@ impl<C: Chunks> SpanStore<C> {
         &self,
         holder: &Holder<C>,
         key: LaneKey,
-        first: u32,
+        first: u64,
     ) -> Result<Inventory, StoreError> {
         let epoch = self.0.epoch.get();
         if self.is_visible(holder) {
-            return holder.refresh(key, first..=u32::MAX).await;
+            return holder.refresh(key, first..=u64::MAX).await;
         }
         holder.store.fence(key, epoch).await?;
-        let inventory = holder.store.refresh_range(key, first..=u32::MAX).await?;
+        let inventory = holder.store.refresh_range(key, first..=u64::MAX).await?;
         // Recovery would wait for a hung device.
         probe(&holder.store, LaneId { key, index: 0 }, first).await?;
         holder.is_partly_listed.set(first > 0);
@@ -284,16 +290,18 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
-        self.place(id, epoch, false)
+        self.place(id, epoch, secret, false)
     }
 
     fn create_reserved(
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
-        self.place(id, epoch, true)
+        self.place(id, epoch, secret, true)
     }
 
     fn create_colocated(
@@ -301,10 +309,11 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         id: ChunkId,
         old: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
         match self.holder_of(old) {
-            Some((holder, _)) => boxed(holder.store.create_reserved(id, epoch)),
-            None => self.place(id, epoch, true),
+            Some((holder, _)) => boxed(holder.store.create_reserved(id, epoch, secret)),
+            None => self.place(id, epoch, secret, true),
         }
     }
 
@@ -398,7 +407,7 @@ impl<C: Chunks> Chunks for SpanStore<C> {
     fn list_draining(
         &self,
         key: LaneKey,
-        first: u32,
+        first: u64,
     ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         let span = self.clone();
         boxed(async move {

@@ -15,7 +15,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::{Buf, BufMut, Env};
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, LaneKey};
+use crate::ids::{ChunkId, Epoch, LaneKey, SegmentSecret};
 use crate::stripe::Code;
 
 /// Returns true if `shards` are all shards of a stripe with `code`. Recomputes the parity from the formula in
@@ -88,6 +88,7 @@ struct State {
 
 struct Stored {
     epoch: Epoch,
+    secret: SegmentSecret,
     bytes: Vec<u8>,
     /// Offset of the next append; `None` after a restart, when the chunk accepts no appends.
     end: Option<u32>,
@@ -194,8 +195,12 @@ impl Medium {
     #[must_use]
     pub fn list(&self) -> Vec<ChunkStat> {
         let state = self.inner.state.borrow();
-        let stat =
-            |(&id, stored): (&ChunkId, &Stored)| ChunkStat { id, epoch: stored.epoch, sealed: stored.sealed };
+        let stat = |(&id, stored): (&ChunkId, &Stored)| ChunkStat {
+            id,
+            epoch: stored.epoch,
+            secret: stored.secret,
+            sealed: stored.sealed,
+        };
         state.chunks.iter().map(stat).collect()
     }
 }
@@ -212,6 +217,7 @@ pub struct MemoryStore<E> {
 pub struct MemoryChunk<E> {
     store: MemoryStore<E>,
     id: ChunkId,
+    secret: SegmentSecret,
 }
 
 /// The result slot of an operation that runs in its own task, whether or not the caller waits.
@@ -309,6 +315,7 @@ impl<E: Env> Chunks for MemoryStore<E> {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
         let store = self.clone();
         async move {
@@ -321,23 +328,28 @@ impl<E: Env> Chunks for MemoryStore<E> {
                     return Err(StoreError::Full);
                 }
                 let bytes = state.leftovers.pop().unwrap_or_else(|| vec![0; inner.chunk_bytes as usize]);
-                let stored = Stored { epoch, bytes, end: Some(0), pending: BTreeMap::new(), sealed: None };
+                let stored =
+                    Stored { epoch, secret, bytes, end: Some(0), pending: BTreeMap::new(), sealed: None };
                 state.chunks.insert(id, stored);
                 Ok(())
             });
             created.await?;
-            Ok(MemoryChunk { store: store.clone(), id })
+            Ok(MemoryChunk { store: store.clone(), id, secret })
         }
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
-        let exists = self.medium.inner.state.borrow().chunks.contains_key(&id);
-        exists.then(|| MemoryChunk { store: self.clone(), id })
+        self.stat(id).map(|stat| MemoryChunk { store: self.clone(), id, secret: stat.secret })
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
         let state = self.medium.inner.state.borrow();
-        state.chunks.get(&id).map(|stored| ChunkStat { id, epoch: stored.epoch, sealed: stored.sealed })
+        state.chunks.get(&id).map(|stored| ChunkStat {
+            id,
+            epoch: stored.epoch,
+            secret: stored.secret,
+            sealed: stored.sealed,
+        })
     }
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
@@ -415,6 +427,10 @@ impl<E: Env> MemoryChunk<E> {
 }
 
 impl<E: Env> Chunk for MemoryChunk<E> {
+    fn secret(&self) -> SegmentSecret {
+        self.secret
+    }
+
     fn device(&self) -> Option<uuid::Uuid> {
         Some(uuid::Uuid::from_u128(self.store.medium.inner.number))
     }

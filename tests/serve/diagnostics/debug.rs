@@ -11,6 +11,7 @@ use ashlar_state::Backing;
 use uuid::Uuid;
 
 use crate::harness::node::{NodeDir, TIMEOUT, cli_ok, volume};
+use crate::harness::slots::chunks_on;
 
 /// Runs `ashlar debug` with `arguments`. Returns the exit code and the output.
 fn debug(arguments: &[&str], device: &Path) -> (i32, String) {
@@ -84,20 +85,23 @@ fn offline_check_and_dump_do_not_modify_the_store() {
 /// segments that hold the volume's data.
 fn erase_segments(device: &Path, id: Uuid) {
     let file = std::fs::OpenOptions::new().read(true).write(true).open(device).unwrap();
-    let (mut found, mut bytes) = (Vec::new(), vec![0; 16 << 20]);
-    for start in (0..file.metadata().unwrap().len()).step_by(bytes.len()) {
-        let len = file.read_at(&mut bytes, start).unwrap();
-        for at in (0..len).step_by(512).filter(|at| bytes[*at..].starts_with(b"ASHLchk")) {
-            let state = Checkpoint::decode(&bytes[at..len]);
+    let mut found = Vec::new();
+    for (start, label) in
+        chunks_on(device).into_iter().filter(|(_, it)| it.id.kind == SegmentKind::Checkpoint)
+    {
+        let mut bytes = vec![0; 4 << 20];
+        file.read_exact_at(&mut bytes, start).unwrap();
+        for at in (0..bytes.len()).step_by(512) {
+            let state = Checkpoint::decode(&bytes[at..], label.secret.at(at as u32));
             let is_its = |state: &Checkpoint| state.volumes.iter().any(|volume| volume.id.0 == id);
-            found.extend(state.filter(is_its).map(|state| (start + at as u64, state)));
+            found.extend(state.filter(is_its).map(|state| ((start + at as u64, label.secret), state)));
         }
     }
     let newest = found.iter().map(|(_, state)| state.sequence).max().unwrap();
-    for (at, mut state) in found.into_iter().filter(|(_, state)| state.sequence == newest) {
+    for ((at, secret), mut state) in found.into_iter().filter(|(_, state)| state.sequence == newest) {
         let has_data = |segment: &&mut SegmentRecord| segment.kind == SegmentKind::Log && segment.live > 0;
         state.segments.iter_mut().filter(has_data).for_each(|segment| segment.id.0 += 1000);
-        file.write_all_at(&state.encode(), at).unwrap();
+        file.write_all_at(&state.encode(secret), at).unwrap();
     }
 }
 

@@ -11,3 +11,4 @@ pub mod random;
 #[path = "../../../target-iscsi/tests/common/requests.rs"]
 mod requests;
 pub mod scratch_fs;
+pub mod slots;

@@ -39,7 +39,7 @@ pub struct Corruption {
     /// The device and its slot.
     pub slot: Option<(Uuid, u32)>,
     /// The segment, and the offset in it in bytes.
-    pub segment_offset: Option<(u32, u32)>,
+    pub segment_offset: Option<(u64, u32)>,
     /// Whether it was repaired from another replica.
     pub repaired: bool,
     /// The defect, without its location.

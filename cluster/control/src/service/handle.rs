@@ -286,9 +286,9 @@ impl ControlHandle {
         lane: GroupId,
         index: u16,
         lane_epoch: u64,
-        first: u32,
+        first: u64,
         epoch: u64,
-    ) -> Result<Range<u32>, ApiError> {
+    ) -> Result<Range<u64>, ApiError> {
         let update = LaneUpdate::ReserveSegments { epoch: lane_epoch, first };
         let applied =
             self.submit_in_epoch(Action::UpdateLane { group: lane, lane: index, update }, epoch).await?;

@@ -106,9 +106,9 @@ fn new_devices() -> impl Strategy<Value = Action> {
 fn lane_notes() -> impl Strategy<Value = LaneUpdate> {
     let seal = |epoch| LaneSeal { epoch, length: 4096, stale_replicas: 1, next: 9, next_replicas: 2 };
     prop_oneof![
-        3 => (1u64..5, 1u32..9)
+        3 => (1u64..5, 1u64..9)
             .prop_map(move |(epoch, segment)| LaneUpdate::Seal { segment, seal: seal(epoch) }),
-        2 => (1u64..5, 1u64..9, 1u32..9)
+        2 => (1u64..5, 1u64..9, 1u64..9)
             .prop_map(|(epoch, checkpoint, start_segment)| LaneUpdate::Checkpoint { epoch, checkpoint, start_segment }),
     ]
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_chunk_service::{Clients, Cluster as _, service};
 use ashlar_engine::chunks::{Chunk, Chunks, Indexes, Inventory, Reservation, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::remote::{PeerPools, RemoteChunk, RemoteStore};
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::DiskError;
@@ -26,7 +26,7 @@ const INTAKE: u16 = 3;
 const FIRST: Epoch = Epoch(1);
 const INDEXES: Indexes = Indexes { active: 1 << 1, draining: 0 };
 
-fn id(segment: u32) -> ChunkId {
+fn id(segment: u64) -> ChunkId {
     ChunkId { lane: LANE, segment: SegmentId(segment), kind: SegmentKind::Log, replica_index: 1 }
 }
 
@@ -63,7 +63,7 @@ impl Cluster {
     /// Returns node 0's store, and a chunk on it with one page of ones.
     async fn written(&self) -> (RemoteStore, RemoteChunk) {
         let store = self.take_over(0, FIRST).await;
-        let chunk = store.create(id(1), FIRST).await.unwrap();
+        let chunk = store.create(id(1), FIRST, SegmentSecret::NONE).await.unwrap();
         chunk.append(FIRST, 0, &[page(1)]).await.unwrap();
         (store, chunk)
     }
@@ -78,7 +78,7 @@ fn device_of(chunk: &RemoteChunk) -> usize {
 fn data_survives_any_buffer_boundaries_and_padding() {
     run(1, async |cluster| {
         let store = cluster.take_over(0, FIRST).await;
-        let chunk = store.create(id(1), FIRST).await.unwrap();
+        let chunk = store.create(id(1), FIRST, SegmentSecret::NONE).await.unwrap();
         let header = |used: usize, len: usize| {
             Buf::from_heap(
                 (0..len).map(|at| if (used..4096).contains(&at) { 0 } else { at as u8 | 1 }).collect(),
@@ -127,7 +127,7 @@ fn a_listing_spans_pages_and_shows_only_its_replica_index() {
         let ids = (1..=1100)
             .map(|segment| ChunkId { replica_index: [0, 1, 5][segment as usize % 3], ..id(segment) });
         for id in ids.chain([ChunkId { lane: LaneId { key: LaneKey(8), index: 0 }, ..id(1) }]) {
-            server.pool().create(id, FIRST).await.unwrap();
+            server.pool().create(id, FIRST, SegmentSecret::NONE).await.unwrap();
         }
         let mut expected = server.pool().list(Some(LANE.key));
         expected.retain(|stat| stat.id.replica_index != 0);
@@ -140,10 +140,10 @@ fn a_range_and_a_repeated_listing_read_only_some_pages() {
     run_with_slots(1, 1800, async |cluster| {
         let (server, store) = (cluster.node(1), cluster.store(0));
         for segment in 1..=3300 {
-            server.pool().create(id(segment), FIRST).await.unwrap();
+            server.pool().create(id(segment), FIRST, SegmentSecret::NONE).await.unwrap();
         }
         store.fence(LANE.key, FIRST).await.unwrap();
-        store.refresh_range(LANE.key, 3201..=u32::MAX).await.unwrap();
+        store.refresh_range(LANE.key, 3201..=u64::MAX).await.unwrap();
         assert_eq!(store.chunk_count(LANE), 100);
         store.refresh_range(LANE.key, 500..=1600).await.unwrap();
         assert_eq!(store.chunk_count(LANE), 100 + 2 * 1024);
@@ -153,7 +153,7 @@ fn a_range_and_a_repeated_listing_read_only_some_pages() {
 
         // Only another writer could have deleted a chunk, and it would have raised the fence.
         server.pool().delete(id(1500), FIRST).await.unwrap();
-        server.pool().create(id(3301), FIRST).await.unwrap();
+        server.pool().create(id(3301), FIRST, SegmentSecret::NONE).await.unwrap();
         store.refresh_listing(LANE.key).await.unwrap();
         assert_eq!(store.chunk_count(LANE), 3301);
         store.fence(LANE.key, Epoch(2)).await.unwrap();
@@ -166,7 +166,7 @@ fn a_range_and_a_repeated_listing_read_only_some_pages() {
 fn replies_update_the_listing_after_their_futures_were_dropped() {
     run(1, async |cluster| {
         let store = cluster.take_over(0, FIRST).await;
-        drop(store.create(id(1), FIRST));
+        drop(store.create(id(1), FIRST, SegmentSecret::NONE));
         cluster.until("the chunk is listed", || store.stat(id(1)).is_some()).await;
     });
 }
@@ -191,7 +191,7 @@ fn a_fence_waits_for_an_older_append_on_a_slow_device() {
         drop(appends);
         let fenced = Err(StoreError::Fenced { fence: 2 });
         assert_eq!(chunk.seal(FIRST, seal_at(4096)).await, fenced);
-        assert_eq!(old.create(id(2), FIRST).await.map(drop), fenced);
+        assert_eq!(old.create(id(2), FIRST, SegmentSecret::NONE).await.map(drop), fenced);
         assert_eq!(old.delete(id(1), FIRST).await, fenced);
         assert_eq!(old.fence(LANE.key, FIRST).await, fenced);
     });
@@ -248,7 +248,8 @@ fn a_change_with_an_unknown_outcome_reloads_the_listing() {
     run(1, async |cluster| {
         let (store, _) = cluster.written().await;
         cluster.control.set_path_down(cluster.machines[1], cluster.machines[0], None, true);
-        let (created, deleted) = (store.create(id(2), FIRST), store.delete(id(1), FIRST));
+        let (created, deleted) =
+            (store.create(id(2), FIRST, SegmentSecret::NONE), store.delete(id(1), FIRST));
         assert_eq!((created.await.map(drop), deleted.await), (Err(GONE), Err(GONE)));
         assert!(store.stat(id(1)).is_some(), "unreachable is not deleted");
         cluster.control.set_path_down(cluster.machines[1], cluster.machines[0], None, false);
@@ -428,7 +429,7 @@ fn a_removed_device_with_a_hung_driver_delays_no_fence_of_another_lane() {
 fn a_listing_after_a_fence_shows_the_changes_that_were_in_flight() {
     with_three_reactors(async |cluster, old, chunk, _| {
         cluster.hold((0..2).map(|at| (driver_of(1, at), 0)));
-        drop((chunk.seal(FIRST, seal_at(4096)), old.create(id(2), FIRST)));
+        drop((chunk.seal(FIRST, seal_at(4096)), old.create(id(2), FIRST, SegmentSecret::NONE)));
         sleep(&cluster.env, ms(100)).await;
         let listed = cluster.blocked(cluster.take_over(2, Epoch(2))).await.list(None);
         assert_eq!(listed.iter().map(|stat| stat.sealed).collect::<Vec<_>>(), [Some(seal_at(4096)), None]);
@@ -453,7 +454,7 @@ fn a_read_finds_a_chunk_that_a_drain_has_moved_and_the_next_one_goes_there() {
         chunk.seal(FIRST, seal_at(4096)).await.unwrap();
         // A second chunk keeps the drain, and with it the pool's generation, from advancing.
         server.pool().close(device(1, 1 - device_of(&chunk))).unwrap();
-        store.create(id(2), FIRST).await.unwrap().seal(FIRST, seal_at(0)).await.unwrap();
+        store.create(id(2), FIRST, SegmentSecret::NONE).await.unwrap().seal(FIRST, seal_at(0)).await.unwrap();
         server.pool().reopen(device(1, 1 - device_of(&chunk))).unwrap();
         let (generation, has_moved) = (server.pool().generation(), std::cell::Cell::new(false));
         let first_moved =
@@ -530,7 +531,9 @@ fn chunks_of_an_abandoned_device_leave_the_listing() {
         cluster.node(1).inventory.set(Some(Inventory::Complete));
         cluster.until("the chunk is lost", || store.list(None).is_empty()).await;
         cluster.lose_device(1, 1 - device_of(&chunk));
-        assert!(store.create(id(2), FIRST).await.is_err_and(|error| error.is_device_error()));
+        assert!(
+            store.create(id(2), FIRST, SegmentSecret::NONE).await.is_err_and(|error| error.is_device_error())
+        );
     });
 }
 
@@ -539,7 +542,7 @@ fn a_handle_does_not_pass_an_incomplete_duplicate_for_its_chunk() {
     run(1, async |cluster| {
         let (store, incomplete) = cluster.written().await;
         cluster.lose_device(1, device_of(&incomplete));
-        let rebuilt = store.create(id(1), FIRST).await.unwrap();
+        let rebuilt = store.create(id(1), FIRST, SegmentSecret::NONE).await.unwrap();
         rebuilt.append(FIRST, 0, &[page(1), page(2)]).await.unwrap();
         rebuilt.seal(FIRST, seal_at(8192)).await.unwrap();
         cluster.lose_device(1, device_of(&rebuilt));
@@ -567,7 +570,7 @@ fn a_discard_spares_a_later_owner_and_is_final() {
         assert_eq!(server.pool().list(None).len(), 1);
         store.reserve_space(LANE, segments(10), false).await.unwrap();
         server.pool().discard(LANE.key, FIRST).await.unwrap();
-        assert_eq!(store.create(id(2), FIRST).await.map(drop), Err(GONE));
+        assert_eq!(store.create(id(2), FIRST, SegmentSecret::NONE).await.map(drop), Err(GONE));
         let pool = server.pool();
         assert_eq!((pool.list(None), pool.fence_of(LANE.key), pool.reserved_chunks()), (vec![], Epoch(0), 0));
     });
@@ -579,14 +582,14 @@ fn arbitrary_requests_are_answered_and_leave_other_lanes_intact() {
         let ((_, chunk), env) = (cluster.written().await, &cluster.env);
         let client = cluster.node(2).view.connect(1).unwrap();
         // The tags and lengths of the requests. Small values make most fields valid.
-        let io = [([1, 0], 53), ([2, 0], 43), ([0, 0], 2), ([4, 0], 2)];
-        let pool = (1..).zip([2, 35, 31, 26, 18, 26, 13, 33, 12, 13, 3]).map(|(tag, len)| ([3, tag], len));
+        let io = [([1, 0], 57), ([2, 0], 47), ([0, 0], 2), ([4, 0], 2)];
+        let pool = (1..).zip([2, 55, 35, 30, 22, 26, 13, 33, 12, 13, 3]).map(|(tag, len)| ([3, tag], len));
         let kinds: Vec<([u8; 2], usize)> = io.into_iter().chain(pool).collect();
         for _ in 0..3000 {
             let (tags, len) = kinds[env.random_below(kinds.len() as u64) as usize];
             let (mut args, start) = (vec![0; len], if tags[0] == 3 { 2 } else { 1 });
             args[..2].copy_from_slice(&tags);
-            for at in [0, 10, 14, 16].map(|at| start + at).into_iter().filter(|at| *at < len) {
+            for at in [0, 10, 18, 20].map(|at| start + at).into_iter().filter(|at| *at < len) {
                 args[at] = 1;
             }
             for _ in 0..env.random_below(3).min((len - start) as u64) {

@@ -7,7 +7,7 @@ use ashlar_engine::chunks::Seal;
 use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, PAGE_BYTES, SlotHeader, Superblock,
 };
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine_fuzz::{Patch, segment_format, store_format, store_open};
 use uuid::Uuid;
 
@@ -44,7 +44,7 @@ fn formats() {
     }
     let lane = LaneId { key: LaneKey(0x1234), index: 5 };
     let id = ChunkId { lane, segment: SegmentId(6), kind: SegmentKind::Relocated, replica_index: 2 };
-    let label = Label { id, epoch: Epoch(9) };
+    let label = Label { id, epoch: Epoch(9), secret: SegmentSecret([10; 16]) };
     let seal = Seal { length: 12345, next: Some(SegmentId(7)) };
     let contents = [
         ("free", Content::Free),

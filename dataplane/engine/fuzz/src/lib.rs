@@ -8,7 +8,7 @@ mod segment;
 
 pub use format::store_format;
 pub use open::{Patch, store_open};
-pub use segment::{ALIGN, LANE, SEGMENT, segment_format};
+pub use segment::{ALIGN, KEY, LANE, SECRET, SEGMENT, segment_format};
 
 /// The byte range of the checksum in every store structure.
 const CRC_AT: std::ops::Range<usize> = 8..12;

@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Buf, Env};
@@ -63,7 +63,7 @@ fn page_start(page: u64) -> u64 {
     }
 }
 
-fn id(segment: u32) -> ChunkId {
+fn id(segment: u64) -> ChunkId {
     let lane = LaneId { key: LaneKey(1), index: 0 };
     ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, replica_index: 0 }
 }
@@ -95,7 +95,7 @@ async fn make(env: SimEnv, disk: SimDisk) {
     let store = ChunkStore::format(env, disk, options).await.expect("a blank disk is formatted");
     store.fence(LaneKey(1), Epoch(3)).await.expect("a slot is free");
     for segment in 1..=3 {
-        let chunk = store.create(id(segment), Epoch(3)).await.expect("a slot is free");
+        let chunk = store.create(id(segment), Epoch(3), SegmentSecret::NONE).await.expect("a slot is free");
         chunk.append(Epoch(3), 0, &[Buf::zeroes(512)]).await.expect("it is open");
         if segment != 2 {
             let seal = Seal { length: 512, next: Some(SegmentId(segment + 1)) };
@@ -157,12 +157,12 @@ async fn use_all(env: &SimEnv, store: &ChunkStore<SimEnv, SimDisk>) {
         let lane = LaneId { key: LaneKey(u64::MAX), index: u16::MAX };
         let id = ChunkId {
             lane,
-            segment: SegmentId(segment),
+            segment: SegmentId(segment.into()),
             kind: SegmentKind::Relocated,
             replica_index: u8::MAX,
         };
         let taken = store.stat(id).is_some();
-        match store.create(id, Epoch(u64::MAX)).await.err() {
+        match store.create(id, Epoch(u64::MAX), SegmentSecret::NONE).await.err() {
             None => assert!(segment < info.free && !taken && !info.failed),
             Some(StoreError::Exists) => assert!(taken),
             Some(StoreError::Full) => assert_eq!(store.info().free, 0),

@@ -3,7 +3,6 @@
 //! Each input is scanned to its end, formatted, and processed as in recovery. Every decoded structure must
 //! survive a round trip through its encoder.
 
-use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_engine::debug::text::{contents, structure_at};
 use ashlar_engine::format::batch::{self, ITEM_BYTES, ItemKind};
 use ashlar_engine::format::checkpoint::{self, Checkpoint};
@@ -14,14 +13,21 @@ use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{self, Extent, decode_header, encode_header};
 use ashlar_engine::format::relocation_index;
 use ashlar_engine::format::scan::scan;
+use ashlar_engine::format::store::Label;
 use ashlar_engine::format::translation::Runs;
-use ashlar_engine::ids::{ChunkId, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{
+    ChunkId, Epoch, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret, TagKey, TagPurpose,
+};
 use ashlar_engine::map::Address;
 
 /// The lane that owns the segment.
 pub const LANE: LaneId = LaneId { key: LaneKey(1), index: 2 };
 /// The segment's number.
 pub const SEGMENT: SegmentId = SegmentId(3);
+/// The segment's secret.
+pub const SECRET: SegmentSecret = SegmentSecret([4; 16]);
+/// The key of the segment's first structure.
+pub const KEY: TagKey = SECRET.at(0);
 /// The store's alignment in bytes.
 pub const ALIGN: usize = 512;
 
@@ -29,7 +35,7 @@ pub const ALIGN: usize = 512;
 const FANOUT: usize = 512;
 
 /// Fuzzes the segment decoders. The first byte, modulo 4, selects the kind of segment in the remaining bytes:
-/// log, pages, relocated blocks or checkpoints. The checksums of the first structure are recomputed unless
+/// log, pages, relocated blocks or checkpoints. The tags of the first structure are recomputed unless
 /// that byte's highest bit is set.
 pub fn segment_format(data: &[u8]) {
     let Some((&which, rest)) = data.split_first() else { return };
@@ -48,12 +54,13 @@ pub fn segment_format(data: &[u8]) {
         }
     }
     let id = ChunkId { lane: LANE, segment: SEGMENT, kind, replica_index: 0 };
+    let label = Label { id, epoch: Epoch(1), secret: SECRET };
     for is_sealed in [false, true] {
-        let found = scan(id, is_sealed, ALIGN, &bytes);
-        let _ = contents(id, is_sealed, ALIGN, &bytes);
+        let found = scan(kind, SECRET, is_sealed, ALIGN, &bytes);
+        let _ = contents(label, is_sealed, ALIGN, &bytes);
         assert!(found.intact <= (bytes.len() / ALIGN) as u64, "no structure is counted twice");
     }
-    let _ = structure_at(id, ALIGN, &bytes, 0);
+    let _ = structure_at(label, ALIGN, &bytes, 0);
     match kind {
         SegmentKind::Log => log(&bytes),
         SegmentKind::Map | SegmentKind::Relocated => batches(&bytes),
@@ -77,44 +84,37 @@ fn bound(bytes: &mut [u8], at: usize, max: usize) -> usize {
 }
 
 fn reseal_record(bytes: &mut [u8]) {
-    const CRC_AT: usize = record::FIXED_BYTES - 4;
-    let len = bound(bytes, 12, bytes.len()).max(record::FIXED_BYTES);
-    let crc = crc32c_append(crc32c(&bytes[..CRC_AT]), &bytes[record::FIXED_BYTES..len]);
-    put(bytes, CRC_AT, crc);
+    let len = bound(bytes, 28, bytes.len()).max(record::FIXED_BYTES);
+    let tag = KEY.tag(TagPurpose::RecordHeader, &bytes[24..len]);
+    bytes[8..24].copy_from_slice(&tag);
 }
 
 fn reseal_batch(bytes: &mut [u8]) {
-    const CRC_AT: usize = 40;
     let lead = bound(bytes, 32, bytes.len());
     let start = lead + bound(bytes, 36, bytes.len() - lead);
-    let items = bound(bytes, 12, (bytes.len() - start) / ITEM_BYTES);
-    if items == 0 && start >= batch::HEADER_BYTES + 16 {
-        // This is a relocation index, which ends with its own checksum.
-        let end = start.next_multiple_of(ALIGN);
-        let len = bound(bytes, end - 16, end - batch::HEADER_BYTES);
-        let crc = crc32c(&bytes[end - len.max(16)..end - 12]);
-        put(bytes, end - 12, crc);
-    }
-    put(bytes, CRC_AT, 0);
-    let crc = crc32c_append(crc32c(&bytes[..batch::HEADER_BYTES]), &bytes[start..start + items * ITEM_BYTES]);
-    put(bytes, CRC_AT, crc);
+    let items = bound(bytes, 28, (bytes.len() - start) / ITEM_BYTES);
+    // A batch without items is a relocation index.
+    let contents = if items == 0 { lead..start } else { start..start + items * ITEM_BYTES };
+    let tag = KEY.tag(TagPurpose::BatchContents, &bytes[contents]);
+    bytes[48..64].copy_from_slice(&tag);
+    let tag = KEY.tag(TagPurpose::BatchHeader, &bytes[24..64]);
+    bytes[8..24].copy_from_slice(&tag);
 }
 
 fn reseal_checkpoint(bytes: &mut [u8]) {
-    const CRC_AT: usize = 24;
     let len = bound(bytes, 12, bytes.len()).max(checkpoint::HEADER_BYTES);
-    put(bytes, CRC_AT, 0);
-    let crc = crc32c(&bytes[..len]);
-    put(bytes, CRC_AT, crc);
+    bytes[48..64].copy_from_slice(&KEY.tag(TagPurpose::CheckpointMark, &[]));
+    let tag = KEY.tag_of_parts(TagPurpose::Checkpoint, &[&bytes[..64], &bytes[80..len]]);
+    bytes[64..80].copy_from_slice(&tag);
 }
 
 /// Checks that the header of the first record re-encodes to the same bytes.
 fn log(bytes: &[u8]) {
-    let Ok(record) = decode_header(bytes) else { return };
+    let Ok(record) = decode_header(bytes, KEY) else { return };
     let mut extents = Vec::new();
     record.for_each(&mut Vec::new(), |extent, place| {
         let mut header = Vec::new();
-        encode_header(&record.header, std::iter::once(extent), &mut header);
+        encode_header(&record.header, std::iter::once(extent), KEY, &mut header);
         extents.extend_from_slice(&header[record::FIXED_BYTES..]);
         if let Extent::Control { bytes: len, .. } = extent
             && let Some(control) = bytes.get(place..place + len as usize).and_then(Control::decode)
@@ -123,9 +123,10 @@ fn log(bytes: &[u8]) {
         }
     });
     let mut header = Vec::new();
-    encode_header(&record.header, std::iter::empty(), &mut header);
-    assert_eq!((&header[..12], &header[16..56]), (&bytes[..12], &bytes[16..56]));
-    assert_eq!(extents, bytes[record::FIXED_BYTES..u32_at(bytes, 12)]);
+    encode_header(&record.header, std::iter::empty(), KEY, &mut header);
+    assert_eq!((&header[24..28], &header[32..56]), (&bytes[24..28], &bytes[32..56]));
+    assert_eq!(header[60..64], bytes[60..64]);
+    assert_eq!(extents, bytes[record::FIXED_BYTES..u32_at(bytes, 28)]);
 }
 
 fn assert_control_round_trips(control: &Control) {
@@ -134,12 +135,10 @@ fn assert_control_round_trips(control: &Control) {
 
 /// Round-trips the first batch. Compares decoded values, because the decoder ignores reserved fields.
 fn batches(bytes: &[u8]) {
-    let Some(header) = batch::peek(bytes) else { return };
-    let Some(items) = bytes.get(header.items_at()..).and_then(|rest| batch::decode(bytes, rest)) else {
-        return;
-    };
-    let (fixed, rest) = batch::encode(&header, &items);
-    assert_eq!((batch::peek(&fixed), batch::decode(&fixed, &rest).as_ref()), (Some(header), Some(&items)));
+    let Some((header, items)) = batch::decode(bytes, KEY) else { return };
+    let (fixed, rest) = batch::encode(&header, &items, KEY);
+    let again = batch::decode_header(&fixed, KEY).expect("the header was just encoded");
+    assert_eq!((again.header, again.items(&rest).as_ref()), (header, Some(&items)));
     for item in items.iter().filter(|item| item.kind != ItemKind::Block) {
         let start = item.position as usize * GRANULE_BYTES;
         let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
@@ -156,7 +155,7 @@ fn batches(bytes: &[u8]) {
 
 /// Decodes a relocation index as recovery does, and checks its address translation.
 fn relocated(tail: &[u8]) {
-    let Some(decoded) = relocation_index::decode(tail, LANE, SEGMENT) else { return };
+    let Some(decoded) = relocation_index::decode(tail, SEGMENT, SECRET, tail.len() as u32) else { return };
     let all: Vec<_> = decoded.into_iter().map(|(_, runs)| runs).collect();
     for runs in all.iter().cloned().chain([Runs::merged(all.clone())]) {
         assert!(runs.targets().iter().all(|(host, _)| *host == SEGMENT));
@@ -169,8 +168,8 @@ fn relocated(tail: &[u8]) {
 
 /// Round-trips the first checkpoint. Compares decoded values, because decoding ignores unknown flags.
 fn checkpoint(bytes: &[u8]) {
-    let Some(state) = Checkpoint::decode(bytes) else { return };
-    assert_eq!(Checkpoint::decode(&state.encode()).as_ref(), Some(&state));
+    let Some(state) = Checkpoint::decode(bytes, KEY) else { return };
+    assert_eq!(Checkpoint::decode(&state.encode(SECRET), KEY).as_ref(), Some(&state));
     let decoded = delta::decode(&state.delta);
     for event in decoded.into_iter().flatten() {
         match event {

@@ -32,7 +32,7 @@ pub struct Finding {
     /// The block number in the volume, in units of 4 KiB.
     pub block: Option<u64>,
     /// The segment.
-    pub segment: Option<u32>,
+    pub segment: Option<u64>,
     /// The offset in the segment, in bytes.
     pub byte: Option<u32>,
     /// A human-readable description.
@@ -209,12 +209,12 @@ fn add_open_findings(path: &str, found: &OpenReport, report: &mut StoreCheck) {
 
 /// Adds the lanes to `locked` that have encrypted checkpoints on `store`, and no key.
 async fn find_locked(store: &impl Chunks, known: &ControlState, locked: &mut BTreeSet<LaneKey>) {
-    for ChunkStat { id, .. } in store.list(None) {
+    for ChunkStat { id, secret, .. } in store.list(None) {
         if id.kind == SegmentKind::Checkpoint
             && !known.keys.contains_key(&id.lane.key)
             && let Some(chunk) = store.open(id)
             && let Ok(start) = chunk.read(0, heap_buffer(store.info().align_bytes as usize).await).await
-            && has_other_key(id.lane, id.segment, &start)
+            && has_other_key(secret, &start)
         {
             locked.insert(id.lane.key);
         }
@@ -248,7 +248,8 @@ async fn check_chunks<E: Env, D: Disk>(
             LaneCipher::on_heap(stat.id.lane, key).decrypt(stat.id.segment, 0, &mut bytes);
         }
         device.bytes += bytes.len() as u64;
-        let scanned = scan(stat.id, stat.sealed.is_some(), info.align_bytes as usize, &bytes);
+        let scanned =
+            scan(stat.id.kind, stat.secret, stat.sealed.is_some(), info.align_bytes as usize, &bytes);
         device.intact += scanned.intact;
         let place = |byte: u32, description: String| Finding {
             device: Some(path.to_owned()),

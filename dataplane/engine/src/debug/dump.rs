@@ -12,7 +12,7 @@ use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::format::scan::{batch_at, checkpoint_at};
 use crate::format::store::{
-    Content, DecodeError, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
+    Content, DecodeError, FencePage, Geometry, HEADER_BYTES, Label, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
     Superblock,
 };
 use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind};
@@ -77,16 +77,16 @@ pub async fn dump<D: Disk>(disk: &D, target: DumpTarget) -> Result<String, DumpE
         DumpTarget::Slots => device.slots(&superblock).await,
         DumpTarget::Slot(slot) => device.slot(&superblock, slot).await,
         DumpTarget::Segment(key, index, segment) => {
-            let (id, is_sealed, bytes) = device.chunk(&superblock, key, index, segment).await?;
-            Ok(contents(id, is_sealed, superblock.geometry.align_bytes as usize, &bytes))
+            let (label, is_sealed, bytes) = device.chunk(&superblock, key, index, segment).await?;
+            Ok(contents(label, is_sealed, superblock.geometry.align_bytes as usize, &bytes))
         }
         DumpTarget::Checkpoint(key, index) => device.checkpoint(&superblock, key, index).await,
         DumpTarget::Page(key, index, segment, byte) => {
             device.page(&superblock, key, index, (segment, byte)).await
         }
         DumpTarget::Record(key, index, segment, byte) => {
-            let (id, _, bytes) = device.chunk(&superblock, key, index, segment).await?;
-            structure_at(id, superblock.geometry.align_bytes as usize, &bytes, byte)
+            let (label, _, bytes) = device.chunk(&superblock, key, index, segment).await?;
+            structure_at(label, superblock.geometry.align_bytes as usize, &bytes, byte)
         }
     }
 }
@@ -234,25 +234,25 @@ impl<D: Disk> RawDevice<'_, D> {
         Ok(out)
     }
 
-    /// Reads the chunk of a segment. Returns its ID, whether it is sealed, and its bytes.
+    /// Reads the chunk of a segment. Returns its label, whether it is sealed, and its bytes.
     async fn chunk(
         &self,
         superblock: &Superblock,
         key: LaneKey,
         index: u16,
         segment: SegmentId,
-    ) -> Result<(ChunkId, bool, Vec<u8>), DumpError> {
+    ) -> Result<(Label, bool, Vec<u8>), DumpError> {
         let wanted = |id: &ChunkId| (id.lane.key, id.lane.index, id.segment) == (key, index, segment);
         let found = self.chunks(superblock, wanted).await?.pop();
         let what = format!(
             "this device has no chunk of segment {:016x}/{index}/{}; `dump slots` lists its chunks",
             key.0, segment.0
         );
-        let (id, sealed, slot) = found.ok_or(DumpError::NotFound(what))?;
+        let (label, sealed, slot) = found.ok_or(DumpError::NotFound(what))?;
         let len = sealed.unwrap_or(superblock.geometry.chunk_bytes());
         let aligned = len.next_multiple_of(superblock.geometry.align_bytes) as usize;
         let bytes = self.read(superblock.geometry.data_start(slot), aligned).await?;
-        Ok((id, sealed.is_some(), bytes[..len as usize].to_vec()))
+        Ok((label, sealed.is_some(), bytes[..len as usize].to_vec()))
     }
 
     /// Returns the chunks that match `wanted`, with their sealed lengths and slots.
@@ -260,7 +260,7 @@ impl<D: Disk> RawDevice<'_, D> {
         &self,
         superblock: &Superblock,
         wanted: impl Fn(&ChunkId) -> bool,
-    ) -> Result<Vec<(ChunkId, Option<u32>, u32)>, DiskError> {
+    ) -> Result<Vec<(Label, Option<u32>, u32)>, DiskError> {
         let mut found = Vec::new();
         for slot in 0..superblock.geometry.slots {
             let Ok(header) = self.header(superblock, slot).await? else { continue };
@@ -272,7 +272,7 @@ impl<D: Disk> RawDevice<'_, D> {
                 Content::Free | Content::Copying(_) => continue,
             };
             if wanted(&label.id) {
-                found.push((label.id, sealed, slot));
+                found.push((label, sealed, slot));
             }
         }
         Ok(found)
@@ -288,14 +288,14 @@ impl<D: Disk> RawDevice<'_, D> {
             |id: &ChunkId| (id.lane.key, id.lane.index, id.kind) == (key, index, SegmentKind::Checkpoint);
         let mut newest: Option<(Checkpoint, SegmentId, usize)> = None;
         let align = superblock.geometry.align_bytes as usize;
-        for (id, sealed, slot) in self.chunks(superblock, wanted).await? {
+        for (Label { id, secret, .. }, sealed, slot) in self.chunks(superblock, wanted).await? {
             let len = sealed.unwrap_or(superblock.geometry.chunk_bytes()).next_multiple_of(align as u32);
             let bytes = self.read(superblock.geometry.data_start(slot), len as usize).await?;
-            if has_other_key(id.lane, id.segment, &bytes) {
+            if has_other_key(secret, &bytes) {
                 return Err(DumpError::Encrypted);
             }
             let mut at = 0;
-            while let Some((total, Some(state))) = checkpoint_at(id, &bytes, at, align) {
+            while let Some((total, Some(state))) = checkpoint_at(secret, &bytes, at, align) {
                 if !state.is_part
                     && newest.as_ref().is_none_or(|(newest, ..)| newest.sequence < state.sequence)
                 {
@@ -331,9 +331,9 @@ impl<D: Disk> RawDevice<'_, D> {
         (segment, byte): CheckpointAddress,
     ) -> Result<Option<Checkpoint>, DumpError> {
         match self.chunk(superblock, key, index, segment).await {
-            Ok((id, _, bytes)) => {
+            Ok((Label { secret, .. }, _, bytes)) => {
                 let found =
-                    checkpoint_at(id, &bytes, byte as usize, superblock.geometry.align_bytes as usize);
+                    checkpoint_at(secret, &bytes, byte as usize, superblock.geometry.align_bytes as usize);
                 Ok(found.and_then(|(_, state)| state))
             }
             Err(DumpError::NotFound(_)) => Ok(None),
@@ -359,11 +359,11 @@ impl<D: Disk> RawDevice<'_, D> {
             item.kind != ItemKind::Block && (address.segment, at) == (segment, byte.into())
         };
         let (mut out, align) = (String::new(), superblock.geometry.align_bytes as usize);
-        for (id, sealed, slot) in self.chunks(superblock, has_pages).await? {
+        for (Label { id, secret, .. }, sealed, slot) in self.chunks(superblock, has_pages).await? {
             let len = sealed.unwrap_or(superblock.geometry.chunk_bytes()).next_multiple_of(align as u32);
             let bytes = self.read(superblock.geometry.data_start(slot), len as usize).await?;
             let mut at = 0;
-            while let Some((total, items)) = batch_at(id, &bytes, at, align) {
+            while let Some((total, items)) = batch_at(secret, &bytes, at, align) {
                 for item in items.iter().filter(matches_address) {
                     line(&mut out, 0, format!("in segment {}", id.segment.0));
                     put_page(&mut out, item, &bytes);

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 
 use super::dump::DumpError;
 use crate::format::batch::{Item, ItemKind};
@@ -14,8 +14,8 @@ use crate::format::map_page;
 use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
 use crate::format::relocation_index;
 use crate::format::scan::{batch_at, checkpoint_at, record_at};
-use crate::format::store::{Content, DecodeError, Superblock};
-use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind, SnapshotNumber};
+use crate::format::store::{Content, DecodeError, Label, Superblock};
+use crate::ids::{GRANULE_BYTES, SegmentKind, SnapshotNumber};
 use crate::map::Entry;
 
 pub(super) fn line(out: &mut String, depth: usize, text: impl std::fmt::Display) {
@@ -82,36 +82,40 @@ fn entry(entry: Entry) -> String {
         return if entry.is_inherited() { "inherited" } else { "empty" }.into();
     }
     if let Some(block) = entry.store_block() {
-        return format!("block {block} of the block store, CRC {:08x}, birth {}", entry.crc(), entry.birth());
+        return format!(
+            "block {block} of the block store, checksum {:08x}, birth {}",
+            entry.checksum(),
+            entry.birth()
+        );
     }
     let address = entry.address();
     format!(
-        "segment {} byte {}, {} bytes, CRC {:08x}, birth {}{}",
+        "segment {} byte {}, {} bytes, checksum {:08x}, birth {}{}",
         address.segment.0,
         u64::from(address.position) * GRANULE_BYTES as u64,
         usize::from(entry.granules()) * GRANULE_BYTES,
-        entry.crc(),
+        entry.checksum(),
         entry.birth(),
         if entry.is_reflink() { ", reflink" } else { "" }
     )
 }
 
-/// Lists the records, batches or checkpoints in `bytes`, the contents of chunk `id`, one per line. `align` is
+/// Lists the records, batches or checkpoints in `bytes`, the contents of a chunk, one per line. `align` is
 /// the store's alignment in bytes.
 #[must_use]
-pub fn contents(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> String {
+pub fn contents(Label { id, secret, .. }: Label, is_sealed: bool, align: usize, bytes: &[u8]) -> String {
     let mut out = String::new();
     let state = if is_sealed { format!("sealed at {} bytes", bytes.len()) } else { "open".into() };
     line(&mut out, 0, format!("segment {} ({}), {state}", id.segment.0, kind(id.kind)));
     let mut at = 0;
     while at + align <= bytes.len() {
         let found = match id.kind {
-            SegmentKind::Log => record_at(id, bytes, at)
+            SegmentKind::Log => record_at(secret, bytes, at)
                 .map(|decoded| (decoded.total_bytes(), record_line(&decoded, &bytes[at..])))
                 .ok(),
-            SegmentKind::Map | SegmentKind::Relocated => batch_at(id, bytes, at, align)
+            SegmentKind::Map | SegmentKind::Relocated => batch_at(secret, bytes, at, align)
                 .map(|(total, items)| (total, format!("batch of {} items", items.len()))),
-            SegmentKind::Checkpoint => checkpoint_at(id, bytes, at, align)
+            SegmentKind::Checkpoint => checkpoint_at(secret, bytes, at, align)
                 .and_then(|(total, state)| Some((total, format!("checkpoint {}", state?.sequence)))),
             SegmentKind::Shard => Some((bytes.len(), format!("shard {} of a stripe", id.position()))),
         };
@@ -137,11 +141,16 @@ fn record_line(record: &Record<'_>, bytes: &[u8]) -> String {
     format!("record {}, epoch {}, {extents} extents{next}{verified}", header.sequence, header.epoch.0)
 }
 
-/// Formats all fields of the structure at offset `byte` of chunk `id`.
+/// Formats all fields of the structure at offset `byte` of a chunk.
 ///
 /// # Errors
 /// [`DumpError::NotFound`] if no intact structure starts there.
-pub fn structure_at(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Result<String, DumpError> {
+pub fn structure_at(
+    Label { id, secret, .. }: Label,
+    align: usize,
+    bytes: &[u8],
+    byte: u32,
+) -> Result<String, DumpError> {
     let at = byte as usize;
     let not_found = |why: String| {
         DumpError::NotFound(format!(
@@ -155,15 +164,15 @@ pub fn structure_at(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Resul
     let mut out = String::new();
     match id.kind {
         SegmentKind::Log => {
-            let record = record_at(id, bytes, at).map_err(|error| not_found(error.to_string()))?;
+            let record = record_at(secret, bytes, at).map_err(|error| not_found(error.to_string()))?;
             put_record(&mut out, &record, &bytes[at..]);
         }
         SegmentKind::Map | SegmentKind::Relocated => {
             let (total, items) =
-                batch_at(id, bytes, at, align).ok_or_else(|| not_found("no batch".to_owned()))?;
+                batch_at(secret, bytes, at, align).ok_or_else(|| not_found("no batch".to_owned()))?;
             line(&mut out, 0, format!("batch of {} items, {total} bytes", items.len()));
             items.iter().for_each(|item| put_item(&mut out, item, bytes));
-            let sources = relocation_index::sources(&bytes[at..at + total], id.lane, id.segment)
+            let sources = relocation_index::sources(&bytes[at..at + total], secret, (at + total) as u32)
                 .filter(|_| items.is_empty());
             for (segment, granules) in sources.into_iter().flatten() {
                 let moved = u64::from(granules) * GRANULE_BYTES as u64;
@@ -171,7 +180,7 @@ pub fn structure_at(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Resul
             }
         }
         SegmentKind::Checkpoint => {
-            let state = checkpoint_at(id, bytes, at, align).and_then(|(_, state)| state);
+            let state = checkpoint_at(secret, bytes, at, align).and_then(|(_, state)| state);
             put_state(&mut out, &state.ok_or_else(|| not_found("no checkpoint".to_owned()))?);
         }
         SegmentKind::Shard => return Err(not_found("it is a shard of a stripe".to_owned())),
@@ -188,10 +197,10 @@ fn item_text(item: &Item) -> String {
     };
     let granule = GRANULE_BYTES as u64;
     format!(
-        "{what}: byte {}, {} bytes, CRC {:08x}, birth {}, virtual address segment {} byte {}",
+        "{what}: byte {}, {} bytes, checksum {:08x}, birth {}, virtual address segment {} byte {}",
         u64::from(item.position) * granule,
         u64::from(item.granules) * granule,
-        item.crc,
+        item.checksum,
         item.birth,
         item.address.segment.0,
         u64::from(item.address.position) * granule
@@ -211,7 +220,7 @@ pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
     line(out, 1, item_text(item));
     let start = item.position as usize * GRANULE_BYTES;
     let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
-    let Some(stored) = stored.filter(|stored| crc32c(stored) == item.crc) else {
+    let Some(stored) = stored.filter(|stored| data_checksum(stored) == item.checksum) else {
         return line(out, 2, "corrupt: checksum mismatch");
     };
     let Some(entries) = map_page::decode_any(stored) else {
@@ -230,21 +239,18 @@ pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
 fn put_checksums(out: &mut String, first: u64, checksums: &[BlockChecksum]) {
     for (block, checksum) in (first..).zip(checksums) {
         let stored = usize::from(checksum.granules) * GRANULE_BYTES;
-        line(out, 2, format!("block {block}: {stored} bytes, CRC {:08x}", checksum.crc));
+        line(out, 2, format!("block {block}: {stored} bytes, checksum {:08x}", checksum.value));
     }
 }
 
 fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
     let header = &record.header;
     line(out, 0, format!("record {}", header.sequence));
-    field(out, "lane key", format!("{:016x}", header.lane.key.0));
-    field(out, "lane index", header.lane.index);
-    field(out, "segment", header.segment.0);
     field(out, "epoch", header.epoch.0);
     field(out, "sequence", header.sequence);
     field(out, "records in flight", header.in_flight);
-    field(out, "previous header CRC", format!("{:08x}", header.previous));
-    field(out, "header CRC", format!("{:08x}", record.crc));
+    field(out, "previous link", format!("{:08x}", header.previous));
+    field(out, "link", format!("{:08x}", record.link));
     field(out, "alignment in bytes", record.align_bytes());
     field(out, "payload at byte", record.payload_at());
     field(out, "payload bytes", header.payload_bytes);
@@ -267,10 +273,10 @@ fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
         Extent::Unmap { volume, first, count } => {
             line(out, 1, format!("unmap: volume {volume}, {count} blocks from {first}"));
         }
-        Extent::Control { bytes: len, crc } => {
+        Extent::Control { bytes: len, checksum } => {
             let control = bytes.get(place..place + len as usize).and_then(Control::decode);
             let text = control.map_or("unknown".into(), |control| format!("{control:?}"));
-            line(out, 1, format!("control: {len} bytes, CRC {crc:08x}: {text}"));
+            line(out, 1, format!("control: {len} bytes, checksum {checksum:08x}: {text}"));
         }
         Extent::Next(segment) => line(out, 1, format!("next: segment {}", segment.0)),
     });
@@ -290,7 +296,7 @@ pub(super) fn put_state(out: &mut String, state: &Checkpoint) {
     let position = &state.position;
     field(out, "replay starts at", format!("segment {} byte {}", position.segment.0, position.offset));
     field(out, "next record", position.sequence);
-    field(out, "previous header CRC", format!("{:08x}", position.previous));
+    field(out, "previous link", format!("{:08x}", position.previous));
     let replica_set: Vec<_> =
         position.replica_set.iter().map(|replica_index| replica_index.to_string()).collect();
     field(out, "log replicas", replica_set.join(", "));

@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::message::{Offered, Verdict};
 use super::sample::{Entry, Sample};
-use crate::ids::{LaneKey, SegmentId};
+use crate::ids::{CHUNK_GRANULES_MAX, LaneKey, SegmentId};
+
+const POSITION_BITS: u32 = CHUNK_GRANULES_MAX.ilog2();
 
 /// The first known copy of each sampled block.
 pub struct Candidates {
-    /// The value is the lane's key in two words, the segment and the position.
+    /// The value is the lane's key in two words, and the address in two words.
     first_copies: Sample<5>,
     /// The segments with first copies of blocks that are being moved to the store.
     revisits: BTreeMap<LaneKey, BTreeSet<SegmentId>>,
@@ -40,7 +42,8 @@ impl Candidates {
 
     /// Returns whether `block` has been offered from another place, or `None` if it is outside the sample.
     fn is_duplicate(&mut self, lane: LaneKey, block: &Offered) -> Option<bool> {
-        let place = [(lane.0 >> 32) as u32, lane.0 as u32, block.address.segment.0, block.address.position];
+        let address = block.address.segment.0 << POSITION_BITS | u64::from(block.address.position);
+        let place = [(lane.0 >> 32) as u32, lane.0 as u32, (address >> 32) as u32, address as u32];
         match self.first_copies.entry(&block.fingerprint) {
             Entry::Rejected => return None,
             Entry::Added(first) => first.copy_from_slice(&place),
@@ -48,7 +51,8 @@ impl Candidates {
             Entry::Found(first) => {
                 if block.is_replaceable {
                     let holder = LaneKey(u64::from(first[0]) << 32 | u64::from(first[1]));
-                    self.revisits.entry(holder).or_default().insert(SegmentId(first[2]));
+                    let address = u64::from(first[2]) << 32 | u64::from(first[3]);
+                    self.revisits.entry(holder).or_default().insert(SegmentId(address >> POSITION_BITS));
                 }
                 return Some(true);
             }

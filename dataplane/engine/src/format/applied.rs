@@ -67,7 +67,7 @@ pub struct Position {
     pub offset: u32,
     /// The next record's sequence number.
     pub sequence: u64,
-    /// The header CRC of the preceding record.
+    /// The link of the preceding record.
     pub previous: u32,
     /// The stores with replicas of the segment.
     pub replica_set: ReplicaSet,

@@ -8,7 +8,6 @@
 //! checkpoint, except for the log position, the segment locations and the next numbers. Applying the deltas
 //! in order leads to the log position.
 
-use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_env::units::VolumeId;
 
 use super::applied::Position;
@@ -18,17 +17,25 @@ use super::map_entry::{Address, Entry};
 use super::stripe::StripeSource;
 use super::translation::{Target, Targets};
 use super::wire::{Reader, Writer};
-use crate::ids::{Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind, SnapshotNumber};
+use crate::ids::{
+    Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind, SegmentSecret, SnapshotNumber,
+    TAG_BYTES, Tag, TagKey, TagPurpose,
+};
 
-/// Size of the header, which contains the checkpoint's length, in bytes.
-pub const HEADER_BYTES: usize = 32;
+/// Size of the header, which contains the checkpoint's length and ends with its tag, in bytes.
+pub const HEADER_BYTES: usize = TAG_AT + TAG_BYTES;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 13;
-const CRC_AT: usize = 24;
+const VERSION: u32 = 14;
 const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
 const LOST_AT: usize = 30;
+const LOCATION_AT: usize = 32;
+const MARK_AT: usize = 48;
+const TAG_AT: usize = MARK_AT + TAG_BYTES;
+/// The bytes that name the lane and the segment, and the mark. Encryption leaves them in the clear at the start of a
+/// segment.
+pub(crate) const LABEL: std::ops::Range<usize> = LOCATION_AT..TAG_AT;
 const OPEN: u32 = u32::MAX;
 /// The location code of a segment that is stored in a stripe.
 const ENCODED: u8 = 2;
@@ -44,7 +51,7 @@ const SNAPSHOT_BYTES: usize = 9;
 /// Encoded size of a volume within a snapshot, in bytes.
 pub const SNAPSHOT_VOLUME_BYTES: usize = 53;
 /// Minimum encoded size of a segment, in bytes.
-const SEGMENT_BYTES: usize = 22;
+const SEGMENT_BYTES: usize = 23;
 /// The highest root level: 2^63 blocks at the smallest fan-out.
 const LEVEL_MAX: u8 = 63;
 
@@ -56,11 +63,10 @@ pub type CheckpointAddress = (SegmentId, u32);
 pub struct Checkpoint {
     /// The lane that wrote the record.
     pub lane: LaneId,
-    /// The segment that contains the record. Guards against stale records from an earlier use of the slot,
-    /// even by the same lane.
+    /// The segment that contains the record.
     pub segment: SegmentId,
-    /// The record's byte offset in that segment. A duplicate has the offset of its original. Keeps a neighbouring
-    /// or misdirected record from passing for the one that another checkpoint refers to.
+    /// The record's byte offset in that segment. A duplicate has the offset of its original. It is not stored:
+    /// the record's tag is valid only for this offset.
     pub offset: u32,
     /// True if this record is only a part, which a later checkpoint refers to.
     pub is_part: bool,
@@ -80,7 +86,7 @@ pub struct Checkpoint {
     /// The birth assigned to new writes.
     pub birth: Birth,
     /// The number of the next segment.
-    pub next_segment: u32,
+    pub next_segment: u64,
     /// The number of the next volume.
     pub next_volume: u32,
     /// The compression method for new blocks.
@@ -151,7 +157,7 @@ pub struct ScrubCursor {
     /// When the last complete pass ended.
     pub ended_ms: u64,
     /// The lowest segment or stripe number that the current pass has not verified, or 0 between passes.
-    pub next: u32,
+    pub next: u64,
 }
 
 /// The root of a map.
@@ -272,15 +278,15 @@ impl SegmentRecord {
     #[must_use]
     pub fn bytes(&self) -> usize {
         SEGMENT_BYTES
-            + self.targets.as_ref().map_or(0, |targets| 4 + 12 * targets.len())
+            + self.targets.as_ref().map_or(0, |targets| 4 + 13 * targets.len())
             + self.stripe.as_ref().map_or(0, StripeSource::bytes)
     }
 }
 
 impl Checkpoint {
-    /// Encodes the record, without alignment padding.
+    /// Encodes the record for its offset in the segment with `secret`, without alignment padding.
     #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self, secret: SegmentSecret) -> Vec<u8> {
         let mut out = Writer(Vec::with_capacity(256 + self.segments.len() * 32 + self.delta.len()));
         let bit = |is_set, bit| if is_set { bit } else { 0 };
         let flags = bit(self.restoring, RESTORING)
@@ -289,20 +295,20 @@ impl Checkpoint {
             | bit(self.lists_in_parts, LISTS_IN_PARTS);
         out.bytes(&MAGIC).u32(VERSION).u32(0).u64(self.sequence).u32(0);
         out.u8(u8::from(self.has_duplicate)).u8(flags).bytes(&self.lost.to_le_bytes());
-        out.u64(self.lane.key.0).u32(u32::from(self.lane.index)).u32(self.segment.0);
-        out.u32(self.offset).u64(self.epoch.0);
+        out.u64(self.lane.key.0).bytes(&self.lane.index.to_le_bytes()).u8(0).segment(self.segment);
+        out.bytes(&mark(secret)).bytes(&[0; TAG_BYTES]).u64(self.epoch.0);
         let position = &self.position;
-        out.u32(position.segment.0)
+        out.segment(position.segment)
             .u32(position.offset)
             .u64(position.sequence)
             .u32(position.previous)
             .u8(position.replica_set.0);
         out.u32(self.birth.0)
-            .u32(self.next_segment)
+            .u64(self.next_segment)
             .u32(self.next_volume)
             .u8(self.compression.code())
             .u8(self.fanout_bits);
-        out.u64(self.scrub.started_ms).u64(self.scrub.ended_ms).u32(self.scrub.next);
+        out.u64(self.scrub.started_ms).u64(self.scrub.ended_ms).u64(self.scrub.next);
         out.u32(self.volumes.len() as u32);
         for volume in &self.volumes {
             let (snapshot, of) = volume.origin.unwrap_or((SnapshotNumber::NONE, 0));
@@ -327,10 +333,10 @@ impl Checkpoint {
         }
         out.u32(self.segments.len() as u32);
         for segment in &self.segments {
-            out.u32(segment.id.0).u8(segment.kind as u8);
+            out.segment(segment.id).u8(segment.kind as u8);
             if let Some(targets) = &segment.targets {
                 targets.iter().fold(out.u8(1).u32(targets.len() as u32), |out, it| {
-                    out.u32(it.segment.0).u32(it.granules).u32(it.end)
+                    out.segment(it.segment).u32(it.granules).u32(it.end)
                 });
             } else if let Some(source) = &segment.stripe {
                 source.encode(out.u8(ENCODED));
@@ -342,7 +348,7 @@ impl Checkpoint {
         }
         out.u32(self.reflinks.len() as u32);
         for block in &self.reflinks {
-            out.u32(block.address.segment.0).u32(block.address.position).u8(block.granules);
+            out.segment(block.address.segment).u32(block.address.position).u8(block.granules);
             out.u8(u8::from(block.original)).u32(block.count);
         }
         out.u32(self.thick.len() as u32);
@@ -351,16 +357,16 @@ impl Checkpoint {
         }
         for addresses in [&self.open, &self.earlier_deltas, &self.parts] {
             out.u32(addresses.len() as u32);
-            addresses.iter().fold(&mut out, |out, (segment, byte)| out.u32(segment.0).u32(*byte));
+            addresses.iter().fold(&mut out, |out, (segment, byte)| out.segment(*segment).u32(*byte));
         }
         out.u32(self.table_parts.len() as u32);
         for TablePart { address: (segment, byte), last, live } in &self.table_parts {
-            out.u32(segment.0).u32(*byte).u32(last.0).u64(*live as u64);
+            out.segment(*segment).u32(*byte).segment(*last).u64(*live as u64);
         }
         self.removed_segments
             .iter()
             .fold(out.u32(self.removed_segments.len() as u32), |out, removed_segments| {
-                out.u32(removed_segments.0)
+                out.segment(*removed_segments)
             });
         out.u32(self.delta.len() as u32).bytes(&self.delta);
         if self.deduplicated_counts().all(|count| count == 0) {
@@ -375,8 +381,8 @@ impl Checkpoint {
         let mut bytes = out.0;
         let len = bytes.len() as u32;
         bytes[12..16].copy_from_slice(&len.to_le_bytes());
-        let crc = crc32c(&bytes);
-        bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+        let tag = tag(&bytes, secret.at(self.offset));
+        bytes[TAG_AT..HEADER_BYTES].copy_from_slice(&tag);
         bytes
     }
 
@@ -398,13 +404,20 @@ impl Checkpoint {
     }
 
     /// Returns the record length in bytes from the first [`HEADER_BYTES`] of `bytes`, or `None` if they are
-    /// not a checkpoint header.
+    /// not a checkpoint header. A host may have written them, unless they are [marked](Self::is_marked).
     #[must_use]
     pub fn length(bytes: &[u8]) -> Option<usize> {
         let mut fields = Reader(bytes.get(..HEADER_BYTES)?);
         let is_valid = fields.array()? == MAGIC && fields.u32()? != 0;
         let len = fields.u32()? as usize;
         (is_valid && len >= HEADER_BYTES).then_some(len)
+    }
+
+    /// Returns true if `bytes` starts with a sector that the engine has written as the start of a checkpoint in the
+    /// segment with `secret`. The checkpoint may be torn or corrupt.
+    #[must_use]
+    pub fn is_marked(bytes: &[u8], secret: SegmentSecret) -> bool {
+        bytes.get(MARK_AT..TAG_AT).is_some_and(|found| found == mark(secret))
     }
 
     /// Returns true if `bytes` starts with neither the magic number nor a plausible version and length.
@@ -415,32 +428,33 @@ impl Checkpoint {
 
     /// Returns true if `bytes` starts with an intact checkpoint of a version that this release does not read.
     #[must_use]
-    pub fn has_other_version(bytes: &[u8]) -> bool {
-        verified(bytes).is_some_and(|(version, _)| version != VERSION)
+    pub fn has_other_version(bytes: &[u8], key: TagKey) -> bool {
+        verified(bytes, key).is_some_and(|(version, _)| version != VERSION)
     }
 
-    /// Returns the sequence number in a record's header, without verifying the checksum.
+    /// Returns the sequence number in a record's header, without verifying the tag.
     #[must_use]
     pub fn sequence(bytes: &[u8]) -> Option<u64> {
         Reader(bytes.get(16..)?).u64()
     }
 
-    /// Returns the lane and segment named in a record, without verifying the checksum.
+    /// Returns the lane and segment named in a record, without verifying the tag.
     #[must_use]
     pub fn location(bytes: &[u8]) -> Option<(LaneId, SegmentId)> {
-        let mut fields = Reader(bytes.get(HEADER_BYTES..)?);
-        let key = LaneKey(fields.u64()?);
-        let lane = LaneId { key, index: u16::try_from(fields.u32()?).ok()? };
-        Some((lane, SegmentId(fields.u32()?)))
+        let mut fields = Reader(bytes.get(LOCATION_AT..HEADER_BYTES)?);
+        let lane = LaneId { key: LaneKey(fields.u64()?), index: u16::from_le_bytes(fields.array()?) };
+        fields.u8().filter(|reserved| *reserved == 0)?;
+        Some((lane, fields.segment()?))
     }
 
-    /// Decodes the record at the start of `bytes`. Returns `None` if it is absent, corrupt or of another version.
+    /// Decodes the record at the start of `bytes`. `key` is that of the place where it was read or, for a duplicate,
+    /// that of the original. Returns `None` if it is absent, corrupt, of another version or from another place.
     #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (_, bytes) = verified(bytes).filter(|(version, _)| *version == VERSION)?;
-        let sequence = u64::from_le_bytes(bytes[16..24].try_into().ok()?);
+    pub fn decode(bytes: &[u8], key: TagKey) -> Option<Self> {
+        let (_, bytes) = verified(bytes, key).filter(|(version, _)| *version == VERSION)?;
         let mut fields = Reader(&bytes[HEADER_BYTES..]);
-        let mut record = Self::fields(&mut fields, sequence)?;
+        let mut record =
+            Self::fields(&mut fields, Self::location(bytes)?, key.offset(), Self::sequence(bytes)?)?;
         record.has_duplicate = bytes[DUPLICATE_AT] == 1;
         record.restoring = bytes[FLAGS_AT] & RESTORING != 0;
         record.is_part = bytes[FLAGS_AT] & PART != 0;
@@ -456,13 +470,16 @@ impl Checkpoint {
         fields.is_empty().then_some(record)
     }
 
-    fn fields(fields: &mut Reader<'_>, sequence: u64) -> Option<Self> {
-        let key = LaneKey(fields.u64()?);
-        let lane = LaneId { key, index: u16::try_from(fields.u32()?).ok()? };
+    fn fields(
+        fields: &mut Reader<'_>,
+        (lane, segment_id): (LaneId, SegmentId),
+        offset: u32,
+        sequence: u64,
+    ) -> Option<Self> {
         Some(Self {
             lane,
-            segment: SegmentId(fields.u32()?),
-            offset: fields.u32()?,
+            segment: segment_id,
+            offset,
             is_part: false,
             lists_in_parts: false,
             has_duplicate: false,
@@ -470,43 +487,50 @@ impl Checkpoint {
             sequence,
             epoch: Epoch(fields.u64()?),
             position: Position {
-                segment: SegmentId(fields.u32()?),
+                segment: fields.segment()?,
                 offset: fields.u32()?,
                 sequence: fields.u64()?,
                 previous: fields.u32()?,
                 replica_set: ReplicaSet(fields.u8()?),
             },
             birth: Birth(fields.u32()?),
-            next_segment: fields.u32()?,
+            next_segment: fields.u64()?,
             next_volume: fields.u32()?,
             compression: Compression::from_code(fields.u8()?)?,
             restoring: false,
             fanout_bits: fields.u8()?,
-            scrub: ScrubCursor { started_ms: fields.u64()?, ended_ms: fields.u64()?, next: fields.u32()? },
+            scrub: ScrubCursor { started_ms: fields.u64()?, ended_ms: fields.u64()?, next: fields.u64()? },
             volumes: list(fields, VOLUME_BYTES, volume)?,
             snapshots: list(fields, SNAPSHOT_BYTES, snapshot)?,
             discarded: list(fields, 29, discarded)?,
             segments: list(fields, SEGMENT_BYTES, segment)?,
-            reflinks: list(fields, 14, reflinks)?,
+            reflinks: list(fields, 15, reflinks)?,
             thick: list(fields, 4, |fields| fields.u32())?,
-            open: list(fields, 8, segment_offset)?,
-            earlier_deltas: list(fields, 8, segment_offset)?,
-            parts: list(fields, 8, segment_offset)?,
-            table_parts: list(fields, 20, table_part)?,
-            removed_segments: list(fields, 4, |fields| fields.u32().map(SegmentId))?,
+            open: list(fields, 9, segment_offset)?,
+            earlier_deltas: list(fields, 9, segment_offset)?,
+            parts: list(fields, 9, segment_offset)?,
+            table_parts: list(fields, 22, table_part)?,
+            removed_segments: list(fields, 5, |fields| fields.segment())?,
             delta: Vec::new(),
             lineage: Lineage::default(),
         })
     }
 }
 
-/// Verifies the checksum of the record at the start of `bytes`, and returns its version and exact bytes.
-fn verified(bytes: &[u8]) -> Option<(u32, &[u8])> {
+/// Returns the bytes that begin every checkpoint of the segment with `secret`, and that no host can predict.
+fn mark(secret: SegmentSecret) -> Tag {
+    secret.at(0).tag(TagPurpose::CheckpointMark, &[])
+}
+
+fn tag(record: &[u8], key: TagKey) -> Tag {
+    key.tag_of_parts(TagPurpose::Checkpoint, &[&record[..TAG_AT], &record[HEADER_BYTES..]])
+}
+
+/// Verifies the tag of the record at the start of `bytes`, and returns its version and exact bytes.
+fn verified(bytes: &[u8], key: TagKey) -> Option<(u32, &[u8])> {
     let bytes = bytes.get(..Checkpoint::length(bytes)?)?;
-    let stored = u32::from_le_bytes(bytes[CRC_AT..CRC_AT + 4].try_into().ok()?);
-    let crc = crc32c_append(crc32c(&bytes[..CRC_AT]), &[0; 4]);
     let version = u32::from_le_bytes(bytes[8..12].try_into().ok()?);
-    (crc32c_append(crc, &bytes[CRC_AT + 4..]) == stored).then_some((version, bytes))
+    (bytes[TAG_AT..HEADER_BYTES] == tag(bytes, key)).then_some((version, bytes))
 }
 
 fn list<T>(
@@ -519,15 +543,11 @@ fn list<T>(
 }
 
 fn segment_offset(fields: &mut Reader<'_>) -> Option<(SegmentId, u32)> {
-    Some((SegmentId(fields.u32()?), fields.u32()?))
+    Some((fields.segment()?, fields.u32()?))
 }
 
 fn table_part(fields: &mut Reader<'_>) -> Option<TablePart> {
-    Some(TablePart {
-        address: segment_offset(fields)?,
-        last: SegmentId(fields.u32()?),
-        live: fields.u64()? as i64,
-    })
+    Some(TablePart { address: segment_offset(fields)?, last: fields.segment()?, live: fields.u64()? as i64 })
 }
 
 fn put_root(out: &mut Writer, root: Root) {
@@ -584,7 +604,7 @@ fn discarded(fields: &mut Reader<'_>) -> Option<DiscardedVersionRecord> {
 }
 
 fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
-    let id = SegmentId(fields.u32()?);
+    let id = fields.segment()?;
     let kind = SegmentKind::from_code(fields.u8()?).filter(|kind| *kind != SegmentKind::Shard)?;
 
     let mut stripe = None;
@@ -594,7 +614,7 @@ fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
             stripe = Some(StripeSource::decode(fields)?);
             None
         }
-        _ => Some((0..fields.count(12)?).map(|_| target(fields)).collect::<Option<_>>()?),
+        _ => Some((0..fields.count(13)?).map(|_| target(fields)).collect::<Option<_>>()?),
     };
     let sealed = Some(fields.u32()?).filter(|len| *len != OPEN);
     Some(SegmentRecord {
@@ -603,17 +623,17 @@ fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
         targets,
         stripe,
         sealed,
-        birth: Birth(fields.u32()?),
+        birth: fields.birth()?,
         live: fields.u64()? as i64,
     })
 }
 
 fn target(fields: &mut Reader<'_>) -> Option<Target> {
-    Some(Target { segment: SegmentId(fields.u32()?), granules: fields.u32()?, end: fields.u32()? })
+    Some(Target { segment: fields.segment()?, granules: fields.u32()?, end: fields.u32()? })
 }
 
 fn reflinks(fields: &mut Reader<'_>) -> Option<ReflinkRecord> {
-    let address = Address { segment: SegmentId(fields.u32()?), position: fields.u32()? };
+    let address = Address { segment: fields.segment()?, position: fields.u32()? };
     let (granules, original) = (fields.u8()?, fields.u8()? != 0);
     Some(ReflinkRecord { address, granules, original, count: fields.u32()? })
 }
@@ -622,6 +642,9 @@ fn reflinks(fields: &mut Reader<'_>) -> Option<ReflinkRecord> {
 pub(crate) mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    pub const SECRET: SegmentSecret = SegmentSecret([7; TAG_BYTES]);
+    const KEY: TagKey = SECRET.at(8192);
 
     pub fn sample() -> Checkpoint {
         let page = Entry::new(Address { segment: SegmentId(3), position: 8 }, 64, 77, Birth(2));
@@ -730,22 +753,30 @@ pub(crate) mod tests {
     #[test]
     fn encoding_round_trips_and_detects_every_changed_byte() {
         let apart = Checkpoint { lists_in_parts: true, ..sample() };
-        assert_eq!(Checkpoint::decode(&apart.encode()), Some(apart));
+        assert_eq!(Checkpoint::decode(&apart.encode(SECRET), KEY), Some(apart));
         for lists_in_parts in [false, true] {
             let mut record = Checkpoint { lists_in_parts, ..sample() };
             (record.volumes[1].deduplicated, record.snapshots[0].volumes[0].deduplicated) = (2, 3);
-            assert_eq!(Checkpoint::decode(&record.encode()), Some(record));
+            assert_eq!(Checkpoint::decode(&record.encode(SECRET), KEY), Some(record));
         }
         let record = sample();
-        let mut bytes = record.encode();
-        assert_eq!(Checkpoint::decode(&bytes), Some(record.clone()));
+        let mut bytes = record.encode(SECRET);
+        assert_eq!(Checkpoint::decode(&bytes, KEY), Some(record.clone()));
         for at in 0..bytes.len() {
             bytes[at] ^= 1;
-            assert_eq!(Checkpoint::decode(&bytes), None, "byte {at}");
+            assert_eq!(Checkpoint::decode(&bytes, KEY), None, "byte {at}");
             bytes[at] ^= 1;
         }
         bytes.extend_from_slice(&[0; 99]);
-        assert_eq!(Checkpoint::decode(&bytes), Some(record));
+        assert_eq!(Checkpoint::decode(&bytes, KEY), Some(record));
+    }
+
+    #[test]
+    fn a_checkpoint_belongs_at_one_offset_of_one_segment() {
+        let (bytes, other) = (sample().encode(SECRET), SegmentSecret([8; TAG_BYTES]));
+        let keys = [SECRET.at(4096), KEY, other.at(8192)];
+        assert_eq!(keys.map(|key| Checkpoint::decode(&bytes, key).is_some()), [false, true, false]);
+        assert_eq!([SECRET, other].map(|secret| Checkpoint::is_marked(&bytes, secret)), [true, false]);
     }
 
     #[test]
@@ -759,7 +790,7 @@ pub(crate) mod tests {
         };
         for lists_in_parts in [false, true] {
             let record = Checkpoint { lists_in_parts, lineage: lineage.clone(), ..sample() };
-            assert_eq!(Checkpoint::decode(&record.encode()), Some(record));
+            assert_eq!(Checkpoint::decode(&record.encode(SECRET), KEY), Some(record));
         }
     }
 
@@ -772,22 +803,24 @@ pub(crate) mod tests {
             length: 8192,
             checksums: vec![1, 2, 3],
         };
-        let source = StripeSource { stripe: stripe.into(), index: 1 };
+        let source = StripeSource { stripe: stripe.into(), index: 1, secret: SECRET };
         let mut record = sample();
         record.segments[1].stripe = Some(source.clone());
-        assert_eq!(Checkpoint::decode(&record.encode()), Some(record.clone()));
+        assert_eq!(Checkpoint::decode(&record.encode(SECRET), KEY), Some(record.clone()));
         record.segments[1].stripe = Some(StripeSource { index: 2, ..source });
-        assert_eq!(Checkpoint::decode(&record.encode()), None, "a parity shard stores no segment");
+        assert_eq!(Checkpoint::decode(&record.encode(SECRET), KEY), None, "a parity shard stores no segment");
     }
 
     #[test]
     fn any_number_of_relocation_targets_round_trips() {
-        for count in [0, 1, 254, 255, 256, 70_000] {
+        for count in [0_u32, 1, 254, 255, 256, 70_000] {
             let mut record = sample();
             record.segments[0].targets = Some(
-                (0..count).map(|it| Target { segment: SegmentId(it), granules: it, end: !it }).collect(),
+                (0..count)
+                    .map(|it| Target { segment: SegmentId(it.into()), granules: it, end: !it })
+                    .collect(),
             );
-            assert_eq!(Checkpoint::decode(&record.encode()), Some(record), "{count}");
+            assert_eq!(Checkpoint::decode(&record.encode(SECRET), KEY), Some(record), "{count}");
         }
     }
 
@@ -798,14 +831,14 @@ pub(crate) mod tests {
         let snapshots: usize = record.snapshots.iter().map(SnapshotRecord::bytes).sum();
         let segments: usize = record.segments.iter().map(SegmentRecord::bytes).sum();
         let bytes = record.volumes.len() * VOLUME_BYTES + snapshots + segments;
-        assert_eq!(record.encode().len() - less.encode().len(), bytes);
+        assert_eq!(record.encode(SECRET).len() - less.encode(SECRET).len(), bytes);
     }
 
     proptest! {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let _ = Checkpoint::decode(&bytes);
-            let _ = Checkpoint::fields(&mut Reader(&bytes), 1);
+            let _ = Checkpoint::decode(&bytes, KEY);
+            let _ = Checkpoint::fields(&mut Reader(&bytes), (sample().lane, SegmentId(1)), 0, 1);
             let _ = Lineage::decode(&mut Reader(&bytes));
         }
     }

@@ -119,7 +119,7 @@ fn split<T>(all: Vec<T>, bytes_max: usize, bytes: impl Fn(&T) -> usize) -> Vec<V
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::checkpoint::tests::sample;
+    use crate::format::checkpoint::tests::{SECRET, sample};
     use crate::format::checkpoint::{SnapshotVolumeRecord, VolumeRecord};
     use crate::ids::SegmentId;
     use crate::ids::SnapshotNumber;
@@ -163,11 +163,11 @@ mod tests {
             let original = with_snapshots(volumes, snapshots);
             let (mut record, case) = (original.clone(), format!("{volumes} {snapshots} {bytes_max}"));
             let parts = record.split_parts(bytes_max);
-            let overhead = record.part(Vec::new()).encode().len();
+            let overhead = record.part(Vec::new()).encode(SECRET).len();
             for part in &parts {
                 let elements = part.volumes.len() + part.snapshots.len() + part.segments.len();
                 assert!(
-                    part.is_part && (elements == 1 || part.encode().len() <= overhead + bytes_max),
+                    part.is_part && (elements == 1 || part.encode(SECRET).len() <= overhead + bytes_max),
                     "{case}"
                 );
             }
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn the_latest_entry_for_a_segment_wins() {
         let segment = |id, live| SegmentRecord { id: SegmentId(id), live, ..sample().segments.remove(1) };
-        let record = |segments, removed_segments: &[u32]| Checkpoint {
+        let record = |segments, removed_segments: &[u64]| Checkpoint {
             segments,
             removed_segments: removed_segments.iter().copied().map(SegmentId).collect(),
             ..sample()

@@ -138,8 +138,8 @@ pub struct StoreReference {
     pub block: u64,
     /// The block of the store.
     pub store_block: u64,
-    /// The CRC32C of the uncompressed data.
-    pub crc: u32,
+    /// The checksum of the uncompressed data.
+    pub checksum: u32,
 }
 
 /// Encoded size of a [`StoreReference`], in bytes.
@@ -180,7 +180,9 @@ impl Control {
             Self::Compress { method } => out.u8(8).u8(method.code()),
             Self::Deduplicate { volume, ref references } => {
                 out.u8(20).u32(volume).u32(references.len() as u32);
-                references.iter().fold(&mut out, |out, it| out.u64(it.block).u64(it.store_block).u32(it.crc))
+                references
+                    .iter()
+                    .fold(&mut out, |out, it| out.u64(it.block).u64(it.store_block).u32(it.checksum))
             }
             Self::Noop => out.u8(10),
             Self::RestoreIntent => out.u8(13),
@@ -235,9 +237,9 @@ impl Control {
             20 => {
                 let (volume, count) = (fields.u32()?, fields.count(REFERENCE_BYTES)?);
                 let references = (0..count).map(|_| {
-                    let (block, store_block, crc) = (fields.u64()?, fields.u64()?, fields.u32()?);
+                    let (block, store_block, checksum) = (fields.u64()?, fields.u64()?, fields.u32()?);
                     let is_valid = is_range(block, 1) && store_block < STORE_BLOCK_END;
-                    is_valid.then_some(StoreReference { block, store_block, crc })
+                    is_valid.then_some(StoreReference { block, store_block, checksum })
                 });
                 Self::Deduplicate { volume, references: references.collect::<Option<_>>()? }
             }

@@ -109,13 +109,13 @@ impl DeltaBuilder {
         }
         let out = &mut self.out;
         match event {
-            Event::Opened(segment) => out.u8(1).u32(segment.0),
-            Event::Sealed(segment, length) => out.u8(2).u32(segment.0).u32(length),
+            Event::Opened(segment) => out.u8(1).segment(segment),
+            Event::Sealed(segment, length) => out.u8(2).segment(segment).u32(length),
             Event::Applied(AppliedOp { op, .. }) => match op {
                 Applied::Data { volume, first, checksums, place } => {
-                    out.u8(3).u32(volume).u64(first).u32(place.segment.0).u32(place.granule);
+                    out.u8(3).u32(volume).u64(first).segment(place.segment).u32(place.granule);
                     out.u32(checksums.len() as u32);
-                    checksums.iter().fold(out, |out, sum| out.u8(sum.granules).u32(sum.crc))
+                    checksums.iter().fold(out, |out, sum| out.u8(sum.granules).u32(sum.value))
                 }
                 Applied::Zero { volume, first, count } | Applied::Unmap { volume, first, count } => {
                     out.u8(4).u32(volume).u64(first).u32(count)
@@ -139,13 +139,13 @@ pub fn decode(bytes: &[u8]) -> Option<Vec<DeltaEvent>> {
 
 fn event(fields: &mut Reader<'_>) -> Option<DeltaEvent> {
     Some(match fields.u8()? {
-        1 => DeltaEvent::Opened(SegmentId(fields.u32()?)),
-        2 => DeltaEvent::Sealed(SegmentId(fields.u32()?), fields.u32()?),
+        1 => DeltaEvent::Opened(fields.segment()?),
+        2 => DeltaEvent::Sealed(fields.segment()?, fields.u32()?),
         3 => {
             let (volume, first) = (fields.u32()?, fields.u64()?);
-            let place = BlockLocation { segment: SegmentId(fields.u32()?), granule: fields.u32()? };
+            let place = BlockLocation { segment: fields.segment()?, granule: fields.u32()? };
             let count = fields.count(CHECKSUM_BYTES).filter(|count| *count <= DATA_BLOCKS_MAX)?;
-            let sum = |_| Some(BlockChecksum { granules: fields.u8()?, crc: fields.u32()? });
+            let sum = |_| Some(BlockChecksum { granules: fields.u8()?, value: fields.u32()? });
             let checksums = (0..count).map(sum).collect::<Option<SmallVec<_>>>()?;
             if !is_range(first, count as u64) || !is_valid_location(place, &checksums) {
                 return None;
@@ -188,7 +188,7 @@ mod tests {
     fn a_delta_round_trips_log_events() {
         let place = BlockLocation { segment: SegmentId(9), granule: 128 };
         let checksums =
-            [BlockChecksum { granules: 64, crc: 5 }, BlockChecksum { granules: 3, crc: u32::MAX }];
+            [BlockChecksum { granules: 64, value: 5 }, BlockChecksum { granules: 3, value: u32::MAX }];
         let control = Control::Snapshot { number: SnapshotNumber(4) }.encode();
         let events = [
             Event::Opened(SegmentId(9)),
@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn a_delta_with_out_of_range_blocks_is_rejected() {
         let place = BlockLocation { segment: SegmentId(9), granule: 0 };
-        let checksums = [BlockChecksum { granules: 1, crc: 5 }; 2];
+        let checksums = [BlockChecksum { granules: 1, value: 5 }; 2];
         let many = [checksums[0]; DATA_BLOCKS_MAX + 1];
         let data = |first, checksums| applied(Applied::Data { volume: 1, first, checksums, place });
         let clear = |first, count| applied(Applied::Unmap { volume: 1, first, count });

@@ -8,13 +8,26 @@ use crate::ids::{BLOCK_GRANULES, Birth, CHUNK_GRANULES_MAX, SegmentId};
 pub const ENTRY_BYTES: usize = 16;
 
 const POSITION_BITS: u32 = 18;
-const GRANULE_BITS: u32 = 8;
-/// Flag for an entry that shares another block's data (a reflink copy).
-const REFLINK: u32 = 1 << (POSITION_BITS + GRANULE_BITS);
-/// Flag for a hole that shows the volume's parent.
-const INHERITED: u32 = REFLINK << 1;
-/// Flag for an entry that refers to a block of the dedup domain's block store.
-const DEDUPLICATED: u32 = REFLINK << 2;
+const FORM_BITS: u32 = 8;
+
+/// A segment number is spread over three words: 32 bits in `segment`, 6 in `location`, and 1 in `birth`.
+const LOCATION_SEGMENT_SHIFT: u32 = POSITION_BITS + FORM_BITS;
+const BIRTH_BITS: u32 = 31;
+
+// The *form* of an entry says what the entry refers to, and how many granules that takes.
+/// A hole that reads as zeros.
+const ZERO: u8 = 0;
+/// A hole that shows the volume's parent.
+const INHERITED: u8 = 1;
+/// A block of the dedup domain's block store.
+const DEDUPLICATED: u8 = 2;
+/// Plus the size in granules: a block that shares another block's data (a reflink copy). The size is never 0.
+const REFLINK: u8 = 3;
+/// Plus the size in granules: a block or a page with its own data. The size is never 0.
+const OWN: u8 = REFLINK + BLOCK_GRANULES;
+
+/// The largest stored size that an entry can describe, in granules. The largest map page has 129.
+pub const GRANULES_MAX: u8 = u8::MAX - OWN;
 
 /// Exclusive upper bound on the numbers of the blocks in a block store.
 pub const STORE_BLOCK_END: u64 = 1 << 48;
@@ -30,7 +43,7 @@ pub struct Address {
 
 impl Address {
     /// An address that sorts after all others.
-    pub const LAST: Self = Self { segment: SegmentId(u32::MAX), position: u32::MAX };
+    pub const LAST: Self = Self { segment: SegmentId::MAX, position: u32::MAX };
 }
 
 /// The address of a stored block or page, or a hole.
@@ -38,106 +51,136 @@ impl Address {
 pub struct Entry {
     segment: u32,
     location: u32,
-    crc: u32,
-    birth: Birth,
+    checksum: u32,
+    birth: u32,
 }
 
 impl Entry {
     /// A block that was never written or is unmapped. Reads as zeros.
-    pub const EMPTY: Self = Self { segment: 0, location: 0, crc: 0, birth: Birth::NONE };
+    pub const EMPTY: Self = Self::hole(Birth::NONE);
 
     /// A block, or a subtree, that has the contents of the volume's parent in another lane. It is a kind of
     /// hole, because it takes no space in this lane.
-    pub const INHERITED: Self = Self { segment: 0, location: INHERITED, crc: 0, birth: Birth::NONE };
+    pub const INHERITED: Self = Self::pack(INHERITED, 0, 0, 0, Birth::NONE);
 
     /// Marks a node that needs no page. Never stored.
-    pub(crate) const VACANT: Self = Self { segment: u32::MAX, location: 0, crc: 0, birth: Birth::NONE };
+    pub(crate) const VACANT: Self = Self::pack(REFLINK, SegmentId::MAX.0, 0, 0, Birth::NONE);
+
+    #[inline]
+    const fn pack(form: u8, segment: u64, position: u32, checksum: u32, birth: Birth) -> Self {
+        assert!(birth.0 <= Birth::MAX.0, "the birth does not fit into a map entry");
+        let middle_bits = ((segment >> 32) as u32) << LOCATION_SEGMENT_SHIFT;
+        let highest_bit = ((segment >> 38) as u32) << BIRTH_BITS;
+        Self {
+            segment: segment as u32,
+            location: position | (form as u32) << POSITION_BITS | middle_bits,
+            checksum,
+            birth: birth.0 | highest_bit,
+        }
+    }
+
+    #[inline]
+    const fn form(self) -> u8 {
+        (self.location >> POSITION_BITS) as u8
+    }
+
+    #[inline]
+    const fn segment_number(self) -> u64 {
+        let middle_bits = (self.location >> LOCATION_SEGMENT_SHIFT) as u64;
+        let highest_bit = (self.birth >> BIRTH_BITS) as u64;
+        self.segment as u64 | middle_bits << 32 | highest_bit << 38
+    }
+
+    #[inline]
+    const fn position(self) -> u32 {
+        self.location & (CHUNK_GRANULES_MAX - 1)
+    }
 
     /// Returns a hole created at `birth`, which an unmap leaves until the leaf is merged. Stored as
     /// [`Self::EMPTY`].
     #[inline]
     #[must_use]
     pub const fn hole(birth: Birth) -> Self {
-        Self { segment: 0, location: 0, crc: 0, birth }
+        Self::pack(ZERO, 0, 0, 0, birth)
     }
 
     /// Creates an entry for `granules` granules at `address`.
     ///
     /// # Panics
-    /// If the segment or `granules` is 0, or the position is out of range.
+    /// If the segment or `granules` is 0, or a value is out of range.
     #[inline]
     #[must_use]
-    pub fn new(address: Address, granules: u8, crc: u32, birth: Birth) -> Self {
+    pub fn new(address: Address, granules: u8, checksum: u32, birth: Birth) -> Self {
         assert!(address.segment.0 != 0 && granules != 0, "an entry must refer to data");
+        assert!(address.segment <= SegmentId::MAX && granules <= GRANULES_MAX, "the entry cannot hold this");
         assert!(address.position < CHUNK_GRANULES_MAX, "the position is outside the chunk");
-        let location = address.position | u32::from(granules) << POSITION_BITS;
-        Self { segment: address.segment.0, location, crc, birth }
+        Self::pack(OWN + granules, address.segment.0, address.position, checksum, birth)
     }
 
-    /// Creates an entry for block `store_block` of the dedup domain's block store. `crc` is the checksum of the
+    /// Creates an entry for block `store_block` of the dedup domain's block store. `checksum` is that of the
     /// uncompressed block. Such an entry occupies no granules in its own lane.
     ///
     /// # Panics
     /// If `store_block` is not below [`STORE_BLOCK_END`].
     #[inline]
     #[must_use]
-    pub const fn deduplicated(store_block: u64, crc: u32, birth: Birth) -> Self {
+    pub const fn deduplicated(store_block: u64, checksum: u32, birth: Birth) -> Self {
         assert!(store_block < STORE_BLOCK_END, "the block is outside the block store");
-        let (high, low) = (store_block >> POSITION_BITS, store_block as u32 & (CHUNK_GRANULES_MAX - 1));
-        Self { segment: high as u32 + 1, location: low | DEDUPLICATED, crc, birth }
+        let position = store_block as u32 & (CHUNK_GRANULES_MAX - 1);
+        Self::pack(DEDUPLICATED, store_block >> POSITION_BITS, position, checksum, birth)
     }
 
     /// Returns the block of the block store to which a deduplicated entry refers.
     #[inline]
     #[must_use]
     pub const fn store_block(self) -> Option<u64> {
-        if self.location & DEDUPLICATED == 0 || self.segment == 0 {
+        if self.form() != DEDUPLICATED {
             return None;
         }
-        Some((self.segment as u64 - 1) << POSITION_BITS | (self.location & (CHUNK_GRANULES_MAX - 1)) as u64)
+        Some(self.segment_number() << POSITION_BITS | self.position() as u64)
     }
 
     /// Returns true if the entry refers to data in the lane's own segments.
     #[inline]
     #[must_use]
     pub const fn is_local(self) -> bool {
-        !self.is_empty() && self.store_block().is_none()
+        self.form() >= REFLINK
     }
 
     /// Returns true if the entry refers to no data.
     #[inline]
     #[must_use]
     pub const fn is_empty(self) -> bool {
-        self.segment == 0
+        self.form() <= INHERITED
     }
 
     /// Returns true for [`Self::INHERITED`].
     #[inline]
     #[must_use]
     pub const fn is_inherited(self) -> bool {
-        self.segment == 0 && self.location == INHERITED
+        self.form() == INHERITED
     }
 
     /// Returns true if the entry is a hole that reads as zeros.
     #[inline]
     #[must_use]
     pub const fn is_zero(self) -> bool {
-        self.is_empty() && !self.is_inherited()
+        self.form() == ZERO
     }
 
     /// Returns the virtual address of the stored bytes. Its segment is 0 unless the entry [`Self::is_local`].
     #[inline]
     #[must_use]
     pub const fn address(self) -> Address {
-        let segment = SegmentId(if self.is_local() { self.segment } else { 0 });
-        Address { segment, position: self.location & (CHUNK_GRANULES_MAX - 1) }
+        let segment = SegmentId(if self.is_local() { self.segment_number() } else { 0 });
+        Address { segment, position: self.position() }
     }
 
     /// Returns the stored size, in granules.
     #[inline]
     #[must_use]
     pub const fn granules(self) -> u8 {
-        (self.location >> POSITION_BITS) as u8
+        if self.form() > OWN { self.form() - OWN } else { self.form().saturating_sub(REFLINK) }
     }
 
     /// Returns true if the block is stored compressed.
@@ -148,36 +191,37 @@ impl Entry {
     }
 
     /// Returns the entry for a reflink copy of this block made at `birth`, which shares the stored bytes. The
-    /// copy of a hole is a hole.
+    /// copy of a hole is a hole. The entry must not be a deduplicated one, whose copies need a grant.
     #[inline]
     #[must_use]
     pub const fn reflinked(self, birth: Birth) -> Self {
         if self.is_empty() {
-            Self::hole(birth)
-        } else {
-            Self { location: self.location | REFLINK, birth, ..self }
+            return Self::hole(birth);
         }
+        // Only a corrupt map has a larger block. The copy then fails its checksum, as the original does.
+        let granules = if self.granules() < BLOCK_GRANULES { self.granules() } else { BLOCK_GRANULES };
+        Self::pack(REFLINK + granules, self.segment_number(), self.position(), self.checksum, birth)
     }
 
     /// Returns true if the entry shares data that was written for another block.
     #[inline]
     #[must_use]
     pub const fn is_reflink(self) -> bool {
-        self.location & REFLINK != 0
+        REFLINK < self.form() && self.form() <= OWN
     }
 
-    /// Returns the CRC32C of the stored bytes.
+    /// Returns the [checksum](ashlar_codec::data_checksum) of the stored bytes.
     #[inline]
     #[must_use]
-    pub const fn crc(self) -> u32 {
-        self.crc
+    pub const fn checksum(self) -> u32 {
+        self.checksum
     }
 
     /// Returns the birth of the entry.
     #[inline]
     #[must_use]
     pub const fn birth(self) -> Birth {
-        self.birth
+        Birth(self.birth & Birth::MAX.0)
     }
 
     /// Encodes the entry in its on-disk format.
@@ -187,10 +231,8 @@ impl Entry {
         if self.is_zero() {
             return [0; ENTRY_BYTES];
         }
-        let (low, high) = (
-            self.segment as u64 | (self.location as u64) << 32,
-            self.crc as u64 | (self.birth.0 as u64) << 32,
-        );
+        let low = self.segment as u64 | (self.location as u64) << 32;
+        let high = self.checksum as u64 | (self.birth as u64) << 32;
         (low as u128 | (high as u128) << 64).to_le_bytes()
     }
 
@@ -199,16 +241,14 @@ impl Entry {
     #[inline]
     pub fn decode(bytes: &[u8; ENTRY_BYTES]) -> Option<Self> {
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        let entry = Self { segment: word(0), location: word(4), crc: word(8), birth: Birth(word(12)) };
-        if entry.segment == 0 {
-            return (entry == Self::EMPTY || entry == Self::INHERITED).then_some(entry);
-        }
-        if let Some(block) = entry.store_block() {
-            return (block < STORE_BLOCK_END && entry == Self::deduplicated(block, entry.crc, entry.birth))
-                .then_some(entry);
-        }
-        let flags = entry.location >> (POSITION_BITS + GRANULE_BITS);
-        (flags <= 1 && entry.granules() != 0).then_some(entry)
+        let entry = Self { segment: word(0), location: word(4), checksum: word(8), birth: word(12) };
+        let is_valid = match entry.form() {
+            ZERO => entry == Self::EMPTY,
+            INHERITED => entry == Self::INHERITED,
+            DEDUPLICATED => entry.store_block() < Some(STORE_BLOCK_END),
+            _ => entry.segment_number() != 0 && entry.granules() != 0,
+        };
+        is_valid.then_some(entry)
     }
 }
 
@@ -220,26 +260,27 @@ mod tests {
     proptest! {
         #[test]
         fn encoding_round_trips(
-            segment in 1u32..,
+            segment in 1..=SegmentId::MAX.0,
             position in 0..CHUNK_GRANULES_MAX,
-            granules in 1u8..=128,
-            crc: u32,
-            birth: u32,
+            granules in 1..=GRANULES_MAX,
+            checksum: u32,
+            birth in 0..=Birth::MAX.0,
         ) {
             let (birth, other) = (Birth(birth), Birth(birth ^ 1));
-            let entry = Entry::new(Address { segment: SegmentId(segment), position }, granules, crc, birth);
+            let entry = Entry::new(Address { segment: SegmentId(segment), position }, granules, checksum, birth);
             prop_assert_eq!(Entry::decode(&entry.encode()), Some(entry));
             prop_assert_eq!(entry.address(), Address { segment: SegmentId(segment), position });
-            prop_assert_eq!((entry.granules(), entry.crc(), entry.birth()), (granules, crc, birth));
+            prop_assert_eq!((entry.granules(), entry.checksum(), entry.birth()), (granules, checksum, birth));
+            let granules = granules.min(BLOCK_GRANULES);
             let copy = entry.reflinked(other);
             prop_assert_eq!(Entry::decode(&copy.encode()), Some(copy));
-            prop_assert_eq!((copy.address(), copy.granules(), copy.crc()), (entry.address(), granules, crc));
+            prop_assert_eq!((copy.address(), copy.granules(), copy.checksum()), (entry.address(), granules, checksum));
             prop_assert_eq!((copy.is_reflink(), entry.is_reflink(), copy.birth()), (true, false, other));
         }
 
         #[test]
-        fn a_deduplicated_entry_has_no_local_data(block in 0..STORE_BLOCK_END, crc: u32, birth: u32) {
-            let entry = Entry::deduplicated(block, crc, Birth(birth));
+        fn a_deduplicated_entry_has_no_local_data(block in 0..STORE_BLOCK_END, checksum: u32, birth in 0..=Birth::MAX.0) {
+            let entry = Entry::deduplicated(block, checksum, Birth(birth));
             prop_assert_eq!(Entry::decode(&entry.encode()), Some(entry));
             prop_assert_eq!((entry.store_block(), entry.is_empty(), entry.is_local()), (Some(block), false, false));
             prop_assert_eq!((entry.address().segment, entry.granules()), (SegmentId(0), 0));
@@ -251,6 +292,15 @@ mod tests {
                 prop_assert_eq!(entry.encode(), bytes);
             }
         }
+    }
+
+    #[test]
+    fn segment_numbers_last_for_centuries_at_1_gib_per_second() {
+        let gib = SegmentId::MAX.0 / ((1 << 30) / (u64::from(CHUNK_GRANULES_MAX) * 64));
+        assert_eq!(gib / (36525 * 24 * 36), 272, "years");
+        let address = Address { segment: SegmentId::MAX, position: CHUNK_GRANULES_MAX - 1 };
+        let entry = Entry::new(address, GRANULES_MAX, 0, Birth::NONE);
+        assert_eq!((entry.address(), entry.granules(), entry.birth()), (address, GRANULES_MAX, Birth::NONE));
     }
 
     #[test]

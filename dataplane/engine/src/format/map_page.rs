@@ -169,11 +169,14 @@ mod tests {
     use proptest::prelude::*;
 
     fn entries(fanout: usize) -> impl Strategy<Value = Vec<Entry>> {
-        let some = (1u32.., 0u32..1 << 18, 1u8..=64, any::<u32>(), any::<u32>());
+        let some = (1..=SegmentId::MAX.0, 0u32..1 << 18, 1u8..=64, any::<u32>(), 0..=Birth::MAX.0);
         let entry = (proptest::option::of(some), any::<bool>()).prop_map(|(some, is_inherited)| match some {
-            Some((segment, position, granules, crc, birth)) => {
-                Entry::new(Address { segment: SegmentId(segment), position }, granules, crc, Birth(birth))
-            }
+            Some((segment, position, granules, checksum, birth)) => Entry::new(
+                Address { segment: SegmentId(segment), position },
+                granules,
+                checksum,
+                Birth(birth),
+            ),
             None if is_inherited => Entry::INHERITED,
             None => Entry::EMPTY,
         });

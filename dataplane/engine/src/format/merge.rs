@@ -3,16 +3,21 @@
 
 use std::ops::Range;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 
-use super::batch::{self, HEADER_BYTES};
+use super::batch;
 use super::record::{Extent, FIXED_BYTES, Record};
-use crate::ids::GRANULE_BYTES;
+use crate::ids::{GRANULE_BYTES, TagKey};
 
-/// Fills the range `part` of `merged` from a copy in which it has the checksum `crc`. Returns false, and leaves it
+/// Fills the range `part` of `merged` from a copy in which it `is_intact`. Returns false, and leaves it
 /// unchanged, if there is none.
-fn take_intact(merged: &mut [u8], copies: &[&[u8]], part: Range<usize>, crc: u32) -> bool {
-    let intact = copies.iter().filter_map(|copy| copy.get(part.clone())).find(|bytes| crc32c(bytes) == crc);
+fn take_intact(
+    merged: &mut [u8],
+    copies: &[&[u8]],
+    part: Range<usize>,
+    is_intact: impl Fn(&[u8]) -> bool,
+) -> bool {
+    let intact = copies.iter().filter_map(|copy| copy.get(part.clone())).find(|bytes| is_intact(bytes));
     intact.zip(merged.get_mut(part)).map(|(intact, merged)| merged.copy_from_slice(intact)).is_some()
 }
 
@@ -26,11 +31,15 @@ pub(crate) fn merge_record(record: &Record<'_>, source: &[u8], copies: &[&[u8]])
         Extent::Data { checksums, .. } => {
             for checksum in checksums {
                 let end = at + usize::from(checksum.granules) * GRANULE_BYTES;
-                take_intact(&mut merged, copies, std::mem::replace(&mut at, end)..end, checksum.crc);
+                take_intact(&mut merged, copies, std::mem::replace(&mut at, end)..end, |bytes| {
+                    data_checksum(bytes) == checksum.value
+                });
             }
         }
-        Extent::Control { bytes, crc } => {
-            has_controls &= take_intact(&mut merged, copies, at..at + bytes as usize, crc)
+        Extent::Control { bytes, checksum } => {
+            has_controls &= take_intact(&mut merged, copies, at..at + bytes as usize, |it| {
+                record.is_control(it, checksum)
+            })
         }
         _ => {}
     });
@@ -38,14 +47,19 @@ pub(crate) fn merge_record(record: &Record<'_>, source: &[u8], copies: &[&[u8]])
 }
 
 /// Returns the batch at the start of `source`, padded to `align_bytes`, with each item from any of the `copies` that has
-/// it intact. Returns `None` unless `source` has the valid header and descriptors of a batch for byte `at` of a segment.
-pub(crate) fn merge_batch(source: &[u8], copies: &[&[u8]], at: usize, align_bytes: usize) -> Option<Vec<u8>> {
-    let header = batch::peek(source)?;
+/// it intact. Returns `None` unless `source` has the valid header and descriptors of a batch for the place of `key`.
+pub(crate) fn merge_batch(
+    source: &[u8],
+    copies: &[&[u8]],
+    key: TagKey,
+    align_bytes: usize,
+) -> Option<Vec<u8>> {
+    let (header, items) = batch::decode(source, key)?;
     let mut merged = source.get(..header.bytes().next_multiple_of(align_bytes))?.to_vec();
-    let items = batch::decode(&source[..HEADER_BYTES], &source[header.items_at()..]);
-    for item in items.filter(|items| header.belongs_at(at, items))? {
-        let start = (item.position as usize * GRANULE_BYTES).checked_sub(at)?;
-        take_intact(&mut merged, copies, start..start + usize::from(item.granules) * GRANULE_BYTES, item.crc);
+    for item in items {
+        let start = (item.position as usize * GRANULE_BYTES).checked_sub(key.offset() as usize)?;
+        let stored = start..start + usize::from(item.granules) * GRANULE_BYTES;
+        take_intact(&mut merged, copies, stored, |bytes| data_checksum(bytes) == item.checksum);
     }
     Some(merged)
 }

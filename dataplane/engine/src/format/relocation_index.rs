@@ -10,12 +10,10 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_codec::{crc32c, crc32c_append};
-
 use crate::format::batch::{self, HEADER_BYTES, Header, Item};
 use crate::format::translation::{Run, Runs};
-use crate::format::wire::{Reader, Writer};
-use crate::ids::{LaneId, SegmentId};
+use crate::format::wire::{Reader, SEGMENT_ID_BYTES, Writer};
+use crate::ids::{SegmentId, SegmentSecret, TagKey};
 
 const MAGIC: [u8; 8] = *b"ASHLarr\n";
 const END_BYTES: usize = 16;
@@ -42,36 +40,29 @@ impl RelocationIndex {
         }
     }
 
-    /// Encodes the index as a batch padded to a multiple of `align_bytes`. Returns `None` if there are too
+    /// Encodes the index as a batch for the place of `key`, padded to a multiple of `align_bytes`. Returns `None` if there are too
     /// many items or the batch would exceed `bytes_max` bytes.
     #[must_use]
-    pub fn encode(
-        self,
-        lane: LaneId,
-        target: SegmentId,
-        bytes_max: usize,
-        align_bytes: usize,
-    ) -> Option<Vec<u8>> {
+    pub fn encode(self, key: TagKey, bytes_max: usize, align_bytes: usize) -> Option<Vec<u8>> {
         if self.0.len() > ITEMS_INDEXED_MAX {
             return None;
         }
-        encode(&by_source(self.0), lane, target, bytes_max, align_bytes)
+        encode(&by_source(self.0), key, bytes_max, align_bytes)
     }
 }
 
-/// Encodes the index of `target`, which has the runs of each of `sources`, like [`RelocationIndex::encode`].
+/// Encodes an index with the runs of each of `sources`, like [`RelocationIndex::encode`].
 #[must_use]
 pub fn encode(
     sources: &[(SegmentId, Runs)],
-    lane: LaneId,
-    target: SegmentId,
+    key: TagKey,
     bytes_max: usize,
     align_bytes: usize,
 ) -> Option<Vec<u8>> {
     let mut out = Writer(vec![0; HEADER_BYTES]);
     out.u32(sources.len() as u32);
     for (source, runs) in sources {
-        runs.put(out.u32(source.0));
+        runs.put(out.segment(*source));
     }
     let len = (out.0.len() + END_BYTES).next_multiple_of(align_bytes);
     if len > bytes_max {
@@ -79,17 +70,11 @@ pub fn encode(
     }
     out.0.resize(len - END_BYTES, 0);
     let payload_bytes = (len - HEADER_BYTES) as u32;
-    out.u32(payload_bytes);
-    let crc = crc32c(&out.0[HEADER_BYTES..]);
-    out.u32(crc).bytes(&MAGIC);
-    out.0[..HEADER_BYTES].copy_from_slice(&batch_header(lane, target, payload_bytes));
+    out.u32(payload_bytes).u32(0).bytes(&MAGIC);
+    let header = Header { items: 0, lead_bytes: HEADER_BYTES as u32, payload_bytes };
+    let fixed = batch::encode_header(&header, &out.0[HEADER_BYTES..], key);
+    out.0[..HEADER_BYTES].copy_from_slice(&fixed);
     Some(out.0)
-}
-
-/// Encodes the header of the batch that holds the index of `target`.
-fn batch_header(lane: LaneId, target: SegmentId, payload_bytes: u32) -> [u8; HEADER_BYTES] {
-    let header = Header { lane, segment: target, items: 0, lead_bytes: HEADER_BYTES as u32, payload_bytes };
-    batch::encode(&header, &[]).0
 }
 
 /// Returns the source segment of `item`, and the run that maps it to its position in `target`.
@@ -107,33 +92,39 @@ pub fn by_source(moved: Vec<(SegmentId, Run)>) -> Vec<(SegmentId, Runs)> {
     sources.into_iter().map(|(source, runs)| (source, Runs::new(runs))).collect()
 }
 
-/// Decodes the index in `tail`, the last bytes of segment `target`, into the runs of each source segment.
-/// Returns `None` if the index is absent, corrupt or of another segment.
-#[must_use]
-pub fn decode(tail: &[u8], lane: LaneId, target: SegmentId) -> Option<Vec<(SegmentId, Runs)>> {
-    let (rest, end) = tail.split_last_chunk::<END_BYTES>()?;
-    let mut end = Reader(end);
-    let (payload_bytes, crc, magic) = (end.u32()?, end.u32()?, end.array()?);
-    let start = tail.len().checked_sub(payload_bytes as usize)?;
-    let stored = rest.get(start..)?;
-    if magic != MAGIC || crc32c_append(crc32c(stored), &payload_bytes.to_le_bytes()) != crc {
-        return None;
-    }
-    // A lost or misdirected write can leave the intact index of another segment here.
-    if !rest[..start].ends_with(&batch_header(lane, target, payload_bytes)) {
-        return None;
-    }
-    let mut fields = Reader(stored);
-    let sources = fields.count(4)?;
-    (0..sources).map(|_| Some((SegmentId(fields.u32()?), Runs::read(&mut fields, target)?))).collect()
+/// Returns the payload of the index in `tail`, which ends at byte `end` of the segment with `secret`.
+fn payload(tail: &[u8], secret: SegmentSecret, end: u32) -> Option<&[u8]> {
+    // The trailer only says where to look for the header, whose tags cover the trailer too.
+    let payload_bytes = Reader(tail.last_chunk::<END_BYTES>()?).u32()?;
+    let bytes = payload_bytes.checked_add(HEADER_BYTES as u32)?;
+    let index = &tail[tail.len().checked_sub(bytes as usize)?..];
+    let batch = batch::decode_header(index, secret.at(end.checked_sub(bytes)?))?;
+    let payload = &index[HEADER_BYTES..];
+    let is_index = batch.header == Header { items: 0, lead_bytes: HEADER_BYTES as u32, payload_bytes };
+    (is_index && batch.has_contents(payload)).then_some(payload.get(..payload.len().checked_sub(END_BYTES)?)?)
 }
 
-/// Returns the source segments in the index in `tail`, the last bytes of segment `target`, with the granules
-/// relocated from each. Returns `None` if the index is absent, corrupt or of another segment.
+/// Decodes the index in `tail` into the runs of each source segment. `tail` ends at byte `end` of segment `target`, which
+/// has `secret`. Returns `None` if the index is absent, corrupt, or was written for another place.
 #[must_use]
-pub fn sources(tail: &[u8], lane: LaneId, target: SegmentId) -> Option<Vec<(SegmentId, u32)>> {
+pub fn decode(
+    tail: &[u8],
+    target: SegmentId,
+    secret: SegmentSecret,
+    end: u32,
+) -> Option<Vec<(SegmentId, Runs)>> {
+    let mut fields = Reader(payload(tail, secret, end)?);
+    let sources = fields.count(SEGMENT_ID_BYTES)?;
+    (0..sources).map(|_| Some((fields.segment()?, Runs::read(&mut fields, target)?))).collect()
+}
+
+/// Returns the source segments of the index that [`decode`] finds, with the granules relocated from each.
+#[must_use]
+pub fn sources(tail: &[u8], secret: SegmentSecret, end: u32) -> Option<Vec<(SegmentId, u32)>> {
     let granules = |runs: Runs| runs.targets().iter().map(|(_, granules)| granules).sum();
-    Some(decode(tail, lane, target)?.into_iter().map(|(source, runs)| (source, granules(runs))).collect())
+    // The number of the target only labels the runs, which are summed up here.
+    let decoded = decode(tail, SegmentId(0), secret, end)?;
+    Some(decoded.into_iter().map(|(source, runs)| (source, granules(runs))).collect())
 }
 
 #[cfg(test)]
@@ -141,24 +132,29 @@ mod tests {
     use super::*;
     use crate::format::batch::ItemKind;
     use crate::ids::Birth;
-    use crate::ids::LaneKey;
     use crate::map::Address;
     use proptest::prelude::*;
 
-    const LANE: LaneId = LaneId { key: LaneKey(7), index: 1 };
+    const SECRET: SegmentSecret = SegmentSecret([7; 16]);
     const TARGET: SegmentId = SegmentId(90);
+    const OFFSET: u32 = 4096;
+
+    /// Decodes the index of `index_bytes` at the end of `tail`, as if it had been read from [`OFFSET`].
+    fn decode_at_offset(tail: &[u8], index_bytes: usize) -> Option<Vec<(SegmentId, Runs)>> {
+        decode(tail, TARGET, SECRET, OFFSET + index_bytes as u32)
+    }
 
     /// Builds items for `blocks` as if they had been relocated in sequence.
     fn items(blocks: &[(u32, u32, u8)]) -> Vec<Item> {
         let mut position = 8;
         let item = |&(segment, from, granules): &(u32, u32, u8)| {
-            let address = Address { segment: SegmentId(segment), position: from * 64 };
+            let address = Address { segment: SegmentId(u64::from(segment) << 26), position: from * 64 };
             let item = Item {
                 kind: ItemKind::Block,
                 volume: 1,
                 block: 0,
                 granules,
-                crc: 0,
+                checksum: 0,
                 birth: Birth(1),
                 address,
                 position,
@@ -172,7 +168,7 @@ mod tests {
     fn encoded(items: &[Item]) -> Option<Vec<u8>> {
         let mut index = RelocationIndex::default();
         items.iter().for_each(|item| index.push(TARGET, item));
-        index.encode(LANE, TARGET, 8192, 512)
+        index.encode(SECRET.at(OFFSET), 8192, 512)
     }
 
     proptest! {
@@ -183,10 +179,10 @@ mod tests {
         ) {
             let items = items(&blocks);
             let bytes = encoded(&items).expect("the index fits");
-            prop_assert_eq!(batch::peek(&bytes).map(|header| header.bytes()), Some(bytes.len()));
+            prop_assert_eq!(batch::decode_header(&bytes, SECRET.at(OFFSET)).map(|it| it.header.bytes()), Some(bytes.len()));
             let mut tail = vec![0xA5; before];
             tail.extend(&bytes);
-            let decoded = decode(&tail, LANE, TARGET).expect("the index is valid");
+            let decoded = decode_at_offset(&tail, bytes.len()).expect("the index is valid");
             let mut sources = BTreeMap::<_, Vec<_>>::new();
             for item in &items {
                 let (from, granules) = (item.address.position, u32::from(item.granules));
@@ -200,14 +196,15 @@ mod tests {
 
         #[test]
         fn decoding_arbitrary_bytes_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode(&bytes, LANE, TARGET);
+            let _ = decode_at_offset(&bytes, bytes.len());
             // Add a valid header and trailer, so that the payload gets parsed.
             let payload_bytes = (bytes.len() + END_BYTES) as u32;
-            bytes.extend(payload_bytes.to_le_bytes());
-            bytes.extend(crc32c(&bytes).to_le_bytes());
+            bytes.extend(u64::from(payload_bytes).to_le_bytes());
             bytes.extend(MAGIC);
-            let bytes = [&batch_header(LANE, TARGET, payload_bytes)[..], &bytes[..]].concat();
-            for (_, runs) in decode(&bytes, LANE, TARGET).into_iter().flatten() {
+            let header = Header { items: 0, lead_bytes: HEADER_BYTES as u32, payload_bytes };
+            let bytes = [&batch::encode_header(&header, &bytes, SECRET.at(OFFSET))[..], &bytes[..]].concat();
+            prop_assert!(payload(&bytes, SECRET, OFFSET + bytes.len() as u32).is_some());
+            for (_, runs) in decode_at_offset(&bytes, bytes.len()).into_iter().flatten() {
                 let _ = (runs.translate(77), runs.targets());
             }
         }
@@ -218,18 +215,18 @@ mod tests {
         let mut bytes = encoded(&items(&[(1, 0, 64), (1, 1, 64), (2, 5, 3)])).expect("the index fits");
         for at in 0..bytes.len() {
             bytes[at] ^= 0x20;
-            assert_eq!(decode(&bytes, LANE, TARGET), None, "byte {at}");
+            assert_eq!(decode_at_offset(&bytes, bytes.len()), None, "byte {at}");
             bytes[at] ^= 0x20;
         }
     }
 
     #[test]
-    fn the_index_of_another_segment_is_rejected() {
+    fn the_index_of_another_segment_or_offset_is_rejected() {
         let bytes = encoded(&items(&[(1, 0, 64)])).expect("the index fits");
-        assert!(decode(&bytes, LANE, TARGET).is_some());
-        assert_eq!(decode(&bytes, LANE, SegmentId(91)), None);
-        assert_eq!(decode(&bytes, LaneId { key: LaneKey(8), ..LANE }, TARGET), None);
-        assert_eq!(decode(&bytes, LaneId { index: 2, ..LANE }, TARGET), None);
+        let end = OFFSET + bytes.len() as u32;
+        assert!(decode(&bytes, TARGET, SECRET, end).is_some());
+        assert_eq!(decode(&bytes, TARGET, SECRET, end + 512), None);
+        assert_eq!(decode(&bytes, TARGET, SegmentSecret([8; 16]), end), None);
     }
 
     #[test]

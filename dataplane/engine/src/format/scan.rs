@@ -1,12 +1,12 @@
 //! Verifies a chunk from its own bytes alone, including data that is no longer live.
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 
-use crate::format::batch::{self, HEADER_BYTES, Item, ItemKind};
+use crate::format::batch::{self, Item, ItemKind};
 use crate::format::checkpoint::Checkpoint;
 use crate::format::record::{Extent, Record, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
-use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
+use crate::ids::{GRANULE_BYTES, SegmentKind, SegmentSecret};
 
 /// A corrupt range of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,52 +40,46 @@ pub struct ScanResult {
     pub torn: Option<u32>,
 }
 
-/// Verifies chunk `id`. `bytes` is the chunk up to its sealed length, or up to its capacity if it is
+/// Verifies a chunk of the segment with `secret`. `bytes` is the chunk up to its sealed length, or up to its capacity if it is
 /// unsealed. `align` is the store's alignment in bytes.
 ///
 /// In an unsealed chunk, only provably acknowledged data is reported as corrupt, because a crash may leave
 /// any part of the appends in flight.
 #[must_use]
-pub fn scan(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
-    match id.kind {
-        SegmentKind::Log => log(id, is_sealed, align, bytes),
-        SegmentKind::Map | SegmentKind::Relocated => batches(id, is_sealed, align, bytes),
-        SegmentKind::Checkpoint => checkpoints(id, is_sealed, align, bytes),
+pub fn scan(
+    kind: SegmentKind,
+    secret: SegmentSecret,
+    is_sealed: bool,
+    align: usize,
+    bytes: &[u8],
+) -> ScanResult {
+    match kind {
+        SegmentKind::Log => log(secret, is_sealed, align, bytes),
+        SegmentKind::Map | SegmentKind::Relocated => batches(secret, is_sealed, align, bytes),
+        SegmentKind::Checkpoint => checkpoints(secret, is_sealed, align, bytes),
         // Its checksum is in the lane's checkpoint.
         SegmentKind::Shard => ScanResult::default(),
     }
 }
 
-/// Decodes the record at offset `at` of chunk `id`.
-pub(crate) fn record_at(id: ChunkId, bytes: &[u8], at: usize) -> Result<Record<'_>, RecordError> {
-    let record = decode_header(&bytes[at..])?;
-    let belongs = record.header.lane == id.lane && record.header.segment == id.segment;
+/// Decodes the record at offset `at` of the segment with `secret`.
+pub(crate) fn record_at(secret: SegmentSecret, bytes: &[u8], at: usize) -> Result<Record<'_>, RecordError> {
+    let record = decode_header(&bytes[at..], secret.at(at as u32))?;
     let total = record.total_bytes();
-    match belongs {
-        false => Err(RecordError::Magic),
-        true if total > bytes.len() - at => Err(RecordError::Short { need: total }),
-        true => Ok(record),
-    }
+    if total > bytes.len() - at { Err(RecordError::Short { need: total }) } else { Ok(record) }
 }
 
-fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
+fn log(secret: SegmentSecret, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
     let mut found = ScanResult::default();
     // Flaws with their record's sequence number, and the sequence number below which all records were
     // acknowledged.
     let (mut corrupt, mut acknowledged) = (Vec::new(), 0);
-    let (mut at, mut last, mut previous) = (0, None, None);
+    let mut at = 0;
+    let mut last = None;
     while at + align <= bytes.len() {
-        match record_at(id, bytes, at) {
+        match record_at(secret, bytes, at) {
             Ok(record) => {
                 let sequence = record.header.sequence;
-                let is_linked = record.follows(previous);
-                if !is_linked {
-                    corrupt.push((
-                        sequence,
-                        CorruptRange::at(at, "the record does not follow the one before it"),
-                    ));
-                }
-                previous = is_linked.then_some(record.crc);
                 acknowledged = record.acknowledged_below().max(acknowledged);
                 found.intact += 1;
                 found.items += payload(&record, &bytes[at..], at, |range| corrupt.push((sequence, range)));
@@ -96,9 +90,8 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
                 }
             }
             Err(error) => {
-                previous = None;
                 let follows = |next: &usize| {
-                    let record = record_at(id, bytes, *next);
+                    let record = record_at(secret, bytes, *next);
                     record.is_ok_and(|record| last.is_none_or(|last| record.header.sequence > last))
                 };
                 let next = (at + align..bytes.len()).step_by(align).find(follows);
@@ -126,7 +119,7 @@ fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut range: impl FnMut(C
         for (block, checksum) in (first..).zip(checksums) {
             let end = offset + usize::from(checksum.granules) * GRANULE_BYTES;
             blocks += 1;
-            if crc32c(&bytes[offset..end]) != checksum.crc {
+            if data_checksum(&bytes[offset..end]) != checksum.value {
                 has_mismatch = true;
                 let what = "block checksum mismatch".into();
                 let byte = (at + offset) as u32;
@@ -141,26 +134,29 @@ fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut range: impl FnMut(C
     blocks
 }
 
-/// Decodes the batch at offset `at` of chunk `id`. Returns its padded length in bytes and its items.
-pub(crate) fn batch_at(id: ChunkId, bytes: &[u8], at: usize, align: usize) -> Option<(usize, Vec<Item>)> {
+/// Decodes the batch at offset `at` of the segment with `secret`. Returns its padded length in bytes and its items.
+pub(crate) fn batch_at(
+    secret: SegmentSecret,
+    bytes: &[u8],
+    at: usize,
+    align: usize,
+) -> Option<(usize, Vec<Item>)> {
     let bytes = bytes.get(at..)?;
-    let header = batch::peek(bytes)?;
-    let belongs = header.lane == id.lane && header.segment == id.segment;
-    let items = batch::decode(&bytes[..HEADER_BYTES], bytes.get(header.items_at()..)?)?;
+    let (header, items) = batch::decode(bytes, secret.at(at as u32))?;
     let total = header.bytes().next_multiple_of(align);
-    (belongs && header.belongs_at(at, &items) && total <= bytes.len()).then_some((total, items))
+    (total <= bytes.len()).then_some((total, items))
 }
 
-fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
+fn batches(secret: SegmentSecret, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
     let mut found = ScanResult::default();
     let mut at = 0;
     while at + align <= bytes.len() {
-        if let Some((total, items)) = batch_at(id, bytes, at, align) {
+        if let Some((total, items)) = batch_at(secret, bytes, at, align) {
             found.intact += 1;
             found.items += items.len() as u64;
             found.corrupt.extend(items.iter().filter_map(|item| verify_item(item, bytes)));
             if items.is_empty()
-                && relocation_index::sources(&bytes[at..at + total], id.lane, id.segment).is_none()
+                && relocation_index::sources(&bytes[at..at + total], secret, (at + total) as u32).is_none()
             {
                 found.corrupt.push(CorruptRange::at(at, "the relocation index is corrupt"));
             }
@@ -168,7 +164,7 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResu
             continue;
         }
         let mut later = (at + align..bytes.len()).step_by(align);
-        let next = later.find(|next| batch_at(id, bytes, *next, align).is_some());
+        let next = later.find(|next| batch_at(secret, bytes, *next, align).is_some());
         if next.is_none() && !is_sealed {
             break;
         }
@@ -187,7 +183,7 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResu
 fn verify_item(item: &Item, bytes: &[u8]) -> Option<CorruptRange> {
     let start = item.position as usize * GRANULE_BYTES;
     let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
-    if stored.is_some_and(|stored| crc32c(stored) == item.crc) {
+    if stored.is_some_and(|stored| data_checksum(stored) == item.checksum) {
         return None;
     }
     let (what, block) = match item.kind {
@@ -199,28 +195,34 @@ fn verify_item(item: &Item, bytes: &[u8]) -> Option<CorruptRange> {
     Some(CorruptRange { byte: start as u32, volume: Some(item.volume), block, what })
 }
 
-/// Decodes the checkpoint at offset `at` of chunk `id`. Returns its padded length in bytes, and its state if
+/// Decodes the checkpoint at offset `at` of the segment with `secret`. Returns its padded length in bytes, and its state if
 /// it is intact. Returns `None` if no checkpoint starts there.
 pub(crate) fn checkpoint_at(
-    id: ChunkId,
+    secret: SegmentSecret,
     bytes: &[u8],
     at: usize,
     align: usize,
 ) -> Option<(usize, Option<Checkpoint>)> {
     let bytes = bytes.get(at..)?;
-    let total = Checkpoint::length(bytes)?.next_multiple_of(align);
-    match Checkpoint::decode(bytes) {
+    if !Checkpoint::is_marked(bytes, secret) {
         // Left over from an earlier use of the slot.
-        Some(state) if state.lane != id.lane || state.segment != id.segment => None,
-        state => Some((total, state)),
+        return None;
     }
+    let total = Checkpoint::length(bytes)?.next_multiple_of(align);
+    let original = Checkpoint::decode(bytes, secret.at(at as u32));
+    // A duplicate has the same bytes as its original, which it follows directly.
+    let duplicate = || {
+        let original_at = at.checked_sub(total)?;
+        Checkpoint::decode(bytes, secret.at(original_at as u32)).filter(|state| state.has_duplicate)
+    };
+    Some((total, original.or_else(duplicate)))
 }
 
-fn checkpoints(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
+fn checkpoints(secret: SegmentSecret, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
     let mut found = ScanResult::default();
     let (mut at, mut newest) = (0, 0);
     while at + align <= bytes.len() {
-        let state = checkpoint_at(id, bytes, at, align);
+        let state = checkpoint_at(secret, bytes, at, align);
         if let Some((total, Some(state))) = &state {
             found.intact += 1;
             newest = state.sequence;
@@ -228,13 +230,11 @@ fn checkpoints(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scan
             continue;
         }
         let follows = |next: &usize| {
-            let state = checkpoint_at(id, bytes, *next, align).and_then(|(_, state)| state);
+            let state = checkpoint_at(secret, bytes, *next, align).and_then(|(_, state)| state);
             state.is_some_and(|state| state.sequence > newest)
         };
         let next = (at + align..bytes.len()).step_by(align).find(follows);
         if next.is_none() && !is_sealed {
-            // Stale slot contents can resemble anything, so only a checkpoint at the next offset counts as
-            // torn.
             found.torn = state.map(|_| at as u32);
             break;
         }
@@ -250,23 +250,51 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::format::checkpoint::tests::{SECRET, sample};
     use crate::format::record::MAGIC;
     use crate::format::relocation_index::RelocationIndex;
-    use crate::ids::{LaneId, LaneKey, SegmentId};
 
     #[test]
     fn corrupt_relocation_index_is_detected() {
-        let (lane, segment) = (LaneId { key: LaneKey(1), index: 0 }, SegmentId(1));
-        let id = ChunkId { lane, segment, kind: SegmentKind::Relocated, replica_index: 0 };
         let mut bytes =
-            RelocationIndex::default().encode(lane, segment, 512, 512).expect("an empty index fits");
+            RelocationIndex::default().encode(SECRET.at(0), 512, 512).expect("an empty index fits");
         for (at, intact) in [(200, true), (0, false)] {
-            assert_eq!(scan(id, true, 512, &bytes).corrupt.len(), 0);
+            assert_eq!(scan(SegmentKind::Relocated, SECRET, true, 512, &bytes).corrupt.len(), 0);
             bytes[at] ^= 1;
-            let found = scan(id, true, 512, &bytes);
+            let found = scan(SegmentKind::Relocated, SECRET, true, 512, &bytes);
             assert_eq!((found.corrupt.len(), found.intact), (1, u64::from(intact)), "byte {at}");
             bytes[at] ^= 1;
         }
+    }
+
+    /// Asserts that two structures are valid in the order of their offsets, and that either is corrupt in place of the other.
+    fn assert_bound_to_offsets(kind: SegmentKind, encode_at: impl Fn(u32) -> Vec<u8>) {
+        let [first, second] = [0, 1024].map(|offset| {
+            let mut bytes = encode_at(offset);
+            bytes.resize(1024, 0);
+            bytes
+        });
+        let corrupt_at = |parts: [&[u8]; 2]| {
+            let found = scan(kind, SECRET, true, 1024, &parts.concat());
+            found.corrupt.iter().map(|range| range.byte).collect::<Vec<_>>()
+        };
+        assert!(corrupt_at([&first, &second]).is_empty());
+        assert_eq!(corrupt_at([&first, &first]), [1024]);
+        assert_eq!(corrupt_at([&second, &second]), [0]);
+    }
+
+    #[test]
+    fn a_checkpoint_at_another_offset_of_its_segment_is_detected() {
+        assert_bound_to_offsets(SegmentKind::Checkpoint, |offset| {
+            Checkpoint { offset, has_duplicate: false, ..sample() }.encode(SECRET)
+        });
+    }
+
+    #[test]
+    fn a_relocation_index_at_another_offset_of_its_segment_is_detected() {
+        assert_bound_to_offsets(SegmentKind::Relocated, |offset| {
+            RelocationIndex::default().encode(SECRET.at(offset), 1024, 1024).expect("an empty index fits")
+        });
     }
 
     proptest! {
@@ -281,9 +309,7 @@ mod tests {
                 bytes[..8].copy_from_slice(&MAGIC);
             }
             let kind = SegmentKind::from_code(kind).unwrap();
-            let lane = LaneId { key: LaneKey(1), index: 0 };
-            let id = ChunkId { lane, segment: SegmentId(1), kind, replica_index: 0 };
-            let found = scan(id, sealed, 512, &bytes);
+            let found = scan(kind, SECRET, sealed, 512, &bytes);
             prop_assert_eq!(found.intact, 0);
             // A sealed chunk must be valid throughout, whereas the end of an open one is unknown.
             prop_assert_eq!(!found.corrupt.is_empty(), sealed && bytes.len() >= 512);

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use ashlar_erasure::Code;
 
 use super::wire::{Reader, Writer};
-use crate::ids::{CHUNK_GRANULES_MAX, GRANULE_BYTES, SegmentId};
+use crate::ids::{CHUNK_GRANULES_MAX, GRANULE_BYTES, SegmentId, SegmentSecret};
 
 /// Maximum number of parity shards. The log of a lane has one replica more.
 pub const PARITY_MAX: usize = crate::ids::REPLICAS_MAX - 1;
 
 /// Encoded size of a [`StripeSource`] without its checksums, in bytes.
-const FIXED_BYTES: usize = 11;
+const FIXED_BYTES: usize = 28;
 
 /// A stripe: k segments, each stored in a data shard, and m parity shards. It never changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct StripeRecord {
     pub code: Code,
     /// The length of every shard, in bytes. Shorter segments are padded with zeros.
     pub length: u32,
-    /// The CRC of each shard.
+    /// The [checksum](ashlar_codec::data_checksum) of each shard.
     pub checksums: Vec<u32>,
 }
 
@@ -33,6 +33,8 @@ pub struct StripeSource {
     pub stripe: Arc<StripeRecord>,
     /// The index of the data shard that stores the segment.
     pub index: u8,
+    /// The secret of the segment, which no longer has slot headers of its own.
+    pub secret: SegmentSecret,
 }
 
 impl StripeSource {
@@ -44,16 +46,18 @@ impl StripeSource {
 
     pub(super) fn encode(&self, out: &mut Writer) {
         let StripeRecord { number, code, length, checksums } = &*self.stripe;
-        out.u32(number.0).u8(code.data() as u8).u8(code.parity() as u8).u8(self.index).u32(*length);
+        out.segment(*number).u8(code.data() as u8).u8(code.parity() as u8).u8(self.index).u32(*length);
+        out.bytes(&self.secret.0);
         checksums.iter().fold(out, |out, checksum| out.u32(*checksum));
     }
 
     pub(super) fn decode(fields: &mut Reader<'_>) -> Option<Self> {
-        let number = SegmentId(fields.u32()?);
+        let number = fields.segment()?;
         let code = Code::new(fields.u8()?, fields.u8()?).filter(|code| code.parity() <= PARITY_MAX)?;
         let index = fields.u8().filter(|index| usize::from(*index) < code.data())?;
         let length = fields.u32().filter(|length| *length <= CHUNK_GRANULES_MAX * GRANULE_BYTES as u32)?;
+        let secret = SegmentSecret(fields.array()?);
         let checksums = (0..code.shards()).map(|_| fields.u32()).collect::<Option<_>>()?;
-        Some(Self { stripe: Arc::new(StripeRecord { number, code, length, checksums }), index })
+        Some(Self { stripe: Arc::new(StripeRecord { number, code, length, checksums }), index, secret })
     }
 }

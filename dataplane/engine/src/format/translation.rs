@@ -303,7 +303,7 @@ mod tests {
             for (granules, live, apart) in blocks {
                 if live {
                     to += u32::from(apart == 0) * 8;
-                    target += u32::from(apart == 1);
+                    target += u64::from(apart == 1);
                     moves.push(Run { from, granules, target: SegmentId(target), to });
                     to += granules;
                 } else {
@@ -333,7 +333,7 @@ mod tests {
         fn merging_equals_building_from_all_runs(
             parts in proptest::collection::vec(proptest::collection::vec((0u32..40, 0u32..1000), 0..30), 1..5)
         ) {
-            let moves = |(target, part): (u32, &Vec<(u32, u32)>)| -> Vec<Run> {
+            let moves = |(target, part): (u64, &Vec<(u32, u32)>)| -> Vec<Run> {
                 let target = SegmentId(target);
                 part.iter().map(|(block, to)| Run { from: block * 64, granules: 64, target, to: to * 64 }).collect()
             };

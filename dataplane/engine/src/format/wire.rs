@@ -1,5 +1,10 @@
 //! Sequential encoding of little-endian fields, for variable-length structures.
 
+use crate::ids::{Birth, SegmentId};
+
+/// Size of a segment number, in bytes.
+pub const SEGMENT_ID_BYTES: usize = 5;
+
 /// Appends fields.
 #[derive(Default)]
 pub struct Writer(pub Vec<u8>);
@@ -21,6 +26,11 @@ impl Writer {
     pub fn u64(&mut self, value: u64) -> &mut Self {
         self.0.extend_from_slice(&value.to_le_bytes());
         self
+    }
+
+    /// Appends a segment number of [`SEGMENT_ID_BYTES`].
+    pub fn segment(&mut self, segment: SegmentId) -> &mut Self {
+        self.bytes(&segment.0.to_le_bytes()[..SEGMENT_ID_BYTES])
     }
 
     /// Appends raw bytes.
@@ -55,6 +65,18 @@ impl<'a> Reader<'a> {
     /// Reads an 8-byte integer.
     pub fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
+    }
+
+    /// Reads a segment number of [`SEGMENT_ID_BYTES`]. Returns `None` if it exceeds [`SegmentId::MAX`].
+    pub fn segment(&mut self) -> Option<SegmentId> {
+        let mut bytes = [0; 8];
+        bytes[..SEGMENT_ID_BYTES].copy_from_slice(&self.array::<SEGMENT_ID_BYTES>()?);
+        SegmentId::checked(u64::from_le_bytes(bytes))
+    }
+
+    /// Reads the birth of stored data. Returns `None` if a map entry could not hold it.
+    pub fn birth(&mut self) -> Option<Birth> {
+        self.u32().map(Birth).filter(|birth| *birth <= Birth::MAX)
     }
 
     /// Reads a 4-byte count of items of at least `each` bytes. Returns `None` if the remaining input cannot

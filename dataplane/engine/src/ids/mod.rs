@@ -1,10 +1,12 @@
 //! The identifiers and units of the engine.
 
 mod replica_set;
+mod secret;
 
 use std::fmt;
 
 pub use replica_set::{REPLICAS_MAX, ReplicaSet};
+pub use secret::{SecretGenerator, SegmentSecret, TAG_BYTES, Tag, TagKey, TagPurpose};
 
 /// The unit of mapping and checksum, in bytes.
 pub const BLOCK_BYTES: usize = 4096;
@@ -53,11 +55,23 @@ impl LaneId {
     }
 }
 
-/// A segment's number in its lane, from 1; never reused. At 16 MiB each, 32 bits last for 64 PiB of writes.
+/// A segment's number in its lane, from 1; never reused.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
-pub struct SegmentId(pub u32);
+pub struct SegmentId(pub u64);
+
+impl SegmentId {
+    /// The highest number, which has the 39 bits of a map entry. At 16 MiB per segment, a lane reaches it after 8 EiB of
+    /// writes: 272 years at 1 GiB/s.
+    pub const MAX: Self = Self((1 << 39) - 1);
+
+    /// Returns the segment with a `number` from a device or a peer, or `None` if it exceeds [`Self::MAX`].
+    #[must_use]
+    pub const fn checked(number: u64) -> Option<Self> {
+        if number <= Self::MAX.0 { Some(Self(number)) } else { None }
+    }
+}
 
 /// A writer's epoch. A chunk store rejects appends with an epoch below the group's fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -71,7 +85,9 @@ impl SnapshotNumber {
     /// A number below that of every snapshot.
     pub const NONE: Self = Self(0);
     /// A number above that of every snapshot.
-    pub const MAX: Self = Self(u32::MAX);
+    pub const MAX: Self = Self(Birth::MAX.0);
+    /// The highest number that a snapshot can get. The writes after it still have a birth below [`Birth::MAX`].
+    pub const LAST: Self = Self(Birth::MAX.0 - 2);
 
     /// Returns the next higher number.
     #[must_use]
@@ -99,7 +115,7 @@ impl fmt::Display for SnapshotNumber {
 }
 
 /// The logical time at which a block or map page was written. It advances with each snapshot, so births tell
-/// which snapshots can share a block. 32 bits last 136 years at 1 snapshot/s.
+/// which snapshots can share a block. A map entry has 31 bits for it, which last 68 years at 1 snapshot/s.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Birth(pub u32);
 
@@ -108,8 +124,8 @@ impl Birth {
     pub const NONE: Self = Self(0);
     /// The birth of the data written before a lane's first snapshot.
     pub const FIRST: Self = Self(1);
-    /// A birth after that of all data.
-    pub const MAX: Self = Self(u32::MAX);
+    /// A birth after that of all data, and the highest that a map entry can hold.
+    pub const MAX: Self = Self((1 << 31) - 1);
 
     /// Returns the lowest number of a snapshot that can contain data of this birth.
     #[must_use]
@@ -199,7 +215,7 @@ impl ChunkId {
     }
 
     /// Returns the highest ID in `lane` that precedes all those of segment `number`.
-    pub(crate) fn before(lane: LaneId, number: u32) -> Option<Self> {
+    pub(crate) fn before(lane: LaneId, number: u64) -> Option<Self> {
         Some(Self::shard(lane, SegmentId(number.checked_sub(1)?), SHARD_NAMES - 1, true))
     }
 

@@ -29,7 +29,7 @@ use crate::log::LogError;
 const OUT_OF_SPACE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// An idle log keeps its segment while at least this many others are created.
-const LOG_AGE_MIN: u32 = 64;
+const LOG_AGE_MIN: u64 = 64;
 
 /// Decides which background work is due, and runs it.
 pub(crate) struct Scheduler<E: Env, C: Chunks> {

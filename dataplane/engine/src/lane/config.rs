@@ -74,7 +74,7 @@ pub struct LaneConfig {
     /// bytes. Capped at 1/4 of a segment.
     pub table_bytes_max: usize,
     /// A takeover first lists only the chunks from this many segment numbers before the start of the replay on.
-    pub recent_segments: u32,
+    pub recent_segments: u64,
     /// The number of segments or chunks that a walk over all of them visits before other tasks run.
     pub slice_items: usize,
     /// The number of segments that each status examines although they are not known to have changed. The status of a

@@ -125,7 +125,7 @@ impl Shared {
                 let mut entries = smallvec::SmallVec::<[Entry; 16]>::new();
                 for sum in checksums {
                     let address = crate::map::Address { segment: place.segment, position };
-                    entries.push(Entry::new(address, sum.granules, sum.crc, birth));
+                    entries.push(Entry::new(address, sum.granules, sum.value, birth));
                     position += u32::from(sum.granules);
                 }
                 state.write(volume, first, &entries)

@@ -52,7 +52,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             any = true;
             self.notify_sink(&record);
             let mut state = self.state.borrow_mut();
-            let (sequence, previous) = (record.sequence + 1, record.crc);
+            let (sequence, previous) = (record.sequence + 1, record.link);
             let position = Position { offset: record.end, sequence, previous, ..state.applied };
             state.applied = position;
             if let Some(next) = record.next {

@@ -99,7 +99,7 @@ pub trait Coordinator: 'static {
     ///
     /// # Errors
     /// [`CommitError`]; the numbers may have been reserved nevertheless.
-    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>>;
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u64>>;
 
     /// Returns the highest epoch of `lane` that is known to have been issued or to have committed.
     fn newest_epoch(&self, lane: LaneId) -> Option<Epoch>;
@@ -234,13 +234,13 @@ pub struct CheckpointMin {
 }
 
 /// Size of the ranges that [`LocalCoordinator`] reserves. Small, so that tests often need another.
-const RESERVED_SEGMENTS: u32 = 16;
+const RESERVED_SEGMENTS: u64 = 16;
 
 /// The last epoch and the end of the last segment range that were issued for a lane.
 #[derive(Clone, Copy, Default)]
 struct Issued {
     epoch: u64,
-    segments_end: u32,
+    segments_end: u64,
 }
 
 /// An in-memory coordinator for tests and offline tools. It issues an epoch to every caller. Clones share state.
@@ -313,7 +313,7 @@ impl Coordinator for LocalCoordinator {
         Box::pin(ready(Ok(epoch)))
     }
 
-    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u64>> {
         let reserved = self.check_epoch(lane, epoch).map(|()| {
             let mut issued = self.issued.borrow_mut();
             let end = &mut issued.entry(lane).or_default().segments_end;

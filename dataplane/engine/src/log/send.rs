@@ -4,7 +4,6 @@ use std::future::Future;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use ashlar_codec::crc32c;
 use ashlar_env::Env;
 use ashlar_env::slots::{SlotId, Slots};
 use smallvec::SmallVec;
@@ -17,8 +16,9 @@ use super::state::{InFlight, Item, Queued, Spare, State};
 use super::writer::{Completion, ReplicaAppend, Shared};
 use crate::format::record::{
     BlockChecksum, CHECKSUM_BYTES, EXTENT_BYTES, Extent, FIXED_BYTES, HEADER_BYTES_MAX, Header,
-    PAYLOAD_BYTES_MAX, encode_header,
+    PAYLOAD_BYTES_MAX, control_checksum, encode_header,
 };
+use crate::ids::TagKey;
 
 /// Placeholder volume, first block and checksums for an operation without data.
 const NO_DATA: (u32, u64, &[BlockChecksum]) = (0, 0, &[]);
@@ -199,7 +199,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Item::Op(op) => Some(op),
             Item::Roll => None,
         });
-        let crc = encode_header(&header, logged.flat_map(extents), &mut state.header);
+        let key = state.current.next_key();
+        let link = encode_header(&header, logged.flat_map(|op| extents(op, key)), key, &mut state.header);
         let buffers = state.assembler.assemble(state.current.segment, state.current.end, &state.header, &ops);
         let ids = start(state, buffers, slots, attempt);
         let (sequence, offset) = (state.sequence, state.current.end);
@@ -212,7 +213,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             segment,
             payload_at,
             end,
-            crc,
+            link,
             ops,
             next: None,
             replica_set,
@@ -223,7 +224,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         state.in_flight.push_back(record);
         state.current.end = end;
         state.sequence += 1;
-        state.previous = crc;
+        state.previous = link;
         ids
     }
 
@@ -241,7 +242,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         };
         state.header.clear();
         let header = self.header(state, 0);
-        let crc = encode_header(&header, [Extent::Next(next.segment)].into_iter(), &mut state.header);
+        let key = state.current.next_key();
+        let link = encode_header(&header, [Extent::Next(next.segment)].into_iter(), key, &mut state.header);
         let mut ops = state.batch();
         ops.extend(roll_request);
         let buffers = state.assembler.assemble(state.current.segment, state.current.end, &state.header, &ops);
@@ -252,7 +254,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             segment: state.current.segment,
             payload_at: end,
             end,
-            crc,
+            link,
             ops,
             next: Some(next.segment),
             replica_set,
@@ -262,14 +264,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         });
         state.current = next;
         state.sequence += 1;
-        state.previous = crc;
+        state.previous = link;
         ids
     }
 
     fn header(&self, state: &State<C::Chunk>, payload: usize) -> Header {
         Header {
-            lane: self.segments.lane(),
-            segment: state.current.segment,
             epoch: self.epoch,
             sequence: state.sequence,
             previous: state.previous,
@@ -311,15 +311,17 @@ fn reject<K>(state: &mut State<K>) -> Step {
     Step::Reject(rejected)
 }
 
-/// Returns the extents of `op`. Data with holes yields one extent per run of blocks.
-fn extents(op: &Op) -> impl Iterator<Item = Extent<'_>> {
+/// Returns the extents of `op` in the record with `key`. Data with holes yields one extent per run of blocks.
+fn extents(op: &Op, key: TagKey) -> impl Iterator<Item = Extent<'_>> {
     let ((volume, first, checksums), other) = match op {
         Op::Data { volume, first, checksums, .. } => ((*volume, *first, &checksums[..]), None),
         &Op::Zero { volume, first, count } => (NO_DATA, Some(Extent::Zero { volume, first, count })),
         &Op::Unmap { volume, first, count } => (NO_DATA, Some(Extent::Unmap { volume, first, count })),
         Op::Control(_) => (NO_DATA, None),
     };
-    let control = op.control().map(|bytes| Extent::Control { bytes: bytes.len() as u32, crc: crc32c(bytes) });
+    let control = op
+        .control()
+        .map(|bytes| Extent::Control { bytes: bytes.len() as u32, checksum: control_checksum(key, bytes) });
     let runs = runs(first, checksums).map(move |(first, run)| match run[0].is_hole() {
         true => Extent::Zero { volume, first, count: run.len() as u32 },
         false => Extent::Data { volume, first, checksums: run },

@@ -6,7 +6,7 @@ use ashlar_env::Instant;
 use ashlar_env::sync::{CallId, WaitList};
 
 use crate::chunks::{Chunk, timeout_error};
-use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId};
+use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId, TagKey};
 use crate::segment::{ReplicaError, Replicas};
 
 use super::assemble::Assembler;
@@ -33,8 +33,8 @@ pub(super) struct InFlight {
     /// Segment offsets of the start of the payload and of the end of the record, in bytes.
     pub payload_at: u32,
     pub end: u32,
-    /// Its header's CRC.
-    pub crc: u32,
+    /// The link by which the next record names this one.
+    pub link: u32,
     pub ops: Vec<Queued>,
     /// The next segment, if this is a *next* record.
     pub next: Option<SegmentId>,
@@ -62,6 +62,11 @@ impl<K> OpenSegment<K> {
 }
 
 impl<K: Chunk> OpenSegment<K> {
+    /// Returns the key of the record that is appended next.
+    pub fn next_key(&self) -> TagKey {
+        self.replicas.first().expect("a record is sent to at least one replica").chunk.secret().at(self.end)
+    }
+
     /// Returns the replicas whose devices have failed.
     pub fn failing(&self) -> ReplicaSet {
         let failing = self.replicas.iter().filter(|replica| replica.chunk.is_failing());

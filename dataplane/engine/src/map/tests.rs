@@ -55,13 +55,13 @@ impl MapAccounting for Model {
     fn replaced(&mut self, old: Entry, new: Entry, _generation: Generation) {
         self.mapped += i64::from(!new.is_empty()) - i64::from(!old.is_empty());
         if !old.is_empty() {
-            *self.released.entry(old.crc()).or_default() += 1;
+            *self.released.entry(old.checksum()).or_default() += 1;
         }
     }
 
     fn dropped(&mut self, old: Entry, _generation: Generation) {
         if !old.is_empty() {
-            *self.released.entry(old.crc()).or_default() += 1;
+            *self.released.entry(old.checksum()).or_default() += 1;
         }
     }
 
@@ -79,7 +79,7 @@ impl Model {
     }
 
     fn page(&self, page: Entry) -> Vec<u8> {
-        self.pages[page.crc() as usize].clone()
+        self.pages[page.checksum() as usize].clone()
     }
 
     fn find(&mut self, tree: &mut Tree, block: u64) -> Entry {
@@ -162,13 +162,13 @@ proptest! {
                     let entry = world.block(Birth(1));
                     world.set(&mut tree, block, [entry].into_iter(), generation);
                     if let Some(old) = model.insert(block, entry) {
-                        *released.entry(old.crc()).or_default() += 1;
+                        *released.entry(old.checksum()).or_default() += 1;
                     }
                 }
                 Step::Unmap(block) => {
                     world.set(&mut tree, block, [Entry::hole(Birth(1))].into_iter(), generation);
                     if let Some(old) = model.remove(&block) {
-                        *released.entry(old.crc()).or_default() += 1;
+                        *released.entry(old.checksum()).or_default() += 1;
                     }
                 }
                 Step::Snapshot => snapshots.push((tree.clone(), model.clone())),
@@ -197,12 +197,12 @@ proptest! {
                     let holes = std::iter::repeat_n(Entry::hole(Birth(1)), count);
                     world.set(&mut tree, first, holes, generation);
                     for old in model.extract_if(first..first + count as u64, |_, _| true) {
-                        *released.entry(old.1.crc()).or_default() += 1;
+                        *released.entry(old.1.checksum()).or_default() += 1;
                     }
                 }
                 Step::Read(block) => {
                     let found = world.find(&mut tree, block);
-                    prop_assert_eq!(found.crc(), model.get(&block).map_or(0, |entry| entry.crc()));
+                    prop_assert_eq!(found.checksum(), model.get(&block).map_or(0, |entry| entry.checksum()));
                 }
             }
         }
@@ -214,7 +214,7 @@ proptest! {
                 let mapped = !entry.is_empty();
                 prop_assert_eq!((mapped, end > block), (!found.is_empty(), true));
                 prop_assert!(mapped || (block..end.min(BLOCKS)).all(|block| !model.contains_key(&block)));
-                prop_assert_eq!(found.crc(), model.get(&block).map_or(0, |entry| entry.crc()), "block {}", block);
+                prop_assert_eq!(found.checksum(), model.get(&block).map_or(0, |entry| entry.checksum()), "block {}", block);
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::chunks::{
     Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Seal, StoreError,
     StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
 use crate::protocol::{BoxedFuture, ChunkState};
 use crate::span::SpanStore;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
@@ -194,16 +194,18 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create(id, epoch))
+        make!(self, store => store.create(id, epoch, secret))
     }
 
     fn create_reserved(
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create_reserved(id, epoch))
+        make!(self, store => store.create_reserved(id, epoch, secret))
     }
 
     fn create_colocated(
@@ -211,8 +213,9 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         id: ChunkId,
         old: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create_colocated(id, old, epoch))
+        make!(self, store => store.create_colocated(id, old, epoch, secret))
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
@@ -276,7 +279,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
     fn list_draining(
         &self,
         key: LaneKey,
-        first: u32,
+        first: u64,
     ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         begin!(self, store => store.list_draining(key, first))
     }
@@ -373,6 +376,13 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
 
     fn is_local(&self) -> bool {
         !matches!(self, Self::Remote(_, None))
+    }
+
+    fn secret(&self) -> SegmentSecret {
+        match self {
+            Self::Local(chunk) => chunk.secret(),
+            Self::Remote(chunk, _) => chunk.secret(),
+        }
     }
 
     fn device(&self) -> Option<Uuid> {

@@ -18,7 +18,7 @@ use crate::chunks::{
     ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Seal,
     StoreError, StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentSecret};
 use crate::protocol::{
     ChunkState, Detail, FailedAt, GONE, IoOperation, IoReply, IoRequest, NoReply, PAGE_CHUNKS_MAX, PoolReply,
     PoolRequest, PoolStatus,
@@ -136,9 +136,10 @@ impl RemoteStore {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
         from_reserve: bool,
     ) -> Call<Result<RemoteChunk, StoreError>> {
-        let request = PoolRequest::Create { id, epoch, from_reserve, indexes: self.0.indexes };
+        let request = PoolRequest::Create { id, epoch, secret, from_reserve, indexes: self.0.indexes };
         self.0.request(request, move |store, response| {
             if response.as_ref().is_ok_and(|(reply, _)| reply.error.is_none()) {
                 // The cache may retain a chunk of this ID that is on a missing device.
@@ -230,7 +231,7 @@ impl Store {
                 let newest = || self.chunks.borrow().keys().nth_back(PAGE_CHUNKS_MAX).copied();
                 page.last = page.last.and_then(|last| newest().max(Some(last)));
             }
-            if let Some(page) = self.following_pages(page, u32::MAX).await? {
+            if let Some(page) = self.following_pages(page, u64::MAX).await? {
                 if self.doubts.get() == doubts {
                     self.listing.set(listing);
                     self.listed_under.set(under);
@@ -261,7 +262,7 @@ impl Store {
 
     /// Continues a listing after `page`, up to segment `last`. Returns the last page, or `None` if the pool's
     /// generation has changed.
-    async fn following_pages(self: &Rc<Self>, mut page: Page, last: u32) -> Result<Option<Page>, StoreError> {
+    async fn following_pages(self: &Rc<Self>, mut page: Page, last: u64) -> Result<Option<Page>, StoreError> {
         let (generation, mut blocking) = (page.generation, std::mem::take(&mut page.blocking));
         while page.last.is_some_and(|id| id.segment.0 <= last) {
             page = self.page(page.last).await?;
@@ -482,16 +483,18 @@ impl Chunks for RemoteStore {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
-        self.begin_create(id, epoch, false)
+        self.begin_create(id, epoch, secret, false)
     }
 
     fn create_reserved(
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
-        self.begin_create(id, epoch, true)
+        self.begin_create(id, epoch, secret, true)
     }
 
     fn open(&self, id: ChunkId) -> Option<RemoteChunk> {
@@ -636,6 +639,10 @@ impl Chunk for RemoteChunk {
 
     fn is_local(&self) -> bool {
         self.store.link.is_local()
+    }
+
+    fn secret(&self) -> SegmentSecret {
+        self.state().stat.secret
     }
 
     fn device(&self) -> Option<Uuid> {

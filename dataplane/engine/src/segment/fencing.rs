@@ -25,13 +25,13 @@ use crate::stripe::is_outage;
 
 /// Reserves a range of segment numbers that starts at the given one or above.
 pub(crate) type ReserveNumbers =
-    Box<dyn Fn(SegmentId) -> Pin<Box<dyn Future<Output = Result<Range<u32>, StoreError>>>>>;
+    Box<dyn Fn(SegmentId) -> Pin<Box<dyn Future<Output = Result<Range<u64>, StoreError>>>>>;
 
 /// Maximum number of chunks per store that [`FenceMode::Probe`] reads.
 const PROBED_CHUNKS_MAX: usize = 16;
 
 /// The number of lag timeouts after which a recovery checks the local devices, and for which it then waits for them.
-const HANG_LAG_TIMEOUTS: u32 = 6;
+const HANG_LAG_TIMEOUTS: u64 = 6;
 
 /// The condition for using a store, in addition to being fenced and listed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,13 +63,13 @@ pub struct Fencing {
     /// See [`Segments::with_all_devices`].
     with_all_devices: Cell<ReplicaSet>,
     /// See [`Segments::horizon`].
-    horizon: Cell<u32>,
+    horizon: Cell<u64>,
     inventory: Cell<Inventory>,
     /// True once the lane serves hosts, which must not depend on every store that the takeover has reached.
     is_serving: Cell<bool>,
     reserve: ReserveNumbers,
     /// The end of the reserved segment numbers.
-    numbers_end: Cell<u32>,
+    numbers_end: Cell<u64>,
     bug: Option<FenceBug>,
 }
 
@@ -116,21 +116,21 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the lowest segment number from which on the visible stores have been listed. Below it, a chunk that a
     /// store does not show is unknown, unless [`Self::list_range`] has covered it. It is 0 once a lane is loaded.
-    pub(crate) fn horizon(&self) -> u32 {
+    pub(crate) fn horizon(&self) -> u64 {
         self.inner.fencing.horizon.get()
     }
 
     /// Sets the [horizon](Self::horizon) of a takeover that has listed no store yet.
-    pub(crate) fn set_horizon(&self, first: u32) {
+    pub(crate) fn set_horizon(&self, first: u64) {
         assert!(self.visible().is_empty(), "a store has been listed with another horizon");
         self.inner.fencing.horizon.set(first);
     }
 
     /// Lowers the [horizon](Self::horizon) to `first`.
-    pub(crate) async fn lower_horizon(&self, first: u32) -> Result<(), StoreError> {
+    pub(crate) async fn lower_horizon(&self, first: u64) -> Result<(), StoreError> {
         if first < self.horizon() {
-            self.list_range(first..=u32::MAX).await?;
-            self.list_stripes(first..=u32::MAX).await?;
+            self.list_range(first..=u64::MAX).await?;
+            self.list_stripes(first..=u64::MAX).await?;
             self.inner.fencing.horizon.set(first);
         }
         Ok(())
@@ -226,14 +226,14 @@ impl<C: Chunks> Segments<C> {
         let fence = |replica_index| async move {
             let store = self.store(replica_index);
             if let Some(bug) = fencing.bug.filter(|_| cfg!(feature = "testing")) {
-                let inventory = store.refresh_range(key, self.horizon()..=u32::MAX).await?;
+                let inventory = store.refresh_range(key, self.horizon()..=u64::MAX).await?;
                 if bug == FenceBug::OnlyLists {
                     return Ok(inventory);
                 }
                 return store.fence(key, fencing.epoch).await.map(|()| inventory);
             }
             store.fence(key, fencing.epoch).await?;
-            let inventory = store.refresh_range(key, self.horizon()..=u32::MAX).await?;
+            let inventory = store.refresh_range(key, self.horizon()..=u64::MAX).await?;
             if mode == FenceMode::Probe && !self.inner.colocated.contains(replica_index) {
                 probe(store, self.lane(), self.horizon()).await?;
             }
@@ -345,7 +345,7 @@ impl<C: Chunks> Segments<C> {
 
 /// Reads the start of the newest open chunks of `lane` on `store`, from segment `first` on. Fails only if the store is
 /// unreachable.
-pub(crate) async fn probe<C: Chunks>(store: &C, lane: LaneId, first: u32) -> Result<(), StoreError> {
+pub(crate) async fn probe<C: Chunks>(store: &C, lane: LaneId, first: u64) -> Result<(), StoreError> {
     let open = select_chunks_from(store, lane, first, SLICE_ITEMS, |stat| stat.sealed.is_none())
         .await
         .into_iter()

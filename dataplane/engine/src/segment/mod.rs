@@ -13,6 +13,7 @@
 //! registered here, and only the read methods know it.
 
 mod availability;
+mod create;
 mod degraded;
 mod delete;
 mod failover;
@@ -25,13 +26,11 @@ mod writer;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
-use std::task::Poll;
 
 use ashlar_env::BufPool;
 use ashlar_env::buf::{BufMut, PoolPlan};
-use ashlar_env::join::join;
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::with_deadline;
 use availability::LagTimeout;
@@ -42,16 +41,15 @@ use smallvec::SmallVec;
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, heap_buffer, timeout_error};
 use crate::chunks::{revision_of, select_chunks_from};
 use crate::encryption::LaneCipher;
-use crate::ids::{ChunkId, Epoch, LaneId, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{
+    ChunkId, LaneId, REPLICAS_MAX, ReplicaSet, SecretGenerator, SegmentId, SegmentKind, SegmentSecret,
+};
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
 use crate::stripe::{ShardStore, Stripes};
 pub(crate) use fencing::{FenceBug, probe};
 pub use fencing::{FenceMode, Fencing, Listings};
 pub use sites::Sites;
 pub use writer::SegmentWriter;
-
-/// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
-const CREATE_ATTEMPTS_MAX: u32 = 64;
 
 /// A store error and the replica index of that store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -74,6 +72,10 @@ pub struct Replica<K> {
 
 /// The replicas of a segment, ordered by replica index.
 pub type Replicas<K> = SmallVec<[Replica<K>; 2]>;
+
+fn secret_of<K: Chunk>(replicas: &Replicas<K>) -> Option<SegmentSecret> {
+    replicas.first().map(|replica| replica.chunk.secret())
+}
 
 /// A lane's segments. Clones share state.
 pub struct Segments<C: Chunks> {
@@ -98,7 +100,8 @@ struct Inner<C: Chunks> {
     below_minimum: RefCell<BTreeSet<SegmentId>>,
     lag_timeout: RefCell<Option<LagTimeout>>,
     fencing: Fencing,
-    next: Cell<u32>,
+    secrets: SecretGenerator,
+    next: Cell<u64>,
     /// The segments that are being created, and so are not registered yet.
     creating: RefCell<Vec<SegmentId>>,
     registry: RefCell<BTreeMap<SegmentId, SegmentHandles<C::Chunk>>>,
@@ -143,9 +146,10 @@ impl<C: Chunks> Inner<C> {
 
     /// Changes the replicas of `segment`, if it is registered.
     fn update(&self, segment: SegmentId, change: impl FnOnce(&mut Replicas<C::Chunk>)) {
-        if let Some(SegmentHandles { replicas, .. }) = self.registry.borrow_mut().get_mut(&segment) {
+        if let Some(SegmentHandles { replicas, secret, .. }) = self.registry.borrow_mut().get_mut(&segment) {
             let had_any = !replicas.is_empty();
             change(replicas);
+            *secret = secret_of(replicas).or(*secret);
             self.count.update(|count| count + usize::from(!replicas.is_empty()) - usize::from(had_any));
             self.changed_ranges.mark(segment);
         }
@@ -171,6 +175,8 @@ impl Drop for Creation<'_> {
 
 struct SegmentHandles<K> {
     kind: SegmentKind,
+    /// The secret in the slot headers. `None` until a replica has been seen; it is kept when the last replica is dropped.
+    secret: Option<SegmentSecret>,
     replicas: Replicas<K>,
 }
 
@@ -202,13 +208,13 @@ impl<C: Chunks> Clone for Segments<C> {
 
 impl<C: Chunks> Segments<C> {
     /// Creates an empty segment table for `lane` on `stores`. No store is visible until
-    /// [`Self::fence`] has reached it.
+    /// [`Self::fence`] has reached it. New segments get their secrets from `secrets`.
     ///
     /// # Panics
     /// If there is no store, or more than [`REPLICAS_MAX`].
     #[must_use]
-    pub fn new(lane: LaneId, stores: Vec<C>, fencing: Fencing) -> Self {
-        Self::with_shards(lane, stores, Vec::new(), fencing, LaneCipher::default(), BufPool::on_heap)
+    pub fn new(lane: LaneId, stores: Vec<C>, fencing: Fencing, secrets: SecretGenerator) -> Self {
+        Self::with_shards(lane, stores, Vec::new(), fencing, secrets, LaneCipher::default(), BufPool::on_heap)
     }
 
     /// Creates a segment table like [`Self::new`], with stores for shards. `make_pool` provides the buffers for
@@ -218,6 +224,7 @@ impl<C: Chunks> Segments<C> {
         stores: Vec<C>,
         shards: Vec<ShardStore<C>>,
         fencing: Fencing,
+        secrets: SecretGenerator,
         cipher: LaneCipher,
         make_pool: impl FnOnce(PoolPlan) -> BufPool,
     ) -> Self {
@@ -242,6 +249,7 @@ impl<C: Chunks> Segments<C> {
             below_minimum: RefCell::default(),
             lag_timeout: RefCell::default(),
             fencing,
+            secrets,
             next,
             creating: RefCell::default(),
             registry,
@@ -367,23 +375,23 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the number of the next segment.
     #[must_use]
-    pub fn next_number(&self) -> u32 {
+    pub fn next_number(&self) -> u64 {
         self.inner.next.get()
     }
 
     /// Ensures that new segment numbers are above `number`. A checkpoint may refer to numbers whose chunks
     /// are deleted.
-    pub fn skip_to(&self, number: u32) {
+    pub fn skip_to(&self, number: u64) {
         self.inner.next.set(self.inner.next.get().max(number.saturating_add(1)));
     }
 
-    /// Allocates a segment number. Fails with [`StoreError::Full`] if they are exhausted, which takes 64 PiB
+    /// Allocates a segment number. Fails with [`StoreError::Full`] if they are exhausted, which takes 8 EiB
     /// of writes to one lane or a device that reports such a number.
     pub(crate) async fn allocate_number(&self) -> Result<SegmentId, StoreError> {
         self.reserve_number().await?;
-        let number = self.inner.next.get();
-        self.inner.next.set(number.checked_add(1).ok_or(StoreError::Full)?);
-        Ok(SegmentId(number))
+        let segment = SegmentId::checked(self.inner.next.get()).ok_or(StoreError::Full)?;
+        self.inner.next.set(segment.0 + 1);
+        Ok(segment)
     }
 
     /// Returns the primary chunk ID of a replica.
@@ -433,140 +441,6 @@ impl<C: Chunks> Segments<C> {
         self.inner.draining.iter().filter(is_draining).collect()
     }
 
-    /// Durably creates a segment with a chunk on each store in `replica_set`, and registers it.
-    ///
-    /// # Errors
-    /// The first store error. Chunks created on the other stores are deleted, or left to the next recovery.
-    pub async fn create(
-        &self,
-        kind: SegmentKind,
-        epoch: Epoch,
-        replica_set: ReplicaSet,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        // Checkpoints and compaction free space, so they may always use the reserve.
-        self.create_until(std::future::pending(), kind != SegmentKind::Log, kind, epoch, replica_set).await
-    }
-
-    /// Creates a segment like [`Self::create`], but may use the stores' reserve for any kind. Needed to
-    /// recover a log when the pool is full.
-    ///
-    /// # Errors
-    /// As [`Self::create`].
-    pub async fn create_reserved(
-        &self,
-        kind: SegmentKind,
-        epoch: Epoch,
-        replica_set: ReplicaSet,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        self.create_until(std::future::pending(), true, kind, epoch, replica_set).await
-    }
-
-    /// Creates a segment on as many stores in `replica_set` as have a device, and on at least
-    /// [`Self::min_replicas`]. Skips a failed device, but fails if a device is full.
-    ///
-    /// # Errors
-    /// As [`Self::create`]. [`StoreError::NoDevice`] if there are too few stores.
-    pub async fn create_some(
-        &self,
-        reserved: bool,
-        kind: SegmentKind,
-        epoch: Epoch,
-        replica_set: ReplicaSet,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        let mut candidates = replica_set;
-        loop {
-            let left = self.placeable_among(candidates, ReplicaSet::EMPTY);
-            if !self.suffices(left) {
-                let replica_index = self.all().without(left).iter().next().unwrap_or(0);
-                return Err(ReplicaError { replica_index, error: StoreError::NoDevice });
-            }
-            match self.create_until(self.timer(), reserved, kind, epoch, left).await {
-                Err(failed) if failed.error.is_device_error() => {
-                    candidates = candidates.without(ReplicaSet::single(failed.replica_index));
-                }
-                created => return created,
-            }
-        }
-    }
-
-    /// Creates a segment like [`Self::create`], using the stores' reserve if `reserved`. When `deadline`
-    /// completes, a store that has not responded is treated as failed, provided that another one has.
-    ///
-    /// # Errors
-    /// As [`Self::create`].
-    pub async fn create_until(
-        &self,
-        deadline: impl Future<Output = ()>,
-        reserved: bool,
-        kind: SegmentKind,
-        epoch: Epoch,
-        replica_set: ReplicaSet,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        let (mut deadline, mut has_expired) = (pin!(deadline), false);
-        let mut last = None;
-        for _ in 0..CREATE_ATTEMPTS_MAX {
-            let segment =
-                self.allocate_number().await.map_err(|error| ReplicaError { replica_index: 0, error })?;
-            let _creation = self.begin_creation(segment);
-            let deadline = std::future::poll_fn(|cx| {
-                has_expired = has_expired || deadline.as_mut().poll(cx).is_ready();
-                if has_expired { Poll::Ready(()) } else { Poll::Pending }
-            });
-            match self.create_as(deadline, reserved, segment, kind, epoch, replica_set).await {
-                Err(exists @ ReplicaError { error: StoreError::Exists, .. }) => last = Some(exists),
-                Err(error) => return Err(error),
-                Ok(replicas) => {
-                    self.insert(segment, kind, replicas.clone());
-                    return Ok((segment, replicas));
-                }
-            }
-        }
-        Err(last.expect("every attempt found an existing segment"))
-    }
-
-    async fn create_as(
-        &self,
-        deadline: impl Future<Output = ()>,
-        reserved: bool,
-        segment: SegmentId,
-        kind: SegmentKind,
-        epoch: Epoch,
-        replica_set: ReplicaSet,
-    ) -> Result<Replicas<C::Chunk>, ReplicaError> {
-        let create = |replica_index: u8| {
-            let (store, id) = (self.store(replica_index), self.chunk_id(segment, kind, replica_index));
-            let created = async move {
-                if reserved { store.create_reserved(id, epoch).await } else { store.create(id, epoch).await }
-            };
-            (replica_index, created)
-        };
-        let mut replicas = Replicas::new();
-        let mut failed = None;
-        for (replica_index, created) in self.join_stores(deadline, replica_set.iter().map(create)).await {
-            match created {
-                Ok(chunk) => replicas.push(Replica { replica_index, chunk }),
-                Err(error @ StoreError::Fenced { .. }) => {
-                    failed = Some(ReplicaError { replica_index, error })
-                }
-                Err(error) => {
-                    failed.get_or_insert(ReplicaError { replica_index, error });
-                }
-            }
-        }
-        let Some(failed) = failed else { return Ok(replicas) };
-        let delete = |replica: &Replica<C::Chunk>| {
-            self.store(replica.replica_index)
-                .delete(self.chunk_id(segment, kind, replica.replica_index), epoch)
-        };
-        // If a delete fails, the next recovery finds the unreferenced chunk.
-        let deletes = join(replicas.iter().map(delete));
-        match self.lag_timer(1) {
-            Some(timer) => drop(with_deadline(timer, deletes).await),
-            None => drop(deletes.await),
-        }
-        Err(failed)
-    }
-
     /// Returns the store with replica index `replica_index`.
     ///
     /// # Panics
@@ -579,7 +453,15 @@ impl<C: Chunks> Segments<C> {
     /// Registers an existing segment.
     pub fn insert(&self, segment: SegmentId, kind: SegmentKind, replicas: Replicas<C::Chunk>) {
         self.skip_to(segment.0);
-        self.inner.set(segment, Some(SegmentHandles { kind, replicas }));
+        let secret = secret_of(&replicas).or_else(|| self.secret(segment));
+        self.inner.set(segment, Some(SegmentHandles { kind, secret, replicas }));
+    }
+
+    /// Returns the secret that verifies the structures of `segment`. Returns `None` if the segment has been freed, or if
+    /// no replica of it has been found, in which case nothing can be read from it either.
+    #[must_use]
+    pub fn secret(&self, segment: SegmentId) -> Option<SegmentSecret> {
+        self.inner.stripes.secret(segment).or_else(|| self.inner.registry.borrow().get(&segment)?.secret)
     }
 
     /// Opens the existing replicas of a segment on `replica_set` and registers them. Returns their number.

@@ -55,7 +55,7 @@ impl<C: Chunks> Segments<C> {
             let _ = self.with_timeout(store.delete(id, epoch)).await;
         }
         // Use the reserve: a lane frees no space until it can write a checkpoint.
-        let chunk = self.with_timeout(store.create_reserved(id, epoch)).await?;
+        let chunk = self.with_timeout(store.create_reserved(id, epoch, replica.chunk.secret())).await?;
         let length = seal.length.next_multiple_of(self.align_bytes());
         for offset in (0..length).step_by(MAX_BYTES) {
             let buf = heap_buffer(MAX_BYTES.min((length - offset) as usize)).await;

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::{Replica, ReplicaError, Replicas, Segments};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
-use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind, SegmentSecret};
 
 /// Writes one segment from creation to seal.
 ///
@@ -105,6 +105,12 @@ impl<C: Chunks> SegmentWriter<C> {
     #[must_use]
     pub fn segment(&self) -> SegmentId {
         self.segment
+    }
+
+    /// Returns the segment's secret.
+    #[must_use]
+    pub fn secret(&self) -> SegmentSecret {
+        self.replicas[0].chunk.secret()
     }
 
     /// Returns the bytes appended so far, including appends in flight.

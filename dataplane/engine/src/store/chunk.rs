@@ -30,7 +30,7 @@ use super::status::ChunkRecord;
 use super::{ChunkStore, StoreInner};
 use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
 use crate::format::store::{Content, Label, SlotHeader};
-use crate::ids::Epoch;
+use crate::ids::{Epoch, SegmentSecret};
 
 /// The lifecycle state of a chunk. See the diagram in the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ impl ChunkEntry {
             State::Sealed(seal) => Some(seal),
             _ => None,
         };
-        ChunkStat { id: self.label.id, epoch: self.label.epoch, sealed }
+        ChunkStat { id: self.label.id, epoch: self.label.epoch, secret: self.label.secret, sealed }
     }
 
     pub(super) fn record(&self) -> ChunkRecord {
@@ -437,6 +437,10 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
 
     fn is_failing(&self) -> bool {
         self.store.device.is_failed()
+    }
+
+    fn secret(&self) -> SegmentSecret {
+        self.entry.label.secret
     }
 
     fn device(&self) -> Option<uuid::Uuid> {

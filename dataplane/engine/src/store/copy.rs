@@ -1,6 +1,6 @@
 //! Copying a sealed chunk from another store, on the reactor that drives the target.
 
-use ashlar_codec::crc32c_append;
+use ashlar_codec::DataChecksum;
 use ashlar_env::buf::BufMut;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::{Disk, Env};
@@ -63,13 +63,13 @@ impl Source {
         reply.result?.filter(|_| !reply.has_moved).ok_or(GONE)
     }
 
-    /// Copies the data and returns its CRC32C.
+    /// Copies the data and returns its checksum.
     async fn transfer<E: Env, D: Disk>(
         &self,
         driver: &Driver<E, D>,
         target: &LocalChunk<E, D>,
     ) -> Result<u32, CopyError> {
-        let (to_align, mut crc) = (target.align_bytes(), 0);
+        let (to_align, mut checksum) = (target.align_bytes(), DataChecksum::default());
         for at in (0..self.seal.length).step_by(PIECE_BYTES as usize) {
             // A file in memory completes its I/O at once.
             yield_now().await;
@@ -78,7 +78,7 @@ impl Source {
                 (len.next_multiple_of(self.align_bytes), len.next_multiple_of(to_align));
             let buf = driver.scratch().alloc(source_bytes as usize).await;
             let data = self.read(driver, at, buf).await.map_err(|_| CopyError::Source)?;
-            crc = crc32c_append(crc, &data[..len as usize]);
+            checksum.update(&data[..len as usize]);
             let data = data.freeze();
             // Pad with zeros if the target has a larger alignment. Waiting for the tail buffer could deadlock.
             let pieces = if target_bytes <= source_bytes {
@@ -93,16 +93,17 @@ impl Source {
             };
             target.append_now(self.stat.epoch, at, &pieces).await.map_err(CopyError::Target)?;
         }
-        Ok(crc)
+        Ok(checksum.value())
     }
 
-    /// Returns the CRC32C of `target`, or else of the source.
+    /// Returns the checksum of `target`, or else of the source.
     async fn checksum<E: Env, D: Disk>(
         &self,
         driver: &Driver<E, D>,
         target: Option<&LocalChunk<E, D>>,
     ) -> Result<u32, StoreError> {
-        let (align, mut crc) = (target.map_or(self.align_bytes, LocalChunk::align_bytes), 0);
+        let (align, mut checksum) =
+            (target.map_or(self.align_bytes, LocalChunk::align_bytes), DataChecksum::default());
         for at in (0..self.seal.length).step_by(PIECE_BYTES as usize) {
             // A file in memory completes its I/O at once.
             yield_now().await;
@@ -112,8 +113,8 @@ impl Source {
                 Some(target) => target.read(at, buf).await?,
                 None => self.read(driver, at, buf).await?,
             };
-            crc = crc32c_append(crc, &data[..len as usize]);
+            checksum.update(&data[..len as usize]);
         }
-        Ok(crc)
+        Ok(checksum.value())
     }
 }

@@ -75,7 +75,7 @@ pub(crate) use self::reserve::compaction_slots;
 pub use self::reserve::reserve_slots;
 use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
 use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use crate::slices::SLICE_ITEMS;
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
@@ -317,7 +317,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Creates the target for copying a sealed chunk from another store. Fences do not apply, because no new
     /// data is written.
     pub(crate) fn begin_copy(&self, stat: ChunkStat) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
-        let label = Label { id: stat.id, epoch: stat.epoch };
+        let label = Label { id: stat.id, epoch: stat.epoch, secret: stat.secret };
         self.begin(label, State::Copying, self.inner.withheld_slots(), Priority::Data)
     }
 
@@ -333,6 +333,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
         from_reserve: bool,
     ) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
         let reserve = match (from_reserve, id.kind) {
@@ -341,14 +342,14 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             (true, kind) => self.inner.withheld_from(kind),
         };
         let priority = if from_reserve { self.inner.reserved_priority(id, epoch) } else { Priority::Data };
-        self.begin(Label { id, epoch }, State::Open, reserve, priority)
+        self.begin(Label { id, epoch, secret }, State::Open, reserve, priority)
     }
 
     /// Returns true if the writer of `lane` with `epoch` has one of the lane's newest chunks in this store.
     fn has_chunks_of(&self, lane: LaneId, epoch: Epoch) -> bool {
         let table = self.inner.table.borrow();
         let bound = |segment| ChunkId { lane, segment: SegmentId(segment), ..table::first_of(lane.key) };
-        let mut newest = table.chunks.range(bound(0)..bound(u32::MAX)).rev().take(SLICE_ITEMS);
+        let mut newest = table.chunks.range(bound(0)..bound(u64::MAX)).rev().take(SLICE_ITEMS);
         newest.any(|(_, entry)| entry.label.epoch == epoch)
     }
 
@@ -503,16 +504,18 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<LocalChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, false)
+        self.begin_create(id, epoch, secret, false)
     }
 
     fn create_reserved(
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<LocalChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, true)
+        self.begin_create(id, epoch, secret, true)
     }
 
     fn open(&self, id: ChunkId) -> Option<LocalChunk<E, D>> {

@@ -23,7 +23,7 @@ use ashlar_env::timeout::with_deadline;
 use crate::chunks::revision_of;
 use crate::chunks::{Chunk, ChunkStat, Chunks, Inventory, Numbers, StoreError, StoreInfo};
 use crate::format::stripe::{StripeRecord, StripeSource};
-use crate::ids::{ChunkId, Epoch, LaneId, SegmentId};
+use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentSecret};
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
 pub use ashlar_erasure::{Code, SHARDS_MAX};
 pub use status::ShardStatus;
@@ -77,6 +77,13 @@ impl<K: Chunk> Shard<K> {
     fn is_same(&self, other: &Self) -> bool {
         (self.store, self.id) == (other.store, other.id)
     }
+}
+
+/// A segment that is stored in a stripe.
+struct Source<K> {
+    /// The data shard that stores it.
+    shard: ShardRef<K>,
+    secret: SegmentSecret,
 }
 
 /// A stripe and the current location of its shards.
@@ -159,7 +166,7 @@ pub(crate) struct Stripes<C: Chunks> {
     lane: LaneId,
     stores: Vec<TrackedStore<C>>,
     all: RefCell<BTreeMap<SegmentId, Rc<Stripe<C::Chunk>>>>,
-    by_source: RefCell<BTreeMap<SegmentId, ShardRef<C::Chunk>>>,
+    by_source: RefCell<BTreeMap<SegmentId, Source<C::Chunk>>>,
     /// The codes in use, each with its number of stripes.
     codes: RefCell<Vec<(Code, u64)>>,
     changed_ranges: Rc<ChangedRanges>,
@@ -242,7 +249,7 @@ impl<C: Chunks> Stripes<C> {
     pub async fn refresh_stores(
         &self,
         epoch: Epoch,
-        first: u32,
+        first: u64,
         all: bool,
         lag: impl Future<Output = ()>,
         deadline: impl Future<Output = ()>,
@@ -304,7 +311,7 @@ impl<C: Chunks> Stripes<C> {
     }
 
     /// Returns the highest stripe number on any visible store, or 0 if all are below `first`.
-    pub async fn last_number(&self, first: u32) -> u32 {
+    pub async fn last_number(&self, first: u64) -> u64 {
         let mut last = 0;
         for store in &self.stores {
             let note = |stat: &ChunkStat| {
@@ -377,12 +384,19 @@ impl<C: Chunks> Stripes<C> {
 
     /// Returns the data shard that stores `segment`, if it is encoded.
     pub fn of(&self, segment: SegmentId) -> Option<ShardRef<C::Chunk>> {
-        self.by_source.borrow().get(&segment).cloned()
+        self.by_source.borrow().get(&segment).map(|source| source.shard.clone())
+    }
+
+    /// Returns the secret of `segment`, if it is encoded.
+    pub fn secret(&self, segment: SegmentId) -> Option<SegmentSecret> {
+        self.by_source.borrow().get(&segment).map(|source| source.secret)
     }
 
     /// Returns the checkpoint's description of `segment`, if it is encoded.
     pub fn source(&self, segment: SegmentId) -> Option<StripeSource> {
-        self.of(segment).map(|(stripe, index)| StripeSource { stripe: Arc::clone(&stripe.record), index })
+        let sources = self.by_source.borrow();
+        let Source { shard: (stripe, index), secret } = sources.get(&segment)?;
+        Some(StripeSource { stripe: Arc::clone(&stripe.record), index: *index, secret: *secret })
     }
 
     /// Registers a source that a checkpoint lists, and locates the shards of its stripe. Returns false if it
@@ -396,19 +410,26 @@ impl<C: Chunks> Stripes<C> {
         });
         let is_consistent = stripe.record == source.stripe && self.of(segment).is_none();
         if is_consistent {
-            self.add_source(&stripe, source.index, segment);
+            self.add_source(&stripe, source.index, segment, source.secret);
         }
         is_consistent
     }
 
-    fn add_source(&self, stripe: &Rc<Stripe<C::Chunk>>, index: u8, segment: SegmentId) {
+    fn add_source(
+        &self,
+        stripe: &Rc<Stripe<C::Chunk>>,
+        index: u8,
+        segment: SegmentId,
+        secret: SegmentSecret,
+    ) {
         stripe.sources.borrow_mut().push(segment);
         if self.all.borrow_mut().insert(stripe.record.number, Rc::clone(stripe)).is_none() {
             self.count_code(stripe.record.code, 1);
         }
         stripe.mark_changed();
         self.changed_ranges.mark(segment);
-        let previous = self.by_source.borrow_mut().insert(segment, (Rc::clone(stripe), index));
+        let previous =
+            self.by_source.borrow_mut().insert(segment, Source { shard: (Rc::clone(stripe), index), secret });
         assert!(previous.is_none(), "segment {} is encoded twice", segment.0);
     }
 

@@ -76,7 +76,7 @@ impl<C: Chunks> TrackedStore<C> {
     }
 
     /// Lists the store from stripe `first` on, after fencing it unless it is visible already.
-    pub async fn refresh(&self, lane: LaneId, epoch: Epoch, first: u32) -> Result<(), StoreError> {
+    pub async fn refresh(&self, lane: LaneId, epoch: Epoch, first: u64) -> Result<(), StoreError> {
         if !self.is_visible()
             && let Err(error) = self.store.fence(lane.key, epoch).await
         {
@@ -86,7 +86,7 @@ impl<C: Chunks> TrackedStore<C> {
             }
             return Err(error);
         }
-        self.note_listing(lane, self.store.refresh_range(lane.key, first..=u32::MAX).await?);
+        self.note_listing(lane, self.store.refresh_range(lane.key, first..=u64::MAX).await?);
         Ok(())
     }
 
@@ -111,7 +111,7 @@ impl<C: Chunks> TrackedStore<C> {
     pub async fn list(
         &self,
         lane: LaneId,
-        first: u32,
+        first: u64,
         slice_items: usize,
         condition: impl FnMut(&ChunkStat) -> bool,
     ) -> Vec<ChunkStat> {

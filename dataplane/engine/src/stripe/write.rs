@@ -11,7 +11,7 @@ use ashlar_env::timeout::with_deadline;
 use super::{Shard, Stripe, Stripes, TrackedStore, is_outage};
 use crate::chunks::{ChunkStat, Chunks, StoreError, timeout_error};
 use crate::format::stripe::StripeRecord;
-use crate::ids::{ChunkId, Epoch, SegmentId};
+use crate::ids::{ChunkId, Epoch, SegmentId, SegmentSecret};
 
 /// Maximum number of deletions in flight.
 const CONCURRENT_DELETES: usize = 24;
@@ -46,8 +46,8 @@ impl<C: Chunks> Claim<'_, C> {
             }
         }
         match is_urgent && *has_replica {
-            true => store.create_reserved(self.id, epoch).await,
-            false => store.create(self.id, epoch).await,
+            true => store.create_reserved(self.id, epoch, SegmentSecret::NONE).await,
+            false => store.create(self.id, epoch, SegmentSecret::NONE).await,
         }
     }
 
@@ -78,12 +78,12 @@ impl<C: Chunks> Stripes<C> {
     }
 
     /// Registers a new stripe with at least k `shards`, which are all sealed. `sources` are its segments that
-    /// still exist, each with the index of its data shard.
+    /// still exist, each with the index of its data shard and its secret.
     pub fn insert(
         &self,
         record: StripeRecord,
         shards: Vec<(Claim<'_, C>, C::Chunk)>,
-        sources: &[(u8, SegmentId)],
+        sources: &[(u8, SegmentId, SegmentSecret)],
     ) {
         assert!(shards.len() >= record.code.data(), "stripe {} cannot be decoded", record.number.0);
         let mut by_index = vec![None; record.code.shards()];
@@ -92,7 +92,9 @@ impl<C: Chunks> Stripes<C> {
             by_index[usize::from(claim.id.position())] = Some(claim.shard(chunk));
         }
         let stripe = self.new_stripe(Arc::new(record), by_index, true);
-        sources.iter().for_each(|(index, segment)| self.add_source(&stripe, *index, *segment));
+        sources
+            .iter()
+            .for_each(|(index, segment, secret)| self.add_source(&stripe, *index, *segment, *secret));
     }
 
     /// Frees the encoded ones of `segments`, which no valid checkpoint may need, and deletes the stripes that have no
@@ -108,7 +110,10 @@ impl<C: Chunks> Stripes<C> {
     ) -> Result<(), StoreError> {
         let mut chunks = Vec::new();
         for segment in segments {
-            let Some((stripe, _)) = self.by_source.borrow_mut().remove(segment) else { continue };
+            let Some(super::Source { shard: (stripe, _), .. }) = self.by_source.borrow_mut().remove(segment)
+            else {
+                continue;
+            };
             stripe.sources.borrow_mut().retain(|source| source != segment);
             stripe.mark_changed();
             if !stripe.sources().is_empty() {

@@ -7,6 +7,7 @@ pub mod devices;
 mod erasure;
 mod formats;
 pub mod harness;
+mod hostile_host;
 mod recovery;
 pub mod replication;
 mod scale;

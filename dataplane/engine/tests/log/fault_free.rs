@@ -8,11 +8,11 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_engine::chunks::StoreError;
-use ashlar_engine::format::record::decode_header;
-use ashlar_engine::ids::ReplicaSet;
+use ashlar_engine::format::record::{Extent, control_checksum, decode_header, encode_header};
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ReplicaSet, SegmentSecret};
 use ashlar_engine::log::{
     Applied, AppliedOp, BlockChecksum, Coordinator, Event, LocalCoordinator, Log, LogConfig, LogError, Op,
     Planted, RecoverError, Sink, recover,
@@ -63,8 +63,10 @@ fn buf(len: usize, fill: u8) -> BufMut {
 
 fn data(first: u64, blocks: usize, fill: u8) -> Op {
     let payload = buf(blocks * 4096, fill).freeze();
-    let checksums: SmallVec<[BlockChecksum; 4]> =
-        payload.chunks(4096).map(|block| BlockChecksum { crc: crc32c(block), granules: 64 }).collect();
+    let checksums: SmallVec<[BlockChecksum; 4]> = payload
+        .chunks(4096)
+        .map(|block| BlockChecksum { value: data_checksum(block), granules: 64 })
+        .collect();
     Op::Data { volume: 1, first, payload, checksums, control: None }
 }
 
@@ -221,17 +223,18 @@ fn invalid_operation_does_not_fail_the_log() {
 }
 
 /// Returns the byte offset of each record in a chunk, followed by the offset at which the records end.
-fn records(bytes: &[u8]) -> Vec<usize> {
-    let mut starts = vec![0];
-    while let Ok(record) = decode_header(&bytes[*starts.last().unwrap()..]) {
-        starts.push(starts.last().unwrap() + record.total_bytes());
+fn records(secret: SegmentSecret, bytes: &[u8]) -> Vec<usize> {
+    let (mut starts, mut at) = (vec![0], 0);
+    while let Ok(record) = decode_header(&bytes[at..], secret.at(at as u32)) {
+        at += record.total_bytes();
+        starts.push(at);
     }
     starts
 }
 
-/// Simulates a misdirected write: three records, followed by a copy of the second. Returns the operations
-/// that recovery finds.
-async fn misdirected(env: SimEnv, planted: Planted) -> Vec<String> {
+/// Writes three records, followed by a copy of the second. As after a misdirected write, the copy is exact, unless
+/// `is_retagged`. Returns the operations that recovery finds.
+async fn misdirected(env: SimEnv, is_retagged: bool, planted: Planted) -> Vec<String> {
     let media = media(1, 8);
     let seen = Seen::default();
     let coordinator = LocalCoordinator::default();
@@ -244,14 +247,20 @@ async fn misdirected(env: SimEnv, planted: Planted) -> Vec<String> {
     drop(log);
     let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
     let (bytes, _) = media[0].chunk(id).unwrap();
-    let starts = records(&bytes);
+    let starts = records(segments.secret(SegmentId(1)).unwrap(), &bytes);
     assert_eq!(starts.len(), 4);
-    for at in starts[1]..starts[2] {
-        media[0].corrupt(
-            id,
-            (starts[3] + at - starts[1]) as u32,
-            bytes[at] ^ bytes[starts[3] + at - starts[1]],
-        );
+    let mut copy = bytes[starts[1]..starts[2]].to_vec();
+    if is_retagged {
+        let secret = segments.secret(SegmentId(1)).unwrap();
+        let (record, key) =
+            (decode_header(&copy, secret.at(starts[1] as u32)).unwrap(), secret.at(starts[3] as u32));
+        let extent = Extent::Control { bytes: 8, checksum: control_checksum(key, b"record 1") };
+        let mut header = Vec::new();
+        encode_header(&record.header, [extent].into_iter(), key, &mut header);
+        copy[..header.len()].copy_from_slice(&header);
+    }
+    for (at, byte) in (starts[3]..).zip(copy) {
+        media[0].corrupt(id, at as u32, byte ^ bytes[at]);
     }
     let again = Seen::default();
     let note = again.clone();
@@ -269,9 +278,13 @@ async fn misdirected(env: SimEnv, planted: Planted) -> Vec<String> {
 #[test]
 fn misdirected_record_is_not_replayed() {
     run(|env| async move {
-        let found = misdirected(env.clone(), Planted::default()).await;
-        assert_eq!(found, ["record 0", "record 1", "record 2"]);
-        let fooled = misdirected(env, Planted { skip_chain: true, ..Planted::default() }).await;
+        let skip_chain = Planted { skip_chain: true, ..Planted::default() };
+        // The tag and the chain link each suffice.
+        for (is_retagged, planted) in [(false, skip_chain), (true, Planted::default())] {
+            let found = misdirected(env.clone(), is_retagged, planted).await;
+            assert_eq!(found, ["record 0", "record 1", "record 2"]);
+        }
+        let fooled = misdirected(env, true, skip_chain).await;
         assert_eq!(
             fooled,
             ["record 0", "record 1", "record 2", "record 1"],
@@ -294,7 +307,7 @@ fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
         drop(log);
         let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
         let (bytes, _) = media[0].chunk(id).unwrap();
-        let at = records(&bytes)[2] as u32;
+        let at = records(segments.secret(SegmentId(1)).unwrap(), &bytes)[2] as u32;
         media[0].corrupt(id, at + 30, 1);
         let segments = self::segments(&env, &media, &coordinator, 2).await;
         let config = LogConfig::default();

@@ -6,10 +6,10 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::format::record::{BlockChecksum, stored_bytes};
-use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SecretGenerator, SegmentId, SegmentKind};
 use ashlar_engine::log::{
     Applied, AppliedOp, BlockLocation, CheckpointMin, Commit, Coordinator, Decision, LocalCoordinator,
     LogConfig, Op, Sink, fencing,
@@ -57,7 +57,7 @@ pub fn operation(id: u64, kind: u64, blocks_max: u64, draw: &mut impl FnMut(u64)
             let (mut checksums, mut at) = (SmallVec::new(), 0);
             for granules in granules {
                 let end = at + usize::from(granules) * 64;
-                checksums.push(BlockChecksum { crc: crc32c(&payload[at..end]), granules });
+                checksums.push(BlockChecksum { value: data_checksum(&payload[at..end]), granules });
                 at = end;
             }
             Op::Data { volume: 1, first: id, payload: payload.freeze(), checksums, control: None }
@@ -134,7 +134,7 @@ impl Coordinator for SlowCoordinator {
         self.decisions.issue_epoch(lane, above)
     }
 
-    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u64>> {
         self.decisions.reserve_segments(lane, epoch, first)
     }
 
@@ -174,7 +174,12 @@ pub async fn take_over<C: Chunks>(
     config: &LogConfig,
 ) -> Result<Segments<C>, StoreError> {
     let coordinator: Rc<dyn Coordinator> = Rc::new(coordinator.clone());
-    let segments = Segments::new(LANE, stores, fencing(&coordinator, LANE, epoch, config.planted));
+    let segments = Segments::new(
+        LANE,
+        stores,
+        fencing(&coordinator, LANE, epoch, config.planted),
+        SecretGenerator::random(env),
+    );
     let deadline = env.sleep_until(env.now().plus(config.response_timeout));
     segments.fence(segments.all(), FenceMode::List, std::future::pending(), deadline).await?;
     Ok(segments)
@@ -264,7 +269,7 @@ async fn check_one(
     let mut at = start - low;
     for sum in checksums {
         let end = at + usize::from(sum.granules) * 64;
-        if crc32c(&bytes[at..end]) != sum.crc {
+        if data_checksum(&bytes[at..end]) != sum.value {
             return Err("checksum mismatch".into());
         }
         at = end;
@@ -295,7 +300,8 @@ pub fn check_replicas(
             let Some(sealed) = seal else { continue };
             let mut bytes = bytes[..sealed.length as usize].to_vec();
             if rotten.iter().all(|(of, _)| *of != segment) {
-                check_epochs(&bytes).map_err(|what| format!("{segment:?} on {replica_index}: {what}"))?;
+                check_epochs(segments.secret(segment).expect("it has a replica"), &bytes)
+                    .map_err(|what| format!("{segment:?} on {replica_index}: {what}"))?;
             }
             for (_, at) in rotten.iter().filter(|(of, at)| *of == segment && *at < sealed.length) {
                 bytes[*at as usize] &= !ROTTEN_BIT;

@@ -28,7 +28,7 @@ struct Writer {
     control: Control,
     key: u64,
     epoch: u64,
-    segment: u32,
+    segment: u64,
     open: Option<(Handle, u64)>,
     sealed: Vec<ChunkId>,
 }
@@ -158,7 +158,7 @@ impl Bench {
             recorder.clear(incarnation * 1000).await.unwrap();
             for key in 1..=WRITERS {
                 let (recorder, control, count) = (recorder.clone(), bench.control.clone(), Rc::clone(&count));
-                let (epoch, segment) = (incarnation * 1000, incarnation as u32 * 1000);
+                let (epoch, segment) = (incarnation * 1000, incarnation * 1000);
                 let writer = Writer { recorder, control, key, epoch, segment, open: None, sealed: vec![] };
                 bench.control.spawn_on(bench.node, 0, |_| async move {
                     writer.work().await;

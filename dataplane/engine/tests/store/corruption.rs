@@ -6,7 +6,7 @@ use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
 use ashlar_engine::format::store::{
     Content, Geometry, HEADER_BYTES, Label, SLOT_HEADERS_BYTES, SlotHeader, Superblock,
 };
-use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::ids::{Epoch, LaneKey, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, FormatError, FormatOptions, OpenError, OpenOptions};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{DiskError, Env};
@@ -147,7 +147,7 @@ fn non_blank_device_is_formatted_only_with_overwrite() {
         change(&env, disk, 0, |bytes| bytes[0] = 0x53).await;
         let overwrite = FormatOptions { overwrite: true, device: Uuid::from_u128(5), ..options() };
         let store = again(overwrite).await.unwrap();
-        store.create(id(1, 1), Epoch(1)).await.unwrap();
+        store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
         let error = again(options()).await.err();
         let (device, cluster) = (Uuid::from_u128(5), Uuid::from_u128(2));
         assert_eq!(error, Some(FormatError::AlreadyFormatted { device, cluster }));
@@ -185,7 +185,7 @@ fn interrupted_format_can_be_repeated() {
             change(&env, disk, page, |bytes| bytes.fill(0)).await;
         }
         let store = format(&env, disk).await;
-        store.create(id(1, 1), Epoch(1)).await.unwrap();
+        store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
         for page in [0, plan().size_bytes - PAGE] {
             change(&env, disk, page, |bytes| bytes.fill(0)).await;
         }
@@ -210,10 +210,10 @@ fn one_good_superblock_is_enough() {
 async fn filled(env: &SimEnv, disk: DiskId) {
     let store = format(env, disk).await;
     store.fence(LaneKey(1), Epoch(3)).await.unwrap();
-    let chunk = store.create(id(1, 1), Epoch(3)).await.unwrap();
+    let chunk = store.create(id(1, 1), Epoch(3), SegmentSecret::NONE).await.unwrap();
     chunk.append(Epoch(3), 0, &[ashlar_env::Buf::zeroes(512)]).await.unwrap();
     chunk.seal(Epoch(3), Seal { length: 512, next: None }).await.unwrap();
-    store.create(id(1, 2), Epoch(3)).await.unwrap();
+    store.create(id(1, 2), Epoch(3), SegmentSecret::NONE).await.unwrap();
 }
 
 #[test]
@@ -268,16 +268,16 @@ fn a_slot_without_a_header_is_lost_until_it_is_reclaimed() {
         assert!(store.open(id(1, 1)).is_none());
         assert_eq!(store.info().free, SLOTS as u32 - 2);
         for segment in 3..7 {
-            store.create(id(1, segment), Epoch(3)).await.unwrap();
+            store.create(id(1, segment), Epoch(3), SegmentSecret::NONE).await.unwrap();
         }
         assert_eq!(
-            store.create(id(1, 9), Epoch(3)).await.err(),
+            store.create(id(1, 9), Epoch(3), SegmentSecret::NONE).await.err(),
             Some(StoreError::Full),
             "a lost slot is not allocated"
         );
         assert_eq!(store.reclaim(1).await, Err(StoreError::NotFound), "not lost");
         assert_eq!(store.reclaim(0).await, Ok(()));
-        store.create(id(1, 9), Epoch(3)).await.unwrap();
+        store.create(id(1, 9), Epoch(3), SegmentSecret::NONE).await.unwrap();
         let store = open(&env, disk).await.unwrap();
         assert!(store.lost().is_empty() && store.open(id(1, 9)).is_some());
     });
@@ -293,7 +293,7 @@ fn store_with_lost_fences_is_read_only() {
         let store = open(&env, disk).await.unwrap();
         assert!(store.info().failed && store.failure().unwrap().contains("fence page 0"));
         assert_eq!(store.report().fences_lost, [0]);
-        let rejected = store.create(id(2, 1), Epoch(1)).await.err();
+        let rejected = store.create(id(2, 1), Epoch(1), SegmentSecret::NONE).await.err();
         assert!(matches!(rejected, Some(StoreError::Disk(DiskError::Latched(_)))));
         let chunk = store.open(id(1, 1)).unwrap();
         assert!(chunk.read(0, env.buffers().alloc(512).await).await.is_ok());
@@ -316,16 +316,19 @@ fn misplaced_stale_and_duplicate_headers_are_rejected() {
     fault_free(|env, disk| async move {
         filled(&env, disk).await;
         let device = Uuid::from_u128(1);
-        let content = Content::Open(Label { id: id(1, 5), epoch: Epoch(9) });
+        let content = Content::Open(Label { id: id(1, 5), epoch: Epoch(9), secret: SegmentSecret::NONE });
         let header = SlotHeader { device, slot: 2, sequence: 1 << 40, content };
         plant(&env, disk, 3, header).await;
         plant(&env, disk, 4, SlotHeader { slot: 4, device: Uuid::from_u128(99), ..header }).await;
         // An open chunk with the same id as a sealed one, and a newer header.
-        let duplicate = Content::Open(Label { id: id(1, 1), epoch: Epoch(3) });
+        let duplicate = Content::Open(Label { id: id(1, 1), epoch: Epoch(3), secret: SegmentSecret::NONE });
         plant(&env, disk, 5, SlotHeader { slot: 5, content: duplicate, ..header }).await;
         // A sealed length that exceeds the slot.
         let length = plan().chunk_bytes() + 1;
-        let long = Content::Sealed(Label { id: id(1, 6), epoch: Epoch(3) }, Seal { length, next: None });
+        let long = Content::Sealed(
+            Label { id: id(1, 6), epoch: Epoch(3), secret: SegmentSecret::NONE },
+            Seal { length, next: None },
+        );
         plant(&env, disk, 2, SlotHeader { content: long, ..header }).await;
         let store = open(&env, disk).await.unwrap();
         assert_eq!(store.lost(), [2, 3, 4, 5]);
@@ -338,12 +341,12 @@ fn misplaced_stale_and_duplicate_headers_are_rejected() {
 fn incomplete_chunk_copy_leaves_a_free_slot() {
     fault_free(|env, disk| async move {
         filled(&env, disk).await;
-        let content = Content::Copying(Label { id: id(1, 5), epoch: Epoch(2) });
+        let content = Content::Copying(Label { id: id(1, 5), epoch: Epoch(2), secret: SegmentSecret::NONE });
         plant(&env, disk, 2, SlotHeader { device: Uuid::from_u128(1), slot: 2, sequence: 50, content }).await;
         let store = open(&env, disk).await.unwrap();
         assert_eq!((store.report().copies_dropped, store.report().is_clean()), (1, true));
         assert_eq!(store.info().free, SLOTS as u32 - 2);
-        assert!(store.create(id(1, 5), Epoch(3)).await.is_ok());
+        assert!(store.create(id(1, 5), Epoch(3), SegmentSecret::NONE).await.is_ok());
         let store = open(&env, disk).await.unwrap();
         assert_eq!(store.report().copies_dropped, 0);
     });

@@ -17,8 +17,8 @@ use crate::harness::faulty_disk::{FaultSchedule, InjectedFault, TestDisk};
 
 impl Recorder {
     /// Exercises each operation, with slot reuse and concurrent appends. `base` is the first segment number.
-    async fn script(&self, base: u32) -> Result<(), StoreError> {
-        let epoch = u64::from(base);
+    async fn script(&self, base: u64) -> Result<(), StoreError> {
+        let epoch = base;
         self.fence(1, epoch).await?;
         self.clear(epoch).await?;
         let first = self.create(id(1, base), epoch).await?;
@@ -82,7 +82,7 @@ impl Run {
     /// Starts the script on the node. The returned cell receives its result.
     fn start(
         &self,
-        base: u32,
+        base: u64,
         injected: Option<(u64, InjectedFault)>,
     ) -> Rc<RefCell<Option<Result<(), StoreError>>>> {
         let ended = Rc::new(RefCell::new(None));

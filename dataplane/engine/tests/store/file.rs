@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks};
-use ashlar_engine::ids::{ChunkId, Epoch, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, SegmentKind, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::timeout::within;
 use ashlar_env::{Buf, Clock, Disk, Env};
@@ -31,7 +31,7 @@ fn in_file<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv, Store, Te
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-fn log(segment: u32) -> ChunkId {
+fn log(segment: u64) -> ChunkId {
     ChunkId { kind: SegmentKind::Log, ..id(1, segment) }
 }
 
@@ -43,7 +43,7 @@ fn data(bytes: u32) -> [Buf; 1] {
 fn freed_slots_keep_their_blocks_until_the_store_is_idle() {
     in_file(|env, store, disk| async move {
         for segment in 0..10 {
-            store.create(log(segment), Epoch(1)).await.unwrap();
+            store.create(log(segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
         for segment in 0..10 {
             store.delete(log(segment), Epoch(1)).await.unwrap();
@@ -61,7 +61,7 @@ fn freed_slots_keep_their_blocks_until_the_store_is_idle() {
 fn only_small_appends_to_an_unwritten_slot_get_zeros_ahead() {
     in_file(|_, store, disk| async move {
         let zeros_kib = async |segment, count: u32, bytes: u32| {
-            let chunk = store.create(log(segment), Epoch(1)).await.unwrap();
+            let chunk = store.create(log(segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
             disk.disk_state.written_bytes.set(0);
             for index in 0..count {
                 chunk.append(Epoch(1), index * bytes, &data(bytes)).await.unwrap();
@@ -78,7 +78,10 @@ fn only_small_appends_to_an_unwritten_slot_get_zeros_ahead() {
 #[test]
 fn late_zeros_overwrite_neither_an_append_nor_the_next_chunk() {
     in_file(|env, store, disk| async move {
-        let (first, second) = (store.create(log(1), Epoch(1)).await, store.create(log(2), Epoch(1)).await);
+        let (first, second) = (
+            store.create(log(1), Epoch(1), SegmentSecret::NONE).await,
+            store.create(log(2), Epoch(1), SegmentSecret::NONE).await,
+        );
         let chunks = [first.unwrap(), second.unwrap()];
         // This holds the zeros, but no write of 4 KiB.
         disk.disk_state.holds_data.set(true);

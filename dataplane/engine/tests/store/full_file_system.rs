@@ -4,7 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::Epoch;
+use ashlar_engine::ids::{Epoch, SegmentSecret};
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::buf::Buf;
 use ashlar_env::units::ByteRange;
@@ -41,7 +41,8 @@ const fn seal(length: u32) -> Seal {
 #[test]
 fn a_chunk_with_a_gap_is_neither_continued_nor_sealed_beyond_it() {
     on(Allocator::OnWrite, |_, store, _, set_full| async move {
-        let (chunk, piece) = (store.create(id(1, 1), Epoch(1)).await.unwrap(), [Buf::zeroes(4096)]);
+        let (chunk, piece) =
+            (store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap(), [Buf::zeroes(4096)]);
         chunk.append(Epoch(1), 0, &piece).await.unwrap();
         set_full(true);
         assert_eq!(chunk.append(Epoch(1), 4096, &piece).await, NO_SPACE);
@@ -54,9 +55,9 @@ fn a_chunk_with_a_gap_is_neither_continued_nor_sealed_beyond_it() {
         assert_eq!(chunk.append(Epoch(1), 8192, &piece).await, NO_SPACE);
         assert_eq!(chunk.seal(Epoch(1), seal(8192)).await, NO_SPACE);
         assert_eq!(chunk.seal(Epoch(1), seal(4096)).await, Ok(()));
-        assert_eq!(store.create(id(1, 2), Epoch(1)).await.err(), Some(StoreError::Full));
+        assert_eq!(store.create(id(1, 2), Epoch(1), SegmentSecret::NONE).await.err(), Some(StoreError::Full));
         store.refresh(0).await.unwrap();
-        store.create(id(1, 2), Epoch(1)).await.unwrap();
+        store.create(id(1, 2), Epoch(1), SegmentSecret::NONE).await.unwrap();
         assert_eq!((store.failure(), store.backing().recoveries), (None, 1));
     });
 }
@@ -64,7 +65,7 @@ fn a_chunk_with_a_gap_is_neither_continued_nor_sealed_beyond_it() {
 #[test]
 fn header_write_is_retried_until_there_is_space() {
     on(Allocator::CopyOnWrite, |env, store, disk, set_full| async move {
-        let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
+        let chunk = store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
         set_full(true);
         let (clock, watched) = (env.clone(), store.clone());
         let free_space = async move {
@@ -87,7 +88,7 @@ fn a_preallocated_file_needs_no_free_space() {
         disk.preallocate(ByteRange { start: 0, len: disk.info().size_bytes }).await.unwrap();
         set_full(true);
         for segment in 1..=20 {
-            store.create(id(1, segment), Epoch(1)).await.unwrap();
+            store.create(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
         assert!(!store.backing().is_full);
     });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
 use ashlar_engine::format::store::{Content, Geometry, Label, SlotHeader};
-use ashlar_engine::ids::Epoch;
+use ashlar_engine::ids::{Epoch, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, OpenError};
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::Durability;
@@ -31,13 +31,14 @@ fn page(bytes: &[u8]) -> Buf {
 /// Formats a store with one chunk, then enlarges its disk. The new area holds valid headers of this device.
 async fn prepare(env: SimEnv, disk: SimDisk) {
     let store = Store::format(env, disk.clone(), options()).await.unwrap();
-    let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
+    let chunk = store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
     chunk.append(Epoch(1), 0, &[page(b"data")]).await.unwrap();
     chunk.seal(Epoch(1), Seal { length: 4096, next: None }).await.unwrap();
     disk.resize(GROWN_BYTES).await.unwrap();
     let grown = Geometry::plan(GROWN_BYTES, SLOT_BYTES, 512, 1, 0).unwrap();
     for slot in SLOTS as u32 + 1..GROWN_SLOTS {
-        let content = Content::Open(Label { id: id(2, slot), epoch: Epoch(1) });
+        let content =
+            Content::Open(Label { id: id(2, slot.into()), epoch: Epoch(1), secret: SegmentSecret::NONE });
         let stale = SlotHeader { device: store.device(), slot, sequence: 1 << 40, content }.encode();
         for at in [0, 4096] {
             disk.write(grown.slot_start(slot) + at, page(&stale), Durability::Fua).await.unwrap();
@@ -83,10 +84,13 @@ fn grow_and_crash(geometry: DiskGeometry, at: u64, how: Crash) -> (u64, u32) {
         slots.set(check(&env, &store).await);
         store.refresh(0).await.unwrap();
         assert_eq!(check(&env, &store).await, GROWN_SLOTS);
-        for segment in 2..=GROWN_SLOTS {
-            store.create(id(1, segment), Epoch(1)).await.unwrap();
+        for segment in 2..=u64::from(GROWN_SLOTS) {
+            store.create(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
-        assert_eq!(store.create(id(1, 99), Epoch(1)).await.err(), Some(StoreError::Full));
+        assert_eq!(
+            store.create(id(1, 99), Epoch(1), SegmentSecret::NONE).await.err(),
+            Some(StoreError::Full)
+        );
         let store = Store::open(env.clone(), env.open_disk(disk)).await.unwrap();
         assert!(store.report().is_clean(), "{:?}", store.report());
         assert_eq!(store.list(None).len(), GROWN_SLOTS as usize);

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::{Disk, Env};
 
 /// Returns the id of the log chunk for `segment` of lane `key`.
-pub fn id(key: u64, segment: u32) -> ChunkId {
+pub fn id(key: u64, segment: u64) -> ChunkId {
     let lane = LaneId { key: LaneKey(key), index: 0 };
     ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, replica_index: 0 }
 }
@@ -17,7 +17,7 @@ pub fn id(key: u64, segment: u32) -> ChunkId {
 /// Returns the test pattern byte at offset `at` of a chunk. The pattern differs per chunk and granule.
 fn byte(id: ChunkId, incarnation: u64, at: u32) -> u8 {
     let seed =
-        id.lane.key.0 * 31 + u64::from(id.segment.0) * 7 + incarnation * 131 + u64::from(at / 512) * 17;
+        id.lane.key.0 * 31 + id.segment.0 * 7 + incarnation * 131 + u64::from(at / 512) * 17;
     (seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8
 }
 
@@ -153,7 +153,7 @@ impl Model {
             }
             (*acknowledged, *requested) = (fence, fence);
             if fence > 0 {
-                let stale = store.create(id(*key, 9999), Epoch(fence - 1)).await;
+                let stale = store.create(id(*key, 9999), Epoch(fence - 1), SegmentSecret::NONE).await;
                 if stale.err() != Some(StoreError::Fenced { fence }) {
                     return Err(format!("a writer below the fence of {key} was admitted"));
                 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
 use ashlar_engine::format::store::{Geometry, HEADER_BYTES, SlotHeader};
-use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::ids::{Epoch, LaneKey, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::{Disk, Durability};
@@ -51,7 +51,7 @@ fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
     for polled in [true, false] {
         on_disk(move |env, disk| async move {
             let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
-            let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
+            let chunk = store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
             disk.disk_state.holds_data.set(true);
             let append = chunk.append(Epoch(1), 0, &[Buf::zeroes(512)]);
             let (mut kept, mut ended) = (None, None);
@@ -129,7 +129,7 @@ fn a_deletion_waits_for_appends() {
 fn a_deletion_waits_for_reads() {
     on_disk(|env, disk| async move {
         let store = Store::format(env.clone(), disk, options()).await.unwrap();
-        let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
+        let chunk = store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
         for keep in [true, false] {
             let reading = chunk.read(0, env.buffers().alloc(512).await);
             let delete = spawn_task(&env, store.delete(id(1, 1), Epoch(1)).map_ok());
@@ -174,7 +174,7 @@ fn the_only_good_copy_is_never_written_first() {
             corrupt(&env, &disk, fence + side).await;
             disk.disk_state.writes.take();
             let store = Store::open(env.clone(), disk.clone()).await.unwrap();
-            store.create(id(1, 1), Epoch(1)).await.unwrap();
+            store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
             store.fence(LaneKey(1), Epoch(1)).await.unwrap();
             let wanted = [header + side, header + 4096 - side, fence + side, fence + 4096 - side];
             assert_eq!(*disk.disk_state.writes.borrow(), wanted);
@@ -190,7 +190,7 @@ fn header_sequence_numbers_increase_across_reopens() {
         let mut last = 0;
         for slot in 0..plan.slots {
             let store = Store::open(env.clone(), disk.clone()).await.unwrap();
-            store.create(id(1, slot), Epoch(1)).await.unwrap();
+            store.create(id(1, slot.into()), Epoch(1), SegmentSecret::NONE).await.unwrap();
             let page = disk.read(plan.slot_start(slot), env.buffers().alloc(4096).await).await.unwrap();
             let header = SlotHeader::decode(page[..HEADER_BYTES].try_into().unwrap()).unwrap();
             assert!(header.sequence > last);
@@ -215,7 +215,7 @@ fn drain_rejects_a_copy_that_fails_read_back() {
             pool.add(store).await.unwrap();
             test_disks.push(disk);
         }
-        let chunk = pool.create(id(1, 1), Epoch(1)).await.unwrap();
+        let chunk = pool.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
         assert_eq!(chunk.device(), Uuid::from_u128(10), "the first of two equal ones");
         chunk.append(Epoch(1), 0, &[Buf::zeroes(1024)]).await.unwrap();
         chunk.seal(Epoch(1), Seal { length: 1024, next: None }).await.unwrap();
@@ -239,10 +239,10 @@ fn hung_discard_blocks_only_one_slot() {
     on_disk(|env, disk| async move {
         let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
         let create = |segment| {
-            let created = store.create(id(1, segment), Epoch(1));
+            let created = store.create(id(1, segment), Epoch(1), SegmentSecret::NONE);
             spawn_task(&env, async move { created.await.is_ok() })
         };
-        let all: Vec<_> = (0..SLOTS as u32).map(create).collect();
+        let all: Vec<_> = (0..SLOTS).map(create).collect();
         sleep(&env, 100).await;
         assert!(all.iter().all(|created| created.get() == Some(true)));
         disk.disk_state.holds_discards.set(true);

@@ -27,7 +27,7 @@ fn drain_to(targets: usize) -> (Duration, u32) {
     let measured = Rc::clone(&result);
     with(&geometries, move |env, pool, stores| async move {
         (0..targets).for_each(|target| pool.close(device(target)).unwrap());
-        for segment in 0..CHUNKS {
+        for segment in 0..u64::from(CHUNKS) {
             write(&env, &pool, id(1, segment), 8192, Some(SEALED_BYTES)).await.unwrap();
         }
         (0..targets).for_each(|target| pool.reopen(device(target)).unwrap());
@@ -44,7 +44,7 @@ fn drain_to(targets: usize) -> (Duration, u32) {
         assert_eq!(drained.progress.chunks_moved, CHUNKS as usize);
         assert_eq!(pool.remove(device(targets), false), Ok(0));
         assert_eq!(pool.chunk_count(id(1, 0).lane), CHUNKS as usize);
-        for segment in 0..CHUNKS {
+        for segment in 0..u64::from(CHUNKS) {
             assert!(is_intact(&env, &pool, id(1, segment), 4096).await, "{segment}");
         }
     });

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Reservation, Seal, StoreError};
-use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind};
+use ashlar_engine::ids::{REPLICAS_MAX, SecretGenerator, SegmentSecret};
 use ashlar_engine::log::{Coordinator, LocalCoordinator, Planted, fencing};
 use ashlar_engine::segment::{FenceMode, Segments};
 use ashlar_engine::store::pool::{PoolError, ReplicaStore};
@@ -27,7 +27,7 @@ pub(super) fn device(number: usize) -> Uuid {
     Uuid::from_u128(100 + number as u128)
 }
 
-fn chunk_id(segment: u32, replica_index: u8) -> ChunkId {
+fn chunk_id(segment: u64, replica_index: u8) -> ChunkId {
     ChunkId { replica_index, ..id(1, segment) }
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn write(
     len: u32,
     seal: Option<u32>,
 ) -> Result<(), StoreError> {
-    let chunk = pool.create(id, Epoch(1)).await?;
+    let chunk = pool.create(id, Epoch(1), SegmentSecret::NONE).await?;
     let mut buf = env.buffers().alloc(len as usize).await;
     fill(id, 0, 0, &mut buf);
     chunk.append(Epoch(1), 0, &[buf.freeze()]).await?;
@@ -140,27 +140,35 @@ fn replicas_are_on_different_devices_and_space_is_used_evenly() {
     with(&[geometry(), larger(), geometry()], |_, pool, stores| async move {
         let slots: u32 = stores.iter().map(|store| store.info().slots).sum();
         assert_eq!((pool.info().slots, pool.info().free), (slots, slots));
-        let first = pool.create(chunk_id(1, 0), Epoch(1)).await.unwrap();
+        let first = pool.create(chunk_id(1, 0), Epoch(1), SegmentSecret::NONE).await.unwrap();
         assert_eq!(first.device(), device(1), "the largest");
         for segment in 2..6 {
             // Request both replicas concurrently, as a writer does.
-            let (a, b) =
-                (pool.create(chunk_id(segment, 0), Epoch(1)), pool.create(chunk_id(segment, 1), Epoch(1)));
+            let (a, b) = (
+                pool.create(chunk_id(segment, 0), Epoch(1), SegmentSecret::NONE),
+                pool.create(chunk_id(segment, 1), Epoch(1), SegmentSecret::NONE),
+            );
             let both = super::join(vec![Box::pin(a) as super::Boxed<_>, Box::pin(b)]).await;
             let devices: Vec<_> = both.into_iter().map(|chunk| chunk.unwrap().device()).collect();
             assert_ne!(devices[0], devices[1]);
         }
-        assert_eq!(pool.create(chunk_id(2, 1), Epoch(1)).await.err(), Some(StoreError::Exists));
+        assert_eq!(
+            pool.create(chunk_id(2, 1), Epoch(1), SegmentSecret::NONE).await.err(),
+            Some(StoreError::Exists)
+        );
         for number in 0..pool.info().free {
-            pool.create(chunk_id(100 + number, 0), Epoch(1)).await.unwrap();
+            pool.create(chunk_id(100 + u64::from(number), 0), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
-        assert_eq!(pool.create(chunk_id(99, 0), Epoch(1)).await.err(), Some(StoreError::Full));
+        assert_eq!(
+            pool.create(chunk_id(99, 0), Epoch(1), SegmentSecret::NONE).await.err(),
+            Some(StoreError::Full)
+        );
         assert_eq!(pool.list(Some(LaneKey(1))).len(), slots as usize);
         pool.delete(chunk_id(2, 1), Epoch(1)).await.unwrap();
         assert!(pool.open(chunk_id(2, 1)).is_none() && pool.stat(chunk_id(2, 1)).is_none());
         // Only one device has space. It is used even if it holds the other replica, which is better than
         // failing.
-        pool.create(chunk_id(2, 1), Epoch(1)).await.unwrap();
+        pool.create(chunk_id(2, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
     });
 }
 
@@ -170,10 +178,13 @@ fn a_reservation_with_more_replicas_than_devices_leaves_space_for_other_lanes() 
         let thick = id(2, 0).lane;
         pool.reserve_space(thick, Reservation { segments: 2, replicas: 3 }, false).await.unwrap();
         pool.close(device(0)).unwrap();
-        for segment in 0..2 * (SLOTS as u32 - 2) {
-            pool.create(chunk_id(segment, 0), Epoch(1)).await.unwrap();
+        for segment in 0..2 * (SLOTS - 2) {
+            pool.create(chunk_id(segment, 0), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
-        assert_eq!(pool.create(chunk_id(99, 0), Epoch(1)).await.err(), Some(StoreError::Full));
+        assert_eq!(
+            pool.create(chunk_id(99, 0), Epoch(1), SegmentSecret::NONE).await.err(),
+            Some(StoreError::Full)
+        );
     });
 }
 
@@ -189,7 +200,10 @@ fn both_replicas_are_rebuilt_on_their_original_devices() {
         for (segment, first) in [(1, 0), (2, 1)] {
             let stores = ReplicaStore::all(&pool, 2);
             for at in [first, 1 - first] {
-                stores[usize::from(at)].create(chunk_id(segment, at), Epoch(segment.into())).await.unwrap();
+                stores[usize::from(at)]
+                    .create(chunk_id(segment, at), Epoch(segment), SegmentSecret::NONE)
+                    .await
+                    .unwrap();
             }
             if segment == 1 {
                 continue;
@@ -197,7 +211,8 @@ fn both_replicas_are_rebuilt_on_their_original_devices() {
             assert!(devices_of(1)[0] == devices_of(2)[1] && devices_of(1)[1] == devices_of(2)[0]);
             for at in 0..2 {
                 let other_name = chunk_id(1, at + REPLICAS_MAX as u8);
-                let again = stores[usize::from(at)].create(other_name, Epoch(2)).await.unwrap();
+                let again =
+                    stores[usize::from(at)].create(other_name, Epoch(2), SegmentSecret::NONE).await.unwrap();
                 assert_eq!(again.device(), devices_of(1)[usize::from(at)]);
             }
         }
@@ -209,7 +224,7 @@ fn fence_applies_to_current_and_future_devices() {
     with(&[geometry(), geometry()], |env, pool, stores| async move {
         pool.fence(LaneKey(1), Epoch(5)).await.unwrap();
         assert!(stores.iter().all(|store| store.fence_of(LaneKey(1)) == Epoch(5)));
-        let late = pool.create(chunk_id(1, 0), Epoch(4)).await.err();
+        let late = pool.create(chunk_id(1, 0), Epoch(4), SegmentSecret::NONE).await.err();
         assert_eq!(late, Some(StoreError::Fenced { fence: 5 }));
         // Two stores with different fences are merged into one pool.
         let one = Pool::new(&env, Uuid::nil());
@@ -236,7 +251,7 @@ fn fence_applies_to_current_and_future_devices() {
 fn a_device_is_drained_while_it_is_used_and_then_removed() {
     with(&[geometry(), geometry(), larger()], |env, pool, stores| async move {
         for segment in 0..6 {
-            write(&env, &pool, chunk_id(segment, 0), 8192, Some(8192 - segment * 700)).await.unwrap();
+            write(&env, &pool, chunk_id(segment.into(), 0), 8192, Some(8192 - segment * 700)).await.unwrap();
         }
         // Put an open chunk on the device that will be removed.
         let mut open = 10;
@@ -261,13 +276,19 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
         assert_eq!((drained.unreadable.len(), steps.len()), (0, drained.progress.chunks_total));
         assert_eq!(stores[2].list(None).len(), 1);
         for segment in 0..6 {
-            assert!(is_intact(&env, &pool, chunk_id(segment, 0), 8192 - segment * 700).await, "{segment}");
+            assert!(
+                is_intact(&env, &pool, chunk_id(segment.into(), 0), 8192 - segment * 700).await,
+                "{segment}"
+            );
         }
         // The writer continues and seals its chunk. New chunks go to other devices.
         let chunk = pool.open(chunk_id(open, 0)).unwrap();
         chunk.append(Epoch(1), 512, &[ashlar_env::Buf::zeroes(512)]).await.unwrap();
         chunk.seal(Epoch(1), Seal { length: 512, next: None }).await.unwrap();
-        assert_ne!(pool.create(chunk_id(99, 0), Epoch(1)).await.unwrap().device(), device(2));
+        assert_ne!(
+            pool.create(chunk_id(99, 0), Epoch(1), SegmentSecret::NONE).await.unwrap().device(),
+            device(2)
+        );
         let drained = pool.drain(device(2), |_| ()).await.unwrap();
         assert!(drained.open.is_empty() && is_intact(&env, &pool, chunk_id(open, 0), 512).await);
         assert_eq!(pool.remove(device(2), false), Ok(0));
@@ -280,7 +301,7 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
 #[test]
 fn drain_without_space_fails_and_loses_nothing() {
     with(&[geometry(), larger()], |env, pool, _| async move {
-        let count = SLOTS as u32 + 3;
+        let count = SLOTS + 3;
         for segment in 0..count {
             write(&env, &pool, chunk_id(segment, 0), 512, Some(512)).await.unwrap();
         }
@@ -294,7 +315,7 @@ fn drain_without_space_fails_and_loses_nothing() {
             assert!(is_intact(&env, &pool, chunk_id(segment, 0), 512).await);
         }
         pool.reopen(device(1)).unwrap();
-        assert!(pool.create(chunk_id(99, 0), Epoch(1)).await.is_ok());
+        assert!(pool.create(chunk_id(99, 0), Epoch(1), SegmentSecret::NONE).await.is_ok());
     });
 }
 
@@ -434,8 +455,12 @@ fn segment_gets_a_new_number_if_its_device_fails_during_creation() {
         let (pool, _) = bench.pool_on_failing(&env, 3, false).await;
         let (lane, coordinator): (_, Rc<dyn Coordinator>) =
             (chunk_id(0, 0).lane, Rc::new(LocalCoordinator::default()));
-        let segments =
-            Segments::new(lane, vec![pool], fencing(&coordinator, lane, Epoch(1), Planted::default()));
+        let segments = Segments::new(
+            lane,
+            vec![pool],
+            fencing(&coordinator, lane, Epoch(1), Planted::default()),
+            SecretGenerator::random(&env),
+        );
         segments.fence(segments.all(), FenceMode::List, pending(), pending()).await.unwrap();
         let created = segments.create(SegmentKind::Log, Epoch(1), segments.all()).await;
         let (segment, replicas) = created.unwrap();
@@ -564,7 +589,7 @@ fn a_fence_does_not_wait_for_a_device_that_hangs() {
         assert_eq!(pool.fence(LaneKey(1), Epoch(2)).await, Ok(()));
         let took = env.now().since(started);
         assert!(took < Duration::from_secs(10), "{took:?}");
-        let rejected = pool.create(chunk_id(1, 0), Epoch(1)).await.err();
+        let rejected = pool.create(chunk_id(1, 0), Epoch(1), SegmentSecret::NONE).await.err();
         assert_eq!(rejected, Some(StoreError::Fenced { fence: 2 }));
         count.hangs.set(false);
         env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
@@ -586,7 +611,7 @@ fn rebuild_moves_to_another_device_if_its_target_is_removed() {
         let again = chunk_id(1, REPLICAS_MAX as u8);
         // Operation 1 is the flush on open, and 2 is the first header.
         let (pool, count) = bench.pool_on_failing(&env, 2, true).await;
-        let creating = pool.create(again, Epoch(1));
+        let creating = pool.create(again, Epoch(1), SegmentSecret::NONE);
         let create = async move { creating.await.unwrap().device() };
         let taken = pool.clone();
         let remove_device = async move {

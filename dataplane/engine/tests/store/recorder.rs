@@ -4,7 +4,7 @@ use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, LocalChunk};
 use ashlar_env::Env;
 use ashlar_env::buf::Buf;
@@ -32,7 +32,7 @@ impl Recorder {
 
     pub async fn create(&self, id: ChunkId, epoch: u64) -> Result<(Handle, u64), StoreError> {
         let incarnation = self.model().create(id, epoch);
-        let chunk = self.store.create(id, Epoch(epoch)).await?;
+        let chunk = self.store.create(id, Epoch(epoch), SegmentSecret::NONE).await?;
         self.model().created(id);
         Ok((chunk, incarnation))
     }
@@ -74,7 +74,7 @@ impl Recorder {
         &self,
         tracked: &(Handle, u64),
         length: u32,
-        next: Option<u32>,
+        next: Option<u64>,
     ) -> Result<(), StoreError> {
         self.seal_as(tracked.0.stat().epoch, tracked, length, next).await
     }
@@ -85,7 +85,7 @@ impl Recorder {
         epoch: Epoch,
         (chunk, _): &(Handle, u64),
         length: u32,
-        next: Option<u32>,
+        next: Option<u64>,
     ) -> Result<(), StoreError> {
         let id = chunk.stat().id;
         let seal = Seal { length, next: next.map(SegmentId) };

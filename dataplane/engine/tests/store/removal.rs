@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use allocation_counter::measure;
 use ashlar_engine::chunks::{Chunk, Chunks, Seal};
-use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::ids::{Epoch, LaneKey, SegmentSecret};
 use ashlar_engine::store::pool::PoolError;
 use ashlar_env::Clock;
 
@@ -19,8 +19,8 @@ const CHUNKS: usize = 4 * SLICE;
 
 /// Creates the sealed chunks of lane 1.
 async fn fill(pool: &TestPool, epoch: Epoch) {
-    for segment in 0..CHUNKS as u32 {
-        let chunk = pool.create(id(1, segment), epoch).await.unwrap();
+    for segment in 0..CHUNKS as u64 {
+        let chunk = pool.create(id(1, segment), epoch, SegmentSecret::NONE).await.unwrap();
         chunk.seal(epoch, Seal { length: 0, next: None }).await.unwrap();
     }
 }
@@ -29,7 +29,7 @@ async fn fill(pool: &TestPool, epoch: Epoch) {
 fn a_removal_hides_all_chunks_at_once_and_frees_them_in_slices() {
     with(&[geometry_of(CHUNKS as u64 + 8)], |_, pool, stores| async move {
         fill(&pool, Epoch(1)).await;
-        let (last, removed) = (id(1, CHUNKS as u32 - 1), pool.devices().remove(0));
+        let (last, removed) = (id(1, CHUNKS as u64 - 1), pool.devices().remove(0));
         let handle = pool.open(last).unwrap();
         assert_eq!(
             pool.remove(device(0), false),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, LocalChunk, OpenOptions};
 use ashlar_env::buf::Buf;
 use ashlar_env::{Clock, Env};
@@ -47,7 +47,7 @@ const fn seal(length: u32) -> Seal {
 #[test]
 fn appends_must_be_aligned_at_the_end_and_from_the_creator() {
     with(|env, store| async move {
-        let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
+        let chunk = store.create(id(1, 1), Epoch(5), SegmentSecret::NONE).await.unwrap();
         let piece = data(&env, 1, 512);
         let append =
             |epoch, at, data: Vec<Buf>| -> Boxed<_> { Box::pin(chunk.append(Epoch(epoch), at, &data)) };
@@ -79,7 +79,7 @@ fn appends_must_be_aligned_at_the_end_and_from_the_creator() {
 #[test]
 fn a_repeated_append_waits_for_the_first_and_writes_nothing() {
     with(|env, store| async move {
-        let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
+        let chunk = store.create(id(1, 1), Epoch(5), SegmentSecret::NONE).await.unwrap();
         let piece = data(&env, 1, 512);
         let first = chunk.append(Epoch(5), 0, std::slice::from_ref(&piece));
         // Different data reveals whether the repeated append is written. The store compares only offset and
@@ -99,7 +99,7 @@ fn a_repeated_append_waits_for_the_first_and_writes_nothing() {
 #[test]
 fn operations_complete_after_their_futures_are_dropped() {
     with(|env, store| async move {
-        drop(store.create(id(1, 1), Epoch(5)));
+        drop(store.create(id(1, 1), Epoch(5), SegmentSecret::NONE));
         drop(store.fence(LaneKey(2), Epoch(3)));
         env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
         let chunk = store.open(id(1, 1)).expect("it was created");
@@ -120,7 +120,7 @@ fn operations_complete_after_their_futures_are_dropped() {
 #[test]
 fn seal_is_validated_and_idempotent() {
     with(|env, store| async move {
-        let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
+        let chunk = store.create(id(1, 1), Epoch(5), SegmentSecret::NONE).await.unwrap();
         let append = chunk.append(Epoch(5), 0, &[data(&env, 1, 1024)]);
         let end = |length, error| (seal(length), error);
         for (requested, error) in [
@@ -139,7 +139,10 @@ fn seal_is_validated_and_idempotent() {
             vec![Box::pin(duplicate), Box::pin(other), Box::pin(after), Box::pin(sealing), Box::pin(append)];
         let sealed = Err(StoreError::Sealed);
         assert_eq!(join(in_flight).await, [Ok(()), sealed.clone(), sealed, Ok(()), Ok(())]);
-        assert_eq!(chunk.stat(), ChunkStat { id: id(1, 1), epoch: Epoch(5), sealed: Some(next) });
+        assert_eq!(
+            chunk.stat(),
+            ChunkStat { id: id(1, 1), epoch: Epoch(5), secret: SegmentSecret::NONE, sealed: Some(next) }
+        );
         assert_eq!(chunk.seal(Epoch(5), next).await, Ok(()));
         assert!(read(&env, &chunk, 512, 512).await.is_ok(), "the granule with the last byte");
         assert_eq!(
@@ -153,9 +156,9 @@ fn seal_is_validated_and_idempotent() {
 #[test]
 fn fence_rejects_older_writers_and_waits_for_their_appends() {
     with(|env, store| async move {
-        let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
-        let other = store.create(id(2, 1), Epoch(5)).await.unwrap();
-        let started = store.create(id(1, 2), Epoch(5));
+        let chunk = store.create(id(1, 1), Epoch(5), SegmentSecret::NONE).await.unwrap();
+        let other = store.create(id(2, 1), Epoch(5), SegmentSecret::NONE).await.unwrap();
+        let started = store.create(id(1, 2), Epoch(5), SegmentSecret::NONE);
         let mut append = Box::pin(chunk.append(Epoch(5), 0, &[data(&env, 1, 512)]));
         assert_eq!(store.fence(LaneKey(1), Epoch(6)).await, Ok(()));
         let now = std::future::poll_fn(|cx| std::task::Poll::Ready(append.as_mut().poll(cx)));
@@ -166,7 +169,7 @@ fn fence_rejects_older_writers_and_waits_for_their_appends() {
         assert_eq!(chunk.append(Epoch(5), 512, &[data(&env, 1, 512)]).await, Err(fenced.clone()));
         assert_eq!(chunk.seal(Epoch(5), seal(512)).await, Err(fenced.clone()));
         assert_eq!(store.delete(id(1, 1), Epoch(5)).await, Err(fenced.clone()));
-        assert_eq!(store.create(id(1, 3), Epoch(5)).await.err(), Some(fenced.clone()));
+        assert_eq!(store.create(id(1, 3), Epoch(5), SegmentSecret::NONE).await.err(), Some(fenced.clone()));
         assert_eq!(store.fence(LaneKey(1), Epoch(5)).await, Err(fenced));
         assert_eq!(store.fence(LaneKey(1), Epoch(6)).await, Ok(()), "the same again");
         assert_eq!(chunk.seal(Epoch(6), seal(512)).await, Ok(()));
@@ -185,20 +188,26 @@ fn slots_are_exhausted_reserved_and_reused() {
         store.set_reserve(2);
         assert_eq!((store.info().slots, store.info().free), (SLOTS as u32, SLOTS as u32 - 2));
         for segment in 0..4 {
-            store.create(id(1, segment), Epoch(1)).await.unwrap();
+            store.create(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
-        assert_eq!(store.create(id(1, 0), Epoch(1)).await.err(), Some(StoreError::Exists));
-        assert_eq!(store.create(id(1, 9), Epoch(1)).await.err(), Some(StoreError::Full));
+        assert_eq!(
+            store.create(id(1, 0), Epoch(1), SegmentSecret::NONE).await.err(),
+            Some(StoreError::Exists)
+        );
+        assert_eq!(store.create(id(1, 9), Epoch(1), SegmentSecret::NONE).await.err(), Some(StoreError::Full));
         assert_eq!(store.info().free, 0);
         for segment in 4..6 {
-            store.create_reserved(id(1, segment), Epoch(1)).await.unwrap();
+            store.create_reserved(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
-        assert_eq!(store.create_reserved(id(1, 9), Epoch(1)).await.err(), Some(StoreError::Full));
+        assert_eq!(
+            store.create_reserved(id(1, 9), Epoch(1), SegmentSecret::NONE).await.err(),
+            Some(StoreError::Full)
+        );
         store.set_reserve(0);
         store.delete(id(1, 2), Epoch(1)).await.unwrap();
         assert_eq!(store.info().free, 1, "it counts, though it is being discarded");
         // Waits for the discard.
-        store.create(id(1, 2), Epoch(1)).await.unwrap();
+        store.create(id(1, 2), Epoch(1), SegmentSecret::NONE).await.unwrap();
         assert_eq!(store.delete(id(1, 77), Epoch(1)).await, Err(StoreError::NotFound));
     });
 }
@@ -209,13 +218,16 @@ fn a_lane_is_opened_and_compacted_on_a_store_with_less_than_its_reserve() {
     with(|_, store| async move {
         let of = |kind, segment| ChunkId { kind, ..id(1, segment) };
         for segment in 0..4 {
-            store.create(id(1, segment), Epoch(1)).await.unwrap();
+            store.create(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
         store.set_reserve(5);
         assert_eq!(store.info().free, 0);
-        assert_eq!(store.create(of(SegmentKind::Log, 9), Epoch(2)).await.err(), Some(StoreError::Full));
-        store.create_reserved(of(SegmentKind::Log, 9), Epoch(2)).await.unwrap();
-        store.create_reserved(of(SegmentKind::Relocated, 10), Epoch(2)).await.unwrap();
+        assert_eq!(
+            store.create(of(SegmentKind::Log, 9), Epoch(2), SegmentSecret::NONE).await.err(),
+            Some(StoreError::Full)
+        );
+        store.create_reserved(of(SegmentKind::Log, 9), Epoch(2), SegmentSecret::NONE).await.unwrap();
+        store.create_reserved(of(SegmentKind::Relocated, 10), Epoch(2), SegmentSecret::NONE).await.unwrap();
         for segment in 0..3 {
             assert_eq!(store.info().free, 0, "the reserve comes first");
             store.delete(id(1, segment), Epoch(2)).await.unwrap();
@@ -230,15 +242,18 @@ fn a_lane_is_opened_and_compacted_on_a_store_with_less_than_its_reserve() {
 #[test]
 fn a_failed_recovery_does_not_keep_other_lanes_from_the_last_slots() {
     with(|_, store| async move {
-        for segment in 0..SLOTS as u32 - 2 {
-            store.create(id(1, segment), Epoch(1)).await.unwrap();
+        for segment in 0..SLOTS - 2 {
+            store.create(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
         store.set_reserve(9);
-        store.create_reserved(id(2, 0), Epoch(1)).await.unwrap();
-        assert_eq!(store.create_reserved(id(3, 0), Epoch(1)).await.err(), Some(StoreError::Full));
+        store.create_reserved(id(2, 0), Epoch(1), SegmentSecret::NONE).await.unwrap();
+        assert_eq!(
+            store.create_reserved(id(3, 0), Epoch(1), SegmentSecret::NONE).await.err(),
+            Some(StoreError::Full)
+        );
         // The store of another replica was full.
         store.delete(id(2, 0), Epoch(1)).await.unwrap();
-        store.create_reserved(id(3, 0), Epoch(1)).await.unwrap();
+        store.create_reserved(id(3, 0), Epoch(1), SegmentSecret::NONE).await.unwrap();
     });
 }
 
@@ -252,8 +267,8 @@ fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
         let mut created = Vec::new();
         let mut create = async |kind, most: u32| {
             for nth in 0..most {
-                let id = ChunkId { kind, ..id(1, created.len() as u32) };
-                match store.create_reserved(id, Epoch(1)).await {
+                let id = ChunkId { kind, ..id(1, created.len() as u64) };
+                match store.create_reserved(id, Epoch(1), SegmentSecret::NONE).await {
                     Ok(_) => created.push(id),
                     Err(StoreError::Full) => return nth,
                     Err(error) => panic!("{error}"),
@@ -275,7 +290,7 @@ fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
 #[test]
 fn delete_waits_for_readers_and_invalidates_handles() {
     with(|env, store| async move {
-        let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
+        let chunk = store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
         chunk.append(Epoch(1), 0, &[data(&env, 7, 4096)]).await.unwrap();
         let reading = chunk.read(0, env.buffers().alloc(4096).await);
         let mut deleting: Boxed<_> = Box::pin(store.delete(id(1, 1), Epoch(1)));
@@ -289,7 +304,7 @@ fn delete_waits_for_readers_and_invalidates_handles() {
         assert_eq!(read(&env, &chunk, 0, 512).await, Err(StoreError::NotFound), "no new reader");
         assert!(reading.await.unwrap().iter().all(|&byte| byte == 7));
         assert_eq!(deleting.await, Ok(()));
-        let second = store.create(id(1, 1), Epoch(1)).await.unwrap();
+        let second = store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
         assert_eq!(read(&env, &chunk, 0, 512).await, Err(StoreError::NotFound), "the old handle is dead");
         assert_eq!(chunk.append(Epoch(1), 4096, &[data(&env, 1, 512)]).await, Err(StoreError::NotFound));
         assert!(second.append(Epoch(1), 0, &[data(&env, 1, 512)]).await.is_ok());
@@ -300,7 +315,7 @@ fn delete_waits_for_readers_and_invalidates_handles() {
 fn a_chunk_found_open_is_read_and_sealed_but_not_appended_to() {
     fault_free(|env, disk| async move {
         let store = Store::format(env.clone(), env.open_disk(disk), options()).await.unwrap();
-        let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
+        let chunk = store.create(id(1, 1), Epoch(5), SegmentSecret::NONE).await.unwrap();
         chunk.append(Epoch(5), 0, &[data(&env, 3, 1024)]).await.unwrap();
         drop((store, chunk));
         let options = OpenOptions { reserve_slots: 1, ..OpenOptions::default() };
@@ -320,7 +335,7 @@ fn a_chunk_found_open_is_read_and_sealed_but_not_appended_to() {
 fn list_is_sorted_and_filters_by_lane() {
     with(|_, store| async move {
         for (key, segment) in [(3, 1), (1, 2), (2, 5), (1, 1)] {
-            store.create(id(key, segment), Epoch(1)).await.unwrap();
+            store.create(id(key, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
         let ids = |key| store.list(key).into_iter().map(|stat| stat.id).collect::<Vec<_>>();
         assert_eq!(ids(None), [id(1, 1), id(1, 2), id(2, 5), id(3, 1)]);

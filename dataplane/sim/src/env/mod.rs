@@ -61,6 +61,7 @@ impl SimEnv {
                 incarnation: node_state.incarnation,
                 pool: BufPool::on_heap(world.profile.pool),
                 rng: RefCell::new(Prng::split(world.seed, &label, number)),
+                keys: RefCell::new(Prng::split(world.seed, &format!("keys of {label}"), number)),
             }),
         };
         node_state.started.push(Rc::clone(&env.inner));
@@ -142,6 +143,11 @@ impl Clock for SimEnv {
 impl Rng for SimEnv {
     fn random_u64(&self) -> u64 {
         self.inner.rng.borrow_mut().next_u64()
+    }
+
+    fn fill_key(&self, key: &mut [u8]) {
+        let mut keys = self.inner.keys.borrow_mut();
+        key.fill_with(|| keys.next_u64() as u8);
     }
 }
 

@@ -161,6 +161,8 @@ pub(crate) struct Reactor {
     pub incarnation: u32,
     pub pool: BufPool,
     pub rng: RefCell<Prng>,
+    /// The stream of [`ashlar_env::Rng::fill_key`].
+    pub keys: RefCell<Prng>,
 }
 
 /// The kind of a node crash.

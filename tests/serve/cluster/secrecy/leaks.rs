@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
 
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_nvmeof::view::{DhchapKey, DhchapKeys, Hash, TlsKey};
@@ -17,12 +18,13 @@ use serde_json::{Value, json};
 use super::*;
 use crate::harness::initiator::Initiator;
 use crate::harness::node::expect_startup_error;
+use crate::harness::slots::chunks_on;
 use crate::protocols::iscsi::iqn;
 
 /// Returns the patterns that reveal `secret`. They come from its middle, so that they also match a malformed copy.
 fn patterns(secret: &[u8]) -> Vec<Vec<u8>> {
     // A hex dump breaks a text into lines of 16 characters, which leaves one of these halves intact.
-    let halves = secret[secret.len() / 6 * 3..][..12].chunks(6);
+    let halves = secret[(secret.len() / 6 * 3).min((secret.len() - 12) / 3 * 3)..][..12].chunks(6);
     let mut patterns = Vec::from_iter(halves.map(|half| BASE64_URL_SAFE_NO_PAD.encode(half).into_bytes()));
     // The text form of a secret may be encoded once more.
     for form in
@@ -420,6 +422,16 @@ fn no_output_contains_a_secret() {
             ring.reveal(&state.mirrors().remotes()[&db].secret).unwrap().0.expose(),
         );
     }
+    // With the secret of a segment, a host could write blocks that pass for the engine's metadata.
+    let state = read_state(&dir.data().join(FILE_NAME)).unwrap();
+    let device = Path::new(&state.local_devices().next().unwrap().path);
+    let chunks = chunks_on(device);
+    assert!(!chunks.is_empty());
+    chunks.iter().for_each(|(_, label)| audit.secret("the secret of a segment", &label.secret.0[..]));
+    let mut dump = std::process::Command::new(env!("CARGO_BIN_EXE_ashlar"));
+    let slots = dump.args(["debug", "dump", "--device"]).arg(device).arg("slots").output().unwrap();
+    assert!(slots.status.success(), "{slots:?}");
+    audit.output("the dump of the slots", slots.stdout);
     let leaks = audit.leaks();
     assert!(
         leaks.is_empty() && unexpected.is_empty(),

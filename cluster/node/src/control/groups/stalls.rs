@@ -93,7 +93,7 @@ fn commit_mark(state: &State, id: GroupId) -> Option<u64> {
         let (writer, record) =
             (state.lane_writer(lane, 0), state.lanes().get(&lane).and_then(|it| it.get(&0)));
         let (checkpoint, seals) = record.map_or((0, 0), |it| (it.checkpoint, it.seals.len() as u64));
-        [writer.epoch, writer.segments_end.into(), checkpoint, seals]
+        [writer.epoch, writer.segments_end, checkpoint, seals]
     });
     Some(lanes.fold(0, |mark: u64, number| mark.wrapping_mul(31).wrapping_add(number)))
 }

@@ -122,7 +122,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         })
     }
 
-    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u64>> {
         self.retry(lane, async move |control, group_epoch| {
             control.reserve_segments(GroupId(lane.key.0), lane.index, epoch.0, first.0, group_epoch).await
         })

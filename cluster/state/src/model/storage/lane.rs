@@ -11,7 +11,7 @@ use crate::NodeId;
 pub const LANE_SEALS_MAX: usize = 4096;
 
 /// The number of segment numbers that one [`LaneUpdate::ReserveSegments`] reserves.
-pub const RESERVED_SEGMENTS: u32 = 1024;
+pub const RESERVED_SEGMENTS: u64 = 1024;
 
 /// The values that were issued to the writers of a lane.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct LaneWriter {
     /// The last epoch that was issued.
     pub epoch: u64,
     /// The end of the last range of segment numbers that was reserved.
-    pub segments_end: u32,
+    pub segments_end: u64,
     /// Bit mask of the replicas that the log was last known to lack. Only a hint for the choice of an owner.
     pub stale_replicas: u8,
     /// Present while the next writer must derive the [`LaneRecord`] from the devices.
@@ -58,7 +58,7 @@ pub struct LaneCut {
     /// The epoch of the recovery.
     pub epoch: u64,
     /// The last segment of the log.
-    pub segment: u32,
+    pub segment: u64,
     /// Its length in bytes.
     pub length: u32,
     /// The sequence number of the first record that the log lacked.
@@ -81,7 +81,7 @@ pub struct LaneSeal {
     /// Bit mask of the stale replicas.
     pub stale_replicas: u8,
     /// The segment in which the log continues.
-    pub next: u32,
+    pub next: u64,
     /// Bit mask of the next segment's replicas.
     pub next_replicas: u8,
 }
@@ -95,9 +95,9 @@ pub struct LaneRecord {
     /// The oldest valid checkpoint. Checkpoints with lower numbers are obsolete.
     pub checkpoint: u64,
     /// The segment at which recovery from that checkpoint begins.
-    pub start_segment: u32,
+    pub start_segment: u64,
     /// Seal records from that segment on, by segment.
-    pub seals: BTreeMap<u32, LaneSeal>,
+    pub seals: BTreeMap<u64, LaneSeal>,
 }
 
 /// An update of a lane's recovery metadata, submitted by the engine.
@@ -107,7 +107,7 @@ pub enum LaneUpdate {
     /// A segment was sealed. The latest record for a segment wins.
     Seal {
         /// The segment.
-        segment: u32,
+        segment: u64,
         /// The seal record.
         seal: LaneSeal,
     },
@@ -118,7 +118,7 @@ pub enum LaneUpdate {
         /// The checkpoint's number.
         checkpoint: u64,
         /// The segment at which recovery from it begins.
-        start_segment: u32,
+        start_segment: u64,
     },
     /// Issue an epoch to a new writer of the lane, and refuse older writers from now on. The result is
     /// [`LaneWriter::epoch`].
@@ -131,7 +131,7 @@ pub enum LaneUpdate {
         /// The writer's epoch.
         epoch: u64,
         /// The lowest acceptable number.
-        first: u32,
+        first: u64,
     },
     /// The lane is on the devices and about to be written for the first time.
     Written,
@@ -153,7 +153,7 @@ pub enum LaneUpdate {
         #[serde(default)]
         compared: u8,
         /// See [`LaneCut::segment`].
-        segment: u32,
+        segment: u64,
         /// See [`LaneCut::length`].
         length: u32,
         /// See [`LaneCut::sequence`].

@@ -1,6 +1,6 @@
 //! Seed inputs with segment contents, each smaller than 4 KiB.
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_engine::format::batch::{self, Item, ItemKind};
 use ashlar_engine::format::checkpoint::{
     Checkpoint, DiscardedVersionRecord, ReflinkRecord, Root, SegmentRecord, SnapshotRecord,
@@ -11,18 +11,18 @@ use ashlar_engine::format::delta;
 use ashlar_engine::format::lineage::Lineage;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::decode_header;
-use ashlar_engine::format::record::{BlockChecksum, Extent, Header, encode_header};
+use ashlar_engine::format::record::{BlockChecksum, Extent, Header, control_checksum, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::Target;
 use ashlar_engine::ids::ReplicaSet;
-use ashlar_engine::ids::{Birth, ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
+use ashlar_engine::ids::{Birth, Epoch, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
 use ashlar_engine::stripe::Code;
-use ashlar_engine_fuzz::{ALIGN, LANE, SEGMENT};
+use ashlar_engine_fuzz::{ALIGN, KEY, LANE, SECRET, SEGMENT};
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
@@ -30,21 +30,20 @@ const VOLUME: u32 = 4;
 
 pub fn all() {
     let save = |name: &str, kind: SegmentKind, bytes: &[u8]| {
-        let id = ChunkId { lane: LANE, segment: SEGMENT, kind, replica_index: 0 };
-        let found = scan(id, true, ALIGN, &padded(bytes.to_vec()));
+        let found = scan(kind, SECRET, true, ALIGN, &padded(bytes.to_vec()));
         assert!(found.intact > 0 && found.corrupt.is_empty(), "{name}: {found:?}");
         super::structure("segment_format", name, (kind as u8 - 1, 4), bytes);
     };
     save("log-data", SegmentKind::Log, &data());
-    save("log-controls", SegmentKind::Log, &record(2, 6, &controls()));
+    save("log-controls", SegmentKind::Log, &record(0, 2, 6, &controls()));
     save("pages", SegmentKind::Map, &pages());
-    let (blocks, index) = relocated();
-    save("relocated", SegmentKind::Relocated, &[&blocks[..], &index].concat());
-    save("relocation-index", SegmentKind::Relocated, &index);
-    save("checkpoint", SegmentKind::Checkpoint, &padded(checkpoint().encode()).repeat(2));
+    let (blocks, moved) = items([1, 2, 3].map(|granules| (ItemKind::Block, stored(granules))).into());
+    save("relocated", SegmentKind::Relocated, &[&blocks[..], &index(blocks.len(), &moved)].concat());
+    save("relocation-index", SegmentKind::Relocated, &index(0, &moved));
+    save("checkpoint", SegmentKind::Checkpoint, &padded(checkpoint().encode(SECRET)).repeat(2));
     assert_eq!(delta::decode(&delta_bytes()).map(|decoded| decoded.len()), Some(5));
     let segments = checkpoint().segments;
-    save("checkpoint-part", SegmentKind::Checkpoint, &checkpoint().part(segments).encode());
+    save("checkpoint-part", SegmentKind::Checkpoint, &checkpoint().part(segments).encode(SECRET));
 }
 
 fn padded(mut bytes: Vec<u8>) -> Vec<u8> {
@@ -61,16 +60,14 @@ fn entry(position: u32) -> Entry {
     Entry::new(Address { segment: SegmentId(2), position }, 64, 0x5EED, Birth(1))
 }
 
-/// Encodes a record from `extents`, each with its part of the payload.
-fn record(sequence: u64, previous: u32, extents: &[(Extent<'_>, Vec<u8>)]) -> Vec<u8> {
+/// Encodes a record for byte `offset` from `extents`, each with its part of the payload.
+fn record(offset: usize, sequence: u64, previous: u32, extents: &[(Extent<'_>, Vec<u8>)]) -> Vec<u8> {
     let mut payload = Vec::new();
     for (_, bytes) in extents {
         payload.extend_from_slice(bytes);
         payload.resize(payload.len().next_multiple_of(GRANULE_BYTES), 0);
     }
     let header = Header {
-        lane: LANE,
-        segment: SEGMENT,
         epoch: Epoch(5),
         sequence,
         previous,
@@ -79,25 +76,27 @@ fn record(sequence: u64, previous: u32, extents: &[(Extent<'_>, Vec<u8>)]) -> Ve
         align_shift: ALIGN.ilog2() as u8,
     };
     let mut out = Vec::new();
-    encode_header(&header, extents.iter().map(|(extent, _)| *extent), &mut out);
+    encode_header(&header, extents.iter().map(|(extent, _)| *extent), SECRET.at(offset as u32), &mut out);
     [padded(out), padded(payload)].concat()
 }
 
 /// Encodes records with every kind of extent except control extents.
 fn data() -> Vec<u8> {
     let blocks = [stored(1), stored(3)];
-    let checksums = blocks
-        .each_ref()
-        .map(|block| BlockChecksum { crc: crc32c(block), granules: (block.len() / GRANULE_BYTES) as u8 });
+    let checksums = blocks.each_ref().map(|block| BlockChecksum {
+        value: data_checksum(block),
+        granules: (block.len() / GRANULE_BYTES) as u8,
+    });
     let extents = [
         (Extent::Data { volume: VOLUME, first: 7, checksums: &checksums }, blocks.concat()),
         (Extent::Zero { volume: VOLUME, first: 9, count: 2 }, Vec::new()),
         (Extent::Unmap { volume: VOLUME, first: 11, count: 1 << 20 }, Vec::new()),
     ];
     let next = [(Extent::Next(SegmentId(SEGMENT.0 + 1)), Vec::new())];
-    let first = record(2, 6, &extents);
-    let previous = decode_header(&first).expect("a valid record").crc;
-    [first, record(3, previous, &next)].concat()
+    let first = record(0, 2, 6, &extents);
+    let previous = decode_header(&first, KEY).expect("a valid record").link;
+    let second = record(first.len(), 3, previous, &next);
+    [first, second].concat()
 }
 
 fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
@@ -121,7 +120,7 @@ fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
     ];
     let extent = |control: Control| {
         let bytes = control.encode();
-        (Extent::Control { bytes: bytes.len() as u32, crc: crc32c(&bytes) }, bytes)
+        (Extent::Control { bytes: bytes.len() as u32, checksum: control_checksum(KEY, &bytes) }, bytes)
     };
     all.map(extent).into()
 }
@@ -136,7 +135,7 @@ fn items(all: Vec<(ItemKind, Vec<u8>)>) -> (Vec<u8>, Vec<Item>) {
             volume: VOLUME,
             block: 0,
             granules: (stored.len() / GRANULE_BYTES) as u8,
-            crc: crc32c(&stored),
+            checksum: data_checksum(&stored),
             birth: Birth(1),
             // Source addresses descend, so that no two items form a contiguous run.
             address: Address { segment: SegmentId(2), position: 512 - 8 * position },
@@ -145,9 +144,8 @@ fn items(all: Vec<(ItemKind, Vec<u8>)>) -> (Vec<u8>, Vec<Item>) {
         payload.extend(stored);
     }
     let (lead_bytes, payload_bytes) = (ALIGN as u32, payload.len() as u32);
-    let header =
-        batch::Header { lane: LANE, segment: SEGMENT, items: items.len() as u32, lead_bytes, payload_bytes };
-    let (fixed, described) = batch::encode(&header, &items);
+    let header = batch::Header { items: items.len() as u32, lead_bytes, payload_bytes };
+    let (fixed, described) = batch::encode(&header, &items, KEY);
     (padded([padded(fixed.into()), payload, described].concat()), items)
 }
 
@@ -162,25 +160,26 @@ fn pages() -> Vec<u8> {
     items(vec![(ItemKind::Page(0), page(9)), (ItemKind::Page(1), page(1))]).0
 }
 
-/// Encodes a batch of relocated blocks, and the relocation index that ends the segment.
-fn relocated() -> (Vec<u8>, Vec<u8>) {
-    let (bytes, items) = items([1, 2, 3].map(|granules| (ItemKind::Block, stored(granules))).into());
+/// Encodes the relocation index of `items` for byte `offset`.
+fn index(offset: usize, items: &[Item]) -> Vec<u8> {
     let mut index = RelocationIndex::default();
     items.iter().for_each(|item| index.push(SEGMENT, item));
-    (bytes, index.encode(LANE, SEGMENT, ALIGN, ALIGN).expect("it is short"))
+    index.encode(SECRET.at(offset as u32), ALIGN, ALIGN).expect("it is short")
 }
 
 /// Encodes a metadata delta: a segment start, data, cleared blocks, a control operation and a seal.
 fn delta_bytes() -> Vec<u8> {
     let place = BlockLocation { segment: SegmentId(2), granule: 8 };
     let control = Control::Snapshot { number: SnapshotNumber(2) }.encode();
-    let mut out = vec![1, 2, 0, 0, 0, 3];
-    out.extend([VOLUME, 7, 0, place.segment.0, place.granule, 1].map(u32::to_le_bytes).concat());
+    let mut out = vec![1, 2, 0, 0, 0, 0, 3];
+    out.extend([VOLUME, 7, 0].map(u32::to_le_bytes).concat());
+    out.extend(&place.segment.0.to_le_bytes()[..5]);
+    out.extend([place.granule, 1].map(u32::to_le_bytes).concat());
     out.extend([64, 1, 2, 3, 4, 4]);
     out.extend([VOLUME, 9, 0, 2].map(u32::to_le_bytes).concat());
     out.extend([5, control.len() as u8, 0, 0, 0]);
     out.extend(control);
-    out.extend([2, 2, 0, 0, 0, 0, 2, 0, 0]);
+    out.extend([2, 2, 0, 0, 0, 0, 0, 2, 0, 0]);
     out
 }
 
@@ -244,7 +243,7 @@ fn checkpoint() -> Checkpoint {
             ),
             segment(SegmentId(2), SegmentKind::Log, None, None),
             SegmentRecord {
-                stripe: Some(StripeSource { stripe: stripe.into(), index: 1 }),
+                stripe: Some(StripeSource { stripe: stripe.into(), index: 1, secret: SECRET }),
                 ..segment(SegmentId(6), SegmentKind::Relocated, None, Some(65536))
             },
         ],

@@ -4,18 +4,18 @@
 //! header contains the alignment (512 to 4096 bytes), so a record can be parsed without knowing the store.
 //! The payload holds the data of the extents, in extent order.
 //!
-//! Every byte of a record is verified: the header by its CRC, the payload by the CRCs in the header, and the
-//! padding by being zero. At 1M records/s, the sequence number overflows after 580,000 years.
+//! Every byte of a record is verified: the header by its [tag](crate::ids::TagKey), which also binds the record to its
+//! segment and offset, the payload by the checksums in the header, and the padding by being zero. At 1M records/s, the sequence number overflows after 580,000 years.
 
-use ashlar_codec::{crc32c, crc32c_append};
+use ashlar_codec::data_checksum;
 
-use crate::ids::{BLOCK_GRANULES, Epoch, GRANULE_BYTES, LaneId, LaneKey, SegmentId};
+use crate::ids::{BLOCK_GRANULES, Epoch, GRANULE_BYTES, SegmentId, TAG_BYTES, Tag, TagKey, TagPurpose};
 
 /// The first bytes of each record.
 pub const MAGIC: [u8; 8] = [0x89, b'A', b'L', b'R', 0x0D, 0x0A, 0x1A, 0x0A];
 
 /// The version of the format.
-pub const VERSION: u16 = 1;
+pub const VERSION: u16 = 2;
 
 /// Bytes of a header without extents.
 pub const FIXED_BYTES: usize = 64;
@@ -44,7 +44,10 @@ pub fn is_range(first: u64, count: u64) -> bool {
     count > 0 && first.checked_add(count).is_some_and(|end| end <= BLOCK_END_MAX)
 }
 
-const CRC_AT: usize = 60;
+const TAG_AT: usize = 8;
+
+/// The tag covers all bytes of the header from here on.
+const TAG_END: usize = TAG_AT + TAG_BYTES;
 
 // The largest data extent fits in a header, and any header fits in a 1 MiB read.
 const _: () = assert!(FIXED_BYTES + EXTENT_BYTES + DATA_BLOCKS_MAX * CHECKSUM_BYTES <= HEADER_BYTES_MAX);
@@ -53,8 +56,8 @@ const _: () = assert!(HEADER_BYTES_MAX < 1 << 20);
 /// The checksum and stored size of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockChecksum {
-    /// The CRC32C of its stored bytes.
-    pub crc: u32,
+    /// The [`data_checksum`] of its stored bytes.
+    pub value: u32,
     /// Stored size in granules: 64 if uncompressed, 1 to 63 if compressed, and 0 in [`Self::HOLE`].
     pub granules: u8,
 }
@@ -62,7 +65,7 @@ pub struct BlockChecksum {
 impl BlockChecksum {
     /// Marks an all-zero block within a data operation. The record stores it in a zero extent, without a
     /// checksum.
-    pub const HOLE: Self = Self { crc: 0, granules: 0 };
+    pub const HOLE: Self = Self { value: 0, granules: 0 };
 
     /// Returns true if this is [`Self::HOLE`].
     #[must_use]
@@ -80,15 +83,11 @@ pub fn stored_bytes(checksums: &[BlockChecksum]) -> usize {
 /// A header without its extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The lane that owns the log.
-    pub lane: LaneId,
-    /// The segment that contains the record.
-    pub segment: SegmentId,
     /// The writer's epoch.
     pub epoch: Epoch,
     /// The record's sequence number in the lane's log.
     pub sequence: u64,
-    /// The header CRC of the preceding record; 0 for a lane's first record.
+    /// The [link](Record::link) of the preceding record; 0 for a lane's first record.
     pub previous: u32,
     /// The number of immediately preceding records that were in flight when this one was sent.
     pub in_flight: u16,
@@ -132,8 +131,8 @@ pub enum Extent<'a> {
     Control {
         /// the length in bytes
         bytes: u32,
-        /// their CRC32C
-        crc: u32,
+        /// their [`control_checksum`]
+        checksum: u32,
     },
     /// The log continues in this segment.
     Next(SegmentId),
@@ -164,14 +163,14 @@ pub enum RecordError {
     #[error("no record starts here")]
     Magic,
     /// The format version is unknown.
-    #[error("unsupported record version {0} (expected 1)")]
+    #[error("unsupported record version {0} (expected {VERSION})")]
     Version(u16),
     /// The header length is out of range.
     #[error("invalid header length of {0} bytes")]
     HeaderBytes(u32),
-    /// The header CRC does not match.
+    /// The tag does not match: the header is corrupt, or the engine has not written it at this place.
     #[error("header checksum mismatch")]
-    HeaderCrc,
+    Tag,
     /// A reserved field is not 0.
     #[error("a reserved field at byte {0} is not 0")]
     Reserved(usize),
@@ -201,7 +200,7 @@ pub enum RecordError {
     /// The payload length does not match the extents.
     #[error("the payload length of {0} bytes does not match the extents")]
     PayloadBytes(u32),
-    /// A payload CRC does not match.
+    /// A checksum of the payload does not match.
     #[error("payload checksum mismatch at byte {0}")]
     Payload(usize),
     /// The padding is not zero.
@@ -209,13 +208,21 @@ pub enum RecordError {
     Padding(usize),
 }
 
-/// Appends a header with `extents` to `out`. Returns its CRC, which is the next record's `previous`.
+/// Returns the checksum of a control operation in the record with `key`. It is keyed, because a host can predict the
+/// operations that its copy commands cause, and could otherwise prepare other bytes with the same checksum.
+#[must_use]
+pub fn control_checksum(key: TagKey, bytes: &[u8]) -> u32 {
+    u32_at(&key.tag(TagPurpose::Control, bytes), 0)
+}
+
+/// Appends a header with `extents` to `out`, for the place of `key`. Returns its [link](Record::link).
 ///
 /// # Panics
 /// If the header with its extents exceeds [`HEADER_BYTES_MAX`].
 pub fn encode_header<'a>(
     header: &Header,
     extents: impl Iterator<Item = Extent<'a>>,
+    key: TagKey,
     out: &mut Vec<u8>,
 ) -> u32 {
     let start = out.len();
@@ -229,47 +236,44 @@ pub fn encode_header<'a>(
     let length = bytes.len();
     assert!(length <= HEADER_BYTES_MAX, "header too long: {length} bytes");
     bytes[..8].copy_from_slice(&MAGIC);
-    bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
-    bytes[10] = header.align_shift;
-    bytes[12..16].copy_from_slice(&(length as u32).to_le_bytes());
-    bytes[16..24].copy_from_slice(&header.lane.key.0.to_le_bytes());
-    bytes[24..26].copy_from_slice(&header.lane.index.to_le_bytes());
-    bytes[26..28].copy_from_slice(&header.in_flight.to_le_bytes());
-    bytes[28..32].copy_from_slice(&header.segment.0.to_le_bytes());
+    bytes[24..26].copy_from_slice(&VERSION.to_le_bytes());
+    bytes[26] = header.align_shift;
+    bytes[28..32].copy_from_slice(&(length as u32).to_le_bytes());
     bytes[32..40].copy_from_slice(&header.epoch.0.to_le_bytes());
     bytes[40..48].copy_from_slice(&header.sequence.to_le_bytes());
     bytes[48..52].copy_from_slice(&header.previous.to_le_bytes());
     bytes[52..56].copy_from_slice(&header.payload_bytes.to_le_bytes());
     bytes[56..60].copy_from_slice(&count.to_le_bytes());
-    let crc = header_crc(bytes);
-    bytes[CRC_AT..FIXED_BYTES].copy_from_slice(&crc.to_le_bytes());
-    crc
+    bytes[60..62].copy_from_slice(&header.in_flight.to_le_bytes());
+    let tag = header_tag(key, bytes);
+    bytes[TAG_AT..TAG_END].copy_from_slice(&tag);
+    u32_at(&tag, 0)
 }
 
 fn encode_extent(extent: &Extent<'_>, out: &mut Vec<u8>) {
-    let (kind, volume, first, count, crc, checksums): (u8, u32, u64, u32, u32, &[BlockChecksum]) =
+    let (kind, volume, first, count, control, checksums): (u8, u32, u64, u32, u32, &[BlockChecksum]) =
         match *extent {
             Extent::Data { volume, first, checksums } => {
                 (1, volume, first, checksums.len() as u32, 0, checksums)
             }
             Extent::Zero { volume, first, count } => (2, volume, first, count, 0, &[]),
             Extent::Unmap { volume, first, count } => (3, volume, first, count, 0, &[]),
-            Extent::Control { bytes, crc } => (4, 0, 0, bytes, crc, &[]),
-            Extent::Next(segment) => (5, 0, u64::from(segment.0), 0, 0, &[]),
+            Extent::Control { bytes, checksum } => (4, 0, 0, bytes, checksum, &[]),
+            Extent::Next(segment) => (5, 0, segment.0, 0, 0, &[]),
         };
     out.extend_from_slice(&[kind, 0, 0, 0]);
     out.extend_from_slice(&volume.to_le_bytes());
     out.extend_from_slice(&first.to_le_bytes());
     out.extend_from_slice(&count.to_le_bytes());
-    out.extend_from_slice(&crc.to_le_bytes());
+    out.extend_from_slice(&control.to_le_bytes());
     for checksum in checksums {
-        out.extend_from_slice(&checksum.crc.to_le_bytes());
+        out.extend_from_slice(&checksum.value.to_le_bytes());
         out.extend_from_slice(&[checksum.granules, 0, 0, 0]);
     }
 }
 
-fn header_crc(header: &[u8]) -> u32 {
-    crc32c_append(crc32c(&header[..CRC_AT]), &header[FIXED_BYTES..])
+fn header_tag(key: TagKey, header: &[u8]) -> Tag {
+    key.tag(TagPurpose::RecordHeader, &header[TAG_END..])
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> u16 {
@@ -284,54 +288,52 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// A decoded header with verified CRC and lengths. Borrows the bytes it was decoded from.
+/// A decoded header with verified tag and lengths. Borrows the bytes it was decoded from.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
     /// The fixed part.
     pub header: Header,
-    /// The header's CRC: the next record's `previous`.
-    pub crc: u32,
+    /// The first 4 bytes of the header's tag: the next record's `previous`.
+    pub link: u32,
+    key: TagKey,
     extents: &'a [u8],
 }
 
-/// Decodes and validates the header at the start of `bytes`.
+/// Decodes and validates the header at the start of `bytes`, which were read from the place of `key`.
 ///
 /// # Errors
 /// [`RecordError::Short`] if `bytes` ends within the header; otherwise the first defect found.
-pub fn decode_header(bytes: &[u8]) -> Result<Record<'_>, RecordError> {
+pub fn decode_header(bytes: &[u8], key: TagKey) -> Result<Record<'_>, RecordError> {
     if bytes.len() < FIXED_BYTES {
         return Err(RecordError::Short { need: FIXED_BYTES });
     }
     if bytes[..8] != MAGIC {
         return Err(RecordError::Magic);
     }
-    let version = u16_at(bytes, 8);
+    let version = u16_at(bytes, 24);
     if version != VERSION {
         return Err(RecordError::Version(version));
     }
-    let length = u32_at(bytes, 12);
+    let length = u32_at(bytes, 28);
     if (length as usize) < FIXED_BYTES || length as usize > HEADER_BYTES_MAX {
         return Err(RecordError::HeaderBytes(length));
     }
     let Some(bytes) = bytes.get(..length as usize) else {
         return Err(RecordError::Short { need: length as usize });
     };
-    let crc = u32_at(bytes, CRC_AT);
-    if crc != header_crc(bytes) {
-        return Err(RecordError::HeaderCrc);
+    if bytes[TAG_AT..TAG_END] != header_tag(key, bytes) {
+        return Err(RecordError::Tag);
     }
-    if bytes[11] != 0 {
-        return Err(RecordError::Reserved(11));
+    if let Some(at) = [27, 62, 63].into_iter().find(|at| bytes[*at] != 0) {
+        return Err(RecordError::Reserved(at));
     }
     let header = Header {
-        lane: LaneId { key: LaneKey(u64_at(bytes, 16)), index: u16_at(bytes, 24) },
-        segment: SegmentId(u32_at(bytes, 28)),
         epoch: Epoch(u64_at(bytes, 32)),
         sequence: u64_at(bytes, 40),
         previous: u32_at(bytes, 48),
-        in_flight: u16_at(bytes, 26),
+        in_flight: u16_at(bytes, 60),
         payload_bytes: u32_at(bytes, 52),
-        align_shift: bytes[10],
+        align_shift: bytes[26],
     };
     if !(9..=12).contains(&header.align_shift) {
         return Err(RecordError::Align(header.align_shift));
@@ -344,7 +346,7 @@ pub fn decode_header(bytes: &[u8]) -> Result<Record<'_>, RecordError> {
     if payload != header.payload_bytes as usize {
         return Err(RecordError::PayloadBytes(header.payload_bytes));
     }
-    Ok(Record { header, crc, extents })
+    Ok(Record { header, link: u32_at(bytes, TAG_AT), key, extents })
 }
 
 /// Checks that `bytes` holds exactly `count` valid extents. Returns their payload length in bytes.
@@ -380,7 +382,7 @@ fn check_extents(bytes: &[u8], count: u32) -> Result<usize, RecordError> {
             }
             4 => payload += (blocks as usize).next_multiple_of(GRANULE_BYTES),
             5 => {
-                let named = first > 0 && first <= u64::from(u32::MAX);
+                let named = first > 0 && first <= SegmentId::MAX.0;
                 if count != 1 || !named || blocks != 0 || u32_at(extent, 4) != 0 {
                     return Err(RecordError::Next);
                 }
@@ -428,18 +430,16 @@ impl<'a> Record<'a> {
         self.extents.len()
     }
 
-    /// Returns true if the record links to `previous`, the `crc` of the record before it, or if that is unknown.
-    /// Only this link ties a record to its position in the segment.
-    #[must_use]
-    pub fn follows(&self, previous: Option<u32>) -> bool {
-        previous.is_none_or(|crc| crc == self.header.previous)
+    /// Returns true if `bytes` are the control operation of this record that has `checksum`.
+    pub(crate) fn is_control(&self, bytes: &[u8], checksum: u32) -> bool {
+        control_checksum(self.key, bytes) == checksum
     }
 
     /// Returns the segment in which the log continues, if this is a *next* record.
     #[must_use]
     pub fn next(&self) -> Option<SegmentId> {
         let is_next = self.extents.first() == Some(&5);
-        is_next.then(|| SegmentId(u64_at(self.extents, 8) as u32))
+        is_next.then(|| SegmentId(u64_at(self.extents, 8)))
     }
 
     /// Calls `each` with every extent and the byte offset of its payload in the record. `checksums` is a
@@ -457,7 +457,7 @@ impl<'a> Record<'a> {
                     checksums.clear();
                     checksums.extend(
                         self.extents[at..end].chunks_exact(CHECKSUM_BYTES).map(|checksum| BlockChecksum {
-                            crc: u32_at(checksum, 0),
+                            value: u32_at(checksum, 0),
                             granules: checksum[4],
                         }),
                     );
@@ -468,10 +468,10 @@ impl<'a> Record<'a> {
                 2 => each(Extent::Zero { volume, first, count }, payload_offset),
                 3 => each(Extent::Unmap { volume, first, count }, payload_offset),
                 4 => {
-                    each(Extent::Control { bytes: count, crc: u32_at(extent, 20) }, payload_offset);
+                    each(Extent::Control { bytes: count, checksum: u32_at(extent, 20) }, payload_offset);
                     payload_offset += (count as usize).next_multiple_of(GRANULE_BYTES);
                 }
-                _ => each(Extent::Next(SegmentId(first as u32)), payload_offset),
+                _ => each(Extent::Next(SegmentId(first)), payload_offset),
             }
         }
     }
@@ -499,14 +499,14 @@ pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordErr
             let end = at + count * CHECKSUM_BYTES;
             for checksum in record.extents[at..end].chunks_exact(CHECKSUM_BYTES) {
                 let block_end = payload_offset + usize::from(checksum[4]) * GRANULE_BYTES;
-                if crc32c(&bytes[payload_offset..block_end]) != u32_at(checksum, 0) {
+                if data_checksum(&bytes[payload_offset..block_end]) != u32_at(checksum, 0) {
                     return Err(RecordError::Payload(payload_offset));
                 }
                 payload_offset = block_end;
             }
             at = end;
         } else if extent[0] == 4 {
-            if crc32c(&bytes[payload_offset..payload_offset + count]) != u32_at(extent, 20) {
+            if !record.is_control(&bytes[payload_offset..payload_offset + count], u32_at(extent, 20)) {
                 return Err(RecordError::Payload(payload_offset));
             }
             let end = payload_offset + count.next_multiple_of(GRANULE_BYTES);

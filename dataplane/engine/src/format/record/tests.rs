@@ -3,6 +3,10 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::ids::SegmentSecret;
+
+const SECRET: SegmentSecret = SegmentSecret([7; TAG_BYTES]);
+const KEY: TagKey = SECRET.at(8192);
 
 #[derive(Clone, Debug)]
 enum Part {
@@ -24,17 +28,16 @@ fn part() -> impl Strategy<Value = Part> {
 }
 
 fn header() -> impl Strategy<Value = Header> {
-    (any::<u64>(), any::<[u16; 2]>(), any::<u32>(), any::<u64>(), any::<u64>(), any::<u32>(), 9u8..=12)
-        .prop_map(|(key, [lane, in_flight], segment, epoch, sequence, previous, align_shift)| Header {
+    (any::<u16>(), any::<u64>(), any::<u64>(), any::<u32>(), 9u8..=12).prop_map(
+        |(in_flight, epoch, sequence, previous, align_shift)| Header {
             in_flight,
-            lane: LaneId { key: LaneKey(key), index: lane },
-            segment: SegmentId(segment),
             epoch: Epoch(epoch),
             sequence,
             previous,
             payload_bytes: 0,
             align_shift,
-        })
+        },
+    )
 }
 
 /// Encodes a record from `header` and `parts`.
@@ -48,7 +51,7 @@ fn build(mut header: Header, parts: &[Part]) -> Vec<u8> {
                     .map(|&(granules, fill)| {
                         let bytes = vec![fill; usize::from(granules) * GRANULE_BYTES];
                         payload.extend_from_slice(&bytes);
-                        BlockChecksum { crc: crc32c(&bytes), granules }
+                        BlockChecksum { value: data_checksum(&bytes), granules }
                     })
                     .collect();
                 checksums.push(blocks);
@@ -64,7 +67,7 @@ fn build(mut header: Header, parts: &[Part]) -> Vec<u8> {
     header.payload_bytes = payload.len() as u32;
     let mut out = Vec::new();
     let extents = parts.iter().zip(&checksums).map(|(part, checksums)| extent(part, checksums));
-    encode_header(&header, extents, &mut out);
+    encode_header(&header, extents, KEY, &mut out);
     let align = 1 << header.align_shift;
     out.resize(out.len().next_multiple_of(align), 0);
     out.extend_from_slice(&payload);
@@ -77,19 +80,18 @@ fn extent<'a>(part: &'a Part, checksums: &'a [BlockChecksum]) -> Extent<'a> {
         &Part::Data(volume, first, _) => Extent::Data { volume, first, checksums },
         &Part::Zero(volume, first, count) => Extent::Zero { volume, first, count },
         &Part::Unmap(volume, first, count) => Extent::Unmap { volume, first, count },
-        Part::Control(bytes) => Extent::Control { bytes: bytes.len() as u32, crc: crc32c(bytes) },
+        Part::Control(bytes) => {
+            Extent::Control { bytes: bytes.len() as u32, checksum: control_checksum(KEY, bytes) }
+        }
     }
 }
 
 fn check(bytes: &[u8]) -> Result<(), RecordError> {
-    verify_payload(&decode_header(bytes)?, bytes)
+    verify_payload(&decode_header(bytes, KEY)?, bytes)
 }
 
 fn sample() -> Vec<u8> {
-    let lane = LaneId { key: LaneKey(7), index: 1 };
     let header = Header {
-        lane,
-        segment: SegmentId(3),
         epoch: Epoch(2),
         sequence: 9,
         previous: 0x1234_5678,
@@ -117,19 +119,27 @@ fn every_bit_flip_and_truncation_is_detected() {
 }
 
 #[test]
+fn a_record_belongs_at_one_offset_of_one_segment() {
+    for key in [SECRET.at(4096), SegmentSecret([8; TAG_BYTES]).at(8192)] {
+        assert_eq!(decode_header(&sample(), key).err(), Some(RecordError::Tag));
+    }
+}
+
+#[test]
 fn invalid_fields_are_rejected_despite_a_valid_checksum() {
     let good = sample();
     let with = |at: usize, byte: u8| {
         let mut bad = good.clone();
         bad[at] = byte;
-        let length = u32_at(&bad, 12) as usize;
-        let crc = header_crc(&bad[..length]);
-        bad[CRC_AT..FIXED_BYTES].copy_from_slice(&crc.to_le_bytes());
+        let length = u32_at(&bad, 28) as usize;
+        let tag = header_tag(KEY, &bad[..length]);
+        bad[TAG_AT..TAG_END].copy_from_slice(&tag);
         check(&bad).unwrap_err()
     };
-    assert_eq!(with(8, 2), RecordError::Version(2));
-    assert_eq!(with(10, 13), RecordError::Align(13));
-    assert_eq!(with(11, 1), RecordError::Reserved(11));
+    assert_eq!(with(24, 3), RecordError::Version(3));
+    assert_eq!(with(26, 13), RecordError::Align(13));
+    assert_eq!(with(27, 1), RecordError::Reserved(27));
+    assert_eq!(with(63, 1), RecordError::Reserved(63));
     assert!(matches!(with(52, 1), RecordError::PayloadBytes(_)));
     assert_eq!(with(56, 2), RecordError::Extents);
     assert_eq!(with(56, 4), RecordError::Extents);
@@ -148,7 +158,7 @@ proptest! {
     #[test]
     fn encoding_round_trips(header in header(), parts in proptest::collection::vec(part(), 0..12)) {
         let bytes = build(header, &parts);
-        let record = decode_header(&bytes).unwrap();
+        let record = decode_header(&bytes, KEY).unwrap();
         prop_assert_eq!(Header { payload_bytes: 0, ..record.header }, header);
         prop_assert_eq!(record.total_bytes(), bytes.len());
         prop_assert_eq!(verify_payload(&record, &bytes), Ok(()));
@@ -187,16 +197,17 @@ proptest! {
         // Random bytes. The higher `kind` is, the more header fields are valid.
         if kind > 0 && bytes.len() >= FIXED_BYTES {
             bytes[..8].copy_from_slice(&MAGIC);
-            bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
+            bytes[24..26].copy_from_slice(&VERSION.to_le_bytes());
             if kind > 1 {
                 let length = bytes.len() as u32;
-                bytes[12..16].copy_from_slice(&length.to_le_bytes());
+                bytes[28..32].copy_from_slice(&length.to_le_bytes());
             }
             if kind > 2 {
-                bytes[10..12].copy_from_slice(&[12, 0]);
+                bytes[26..28].copy_from_slice(&[12, 0]);
+                bytes[62..64].fill(0);
                 bytes[54..60].copy_from_slice(&[0, 0, 1, 0, 0, 0]);
-                let crc = header_crc(&bytes);
-                bytes[CRC_AT..FIXED_BYTES].copy_from_slice(&crc.to_le_bytes());
+                let tag = header_tag(KEY, &bytes);
+                bytes[TAG_AT..TAG_END].copy_from_slice(&tag);
             }
         }
         let _ = check(&bytes);

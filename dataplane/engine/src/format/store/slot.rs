@@ -11,6 +11,7 @@ use super::bytes::{check, put, reserved, seal, u8_at, u16_at, u32_at, u64_at, uu
 use crate::chunks::Seal;
 use crate::ids::{
     CHUNK_GRANULES_MAX, ChunkId, Epoch, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind,
+    SegmentSecret, TAG_BYTES,
 };
 
 /// The encoded length, in bytes: one sector of any device.
@@ -18,6 +19,7 @@ pub const HEADER_BYTES: usize = 512;
 
 const MAGIC: [u8; 8] = *b"ASHLSLOT";
 const HAS_NEXT: u8 = 1;
+const SECRET: std::ops::Range<usize> = 88..88 + TAG_BYTES;
 
 const FREE: u8 = 1;
 const OPEN: u8 = 2;
@@ -31,6 +33,8 @@ pub struct Label {
     pub id: ChunkId,
     /// The epoch of the chunk's writer.
     pub epoch: Epoch,
+    /// The secret of the segment.
+    pub secret: SegmentSecret,
 }
 
 /// The contents of a slot.
@@ -75,7 +79,7 @@ impl SlotHeader {
             Content::Sealed(label, seal) => {
                 put_label(&mut bytes, SEALED, label);
                 bytes[15] = if seal.next.is_some() { HAS_NEXT } else { 0 };
-                put(&mut bytes, 60, seal.next.map_or(0, |next| next.0).to_le_bytes());
+                put(&mut bytes, 80, seal.next.map_or(0, |next| next.0).to_le_bytes());
                 put(&mut bytes, 72, seal.length.to_le_bytes());
             }
         }
@@ -90,14 +94,15 @@ impl SlotHeader {
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, DecodeError> {
         check(bytes, MAGIC)?;
         reserved(&bytes[46..48])?;
-        reserved(&bytes[76..])?;
+        reserved(&bytes[76..80])?;
+        reserved(&bytes[SECRET.end..])?;
         let state = u8_at(bytes, 12);
         if state != SEALED {
-            valid(u8_at(bytes, 15) == 0 && u32_at(bytes, 60) == 0 && u32_at(bytes, 72) == 0, "seal")?;
+            valid(u8_at(bytes, 15) == 0 && u64_at(bytes, 80) == 0 && u32_at(bytes, 72) == 0, "seal")?;
         }
         let content = match state {
             FREE => {
-                let unused = [&bytes[13..15], &bytes[44..46], &bytes[48..60], &bytes[64..72]];
+                let unused = [&bytes[13..15], &bytes[44..46], &bytes[48..72], &bytes[SECRET]];
                 valid(unused.iter().all(|part| part.iter().all(|&byte| byte == 0)), "chunk")?;
                 Content::Free
             }
@@ -111,7 +116,7 @@ impl SlotHeader {
     }
 }
 
-fn put_label(bytes: &mut [u8], state: u8, Label { id, epoch }: Label) {
+fn put_label(bytes: &mut [u8], state: u8, Label { id, epoch, secret }: Label) {
     bytes[12] = state;
     bytes[13] = id.kind as u8;
     bytes[14] = id.replica_index;
@@ -119,19 +124,22 @@ fn put_label(bytes: &mut [u8], state: u8, Label { id, epoch }: Label) {
     put(bytes, 48, id.lane.key.0.to_le_bytes());
     put(bytes, 56, id.segment.0.to_le_bytes());
     put(bytes, 64, epoch.0.to_le_bytes());
+    put(bytes, SECRET.start, secret.0);
 }
 
 fn label(bytes: &[u8]) -> Result<Label, DecodeError> {
     let kind = SegmentKind::from_code(u8_at(bytes, 13)).ok_or(DecodeError::Field("kind"))?;
     let lane = LaneId { key: LaneKey(u64_at(bytes, 48)), index: u16_at(bytes, 44) };
-    let id = ChunkId { lane, segment: SegmentId(u32_at(bytes, 56)), kind, replica_index: u8_at(bytes, 14) };
-    Ok(Label { id, epoch: Epoch(u64_at(bytes, 64)) })
+    let segment = SegmentId::checked(u64_at(bytes, 56)).ok_or(DecodeError::Field("segment"))?;
+    let secret = SegmentSecret(bytes[SECRET].try_into().expect("the range has the size of a secret"));
+    let id = ChunkId { lane, segment, kind, replica_index: u8_at(bytes, 14) };
+    Ok(Label { id, epoch: Epoch(u64_at(bytes, 64)), secret })
 }
 
 fn seal_of(bytes: &[u8]) -> Result<Seal, DecodeError> {
-    let (flags, next, length) = (u8_at(bytes, 15), u32_at(bytes, 60), u32_at(bytes, 72));
+    let (flags, next, length) = (u8_at(bytes, 15), u64_at(bytes, 80), u32_at(bytes, 72));
     valid(flags & !HAS_NEXT == 0, "flags")?;
-    valid(flags & HAS_NEXT != 0 || next == 0, "next segment")?;
+    valid(next <= if flags & HAS_NEXT == 0 { 0 } else { SegmentId::MAX.0 }, "next segment")?;
     valid(length <= CHUNK_GRANULES_MAX * GRANULE_BYTES as u32, "length")?;
     Ok(Seal { length, next: (flags & HAS_NEXT != 0).then_some(SegmentId(next)) })
 }
@@ -144,19 +152,20 @@ mod tests {
 
     fn labels() -> impl Strategy<Value = Label> {
         let kind = (1_u8..=4).prop_map(|code| SegmentKind::from_code(code).unwrap());
-        (any::<(u64, u16, u32, u8, u64)>(), kind).prop_map(
-            |((key, lane, segment, replica_index, epoch), kind)| {
+        (any::<(u64, u16, u8, u64, [u8; TAG_BYTES])>(), 0..=SegmentId::MAX.0, kind).prop_map(
+            |((key, lane, replica_index, epoch, secret), segment, kind)| {
                 let lane = LaneId { key: LaneKey(key), index: lane };
                 Label {
                     id: ChunkId { lane, segment: SegmentId(segment), kind, replica_index },
                     epoch: Epoch(epoch),
+                    secret: SegmentSecret(secret),
                 }
             },
         )
     }
 
     fn headers() -> impl Strategy<Value = SlotHeader> {
-        let seals = (0_u32..=16 << 20, any::<Option<u32>>())
+        let seals = (0_u32..=16 << 20, proptest::option::of(0..=SegmentId::MAX.0))
             .prop_map(|(length, next)| Seal { length, next: next.map(SegmentId) });
         let contents = prop_oneof![
             Just(Content::Free),
@@ -189,7 +198,7 @@ mod tests {
         }
 
         #[test]
-        fn encoding_is_canonical(header in headers(), at in 12_usize..80, value: u8) {
+        fn encoding_is_canonical(header in headers(), at in 12_usize..110, value: u8) {
             let mut bytes = header.encode();
             bytes[at] = value;
             seal(&mut bytes);

@@ -8,7 +8,7 @@ use ashlar_env::{DiskError, Env};
 use super::CheckpointSegments;
 use crate::chunks::{Chunks, StoreError};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::LaneError;
 use crate::lane::checkpoint::Checkpointer;
 use crate::segment::SegmentWriter;
@@ -45,7 +45,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     ) -> Result<(CheckpointAddress, usize), LaneError> {
         (record.segment, record.offset) =
             segments.writer.as_ref().map_or((SegmentId(0), 0), |writer| (writer.segment(), writer.len()));
-        let mut bytes = record.encode();
+        // Without a writer, this encoding only tells the length.
+        let mut bytes =
+            record.encode(segments.writer.as_ref().map_or(SegmentSecret::NONE, SegmentWriter::secret));
         // Encoding a metadata delta takes milliseconds.
         yield_now().await;
         let len = bytes.len().next_multiple_of(self.base.segments.align_bytes() as usize);
@@ -70,10 +72,10 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
                 segments.old.push(full.segment());
             }
         }
-        if !fits || !is_encoded {
-            bytes = record.encode();
-        }
         let writer = segments.writer.as_mut().expect("a checkpoint segment is open");
+        if !fits || !is_encoded {
+            bytes = record.encode(writer.secret());
+        }
         // Use a dedicated pool: all buffers are needed at once, however many there are.
         let pool = self.base.env.pool(PoolPlan { limits: [len.div_ceil(MAX_BYTES); CLASS_BYTES.len()] });
         let mut pieces = Vec::new();
@@ -97,7 +99,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             segments.writer = None;
             return Err(StoreError::NoDevice.into());
         }
-        assert_eq!(appended?, record.offset, "a checkpoint states its own offset");
+        assert_eq!(appended?, record.offset, "a checkpoint is valid only at its own offset");
         Ok(((record.segment, record.offset), len))
     }
 

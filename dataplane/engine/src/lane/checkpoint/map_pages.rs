@@ -1,6 +1,6 @@
 //! Saves a map: writes its dirty pages, leaves first.
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
@@ -116,19 +116,19 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let len = encode(node, bytes);
         let mut page = Entry::EMPTY;
         if len > 0 {
-            let crc = crc32c(bytes);
+            let checksum = data_checksum(bytes);
             let item = Item {
                 kind: ItemKind::Page(level),
                 volume,
                 block: unsaved.first,
                 granules: granules(len) as u8,
-                crc,
+                checksum,
                 birth: node.birth(),
                 address: Address { segment: SegmentId(0), position: 0 },
                 position: 0,
             };
             let address = self.batches.push_item(stream, item, bytes).await?;
-            page = Entry::new(address, item.granules, crc, item.birth);
+            page = Entry::new(address, item.granules, checksum, item.birth);
         }
         let old = node.set_saved(page);
         let mut state = self.base.state();

@@ -217,7 +217,7 @@ impl LaneState {
         if !self.is_readdressable(number, entry) || !is_unlocked(range) {
             return Ok(false);
         }
-        self.write(number, block, &[Entry::new(location, entry.granules(), entry.crc(), entry.birth())])
+        self.write(number, block, &[Entry::new(location, entry.granules(), entry.checksum(), entry.birth())])
             .map(|()| true)
     }
 }

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
@@ -160,7 +160,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         let slots = self.base.segments.slots();
         let streams = (slots / self.base.config.slots_per_stream.max(1)) as usize;
         let age = self.base.segments.next_number() - item.address.segment.0;
-        let by_age = usize::from(age > slots / 2) + usize::from(age > slots * 2);
+        let by_age = usize::from(age > u64::from(slots) / 2) + usize::from(age > u64::from(slots) * 2);
         by_age.min(streams).min(STREAMS_MAX - 1)
     }
 
@@ -241,7 +241,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
             }
             let start = item.position as usize * GRANULE_BYTES;
             let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
-            if stored.is_none_or(|stored| crc32c(stored) != item.crc) {
+            if stored.is_none_or(|stored| data_checksum(stored) != item.checksum) {
                 return Err(LaneError::Corrupt(format!(
                     "segment {} at byte {start}, block {} of volume {}: checksum mismatch",
                     victim.0, item.block, item.volume

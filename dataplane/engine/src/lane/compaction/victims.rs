@@ -214,7 +214,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
 /// Returns the cost-benefit score of compacting a segment that is `age` segments old: space reclaimed per
 /// byte read and written, weighted towards cold data. The weight is the square root of the age; with the age
 /// itself (as in Rosenblum and Ousterhout's LFS), old segments with little garbage are compacted too early.
-fn cost_benefit(live: i64, capacity: i64, age: u32) -> f64 {
+fn cost_benefit(live: i64, capacity: i64, age: u64) -> f64 {
     let used = live as f64 / capacity as f64;
-    (1.0 - used) / (1.0 + used) * f64::from(age).sqrt()
+    (1.0 - used) / (1.0 + used) * (age as f64).sqrt()
 }

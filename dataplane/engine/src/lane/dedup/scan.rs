@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_env::{Buf, Env};
 
 use crate::chunks::Chunks;
@@ -106,7 +106,10 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
         }
         let replacement = |(at, verdict): (usize, Verdict)| {
             let Verdict::Stored(store_block) = verdict else { return None };
-            Some((entries[at], StoreReference { block: batch[at].0, store_block, crc: crc32c(bytes_of(at)) }))
+            Some((
+                entries[at],
+                StoreReference { block: batch[at].0, store_block, checksum: data_checksum(bytes_of(at)) },
+            ))
         };
         let replacements: Vec<_> = verdicts.into_iter().filter_map(replacement).collect();
         drop(data);

@@ -176,8 +176,10 @@ fn operations((volume, mut first): RangeId, entries: &[Entry], mut stored: BufMu
     for run in entries.chunk_by(|one, next| one.is_local() == next.is_local()) {
         let len = stored_bytes(run);
         if len > 0 {
-            let checksums =
-                run.iter().map(|it| BlockChecksum { crc: it.crc(), granules: it.granules() }).collect();
+            let checksums = run
+                .iter()
+                .map(|it| BlockChecksum { value: it.checksum(), granules: it.granules() })
+                .collect();
             operations.push(Op::Data {
                 volume,
                 first,

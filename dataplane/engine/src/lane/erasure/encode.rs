@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use ashlar_codec::crc32c_append;
+use ashlar_codec::DataChecksum;
 use ashlar_env::Env;
 use ashlar_env::buf::{Buf, BufMut, BufPool, CLASS_BYTES, PoolPlan};
 use ashlar_env::join::join;
@@ -17,7 +17,7 @@ use ashlar_env::sync::WaitList;
 use super::Encoder;
 use crate::chunks::{Chunk, Chunks, Seal, StoreError, heap_buffer};
 use crate::format::stripe::StripeRecord;
-use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind};
+use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::LaneError;
 use crate::lane::integrity::segment_reader::StreamVerifier;
 use crate::lane::io::join_two;
@@ -74,6 +74,7 @@ impl Drop for Busy<'_> {
 /// A segment that is being encoded.
 struct Source<'a, E: Env, C: Chunks> {
     segment: SegmentId,
+    secret: SegmentSecret,
     len: u32,
     verifier: StreamVerifier<'a, E, C>,
 }
@@ -178,10 +179,12 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         assert_eq!(segments.len(), code.data(), "a stripe has one source for each data shard");
         let source = |&segment: &SegmentId| {
             let (kind, len) = self.base.sealed_at(segment)?;
+            let secret = self.base.segments.secret(segment)?;
             Some(Source {
                 segment,
+                secret,
                 len,
-                verifier: StreamVerifier::new(&self.segment_reader, segment, kind, len),
+                verifier: StreamVerifier::new(&self.segment_reader, secret, kind, len),
             })
         };
         let Some(mut sources) = segments.iter().map(source).collect::<Option<Vec<_>>>() else {
@@ -208,12 +211,13 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         .await?;
         // Compaction may have freed some sources meanwhile.
         let left: Vec<_> = (0..)
-            .zip(segments.iter().copied())
-            .filter(|(_, id)| self.base.sealed_at(*id).is_some())
+            .zip(&sources)
+            .filter(|(_, source)| self.base.sealed_at(source.segment).is_some())
+            .map(|(index, source)| (index, source.segment, source.secret))
             .collect();
         let record = StripeRecord { number, code, length, checksums };
         self.base.segments.stripes().insert(record, claims.into_iter().zip(chunks).collect(), &left);
-        for (_, segment) in &left {
+        for (_, segment, _) in &left {
             self.base.state().table.mark_changed(*segment);
             self.unrecorded.borrow_mut().push(*segment);
         }
@@ -241,7 +245,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 .map(|(chunk, piece)| chunk.append(self.base.epoch, offset, std::slice::from_ref(piece)));
             self.on_shards(attempt, appends).await.map(drop)
         };
-        let (encoder, mut checksums) = (code.encoder(), vec![0; code.shards()]);
+        let (encoder, mut checksums) = (code.encoder(), vec![DataChecksum::default(); code.shards()]);
         let mut previous = (0, Vec::new());
         for offset in (0..length).step_by(self.base.shard_piece_bytes()) {
             let len = self.base.shard_piece_bytes().min((length - offset) as usize);
@@ -261,12 +265,15 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             encoder.apply(&data, &mut parity.iter_mut().map(|piece| &mut piece[..]).collect::<Vec<_>>());
             for (checksum, piece) in checksums.iter_mut().zip(&pieces) {
                 yield_now().await;
-                *checksum = crc32c_append(*checksum, piece);
+                checksum.update(piece);
             }
             previous = (offset, pieces.into_iter().map(BufMut::freeze).collect());
         }
         append(previous).await?;
-        Ok(sources.iter().all(|source| source.verifier.is_complete()).then_some(checksums))
+        Ok(sources
+            .iter()
+            .all(|source| source.verifier.is_complete())
+            .then(|| checksums.iter().map(DataChecksum::value).collect()))
     }
 
     /// Reads and verifies `len` bytes at `offset` of a source, padded with zeros beyond its end.

@@ -165,7 +165,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
 
     async fn has_erasure_work(&self) -> bool {
         if let Some(code) = self.code()
-            && self.encodable(SegmentId(u32::MAX), code.data()).await.len() == code.data()
+            && self.encodable(SegmentId::MAX, code.data()).await.len() == code.data()
         {
             return true;
         }
@@ -204,7 +204,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     /// Encodes segments of any age because space is short. Returns true if the next checkpoint frees replicas.
     pub(super) async fn encode_for_space(&self) -> bool {
         // Compaction may still help, and a fenced lane has recorded its failure.
-        let _ = self.encode_some(SegmentId(u32::MAX)).await;
+        let _ = self.encode_some(SegmentId::MAX).await;
         !self.unrecorded.borrow().is_empty()
     }
 

@@ -9,7 +9,7 @@ use std::iter::once;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_codec::crc32c_append;
+use ashlar_codec::DataChecksum;
 use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
@@ -183,7 +183,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             return None;
         }
         let (length, sector_bytes) = (stripe.record().length as usize, segments.align_bytes() as usize);
-        let (mut bytes, mut checksum, mut damaged_end) = (Vec::with_capacity(length), 0, 0);
+        let (mut bytes, mut checksum, mut damaged_end) =
+            (Vec::with_capacity(length), DataChecksum::default(), 0);
         while bytes.len() < length {
             let at = bytes.len();
             let len = if at < damaged_end { sector_bytes } else { self.base.shard_piece_bytes() };
@@ -202,11 +203,11 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
                 Err(StoreError::Disk(DiskError::Medium(_))) => bytes.resize(at + len, 0),
                 Err(_) => return None,
             }
-            checksum = crc32c_append(checksum, &bytes[at..]);
+            checksum.update(&bytes[at..]);
             is_complete().then_some(())?;
             yield_now().await;
         }
-        Some((bytes, checksum == stripe.record().checksums[usize::from(*index)]))
+        Some((bytes, checksum.value() == stripe.record().checksums[usize::from(*index)]))
     }
 
     fn give_up(&self, stripe: &Stripe<C::Chunk>, id: ChunkId) {
@@ -222,7 +223,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     ) -> Option<Vec<u8>> {
         let (stripe, record) = (&shard.0, shard.0.record());
         let read = async || {
-            let (mut bytes, mut checksum) = (Vec::with_capacity(record.length as usize), 0);
+            let (mut bytes, mut checksum) =
+                (Vec::with_capacity(record.length as usize), DataChecksum::default());
             while bytes.len() < record.length as usize {
                 let len = self.base.shard_piece_bytes().min(budget.piece_bytes());
                 let len = len.min(record.length as usize - bytes.len());
@@ -234,11 +236,11 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
                 let read = async { self.base.segments.read_shard(shard, 0, offset, buf).await };
                 let piece = budget.paced(&self.base.env, (device, Direction::Read), len, read).await;
                 let piece = piece.ok().filter(|_| self.base.check().is_ok())?;
-                checksum = crc32c_append(checksum, &piece);
+                checksum.update(&piece);
                 bytes.extend_from_slice(&piece);
                 yield_now().await;
             }
-            Some((checksum == record.checksums[usize::from(shard.1)]).then_some(bytes))
+            Some((checksum.value() == record.checksums[usize::from(shard.1)]).then_some(bytes))
         };
         if let Some(bytes) = read().await? {
             return Some(bytes);
@@ -308,7 +310,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         length: u32,
         pace: &impl AsyncFn(usize, Duration),
     ) -> Result<u32, StoreError> {
-        let mut checksum = 0;
+        let mut checksum = DataChecksum::default();
         for offset in (0..length).step_by(self.base.shard_piece_bytes()) {
             if self.base.check().is_err() {
                 return Err(StoreError::NotFound);
@@ -316,11 +318,11 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             let (len, began) =
                 (self.base.shard_piece_bytes().min((length - offset) as usize), self.base.env.now());
             let piece = self.base.segments.with_timeout(chunk.read(offset, heap_buffer(len).await)).await?;
-            checksum = crc32c_append(checksum, &piece);
+            checksum.update(&piece);
             pace(len, self.base.env.now().since(began)).await;
             yield_now().await;
         }
-        Ok(checksum)
+        Ok(checksum.value())
     }
 
     /// Verifies that the lane does not depend on the draining stores of the shards in the bit mask `indexes`.

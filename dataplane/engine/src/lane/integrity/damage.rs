@@ -27,30 +27,30 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         kind: SegmentKind,
         len: u32,
     ) -> Option<Vec<u8>> {
+        let secret = self.base.segments.secret(segment)?;
         let copies = self.read_replicas(segment, len).await?;
         let align_bytes = self.base.align_bytes;
-        let (mut bytes, mut previous) = (Vec::with_capacity(len as usize), None);
+        let mut bytes = Vec::with_capacity(len as usize);
         while bytes.len() < len as usize {
             let at = bytes.len();
             let rests: Vec<_> = copies.iter().map(|copy| &copy[at..len as usize]).collect();
-            let mut unit = rests.iter().find_map(|rest| {
-                match self.check_unit(segment, kind, at as u32..len, &mut previous, rest) {
+            let mut unit =
+                rests.iter().find_map(|rest| match self.check_unit(secret, kind, at as u32..len, rest) {
                     Unit::Intact(total) => Some(rest[..total].to_vec()),
                     _ => None,
-                }
-            });
+                });
             if unit.is_none() {
-                unit = self.read_stale_unit(segment, kind, at as u32..len, &mut previous).await;
+                unit = self.read_stale_unit(segment, secret, kind, at as u32..len).await;
             }
             bytes.extend(unit.unwrap_or_else(|| {
-                let link = previous.take();
+                let key = secret.at(at as u32);
                 let merged = rests.iter().find_map(|rest| match kind {
                     SegmentKind::Log => {
-                        let record = decode_header(rest).ok().filter(|it| it.total_bytes() <= rest.len())?;
-                        let is_own = (record.header.lane, record.header.segment) == (self.base.id, segment);
-                        merge_record(&record, rest, &rests).filter(|_| is_own && record.follows(link))
+                        let record =
+                            decode_header(rest, key).ok().filter(|it| it.total_bytes() <= rest.len())?;
+                        merge_record(&record, rest, &rests)
                     }
-                    _ => merge_batch(rest, &rests, at, align_bytes),
+                    _ => merge_batch(rest, &rests, key, align_bytes),
                 });
                 merged.unwrap_or_else(|| most_plausible(&rests, align_bytes).to_vec())
             }));

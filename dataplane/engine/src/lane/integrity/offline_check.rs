@@ -206,7 +206,7 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
                 Difference::Block { block, this } if !this.is_empty() => {
                     let deduplicated = i64::from(!this.is_local());
                     found = (found.0 + 1, found.1 + i64::from(this.granules()), found.2 + deduplicated);
-                    (block, this.granules(), this.crc(), this.birth()).hash(&mut hasher);
+                    (block, this.granules(), this.checksum(), this.birth()).hash(&mut hasher);
                 }
                 _ => {}
             };

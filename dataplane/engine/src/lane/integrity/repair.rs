@@ -278,7 +278,8 @@ impl<E: Env, C: Chunks> Repair<E, C> {
                 deleted => deleted?,
             }
         }
-        let chunk = segments.with_timeout(store.create(name, self.base.epoch)).await?;
+        let secret = segments.secret(what.segment).ok_or(StoreError::NotFound)?;
+        let chunk = segments.with_timeout(store.create(name, self.base.epoch, secret)).await?;
         match source {
             Source::Assembled(bytes) => {
                 segments
@@ -345,7 +346,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
                 async { segments.with_timeout(target.append(self.base.epoch, offset, &[piece])).await };
             budget.paced(env, (target.device(), Direction::Write), bytes, append).await
         };
-        let mut verifier = StreamVerifier::new(&self.segment_reader, segment, what.kind, len);
+        let mut verifier = StreamVerifier::new(&self.segment_reader, target.secret(), what.kind, len);
         let (mut offset, mut previous) = (0, None);
         while offset < len {
             let (appended, piece) = join_two(append(previous.take()), read(offset)).await;

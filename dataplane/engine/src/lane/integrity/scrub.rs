@@ -20,7 +20,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_codec::crc32c;
 use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
@@ -29,9 +28,8 @@ use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::checkpoint::ScrubCursor;
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
-use crate::format::relocation_index;
 use crate::format::scan::{CorruptRange, scan};
-use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::repair::ShardRepair;
@@ -41,7 +39,7 @@ use crate::lane::integrity::pace::Pace;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::lane::integrity::remaining::Verification;
 use crate::lane::integrity::repair::Repair;
-use crate::lane::integrity::segment_reader::SegmentReader;
+use crate::lane::integrity::segment_reader::{SegmentReader, is_valid_batch};
 use crate::lane::io::Pools;
 use crate::lane::maps::Maps;
 use crate::lane::requests::{Request, Requests};
@@ -238,11 +236,21 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
             Item::Stripe(stripe) => return self.scrub_stripe(stripe, bytes_per_second).await,
             Item::Segment(kind, len) => (*kind, *len),
         };
+        let Some(secret) = self.base.segments.secret(number) else { return };
         for replica_index in self.base.segments.replica_set(number).iter() {
             let pace = RefCell::default();
-            Pass { scrubber: self, segment: number, kind, len, replica_index, bytes_per_second, pace }
-                .run()
-                .await;
+            Pass {
+                scrubber: self,
+                segment: number,
+                secret,
+                kind,
+                len,
+                replica_index,
+                bytes_per_second,
+                pace,
+            }
+            .run()
+            .await;
             // After a failure, the next pass retries.
             self.repair.restore_header(number, kind, replica_index).await;
         }
@@ -346,6 +354,7 @@ fn read_time(len: usize, bytes_per_second: u64) -> Duration {
 struct Pass<'a, E: Env, C: Chunks> {
     scrubber: &'a Scrubber<E, C>,
     segment: SegmentId,
+    secret: SegmentSecret,
     kind: SegmentKind,
     len: usize,
     replica_index: u8,
@@ -405,18 +414,15 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Verifies a log segment, record by record.
     async fn records(&self) -> Step<()> {
-        let (mut at, mut window, mut previous) = (0, Window::default(), None);
+        let (mut at, mut window) = (0, Window::default());
         while at < self.len {
             let mut need = FIXED_BYTES;
-            let (total, crc) = loop {
+            let total = loop {
                 let bytes = self.read(at, need, &mut window).await?;
-                match decode_header(bytes) {
-                    Ok(record) if record.header.lane != self.scrubber.base.id => return Err(Stop::Corrupt),
-                    Ok(record) if record.header.segment != self.segment => return Err(Stop::Corrupt),
-                    Ok(record) if !record.follows(previous) => return Err(Stop::Corrupt),
+                match decode_header(bytes, self.secret.at(at as u32)) {
                     Ok(record) if record.total_bytes() > bytes.len() => need = record.total_bytes(),
                     Ok(record) => match verify_payload(&record, bytes) {
-                        Ok(()) => break (record.total_bytes(), record.crc),
+                        Ok(()) => break record.total_bytes(),
                         Err(_) => return Err(Stop::Corrupt),
                     },
                     Err(RecordError::Short { need: more }) => need = more,
@@ -424,7 +430,6 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 }
             };
             at += total;
-            previous = Some(crc);
             yield_now().await;
         }
         Ok(())
@@ -434,23 +439,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     async fn batches(&self) -> Step<()> {
         let (mut at, mut window) = (0, Window::default());
         while at < self.len {
-            let header = batch::peek(self.read(at, HEADER_BYTES, &mut window).await?)
-                .filter(|header| header.lane == self.scrubber.base.id && header.segment == self.segment);
-            let header = header.ok_or(Stop::Corrupt)?;
-            let bytes = self.read(at, header.bytes(), &mut window).await?;
-            // A batch without items is the relocation index, whose payload has its own checksum.
-            if header.items == 0
-                && relocation_index::decode(&bytes[..header.bytes()], header.lane, header.segment).is_none()
-            {
+            let first = self.read(at, HEADER_BYTES, &mut window).await?;
+            let header = batch::decode_header(first, self.secret.at(at as u32)).ok_or(Stop::Corrupt)?.header;
+            if !is_valid_batch(self.secret, at as u32, self.read(at, header.bytes(), &mut window).await?) {
                 return Err(Stop::Corrupt);
-            }
-            let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
-            for item in items.ok_or(Stop::Corrupt)? {
-                let start = (item.position as usize * GRANULE_BYTES).checked_sub(at).ok_or(Stop::Corrupt)?;
-                let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
-                if stored.is_none_or(|stored| crc32c(stored) != item.crc) {
-                    return Err(Stop::Corrupt);
-                }
             }
             at += header.bytes().next_multiple_of(self.align());
             yield_now().await;
@@ -520,8 +512,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 }
             }
         }
-        let id = self.scrubber.base.segments.chunk_id(self.segment, self.kind, 0);
-        let found = scan(id, true, self.align(), &bytes);
+        let found = scan(self.kind, self.secret, true, self.align(), &bytes);
         let items = self.scrubber.segment_reader.parse_items(self.segment, &bytes).unwrap_or_default();
         let mut versions = BTreeMap::new();
         let mut corruptions = Vec::new();

@@ -2,12 +2,12 @@
 
 use ashlar_env::Env;
 
-use crate::chunks::Chunks;
-use crate::format::batch::{self, HEADER_BYTES, Item, ItemKind};
+use crate::chunks::{Chunks, StoreError};
+use crate::format::batch::{self, Item, ItemKind};
 use crate::format::control::Control;
 use crate::format::record::{Extent, decode_header};
 use crate::format::translation::granules;
-use crate::ids::{Birth, SegmentId, SegmentKind};
+use crate::ids::{Birth, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::LaneError;
 use crate::lane::integrity::segment_reader::SegmentReader;
 use crate::map::Address;
@@ -17,9 +17,10 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     pub(crate) fn parse_items(&self, segment: SegmentId, bytes: &[u8]) -> Result<Vec<Item>, LaneError> {
         let found = self.base.state().table.get(segment).map(|found| (found.kind, found.birth, found.sealed));
         let Some((kind, birth, sealed)) = found else { return Ok(Vec::new()) };
+        let secret = self.base.segments.secret(segment).ok_or(StoreError::NotFound)?;
         let (items, end) = match kind {
-            SegmentKind::Log => self.log_items(segment, birth, bytes),
-            _ => self.batch_items(segment, bytes),
+            SegmentKind::Log => self.log_items(segment, secret, birth, bytes),
+            _ => self.batch_items(secret, bytes),
         };
         match sealed {
             Some(len) if end < len as usize => Err(LaneError::Corrupt(format!(
@@ -31,16 +32,17 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     }
 
     /// Returns the blocks of a log segment, and the byte offset at which its valid records end.
-    fn log_items(&self, segment: SegmentId, mut birth: Birth, bytes: &[u8]) -> (Vec<Item>, usize) {
+    fn log_items(
+        &self,
+        segment: SegmentId,
+        secret: SegmentSecret,
+        mut birth: Birth,
+        bytes: &[u8],
+    ) -> (Vec<Item>, usize) {
         let (mut items, mut checksums, mut at) = (Vec::new(), Vec::new(), 0);
-        let mut previous = None;
-        while let Ok(record) = decode_header(&bytes[at..]) {
-            let (total, own) = (record.total_bytes(), record.header.segment == segment);
-            if record.header.lane != self.base.id
-                || !own
-                || !record.follows(previous)
-                || total > bytes.len() - at
-            {
+        while let Ok(record) = decode_header(&bytes[at..], secret.at(at as u32)) {
+            let total = record.total_bytes();
+            if total > bytes.len() - at {
                 break;
             }
             record.for_each(&mut checksums, |extent, offset| match extent {
@@ -52,7 +54,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                             volume,
                             block,
                             granules: sum.granules,
-                            crc: sum.crc,
+                            checksum: sum.value,
                             birth,
                             address: Address { segment, position },
                             position,
@@ -71,21 +73,15 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                 _ => {}
             });
             at += total;
-            previous = Some(record.crc);
         }
         (items, at)
     }
 
     /// Returns the items of a batch segment, and the byte offset at which its valid batches end.
-    fn batch_items(&self, segment: SegmentId, bytes: &[u8]) -> (Vec<Item>, usize) {
+    fn batch_items(&self, secret: SegmentSecret, bytes: &[u8]) -> (Vec<Item>, usize) {
         let align = self.base.segments.align_bytes() as usize;
         let (mut items, mut at) = (Vec::new(), 0);
-        while let Some(header) = batch::peek(&bytes[at.min(bytes.len())..]) {
-            let own = header.lane == self.base.id && header.segment == segment;
-            let descriptions = bytes.get(at + header.items_at()..);
-            let found = descriptions
-                .and_then(|descriptions| batch::decode(&bytes[at..at + HEADER_BYTES], descriptions));
-            let Some(found) = found.filter(|found| own && header.belongs_at(at, found)) else { break };
+        while let Some((header, found)) = batch::decode(&bytes[at.min(bytes.len())..], secret.at(at as u32)) {
             items.extend(found);
             at += header.bytes().next_multiple_of(align);
         }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
 use ashlar_env::spawn::yield_now;
@@ -12,7 +12,7 @@ use crate::chunks::Chunks;
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
-use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind};
+use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::base::Base;
 use crate::lane::integrity::findings::Findings;
 use crate::lane::io::Pools;
@@ -47,29 +47,42 @@ impl ReadAhead {
     }
 }
 
+/// Returns true if `bytes` are an intact batch, with its padding, from byte `at` of the segment with `secret`.
+pub(super) fn is_valid_batch(secret: SegmentSecret, at: u32, bytes: &[u8]) -> bool {
+    let Some((_, items)) = batch::decode(bytes, secret.at(at)) else { return false };
+    if items.is_empty() {
+        // A batch without items is the relocation index.
+        return relocation_index::sources(bytes, secret, at + bytes.len() as u32).is_some();
+    }
+    items.iter().all(|item| {
+        let start = (item.position as usize * GRANULE_BYTES).checked_sub(at as usize);
+        let stored =
+            start.and_then(|start| bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES));
+        stored.is_some_and(|stored| data_checksum(stored) == item.checksum)
+    })
+}
+
 /// Verifies the records or batches of a segment that is read in consecutive pieces.
 pub(crate) struct StreamVerifier<'a, E: Env, C: Chunks> {
     reader: &'a SegmentReader<E, C>,
-    segment: SegmentId,
+    secret: SegmentSecret,
     kind: SegmentKind,
     len: u32,
     /// The length of the verified prefix, in bytes.
     verified: u32,
-    /// The CRC of the last record in that prefix.
-    previous: Option<u32>,
     /// The start of the record or batch that continues in the next piece. Only these bytes are copied.
     partial: Vec<u8>,
 }
 
 impl<'a, E: Env, C: Chunks> StreamVerifier<'a, E, C> {
-    /// Creates a verifier for a sealed segment of `len` bytes.
+    /// Creates a verifier for the sealed segment with `secret`, which has `len` bytes.
     pub(crate) fn new(
         reader: &'a SegmentReader<E, C>,
-        segment: SegmentId,
+        secret: SegmentSecret,
         kind: SegmentKind,
         len: u32,
     ) -> Self {
-        Self { reader, segment, kind, len, verified: 0, previous: None, partial: Vec::new() }
+        Self { reader, secret, kind, len, verified: 0, partial: Vec::new() }
     }
 
     /// Returns true once the whole segment has been verified.
@@ -79,11 +92,11 @@ impl<'a, E: Env, C: Chunks> StreamVerifier<'a, E, C> {
 
     /// Returns false if a record or batch that ends in `piece` is corrupt.
     pub(crate) fn verify(&mut self, mut piece: &[u8]) -> bool {
-        let Self { segment, kind, len, .. } = *self;
+        let Self { secret, kind, len, .. } = *self;
         while self.verified < len {
             let is_in_place = self.partial.is_empty();
             let bytes = if is_in_place { piece } else { &self.partial };
-            match self.reader.check_unit(segment, kind, self.verified..len, &mut self.previous, bytes) {
+            match self.reader.check_unit(secret, kind, self.verified..len, bytes) {
                 Unit::Corrupt => return false,
                 Unit::Short(_) if piece.is_empty() => break,
                 Unit::Short(need) => {
@@ -144,24 +157,16 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         suspects: bool,
         mut bytes: Vec<u8>,
     ) -> Option<Vec<u8>> {
+        let secret = self.base.segments.secret(segment)?;
         bytes.clear();
         bytes.reserve_exact(len as usize);
         let mut ahead: [ReadAhead; REPLICAS_MAX] = Default::default();
-        let (mut previous, mut skip, mut unconfirmed) = (None, 0, None);
         while bytes.len() < len as usize {
-            let (at, mut source) = (bytes.len(), None);
-            for (nth, replica_index) in
-                self.base.segments.read_order(segment).into_iter().enumerate().skip(skip)
-            {
+            let at = bytes.len();
+            for (nth, replica_index) in self.base.segments.read_order(segment).into_iter().enumerate() {
                 let ahead = &mut ahead[usize::from(replica_index)];
-                let unit = self.read_unit(
-                    (segment, replica_index),
-                    kind,
-                    at as u32..len,
-                    &mut previous,
-                    ahead,
-                    &mut bytes,
-                );
+                let unit =
+                    self.read_unit((segment, replica_index), secret, kind, at as u32..len, ahead, &mut bytes);
                 let found = match suspects {
                     true => unit.await,
                     false => self
@@ -172,7 +177,6 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                         .flatten(),
                 };
                 if found.is_some() {
-                    source = Some(nth);
                     break;
                 }
                 bytes.truncate(at);
@@ -180,20 +184,9 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                     self.findings.suspect(segment, nth);
                 }
             }
-            if source.is_none() {
-                let unit = self.read_stale_unit(segment, kind, at as u32..len, &mut previous).await;
-                bytes.append(&mut unit.unwrap_or_default());
-            }
             if bytes.len() == at {
-                // Nothing follows the previous unit. If that may be misplaced, take it from the next replica.
-                let (start, nth): (usize, usize) = unconfirmed.take()?;
-                bytes.truncate(start);
-                (previous, skip) = (None, nth + 1);
-                continue;
+                bytes.append(&mut self.read_stale_unit(segment, secret, kind, at as u32..len).await?);
             }
-            // A first record or a relocation index turns out to be misplaced only when nothing can follow it.
-            let may_be_misplaced = batch::peek(&bytes[at..]).map_or(at == 0, |header| header.items == 0);
-            (skip, unconfirmed) = (0, source.filter(|_| may_be_misplaced).map(|nth| (at, nth)));
         }
         Some(bytes)
     }
@@ -206,10 +199,11 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         replica_index: u8,
         limit: u32,
     ) -> u32 {
-        let (mut at, mut previous, mut ahead) = (0, None, ReadAhead::default());
+        let Some(secret) = self.base.segments.secret(segment) else { return 0 };
+        let (mut at, mut ahead) = (0, ReadAhead::default());
         let (replica, mut unit) = ((segment, replica_index), Vec::new());
         while at < limit
-            && self.read_unit(replica, kind, at..limit, &mut previous, &mut ahead, &mut unit).await.is_some()
+            && self.read_unit(replica, secret, kind, at..limit, &mut ahead, &mut unit).await.is_some()
         {
             at += unit.len() as u32;
             unit.clear();
@@ -221,16 +215,16 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// within `limit`. Then, or if it is cancelled, it may have appended anything.
     async fn read_unit(
         &self,
-        replica @ (segment, _): (SegmentId, u8),
+        replica: (SegmentId, u8),
+        secret: SegmentSecret,
         kind: SegmentKind,
         Range { start: at, end: limit }: Range<u32>,
-        previous: &mut Option<u32>,
         ahead: &mut ReadAhead,
         bytes: &mut Vec<u8>,
     ) -> Option<()> {
         let start = bytes.len();
         loop {
-            match self.check_unit(segment, kind, at..limit, previous, &bytes[start..]) {
+            match self.check_unit(secret, kind, at..limit, &bytes[start..]) {
                 Unit::Corrupt => return None,
                 Unit::Short(need) => {
                     let wanted = at as usize + bytes.len() - start..at as usize + need;
@@ -245,25 +239,25 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     }
 
     /// Verifies the record or batch at the start of `bytes`, which must start at byte `within.start` of the
-    /// segment and end within that range. `previous` is the CRC of the preceding record; an intact one advances it.
+    /// segment with `secret` and end within that range.
     pub(super) fn check_unit(
         &self,
-        segment: SegmentId,
+        secret: SegmentSecret,
         kind: SegmentKind,
         within: Range<u32>,
-        previous: &mut Option<u32>,
         bytes: &[u8],
     ) -> Unit {
+        let key = secret.at(within.start);
         let header_bytes = if kind == SegmentKind::Log { FIXED_BYTES } else { HEADER_BYTES };
         let (total, record) = match kind {
             _ if bytes.len() < header_bytes => (header_bytes, None),
-            SegmentKind::Log => match decode_header(bytes) {
+            SegmentKind::Log => match decode_header(bytes, key) {
                 Ok(record) => (record.total_bytes(), Some(record)),
                 Err(RecordError::Short { need }) => (need, None),
                 Err(_) => return Unit::Corrupt,
             },
-            _ => match batch::peek(bytes) {
-                Some(header) => (header.bytes().next_multiple_of(self.base.align_bytes), None),
+            _ => match batch::decode_header(bytes, key) {
+                Some(batch) => (batch.header.bytes().next_multiple_of(self.base.align_bytes), None),
                 None => return Unit::Corrupt,
             },
         };
@@ -271,37 +265,15 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
             return Unit::Corrupt;
         }
         let Some(bytes) = bytes.get(..total) else { return Unit::Short(total) };
-        let crc = record.as_ref().map(|record| record.crc);
         let is_intact = match record {
-            Some(record) => {
-                let own = record.header.segment == segment && record.header.lane == self.base.id;
-                own && record.follows(*previous) && verify_payload(&record, bytes).is_ok()
-            }
-            None => kind != SegmentKind::Log && self.is_valid_batch(segment, within.start, bytes),
+            Some(record) => verify_payload(&record, bytes).is_ok(),
+            None => kind != SegmentKind::Log && is_valid_batch(secret, within.start, bytes),
         };
-        if !is_intact && !self.base.config.planted.repair_from_corrupt() {
-            return Unit::Corrupt;
+        if is_intact || self.base.config.planted.repair_from_corrupt() {
+            Unit::Intact(total)
+        } else {
+            Unit::Corrupt
         }
-        *previous = crc;
-        Unit::Intact(total)
-    }
-
-    fn is_valid_batch(&self, segment: SegmentId, at: u32, bytes: &[u8]) -> bool {
-        let Some(header) = batch::peek(bytes) else { return false };
-        let own = header.segment == segment && header.lane == self.base.id;
-        let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
-        own && items.is_some_and(|items| {
-            // A batch without items is the relocation index, whose payload has its own checksum.
-            let has_contents =
-                !items.is_empty() || relocation_index::sources(bytes, self.base.id, segment).is_some();
-            has_contents
-                && items.iter().all(|item| {
-                    let start = (item.position as usize * GRANULE_BYTES).checked_sub(at as usize);
-                    let end = start.map(|start| start + usize::from(item.granules) * GRANULE_BYTES);
-                    let stored = start.zip(end).and_then(|(start, end)| bytes.get(start..end));
-                    stored.is_some_and(|stored| crc32c(stored) == item.crc)
-                })
-        })
     }
 
     /// Appends at least the bytes `from..end` of the replica to `bytes`.

@@ -1,15 +1,15 @@
 //! Stale replicas as the last source of a repair.
 //!
 //! A replica that was left behind while its segment was open has a prefix of it. A segment has one writer, which
-//! writes each offset once. A record or batch in a chunk of that writer's epoch is therefore the segment's own if it
-//! names the segment, its checksums verify, and it ends within the sealed length.
+//! writes each offset once. A record or batch in a chunk of that writer's epoch is therefore the segment's own if its
+//! tag and its checksums verify, and it ends within the sealed length.
 
 use std::ops::Range;
 
 use ashlar_env::Env;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, heap_buffer};
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::integrity::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
 
 impl<E: Env, C: Chunks> SegmentReader<E, C> {
@@ -18,15 +18,15 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     pub(super) async fn read_stale_unit(
         &self,
         segment: SegmentId,
+        secret: SegmentSecret,
         kind: SegmentKind,
         within: Range<u32>,
-        previous: &mut Option<u32>,
     ) -> Option<Vec<u8>> {
         let segments = &self.base.segments;
         for chunk in segments.stale_chunks(segment) {
             let mut bytes = Vec::new();
             loop {
-                let need = match self.check_unit(segment, kind, within.clone(), previous, &bytes) {
+                let need = match self.check_unit(secret, kind, within.clone(), &bytes) {
                     Unit::Corrupt => break,
                     Unit::Short(need) => need,
                     Unit::Intact(total) => {

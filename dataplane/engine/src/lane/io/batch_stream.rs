@@ -12,7 +12,7 @@ use crate::chunks::{Chunks, heap_buffer};
 use crate::format::batch::{self, Header, ITEM_BYTES, ITEMS_MAX, Item};
 use crate::format::relocation_index::RelocationIndex;
 use crate::format::translation::granules;
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{SegmentId, SegmentKind, TagKey};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::io::Pools;
@@ -146,13 +146,11 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
     async fn close_batch(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
         let Some(mut batch) = stream.batch.take() else { return Ok(()) };
         let header = Header {
-            lane: self.base.id,
-            segment: stream.writer.segment(),
             items: stream.items.len() as u32,
             lead_bytes: stream.lead as u32,
             payload_bytes: stream.payload_bytes as u32,
         };
-        let (fixed, descriptions) = batch::encode(&header, &stream.items);
+        let (fixed, descriptions) = batch::encode(&header, &stream.items, stream.next_key());
         batch[..fixed.len()].copy_from_slice(&fixed);
         batch[fixed.len()..stream.lead].fill(0);
         batch[header.items_at()..header.bytes()].copy_from_slice(&descriptions);
@@ -196,12 +194,8 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
         let index = std::mem::take(&mut stream.index);
         // A failed device takes no index. The lane then reads the batch descriptors instead.
         if self.base.segments.is_writable(stream.segment())
-            && let Some(decoded) = index.encode(
-                self.base.id,
-                stream.segment(),
-                stream.index_reserve_bytes,
-                self.base.align_bytes,
-            )
+            && let Some(decoded) =
+                index.encode(stream.next_key(), stream.index_reserve_bytes, self.base.align_bytes)
         {
             let mut batch = self.batch_memory().await;
             batch[..decoded.len()].copy_from_slice(&decoded);
@@ -233,6 +227,11 @@ impl<C: Chunks> Stream<C> {
     /// Returns the segment and its length in bytes, all of which is durable once the stream has been flushed.
     pub fn durable(&self) -> (SegmentId, u32) {
         (self.writer.segment(), self.writer.len())
+    }
+
+    /// Returns the key of the batch that is appended next.
+    fn next_key(&self) -> TagKey {
+        self.writer.secret().at(self.writer.len())
     }
 
     /// Returns the size of the current batch with one more item of `bytes` bytes, including padding.

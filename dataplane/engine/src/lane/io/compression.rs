@@ -5,7 +5,7 @@
 //! thus self-describing, whatever the group's current setting. A block is stored compressed only if that
 //! saves at least 1/8 of its size, which justifies the cost of decompression.
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::memcpy::{self, CopyPath};
 use smallvec::SmallVec;
@@ -28,7 +28,7 @@ const IS_ZSTD: u16 = 1 << 15;
 #[must_use]
 pub fn checksums_of(data: &[u8]) -> SmallVec<[BlockChecksum; 4]> {
     data.chunks_exact(BLOCK_BYTES)
-        .map(|block| BlockChecksum { crc: crc32c(block), granules: BLOCK_GRANULES })
+        .map(|block| BlockChecksum { value: data_checksum(block), granules: BLOCK_GRANULES })
         .collect()
 }
 
@@ -93,7 +93,7 @@ impl Compressor {
                 }
             };
             let granules = (stored.len() / GRANULE_BYTES) as u8;
-            self.checksums.push(BlockChecksum { crc: crc32c(stored), granules });
+            self.checksums.push(BlockChecksum { value: data_checksum(stored), granules });
             self.end += stored.len();
         }
     }
@@ -196,7 +196,7 @@ mod tests {
             let mut at = 0;
             for (sum, block) in checksums.iter().zip(data.chunks(BLOCK_BYTES)) {
                 let stored = &compressed[at..at + usize::from(sum.granules) * GRANULE_BYTES];
-                prop_assert_eq!(crc32c(stored), sum.crc);
+                prop_assert_eq!(data_checksum(stored), sum.value);
                 let mut out = vec![0; BLOCK_BYTES];
                 if sum.granules == BLOCK_GRANULES {
                     out.copy_from_slice(stored);

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
 use ashlar_env::disk::DiskError;
@@ -178,7 +178,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         if let Ok(location) = location {
             let start = location.position as usize * GRANULE_BYTES;
             let end = start + usize::from(page.granules()) * GRANULE_BYTES;
-            let is_intact = |stored: &[u8]| crc32c(stored) == page.crc();
+            let is_intact = |stored: &[u8]| data_checksum(stored) == page.checksum();
             if let Some(bytes) = Box::pin(self.read_stale(location.segment, start..end, is_intact)).await {
                 return Ok(bytes);
             }
@@ -198,7 +198,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         // architecture: allows copy_within, because a map page is not host data
         bytes.copy_within(start - from..start - from + len, 0);
         bytes.truncate(len);
-        if crc32c(&bytes) == entry.crc() { Ok(bytes) } else { Err(Fault::Checksum) }
+        if data_checksum(&bytes) == entry.checksum() { Ok(bytes) } else { Err(Fault::Checksum) }
     }
 
     /// Fills `buf` with the blocks of `entries`, trying the source at `replica` in read order first. Leaves
@@ -362,7 +362,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         let len = buf.len();
         match self.base.segments.read_from(run.segment, replica, run.start as u32, buf).await {
             Ok(buf) => {
-                let is_valid = |(entry, block): (&Entry, &[u8])| crc32c(block) == entry.crc();
+                let is_valid = |(entry, block): (&Entry, &[u8])| data_checksum(block) == entry.checksum();
                 let all =
                     self.skips_checksums() || entries.iter().zip(buf.chunks_exact(BLOCK_BYTES)).all(is_valid);
                 (buf, (!all).then_some(Fault::Checksum))
@@ -407,7 +407,7 @@ fn decode_blocks(
     for (entry, block) in entries.iter().zip(out.chunks_exact_mut(BLOCK_BYTES)) {
         let (bytes, rest) = stored.split_at_checked(usize::from(entry.granules()) * GRANULE_BYTES)?;
         stored = rest;
-        if crc32c(bytes) != entry.crc() && !skip_checksums {
+        if data_checksum(bytes) != entry.checksum() && !skip_checksums {
             return None;
         }
         if entry.granules() == BLOCK_GRANULES || form == Form::Stored {

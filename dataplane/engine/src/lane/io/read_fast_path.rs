@@ -3,7 +3,7 @@
 //! is read from the device directly into the caller's buffer. All other reads, and any that fail, take the
 //! general path ([`super::read`]).
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
 
@@ -56,7 +56,7 @@ impl<K: Chunk> DirectRead<K> {
         };
         let buf = cipher.decrypted(self.segment, self.offset, read.map_err(|_| None)?);
         let mut blocks = self.checksums.iter().zip(buf.as_chunks::<BLOCK_BYTES>().0);
-        let is_valid = self.skip_checksums || blocks.all(|(sum, block)| crc32c(block) == *sum);
+        let is_valid = self.skip_checksums || blocks.all(|(sum, block)| data_checksum(block) == *sum);
         if is_valid { Ok(buf) } else { Err(Some(buf)) }
     }
 }
@@ -101,7 +101,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             }
             let location = location?;
             checksums.clear();
-            checksums.push(entry.crc());
+            checksums.push(entry.checksum());
             for next in at + 1..blocks.len() {
                 let (entry, found) = look_up(next)?;
                 let position = location.position + checksums.len() as u32 * u32::from(BLOCK_GRANULES);
@@ -109,7 +109,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                     ahead = Some((entry, found));
                     break;
                 }
-                checksums.push(entry.crc());
+                checksums.push(entry.checksum());
             }
             if !self.read_from_memory(location, &checksums, &mut blocks[at..at + checksums.len()]) {
                 if checksums.len() < blocks.len() || !self.is_aligned(location) {
@@ -144,7 +144,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         pieces.all(|(nth, (blocks, checksums))| {
             let offset = offset(location) + (nth * COPY_BLOCKS_MAX * BLOCK_BYTES) as u32;
             self.base.segments.read_now(location.segment, offset, blocks.as_flattened_mut())
-                && (skip_checksums || blocks.iter().zip(checksums).all(|(block, sum)| crc32c(block) == *sum))
+                && (skip_checksums
+                    || blocks.iter().zip(checksums).all(|(block, sum)| data_checksum(block) == *sum))
         })
     }
 

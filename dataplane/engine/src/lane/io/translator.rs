@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_env::Env;
 
 use crate::chunks::{Chunks, StoreError};
-use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
+use crate::format::batch::{self, ITEM_BYTES, Item};
 use crate::format::relocation_index;
 use crate::format::translation::Runs;
 use crate::ids::SegmentId;
@@ -115,12 +115,13 @@ impl<E: Env, C: Chunks> Translator<E, C> {
     /// Reads the relocation index at the end of `target`, which is `end` bytes long. Returns `None` if no
     /// replica has a valid one.
     async fn read_index(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
+        let secret = self.base.segments.secret(target)?;
         let len = self.base.index_bytes_max().min(end as usize);
         for nth in (0..self.base.segments.source_count(target)).filter(|_| len > 0) {
             let buf = self.pools.device().alloc(len).await;
             let read = self.base.segments.read_from(target, nth, end - len as u32, buf).await;
             if let Some(decoded) =
-                read.ok().and_then(|tail| relocation_index::decode(&tail, self.base.id, target))
+                read.ok().and_then(|tail| relocation_index::decode(&tail, target, secret, end))
             {
                 return Some(decoded);
             }
@@ -171,23 +172,19 @@ impl<E: Env, C: Chunks> Translator<E, C> {
         let segments = &self.base.segments;
         let align = segments.align_bytes() as usize;
         let buf = self.pools.device().alloc(align).await;
+        let secret = segments.secret(segment).ok_or(StoreError::NotFound)?;
         let first = segments.read_from(segment, nth, at as u32, buf).await?;
-        let header = batch::peek(&first).filter(|header| {
-            let own = header.lane == self.base.id && header.segment == segment;
-            own && at + header.bytes() <= limit
-        });
-        let Some(header) = header else { return Ok(None) };
-        let head: [u8; HEADER_BYTES] =
-            first[..HEADER_BYTES].try_into().expect("an aligned read covers the header");
+        let batch = batch::decode_header(&first, secret.at(at as u32));
+        let Some(batch) = batch.filter(|batch| at + batch.header.bytes() <= limit) else { return Ok(None) };
+        let header = batch.header;
         drop(first);
         if header.items == 0 {
-            return Ok(batch::decode(&head, &[]).map(|items| (header, items)));
+            return Ok(Some((header, Vec::new())));
         }
         let start = at + header.items_at();
         let (from, to) = self.base.aligned_range(start, start + header.items as usize * ITEM_BYTES);
         let buf = self.pools.device().alloc(to - from).await;
         let read = segments.read_from(segment, nth, from as u32, buf).await?;
-        let items = batch::decode(&head, &read[start - from..]);
-        Ok(items.filter(|items| header.belongs_at(at, items)).map(|items| (header, items)))
+        Ok(batch.items(&read[start - from..]).map(|items| (header, items)))
     }
 }

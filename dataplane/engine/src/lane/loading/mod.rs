@@ -73,7 +73,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
         self.base.state().table.begin_loading(record.table_parts.iter().map(|part| part.live).sum());
         let mut next = 0;
         let parts = record.table_parts.drain(..).map(Some).chain([None]).map(|stored| {
-            let last = stored.map_or(u32::MAX, |part| part.last.0);
+            let last = stored.map_or(u64::MAX, |part| part.last.0);
             let numbers = std::mem::replace(&mut next, last.saturating_add(1))..=last;
             let (is_loaded, is_claimed, released) = Default::default();
             Part { numbers, stored, is_loaded, is_claimed, released }
@@ -99,7 +99,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
 
     /// Loads the entries of all segments that [`crate::segment::Segments::list`] shows.
     pub(crate) async fn load_listed(&self) -> Result<(), LaneError> {
-        self.load(self.base.segments.horizon()..=u32::MAX).await
+        self.load(self.base.segments.horizon()..=u64::MAX).await
     }
 
     /// Lists all chunks, and completes the table.
@@ -162,7 +162,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
         let stripes = entries.filter_map(|it| Some(it.stripe.as_ref()?.stripe.number.0));
         let mut stripes: Vec<_> = stripes.filter(|number| *number < segments.horizon()).collect();
         stripes.sort_unstable();
-        for run in stripes.chunk_by(|one, next| next - one < PAGE_CHUNKS_MAX as u32) {
+        for run in stripes.chunk_by(|one, next| next - one < PAGE_CHUNKS_MAX as u64) {
             segments.list_stripes(run[0]..=run[run.len() - 1]).await?;
         }
         Ok(())

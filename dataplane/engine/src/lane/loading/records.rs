@@ -158,7 +158,7 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
             bytes.extend_from_slice(&self.segments.cipher().decrypted(self.segment, offset, piece));
         }
         if at == 0 {
-            self.has_other_key.set(has_other_key(self.segments.lane(), self.segment, &bytes));
+            self.has_other_key.set(has_other_key(self.chunk.secret(), &bytes));
         }
         Ok(bytes)
     }
@@ -289,29 +289,29 @@ impl<'a, C: Chunks> CheckpointList<'a, C> {
         if at + align > limit {
             return Ok(None);
         }
-        let Some(len) = Checkpoint::length(&self.read(at, align).await?) else { return Ok(None) };
+        let first_page = self.read(at, align).await?;
+        let Some(len) = Checkpoint::length(&first_page).filter(|_| self.is_own(&first_page)) else {
+            return Ok(None);
+        };
         let len = len.next_multiple_of(align);
         if at + len > limit {
             return Ok(None);
         }
         let bytes = self.read(at, len).await?;
-        if !self.is_own(&bytes) {
-            return Ok(None);
-        }
-        if Checkpoint::has_other_version(&bytes) {
-            return Err(FindError::OtherVersion);
-        }
+        let key = self.chunk.secret().at(original as u32);
         let is_in_order = |record: &Checkpoint| self.successor.is_none_or(|next| record.sequence < next);
-        let is_original = |record: &Checkpoint| record.offset as usize == original;
         if len > DECODED_PER_STEP_BYTES {
             yield_now().await;
         }
-        Ok(Checkpoint::decode(&bytes).filter(is_original).filter(is_in_order).map(|record| (record, len)))
+        match Checkpoint::decode(&bytes, key) {
+            None if Checkpoint::has_other_version(&bytes, key) => Err(FindError::OtherVersion),
+            record => Ok(record.filter(is_in_order).map(|record| (record, len))),
+        }
     }
 
-    /// Returns true if the record names this lane and segment. Bytes after the last checkpoint may be stale
-    /// data from an earlier use of the slot.
+    /// Returns true if the engine has written the sector at the start of `bytes` as the start of a checkpoint in this
+    /// segment. The bytes after the last checkpoint are from an earlier use of the slot, and a host may have chosen them.
     fn is_own(&self, bytes: &[u8]) -> bool {
-        Checkpoint::location(bytes) == Some((self.segments.lane(), self.segment))
+        Checkpoint::is_marked(bytes, self.chunk.secret())
     }
 }

@@ -46,8 +46,8 @@ impl Deferred {
         let (recoverer, segments) = (Recoverer::new(lane), &lane.base.segments);
         recoverer.load_segment_table().await?;
         // Devices may have left or returned since a part was loaded.
-        segments.list_range(self.new_segment.0..=u32::MAX).await?;
-        segments.list_stripes(self.new_segment.0..=u32::MAX).await?;
+        segments.list_range(self.new_segment.0..=u64::MAX).await?;
+        segments.list_stripes(self.new_segment.0..=u64::MAX).await?;
         lane.stores.adopt_listings(segments.all()).await;
         segments.stripes().locate_all().await;
 

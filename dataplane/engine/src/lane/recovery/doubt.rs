@@ -40,7 +40,7 @@ pub(super) async fn resolve_doubt<E: Env, C: Chunks>(
     // A store that is merely slow may be the only one with the latest writes.
     let mut config = *config;
     config.log.fence_timeout = config.log.fence_timeout.max(config.log.response_timeout);
-    config.recent_segments = u32::MAX;
+    config.recent_segments = u64::MAX;
     let (segments, _) = take_over(env, stores, lane, coordinator, &config).await?;
     let Some(doubt) = coordinator.doubt(lane) else { return Ok(()) };
     let are_binding = matches!(doubt, Doubt::Outdated { .. }) && !config.planted.open_stale_replica();

@@ -15,7 +15,7 @@ use crate::log::CheckpointMin;
 use crate::segment::Segments;
 
 /// The factor by which a takeover widens its listings if they do not reach back to the last checkpoint.
-const WIDENING: u32 = 4;
+const WIDENING: u64 = 4;
 
 /// The result of scanning the checkpoint segments.
 pub(super) struct Found {

@@ -59,7 +59,5 @@ async fn has_record<C: Chunks>(segments: &Segments<C>, replica_index: u8, id: Ch
     let buf = heap_buffer(HEADER_BYTES_MAX.min(segments.segment_bytes() as usize)).await;
     let bytes =
         segments.cipher().decrypted(id.segment, 0, segments.with_timeout(chunk.read(0, buf)).await.ok()?);
-    let is_own =
-        decode_header(&bytes).is_ok_and(|it| it.header.lane == id.lane && it.header.segment == id.segment);
-    Some(is_own || has_other_key(id.lane, id.segment, &bytes))
+    Some(decode_header(&bytes, chunk.secret().at(0)).is_ok() || has_other_key(chunk.secret(), &bytes))
 }

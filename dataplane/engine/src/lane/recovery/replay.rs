@@ -118,7 +118,7 @@ impl LaneState {
             | Control::Detach { volume }
             | Control::Deduplicate { volume, .. } => self.check_volume(volume),
             Control::Snapshot { number } => {
-                let is_next = (self.birth..=Birth(NUMBER_MAX)).contains(&number.birth());
+                let is_next = (self.birth..=SnapshotNumber::LAST.birth()).contains(&number.birth());
                 check(is_next || self.is_out_of_order(number), || {
                     format!("snapshot {number} is out of order and has no successor")
                 })
@@ -163,18 +163,13 @@ fn check_saved(number: SnapshotNumber, snapshot: &Snapshot) -> Checked {
     check(is_saved, || format!("snapshot {number} is cloned or restored but was never checkpointed"))
 }
 
-/// The highest valid number. Unreachable in practice, it leaves headroom so that increments cannot overflow.
+/// The highest valid number of a volume. Unreachable in practice, it leaves headroom so that increments cannot overflow.
 const NUMBER_MAX: u32 = u32::MAX - (1 << 16);
 
 /// Checks that the numbers and counters in a checkpoint are plausible. `epoch` is the highest known epoch.
 pub(super) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), LaneError> {
-    let snapshots = record.snapshots.iter().map(|snapshot| snapshot.number.0);
-    let segments = record.segments.iter().map(|segment| segment.id.0);
-    let segments = segments.chain(record.table_parts.iter().map(|part| part.last.0));
     let in_parts =
         record.table_parts.iter().map(|part| part.live.saturating_abs()).fold(0, i64::saturating_add);
-    let others = [record.birth.0, record.next_volume, record.next_segment];
-    let last = snapshots.chain(segments).chain(others).max().unwrap_or(0);
     let volumes = record.volumes.iter().flat_map(|volume| [volume.mapped, volume.stored]);
     let member = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
     let member = member.flat_map(|member| [member.mapped, member.stored]);
@@ -183,8 +178,12 @@ pub(super) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), Lan
         .chain([in_parts])
         .chain(record.deduplicated_counts())
         .chain(record.segments.iter().map(|segment| segment.live));
-    let what = if last > NUMBER_MAX {
-        format!("number {last}")
+    let what = if record.next_volume > NUMBER_MAX {
+        format!("volume number {}", record.next_volume)
+    } else if record.next_segment > SegmentId::MAX.0 {
+        format!("segment number {}", record.next_segment)
+    } else if record.birth > SnapshotNumber::LAST.next().birth() {
+        format!("birth {}", record.birth)
     } else if let Some(snapshot) = record.snapshots.iter().find(|it| it.number.birth() >= record.birth) {
         format!("snapshot {} at birth {}", snapshot.number, record.birth.0)
     } else if !record.table_parts.is_sorted_by(|one, next| one.last < next.last) {
@@ -247,17 +246,17 @@ mod tests {
         })
     }
 
-    fn data(volume: VolumeNumber, first: u64, segment: u32) -> DeltaEvent {
+    fn data(volume: VolumeNumber, first: u64, segment: u64) -> DeltaEvent {
         let place = BlockLocation { segment: SegmentId(segment), granule: 64 };
         DeltaEvent::Data {
             volume,
             first,
-            checksums: smallvec![BlockChecksum { granules: 64, crc: 1 }],
+            checksums: smallvec![BlockChecksum { granules: 64, value: 1 }],
             place,
         }
     }
 
-    fn copy(volume: VolumeNumber, segment: u32) -> DeltaEvent {
+    fn copy(volume: VolumeNumber, segment: u64) -> DeltaEvent {
         let address = Address { segment: SegmentId(segment), position: 64 };
         DeltaEvent::Control(Control::Reflink {
             volume,
@@ -361,10 +360,11 @@ mod tests {
     fn any_event() -> impl Strategy<Value = DeltaEvent> {
         let number = || prop_oneof![4 => 0u32..5, 1 => Just(u32::MAX)];
         let block = || prop_oneof![4 => 0u64..300, 1 => BLOCK_END_MAX - 9..BLOCK_END_MAX];
+        let segment = || prop_oneof![4 => 0u64..5, 1 => Just(SegmentId::MAX.0)];
         prop_oneof![
-            number().prop_map(|segment| DeltaEvent::Opened(SegmentId(segment))),
-            (number(), any::<u32>()).prop_map(|(segment, len)| DeltaEvent::Sealed(SegmentId(segment), len)),
-            (number(), block(), number()).prop_map(|(volume, first, segment)| data(volume, first, segment)),
+            segment().prop_map(|segment| DeltaEvent::Opened(SegmentId(segment))),
+            (segment(), any::<u32>()).prop_map(|(segment, len)| DeltaEvent::Sealed(SegmentId(segment), len)),
+            (number(), block(), segment()).prop_map(|(volume, first, segment)| data(volume, first, segment)),
             (number(), block(), 1u32..9).prop_map(|(volume, first, count)| DeltaEvent::Clear {
                 volume,
                 first,

@@ -9,7 +9,7 @@ use ashlar_env::Env;
 use super::Stores;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::encryption::LaneCipher;
-use crate::ids::{Epoch, LaneId};
+use crate::ids::{Epoch, LaneId, SecretGenerator};
 use crate::lane::checkpoint::committer::committed_checkpoint;
 use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::{LaneConfig, LaneError};
@@ -18,7 +18,7 @@ use crate::segment::{FenceMode, Fencing, Listings, Segments};
 use crate::timeout::pause_tolerant_sleep;
 
 /// The number of consecutive segments that a lane is assumed to have written to missing devices only: 64 GiB.
-const UNSEEN_SEGMENTS_MAX: u32 = 4096;
+const UNSEEN_SEGMENTS_MAX: u64 = 4096;
 
 /// The first invalid epoch. An epoch is the upper half of its checkpoints' numbers.
 pub(super) const EPOCH_END: u64 = 1 << 31;
@@ -78,8 +78,14 @@ fn segments_of<E: Env, C: Chunks>(
     cipher: LaneCipher,
     config: &LaneConfig,
 ) -> Segments<C> {
+    let secrets = match config.planted.predictable_secrets() {
+        true => SecretGenerator::predictable(lane.key),
+        false => SecretGenerator::random(env),
+    };
     let segments =
-        Segments::with_shards(lane, stores.replicas, stores.shards, fencing, cipher, |plan| env.pool(plan));
+        Segments::with_shards(lane, stores.replicas, stores.shards, fencing, secrets, cipher, |plan| {
+            env.pool(plan)
+        });
     segments.set_slice_items(config.slice_items);
     segments.set_min_replicas(config.log.min_replicas);
     if let Some(time) = config.log.lag_timeout {

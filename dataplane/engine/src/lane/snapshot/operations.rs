@@ -61,7 +61,7 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
             // Assign the number only now: waiters acquire the write lock in any order, and numbers must
             // ascend in the log.
             let number = self.next_snapshot();
-            self.base.state().next_snapshot = number.next();
+            self.use_number(number)?;
             self.appender.log_control_locked(Control::Snapshot { number }).await?;
             return Ok(number);
         }
@@ -114,9 +114,21 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         state.next_snapshot.max(state.birth.first_snapshot())
     }
 
+    /// Records that no later snapshot can get `number`. Fails if the lane has used up its numbers.
+    fn use_number(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        if number > SnapshotNumber::LAST {
+            return Err(LaneError::InUse(format!(
+                "the group has used all {} snapshot numbers; its data is unchanged. Clone its volumes into a new group",
+                SnapshotNumber::LAST
+            )));
+        }
+        self.base.state().next_snapshot = number.next();
+        Ok(())
+    }
+
     /// Takes snapshot `number`. The caller must hold the write lock exclusively.
     pub(super) async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.base.state().next_snapshot = number.next();
+        self.use_number(number)?;
         let _reserved = match self.reservation.is_active() {
             true => Some(self.reservation.reserve_for_snapshot().await?),
             false => None,

@@ -58,7 +58,7 @@ pub(crate) struct FreeSpace<E: Env, C: Chunks> {
     /// because a round may reclaim less than a segment.
     reclaimed_bytes: Cell<i64>,
     /// The next segment number, and the required share of garbage, when compaction last ran out of victims.
-    stalled_at: Cell<Option<(u32, u32)>>,
+    stalled_at: Cell<Option<(u64, u32)>>,
     /// True if the last search of all segments found victims for several further rounds.
     has_many_victims: Cell<bool>,
     /// When writers stop waiting for the lanes on other nodes.
@@ -148,7 +148,7 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
             true => 1,
             false => SEARCH_INTERVAL_MIN.max(self.base.state().table.len() as u32 / WHOLE),
         };
-        share < stalled_share || self.base.segments.next_number() - segment >= interval
+        share < stalled_share || self.base.segments.next_number() - segment >= u64::from(interval)
     }
 
     /// Records the number of victims that a search of all segments has found.

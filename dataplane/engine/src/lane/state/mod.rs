@@ -502,7 +502,7 @@ impl LaneState {
             Control::Deduplicate { volume, ref references } => {
                 for run in references.chunk_by(|one, next| one.block + 1 == next.block) {
                     let entries =
-                        run.iter().map(|it| Entry::deduplicated(it.store_block, it.crc, self.birth));
+                        run.iter().map(|it| Entry::deduplicated(it.store_block, it.checksum, self.birth));
                     self.write(volume, run[0].block, &entries.collect::<Vec<_>>())?;
                 }
             }

@@ -12,7 +12,6 @@ use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
 use crate::chunks::{ChunkStat, Chunks, Seal};
 use crate::format::applied::Position;
-use crate::format::record::decode_header;
 use crate::ids::ChunkId;
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::log::{Coordinator, Decision, Planted};
@@ -172,7 +171,7 @@ impl<C: Chunks> Derivation<'_, C> {
         for &segment in self.chunks.keys().filter(|segment| **segment > self.from.segment) {
             let (mut scan, chain) =
                 (self.scan(segment), Chain { previous: None, ..self.chain((segment, (0, 0))) });
-            let first = scan.next(&chain).await.and_then(|bytes| Some(decode_header(bytes).ok()?.header));
+            let first = scan.next(&chain).await.map(|(record, _)| record.header);
             match first {
                 Some(header) => drop(beginnings.insert(segment, (header.sequence, header.previous))),
                 None if scan.has_failed_replica() => return Err(RecoverError::Interrupted { segment }),
@@ -237,7 +236,8 @@ impl<C: Chunks> Derivation<'_, C> {
     ) -> Option<RecoverError> {
         let (tip, at) = (end.segment, end.offset);
         // Every known decision descends from the known checkpoint.
-        let start = self.recovery.coordinator.checkpoint(end.lane).map(|known| known.segment);
+        let start =
+            self.recovery.coordinator.checkpoint(self.recovery.segments.lane()).map(|known| known.segment);
         let mut needed = BTreeSet::from([self.from.segment]);
         let mut known = start.and_then(|segment| self.known(segment));
         for segment in decisions.iter().map(|it| it.segment) {

@@ -90,7 +90,6 @@ async fn compare<C: Chunks>(
         };
         let limit = stat.sealed.map_or(store.info().chunk_bytes, |seal| seal.length);
         let mut chain = Chain {
-            lane,
             segment: id.segment,
             offset: if id.segment == cut.segment { cut.length.min(limit) } else { 0 },
             sequence: 0,

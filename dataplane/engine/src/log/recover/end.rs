@@ -6,8 +6,7 @@ use ashlar_env::join::join;
 
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
-use crate::chunks::ChunkStat;
-use crate::chunks::Chunks;
+use crate::chunks::{Chunk, ChunkStat, Chunks};
 use crate::format::applied::Position;
 use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
 use crate::ids::{ChunkId, SegmentKind};
@@ -74,7 +73,7 @@ impl<C: Chunks> Recovery<'_, C> {
             {
                 return true;
             }
-            need = match decode_header(&bytes) {
+            need = match decode_header(&bytes, chunk.secret().at(last.end)) {
                 Ok(next) if (next.header.sequence, next.header.previous) == (end.sequence, end.previous) => {
                     next.total_bytes()
                 }
@@ -145,11 +144,13 @@ impl<C: Chunks> Recovery<'_, C> {
                 Err(_) => return is_unreplicated,
             }
             at += length;
+            // Hosts have written most of these bytes, in this segment or in an earlier use of its slot. Only the tag
+            // tells a record from their imitation of one.
+            let bytes_start = at - bytes.len() as u32;
             let starts = (0..bytes.len().saturating_sub(FIXED_BYTES)).step_by(align);
             for from in starts.take(if probe.to_end { usize::MAX } else { 1 }) {
-                if let Ok(record) = decode_header(&bytes[from..])
-                    && record.header.lane == self.segments.lane()
-                    && record.header.segment == probe.id.segment
+                if let Ok(record) =
+                    decode_header(&bytes[from..], chunk.secret().at(bytes_start + from as u32))
                     && record.acknowledged_below() > sequence
                 {
                     return true;

@@ -9,7 +9,7 @@ use super::table::{Action, Content, EpochState, ReplicaState, SealState, action}
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
-use crate::ids::{ChunkId, ReplicaSet, SegmentKind};
+use crate::ids::{ChunkId, ReplicaSet, SegmentKind, SegmentSecret};
 use crate::segment::{Replica, ReplicaError, Replicas};
 
 /// The repair actions for the replicas of a segment. Replicas in neither set are left unchanged.
@@ -201,13 +201,21 @@ impl<C: Chunks> Recovery<'_, C> {
         let store = self.segments.store(replica_index);
         let id = self.segments.alternate_id(visited.segment, SegmentKind::Log, replica_index);
         let old = self.segments.chunk_id(visited.segment, SegmentKind::Log, replica_index);
+        // Only a segment that was decided to be empty can lack all replicas, and it has nothing to verify.
+        let secret = self.segments.secret(visited.segment);
+        assert!(
+            secret.is_some() || bytes.is_empty(),
+            "the bytes of a segment were read from one of its replicas"
+        );
+        let secret = secret.unwrap_or(SegmentSecret::NONE);
         self.delete(replica_index, id).await?;
         // Use the reserve: a full lane can free space only after it has been opened.
-        let target = match self.segments.with_timeout(store.create_colocated(id, old, self.epoch)).await {
-            // The creation of an earlier attempt has timed out, and is still waiting for its device.
-            Err(StoreError::Exists) => return Err(fail(timeout_error())),
-            created => created.map_err(fail)?,
-        };
+        let target =
+            match self.segments.with_timeout(store.create_colocated(id, old, self.epoch, secret)).await {
+                // The creation of an earlier attempt has timed out, and is still waiting for its device.
+                Err(StoreError::Exists) => return Err(fail(timeout_error())),
+                created => created.map_err(fail)?,
+            };
         let pool = BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 1, 1] });
         let mut offset = 0;
         for part in bytes.chunks(MAX_BYTES) {

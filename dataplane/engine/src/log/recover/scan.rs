@@ -12,19 +12,18 @@ use crate::format::merge::merge_record;
 use crate::format::record::{
     BlockChecksum, Extent, FIXED_BYTES, Record, RecordError, decode_header, verify_payload,
 };
-use crate::ids::{Epoch, GRANULE_BYTES, LaneId, SegmentId};
+use crate::ids::{Epoch, GRANULE_BYTES, SegmentId, TagKey};
 use crate::salvage::read_skipping_bad_sectors;
 use crate::segment::Replicas;
 
 /// The state of the record chain at a position in a segment, against which the next record is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chain {
-    pub lane: LaneId,
     pub segment: SegmentId,
     /// Byte offset of the next record.
     pub offset: u32,
     pub sequence: u64,
-    /// Header CRC of the preceding record. `None` if unknown: any sequence number and link is then accepted.
+    /// The link of the preceding record. `None` if unknown: any sequence number and link is then accepted.
     pub previous: Option<u32>,
     /// The epoch of the segment's records so far.
     pub epoch: Option<Epoch>,
@@ -48,9 +47,7 @@ impl Chain {
             Some(previous) => header.previous == previous && header.sequence == self.sequence,
             None => true,
         };
-        header.lane == self.lane
-            && header.segment == self.segment
-            && (chained || self.planted.skip_chain())
+        (chained || self.planted.skip_chain())
             && self.epoch.is_none_or(|epoch| epoch == header.epoch)
             && header.epoch <= self.epoch_max
             && header.align_shift == self.align_shift
@@ -61,7 +58,7 @@ impl Chain {
     pub fn advance(&mut self, record: &Record<'_>) {
         self.offset += record.total_bytes() as u32;
         self.sequence = record.header.sequence + 1;
-        self.previous = Some(record.crc);
+        self.previous = Some(record.link);
         self.epoch = Some(record.header.epoch);
     }
 }
@@ -93,6 +90,11 @@ struct Reader<K> {
 }
 
 impl<K: Chunk> Reader<K> {
+    /// Returns the key of the next record of `chain`.
+    fn key(&self, chain: &Chain) -> TagKey {
+        self.chunk.secret().at(chain.offset)
+    }
+
     /// Buffers at least `need` bytes from the offset of `chain`. Returns false if the segment ends first or a
     /// read fails.
     async fn fill(&mut self, pool: &BufPool, chain: &Chain, need: usize) -> bool {
@@ -153,7 +155,7 @@ impl<K: Chunk> Reader<K> {
                     Err(_) => return false,
                 }
             }
-            need = match decode_header(&bytes) {
+            need = match decode_header(&bytes, self.key(chain)) {
                 Ok(record) if record.total_bytes() <= bytes.len() => return !chain.accepts(&record, &bytes),
                 Ok(record) => record.total_bytes(),
                 Err(RecordError::Short { need }) => need,
@@ -197,7 +199,7 @@ impl<K: Chunk> Reader<K> {
                 return None;
             }
             let bytes = self.at(chain.offset);
-            match decode_header(bytes) {
+            match decode_header(bytes, self.key(chain)) {
                 Ok(record) if record.total_bytes() <= bytes.len() => break,
                 Ok(record) => need = record.total_bytes(),
                 Err(RecordError::Short { need: more }) => need = more,
@@ -205,7 +207,7 @@ impl<K: Chunk> Reader<K> {
             }
         }
         let bytes = self.at(chain.offset);
-        Some((decode_header(bytes).ok()?, bytes))
+        Some((decode_header(bytes, self.key(chain)).ok()?, bytes))
     }
 }
 
@@ -267,17 +269,19 @@ impl<K: Chunk> Scan<K> {
         !self.damaged.is_empty()
     }
 
-    /// Returns the next record of `chain`, which no replica has intact, if that [is accepted](Self::accept_damage).
-    async fn merge_damaged(&mut self, chain: &Chain) -> Option<Vec<u8>> {
+    /// Returns the next record of `chain` with its key, although no replica has it intact, if that
+    /// [is accepted](Self::accept_damage).
+    async fn merge_damaged(&mut self, chain: &Chain) -> Option<(Vec<u8>, TagKey)> {
         let complete_bytes = self.complete_bytes.filter(|_| !self.has_failed_replica())?;
         let mut source = None;
         for reader in &mut self.readers {
+            let key = reader.key(chain);
             let found =
                 reader.find(&self.pool, chain).await.filter(|(record, _)| chain.accepts_header(record));
-            source = source.or(found.map(|(record, bytes)| bytes[..record.total_bytes()].to_vec()));
+            source = source.or(found.map(|(record, bytes)| (bytes[..record.total_bytes()].to_vec(), key)));
         }
-        let source = source?;
-        let (record, mut after) = (decode_header(&source).ok()?, *chain);
+        let (source, key) = source?;
+        let (record, mut after) = (decode_header(&source, key).ok()?, *chain);
         for reader in &mut self.readers {
             (reader.fill(&self.pool, chain, source.len()).await || !reader.has_failed).then_some(())?;
         }
@@ -285,7 +289,7 @@ impl<K: Chunk> Scan<K> {
         let merged = merge_record(&record, &source, &copies)?;
         after.advance(&record);
         (after.offset <= complete_bytes || self.shows_acknowledged(after, record.header.sequence).await)
-            .then_some(merged)
+            .then_some((merged, key))
     }
 
     /// Returns true if a header from `chain` on was sent after record `sequence` had been acknowledged.
@@ -306,8 +310,13 @@ impl<K: Chunk> Scan<K> {
         }
     }
 
-    /// Returns the bytes starting at the next record of `chain`, or `None` if no replica has that record.
-    pub async fn next(&mut self, chain: &Chain) -> Option<&[u8]> {
+    /// Returns the next record of `chain` and the bytes from there on, or `None` if no replica has that record.
+    pub async fn next(&mut self, chain: &Chain) -> Option<(Record<'_>, &[u8])> {
+        let (bytes, key) = self.find_next(chain).await?;
+        Some((decode_header(bytes, key).expect("the record was decoded before"), bytes))
+    }
+
+    async fn find_next(&mut self, chain: &Chain) -> Option<(&[u8], TagKey)> {
         let all = self.readers.len();
         // Without a second replica to compare with, read twice.
         let passes = if self.is_unreplicated { 2 } else { 1 };
@@ -319,7 +328,8 @@ impl<K: Chunk> Scan<K> {
                 reader.bytes.clear();
             }
             if reader.has(&self.pool, chain).await {
-                return Some(self.readers[self.at].at(chain.offset));
+                let reader = &self.readers[self.at];
+                return Some((reader.at(chain.offset), reader.key(chain)));
             }
             self.at = (self.at + 1) % all;
         }
@@ -330,8 +340,9 @@ impl<K: Chunk> Scan<K> {
             reader.is_unreachable |= is_unreachable;
             reader.has_failed |= has_failed;
         }
-        self.damaged = merged?;
-        Some(&self.damaged)
+        let (damaged, key) = merged?;
+        self.damaged = damaged;
+        Some((&self.damaged, key))
     }
 
     /// Returns true if the scan stopped because every replica was unreachable.
@@ -357,8 +368,7 @@ impl<K: Chunk> Scan<K> {
     /// Follows `chain` to its end, calling `each` with every record and its bytes.
     pub async fn run(&mut self, chain: &mut Chain, mut each: impl FnMut(&Record<'_>, &[u8])) {
         loop {
-            let Some(bytes) = self.next(chain).await else { return };
-            let record = decode_header(bytes).expect("the record was decoded before");
+            let Some((record, bytes)) = self.next(chain).await else { return };
             each(&record, bytes);
             chain.advance(&record);
             if record.next().is_some() {
@@ -368,15 +378,15 @@ impl<K: Chunk> Scan<K> {
     }
 }
 
-/// Calls `each` with the operations of `record`, which begins at byte `at` of its segment.
+/// Calls `each` with the operations of `record`, which begins at byte `at` of `segment`.
 pub(super) fn replay(
     record: &Record<'_>,
     bytes: &[u8],
+    segment: SegmentId,
     at: u32,
     checksums: &mut Vec<BlockChecksum>,
     mut each: impl FnMut(AppliedOp<'_>),
 ) {
-    let segment = record.header.segment;
     record.for_each(checksums, |extent, place| {
         let op = match extent {
             Extent::Data { volume, first, checksums } => {

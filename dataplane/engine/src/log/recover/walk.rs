@@ -108,7 +108,7 @@ impl<C: Chunks> Recovery<'_, C> {
         let mut checksums = Vec::new();
         let mut offset = at.offset;
         let scanned = scan.run(&mut chain, |record, bytes| {
-            replay(record, bytes, offset, &mut checksums, |op| each(Event::Applied(op)));
+            replay(record, bytes, segment, offset, &mut checksums, |op| each(Event::Applied(op)));
             offset += record.total_bytes() as u32;
             next = record.next();
             recent.push_back(before);
@@ -214,7 +214,6 @@ impl<C: Chunks> Recovery<'_, C> {
         let stores = self.segments.stores().iter();
         let limit = stores.map(|store| store.info().chunk_bytes).min().expect("there is a store");
         Chain {
-            lane: self.segments.lane(),
             segment: at.segment,
             offset: at.offset,
             sequence: at.sequence,

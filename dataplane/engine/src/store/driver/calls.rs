@@ -31,8 +31,8 @@ pub(super) fn is_set(flag: Option<&Superseded>) -> bool {
 /// A message between the [`Driver`]s of two reactors. A node's message type wraps it as one variant.
 pub struct StoreMessage(Message);
 
-/// Links carry messages by value, so these must be no larger than volume messages.
-const _: () = assert!(size_of::<StoreMessage>() <= 176);
+/// Links carry messages by value, so these must fit in 3 cache lines, with the tag of the node's message type.
+const _: () = assert!(size_of::<StoreMessage>() <= 184);
 
 pub(super) enum Message {
     Io(IoCall),

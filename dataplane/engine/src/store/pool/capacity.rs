@@ -14,7 +14,7 @@ use crate::slices::pace;
 use crate::store::table::first_of;
 
 /// The number of places at which a large lane is sampled, and the number of consecutive chunks at each.
-const SAMPLES: u32 = 32;
+const SAMPLES: u64 = 32;
 const SAMPLE_CHUNKS: usize = 32;
 
 /// The capacity of a pool for one replica count, in raw device bytes (all replicas counted). It excludes the
@@ -77,7 +77,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     fn sample_devices(&self, lane: LaneId) -> Vec<Uuid> {
         let locations = self.inner.locations.borrow();
         let bound = |segment| ChunkId { lane, segment: SegmentId(segment), ..first_of(lane.key) };
-        let from = |segment| locations.range(bound(segment)..bound(u32::MAX));
+        let from = |segment| locations.range(bound(segment)..bound(u64::MAX));
         if self.chunk_count(lane) <= SAMPLES as usize * SAMPLE_CHUNKS {
             return from(0).map(|(_, location)| location.device()).collect();
         }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::PoolDevice;
 use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
-use crate::ids::{ChunkId, Epoch};
+use crate::ids::{ChunkId, Epoch, SegmentSecret};
 use crate::protocol::{ChunkState, GONE, IoOperation, IoReply, IoRequest};
 use crate::store::LocalChunk;
 use crate::store::status::ChunkRecord;
@@ -23,6 +23,8 @@ pub(super) struct ChunkLocation<E, D> {
     stored: RefCell<Option<Stored<E, D>>>,
     /// The device that holds the chunk; nil until the chunk has been created.
     device: Cell<Uuid>,
+    /// The secret of the segment, which a handle knows even after the chunk has left the pool.
+    secret: Cell<SegmentSecret>,
     /// The device that the chunk is being created on. Only the table of locations, which counts it, may set it.
     pub pending_device: Cell<Option<Uuid>>,
     /// True while the chunk is being moved or deleted.
@@ -47,13 +49,25 @@ impl<E: Env, D: Disk> ChunkLocation<E, D> {
     pub fn new(id: ChunkId) -> Rc<Self> {
         let (stored, device, pending_device, busy, is_deleting, is_abandoned, is_unreadable) =
             Default::default();
-        Rc::new(Self { id, stored, device, pending_device, busy, is_deleting, is_abandoned, is_unreadable })
+        let secret = Cell::new(SegmentSecret::NONE);
+        Rc::new(Self {
+            id,
+            stored,
+            device,
+            secret,
+            pending_device,
+            busy,
+            is_deleting,
+            is_abandoned,
+            is_unreadable,
+        })
     }
 
     /// Records that the chunk is now on `device`. Once it is in the table of locations, only that may call this.
     pub fn set(&self, device: &Rc<PoolDevice<E, D>>, record: ChunkRecord) {
         let local = device.local().and_then(|store| store.chunk_at(record.slot, self.id));
         self.device.set(device.device());
+        self.secret.set(record.stat.secret);
         self.stored.replace(Some(Stored { device: Rc::clone(device), record, local }));
     }
 
@@ -205,6 +219,10 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
         stored
             .as_ref()
             .is_none_or(|it| it.local.as_ref().map_or_else(|| it.device.info().failed, Chunk::is_failing))
+    }
+
+    fn secret(&self) -> SegmentSecret {
+        self.location.secret.get()
     }
 
     fn device(&self) -> Option<Uuid> {

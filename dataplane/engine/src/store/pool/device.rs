@@ -19,7 +19,7 @@ use uuid::Uuid;
 use super::shadowed::Shadowed;
 use crate::chunks::{ChunkStat, Chunks, Seal, StoreError, StoreInfo};
 use crate::format::store::FenceEntry;
-use crate::ids::{ChunkId, Epoch, LaneKey};
+use crate::ids::{ChunkId, Epoch, LaneKey, SegmentSecret};
 use crate::protocol::{BoxedFuture, GONE, Place, one_shot};
 use crate::store::copy::{CopyError, Source};
 use crate::store::driver::Attached;
@@ -75,6 +75,7 @@ pub(super) enum Creation {
     Chunk {
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
         from_reserve: bool,
     },
     /// The target for copying a sealed chunk.
@@ -278,7 +279,9 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
         let change = Change { key: id.lane.key, epoch, creating_since: Some(env.now()) };
         let mut created = pin!(self.change(change, move |it| {
             let started = match creation {
-                Creation::Chunk { id, epoch, from_reserve } => it.store.begin_create(id, epoch, from_reserve),
+                Creation::Chunk { id, epoch, secret, from_reserve } => {
+                    it.store.begin_create(id, epoch, secret, from_reserve)
+                }
                 Creation::Copy(stat) => it.store.begin_copy(stat),
             };
             Box::pin(async move { Ok(started.await?.record()) })

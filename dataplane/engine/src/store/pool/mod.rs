@@ -44,7 +44,7 @@ use super::table::first_of;
 use super::{Attachment, ChunkStore, Driver};
 use crate::chunks::revision_of;
 use crate::chunks::{ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, ReplicaSet};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, ReplicaSet, SegmentSecret};
 use crate::protocol::PAGE_CHUNKS_MAX;
 use crate::slices::{self, SLICE_ITEMS};
 pub use capacity::Capacity;
@@ -303,6 +303,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
         from_reserve: bool,
         hint: PlacementHint,
     ) -> DetachOnDrop<Result<PoolChunk<E, D>, StoreError>> {
@@ -312,7 +313,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             let location = location?;
             let from_reserve = from_reserve || inner.is_reserved(id);
             let created =
-                inner.try_stores(&location, Creation::Chunk { id, epoch, from_reserve }, &hint).await;
+                inner.try_stores(&location, Creation::Chunk { id, epoch, secret, from_reserve }, &hint).await;
             let mut locations = inner.locations.borrow_mut();
             locations.set_pending(&location, None);
             match created {
@@ -680,16 +681,18 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, false, PlacementHint::default())
+        self.begin_create(id, epoch, secret, false, PlacementHint::default())
     }
 
     fn create_reserved(
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, true, PlacementHint::default())
+        self.begin_create(id, epoch, secret, true, PlacementHint::default())
     }
 
     fn open(&self, id: ChunkId) -> Option<PoolChunk<E, D>> {

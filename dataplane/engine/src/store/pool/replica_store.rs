@@ -17,7 +17,9 @@ use super::{PlacementHint, Pool, PoolChunk, PoolInner};
 use crate::chunks::{
     ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, StoreError, StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{
+    ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind, SegmentSecret,
+};
 
 /// The store of one replica index in a pool. Clones refer to the same store.
 pub struct ReplicaStore<E, D> {
@@ -68,7 +70,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let bound = |segment| ChunkId { segment: SegmentId(segment), replica_index: 0, ..new };
         let locations = self.locations.borrow();
         let mut open: Vec<Pin> = Vec::new();
-        for location in locations.logs(bound(0)..bound(u32::MAX)).rev() {
+        for location in locations.logs(bound(0)..bound(u64::MAX)).rev() {
             let id = location.id;
             if id == new {
                 continue;
@@ -113,6 +115,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
         from_reserve: bool,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
         let mut hint = PlacementHint { is_urgent: from_reserve, ..PlacementHint::default() };
@@ -125,7 +128,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
             let is_new_log = id.kind == SegmentKind::Log && !self.pool.inner.is_rebuild(id);
             hint.log = is_new_log.then_some((epoch, ReplicaSet(self.indexes.active as u8)));
         }
-        self.pool.begin_create(id, epoch, from_reserve, hint)
+        self.pool.begin_create(id, epoch, secret, from_reserve, hint)
     }
 
     /// Returns how complete a listing of lane `key` is.
@@ -192,16 +195,18 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        self.begin(id, epoch, false)
+        self.begin(id, epoch, secret, false)
     }
 
     fn create_reserved(
         &self,
         id: ChunkId,
         epoch: Epoch,
+        secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        self.begin(id, epoch, true)
+        self.begin(id, epoch, secret, true)
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::future::Future;
 use std::rc::Rc;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::data_checksum;
 use ashlar_engine::debug::Finding;
 use ashlar_engine::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use ashlar_engine::format::map_page;
@@ -202,9 +202,9 @@ fn mutate(rng: &mut Prng, state: &mut Checkpoint) {
         0 => state.sequence = edge_value(rng, state.sequence),
         1 => state.epoch.0 = edge_value(rng, state.epoch.0),
         2 => mutate_u32(rng, &mut state.position.offset),
-        3 => mutate_u32(rng, &mut state.position.segment.0),
+        3 => state.position.segment.0 = edge_value(rng, state.position.segment.0),
         4 => mutate_u32(rng, &mut state.birth.0),
-        5 => mutate_u32(rng, &mut state.next_segment),
+        5 => state.next_segment = edge_value(rng, state.next_segment),
         6 => mutate_u32(rng, &mut state.next_volume),
         7 => state.fanout_bits = rng.below(12) as u8,
         8 => mutate_u32(rng, &mut volume.number),
@@ -225,13 +225,13 @@ fn mutate(rng: &mut Prng, state: &mut Checkpoint) {
                 _ => held.root.page = mutate_entry(rng, held.root.page),
             }
         }
-        19 => mutate_u32(rng, &mut segment.id.0),
+        19 => segment.id.0 = edge_value(rng, segment.id.0),
         20 => segment.kind = SegmentKind::from_code(1 + rng.below(4) as u8).unwrap(),
         21 => {
             segment.targets = Some(
                 (0..rng.below(3))
                     .map(|_| Target {
-                        segment: SegmentId(edge_value(rng, 3) as u32),
+                        segment: SegmentId(edge_value(rng, 3)),
                         granules: edge_value(rng, 64) as u32,
                         end: edge_value(rng, 64) as u32,
                     })
@@ -244,7 +244,10 @@ fn mutate(rng: &mut Prng, state: &mut Checkpoint) {
         25 => drop(state.segments.pop()),
         26 => state.reflinks.clear(),
         27 => state.reflinks.iter_mut().for_each(|block| mutate_u32(rng, &mut block.count)),
-        28 => state.reflinks.iter_mut().for_each(|block| mutate_u32(rng, &mut block.address.segment.0)),
+        28 => state
+            .reflinks
+            .iter_mut()
+            .for_each(|block| block.address.segment.0 = edge_value(rng, block.address.segment.0)),
         _ => state.thick.push(volume.number),
     }
 }
@@ -264,7 +267,7 @@ impl World {
         map_page::encode(entries.iter().copied(), &mut mutated);
         if mutated.len() == len {
             self.overwrite(at, &mutated).await;
-            root.page = Entry::new(address, root.page.granules(), crc32c(&mutated), root.page.birth());
+            root.page = Entry::new(address, root.page.granules(), data_checksum(&mutated), root.page.birth());
         }
     }
 }

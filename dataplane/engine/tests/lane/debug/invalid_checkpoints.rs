@@ -3,7 +3,7 @@
 
 use ashlar_engine::format::checkpoint::Checkpoint;
 use ashlar_engine::format::control::Control;
-use ashlar_engine::ids::{Birth, SnapshotNumber};
+use ashlar_engine::ids::{Birth, SegmentId, SnapshotNumber};
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
@@ -12,6 +12,7 @@ use ashlar_env::disk::{Disk, Durability};
 use ashlar_sim::SimEnv;
 
 use super::{CLUSTER, KEY, SIZE_BYTES, World, run};
+use crate::harness::cold_start::place_of;
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::declare;
 
@@ -20,17 +21,23 @@ const ALIGN: usize = 512;
 impl World {
     /// Returns the device offset, in bytes, and the contents of the newest checkpoint.
     pub fn checkpoint(&self) -> (usize, Checkpoint) {
-        let bytes = self.control.image(self.disk).read(0, SIZE_BYTES as usize);
+        let image = self.control.image(self.disk);
+        let bytes = image.read(0, SIZE_BYTES as usize);
+        // This skips the duplicates, which are valid only for the offset of their originals.
+        let decode = |at: usize| {
+            Checkpoint::length(&bytes[at..])?;
+            let (label, offset) = place_of(&image, at as u64)?;
+            Some((at, Checkpoint::decode(&bytes[at..], label.secret.at(offset))?))
+        };
         let all =
-            (0..bytes.len()).step_by(ALIGN).filter_map(|at| Some((at, Checkpoint::decode(&bytes[at..])?)));
-        let all = all.filter(|(_, state)| state.lane.key == KEY);
-        // Pick the first of the two duplicate records.
-        all.rev().max_by_key(|(_, state)| state.sequence).expect("there is one")
+            (0..bytes.len()).step_by(ALIGN).filter_map(decode).filter(|(_, state)| state.lane.key == KEY);
+        all.max_by_key(|(_, state)| state.sequence).expect("there is one")
     }
 
     /// Overwrites the checkpoint at byte `at` with `state` and its duplicate record.
     pub async fn put(&self, at: usize, state: &Checkpoint) {
-        let mut bytes = state.encode();
+        let (label, _) = place_of(&self.control.image(self.disk), at as u64).unwrap();
+        let mut bytes = state.encode(label.secret);
         bytes.resize(bytes.len().next_multiple_of(ALIGN), 0);
         self.overwrite(at as u64, &[&bytes[..], &bytes[..]].concat()).await;
     }
@@ -94,6 +101,7 @@ fn inconsistent_checkpoint_is_reported_as_corrupt() {
                 delta(control(&Control::Snapshot { number: SnapshotNumber(u32::MAX) })),
             ),
             ("a snapshot that contains future writes", Checkpoint { birth: Birth(1), ..state.clone() }),
+            ("a birth that no map entry can hold", Checkpoint { birth: Birth::MAX, ..state.clone() }),
             ("a map that is too small", short),
             ("a map that is too large", high),
         ] {
@@ -135,5 +143,43 @@ fn lane_with_out_of_order_snapshots_opens() {
             lane.delete_snapshot(SnapshotNumber(number)).await.unwrap();
             assert!(lane.check().await.unwrap().is_valid(), "without {number}");
         }
+    });
+}
+
+/// Checkpoints, map entries, deltas, relocation indexes and slot headers all store segment numbers.
+#[test]
+fn lane_works_with_the_highest_segment_numbers() {
+    // The numbers pass each boundary between the three words of a map entry, and come close to the end.
+    for first in [(1 << 32) - 3, (1 << 38) - 3, SegmentId::MAX.0 - 100_000] {
+        run(move |world| async move {
+            world.fill(true).await;
+            let (at, state) = world.checkpoint();
+            world.put(at, &Checkpoint { next_segment: first, ..state }).await;
+            let lane_set = world.opened().await.unwrap();
+            world.churn(&lane_set).await;
+            world.fragment_and_compact(&lane_set).await;
+            lane_set.lane(KEY).unwrap().abandon().await;
+            drop(lane_set);
+            let report = world.check().await;
+            assert!(report.is_healthy() && report.lanes[0].blocks > 128, "{report:?}");
+            assert!(world.checkpoint().1.next_segment > first + 60);
+        });
+    }
+}
+
+#[test]
+fn snapshot_after_the_last_number_is_refused() {
+    run(|world| async move {
+        world.fill(true).await;
+        let (at, state) = world.checkpoint();
+        world.put(at, &Checkpoint { birth: SnapshotNumber::LAST.birth(), ..state }).await;
+        let lane_set = world.opened().await.unwrap();
+        let lane = lane_set.lane(KEY).unwrap();
+        assert_eq!(lane.snapshot().await, Ok(SnapshotNumber::LAST));
+        assert!(matches!(lane.snapshot().await, Err(LaneError::InUse(_))));
+        world.churn(&lane_set).await;
+        lane_set.close().await;
+        drop((lane, lane_set));
+        assert!(world.check().await.is_healthy());
     });
 }

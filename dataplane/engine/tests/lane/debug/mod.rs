@@ -180,7 +180,7 @@ impl World {
     }
 
     /// Returns the device offset, in bytes, of the data of `segment`.
-    async fn data_start(&self, segment: u32) -> u64 {
+    async fn data_start(&self, segment: u64) -> u64 {
         let slots = self.dump(DumpTarget::Slots).await;
         let name = format!("{:016x}/0/{segment} ", KEY.0);
         let line = slots.lines().find(|line| line.contains(&name)).expect("the segment is there");
@@ -191,7 +191,7 @@ impl World {
     }
 
     /// Returns the number of a segment of the given kind.
-    async fn segment(&self, kind: &str) -> u32 {
+    async fn segment(&self, kind: &str) -> u64 {
         let slots = self.dump(DumpTarget::Slots).await;
         let line = slots.lines().find(|line| line.contains(&format!("({kind})"))).expect("there is one");
         let name = line.split_whitespace().nth(2).unwrap();
@@ -300,7 +300,7 @@ fn any_corrupt_byte_of_a_sealed_log_segment_is_located() {
         let slots = world.dump(DumpTarget::Slots).await;
         let sealed = slots.lines().find(|line| line.contains("(log)") && line.contains("sealed at"));
         let words: Vec<_> = sealed.expect("the first one was full").split_whitespace().collect();
-        let segment: u32 = words[2].rsplit('/').next().unwrap().parse().unwrap();
+        let segment: u64 = words[2].rsplit('/').next().unwrap().parse().unwrap();
         let at = words.iter().position(|word| *word == "at").unwrap();
         let length: u64 = words[at + 1].parse().unwrap();
         let start = world.data_start(segment).await;
@@ -360,7 +360,7 @@ fn every_structure_can_be_dumped() {
             (DumpTarget::Slot(0), &["header A", "header B", "sequence"]),
             (DumpTarget::Segment(KEY, 0, SegmentId(1)), &["segment 1 (log)", "record 1, epoch 1", "extents"]),
             (DumpTarget::Checkpoint(KEY, 0), &["volume 1 (00000000-", "snapshot 1", "granules live"]),
-            (DumpTarget::Record(KEY, 0, SegmentId(1), 0), &["header CRC", "payload", "intact", "Create"]),
+            (DumpTarget::Record(KEY, 0, SegmentId(1), 0), &["link", "payload", "intact", "Create"]),
         ] {
             let text = world.dump(what).await;
             for word in words {

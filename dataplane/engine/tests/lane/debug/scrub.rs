@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_engine::debug::DumpTarget;
 use ashlar_engine::format::batch;
 use ashlar_engine::format::record::decode_header;
+use ashlar_engine::ids::{SegmentSecret, TagPurpose};
 use ashlar_engine::lane::{Compression, LaneConfig, ScrubProgress, ScrubReport};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
@@ -14,6 +14,7 @@ use ashlar_env::{Clock, Env};
 use ashlar_sim::SimEnv;
 
 use super::{CLUSTER, KEY, SLOT_BYTES, World, run, volume};
+use crate::harness::cold_start::place_of;
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::declare;
 
@@ -36,12 +37,13 @@ impl World {
         lane_set
     }
 
-    /// Applies `damage` to the data of `segment`, and returns its result.
-    async fn damage<T>(&self, segment: u32, damage: impl FnOnce(&mut [u8]) -> T) -> T {
+    /// Applies `damage` to the secret and the data of `segment`, and returns its result.
+    async fn damage<T>(&self, segment: u64, damage: impl FnOnce(SegmentSecret, &mut [u8]) -> T) -> T {
         let (disk, start) = (self.open(), self.data_start(segment).await);
         let buf = self.env.buffers().alloc(SLOT_BYTES as usize - 8192).await;
         let mut bytes = disk.read(start, buf).await.unwrap();
-        let result = damage(&mut bytes[..]);
+        let (label, _) = place_of(&self.control.image(self.disk), start).unwrap();
+        let result = damage(label.secret, &mut bytes[..]);
         disk.write(start, bytes.freeze(), Durability::Fua).await.unwrap();
         result
     }
@@ -203,37 +205,30 @@ fn corrupt_headers_and_pages_are_found() {
 }
 
 /// Scrubs the lane, and returns the segment and byte offset of each finding.
-async fn findings(lane_set: &SimLaneSet) -> Vec<(u32, usize)> {
+async fn findings(lane_set: &SimLaneSet) -> Vec<(u64, usize)> {
     let lane = lane_set.lane(KEY).unwrap();
     lane.scrub(FAST).await;
     lane.report().scrub.corruptions.iter().map(|found| (found.segment.0, found.byte as usize)).collect()
 }
 
-/// A lost write exposes the slot's previous chunk, which may have the same segment number in another lane.
+/// A lost write exposes the slot's previous chunk, which has valid structures at the same offsets.
 #[test]
-fn records_and_batches_of_another_lane_are_found() {
+fn records_and_batches_of_another_segment_are_found() {
     run(|world| async move {
         world.fill(true).await;
         let map = world.segment("map").await;
         let lane_set = world.lane_set(0).await;
-        let relabel_records = |bytes: &mut [u8]| {
-            let (mut at, mut crc) = (0, 0_u32);
-            while let Ok(total) = decode_header(&bytes[at..]).map(|record| record.total_bytes()) {
-                let record = &mut bytes[at..];
-                let len = u32::from_le_bytes(record[12..16].try_into().unwrap()) as usize;
-                record[16] ^= 1;
-                record[48..52].copy_from_slice(&crc.to_le_bytes());
-                crc = crc32c_append(crc32c(&record[..60]), &record[64..len]);
-                record[60..64].copy_from_slice(&crc.to_le_bytes());
-                assert_ne!(decode_header(record).unwrap().header.lane.key, KEY);
-                at += total;
-            }
+        let other = SegmentSecret([1; 16]).at(0);
+        let relabel_records = |secret: SegmentSecret, bytes: &mut [u8]| {
+            let len = u32::from_le_bytes(bytes[28..32].try_into().unwrap()) as usize;
+            assert!(decode_header(bytes, secret.at(0)).is_ok());
+            let tag = other.tag(TagPurpose::RecordHeader, &bytes[24..len]);
+            bytes[8..24].copy_from_slice(&tag);
+            assert!(decode_header(bytes, other).is_ok());
         };
-        let relabel_batch = |bytes: &mut [u8]| {
-            let mut header = batch::peek(bytes).unwrap();
-            let items = batch::decode(bytes, &bytes[header.items_at()..]).unwrap();
-            header.lane.key.0 ^= 1;
-            bytes[..batch::HEADER_BYTES].copy_from_slice(&batch::encode(&header, &items).0);
+        let relabel_batch = |secret: SegmentSecret, bytes: &mut [u8]| {
+            let (header, items) = batch::decode(bytes, secret.at(0)).unwrap();
+            bytes[..batch::HEADER_BYTES].copy_from_slice(&batch::encode(&header, &items, other).0);
         };
         world.damage(1, relabel_records).await;
         world.damage(map, relabel_batch).await;
@@ -249,8 +244,11 @@ fn corrupt_relocation_index_is_found() {
         world.fragment_and_compact(&lane_set).await;
         lane_set.lane(KEY).unwrap().roll().await.unwrap();
         assert!(findings(&lane_set).await.is_empty());
-        let flip_payload = |bytes: &mut [u8]| {
-            let is_index = |at: &usize| batch::peek(&bytes[*at..]).is_some_and(|header| header.items == 0);
+        let flip_payload = |secret: SegmentSecret, bytes: &mut [u8]| {
+            let is_index = |at: &usize| {
+                batch::decode_header(&bytes[*at..], secret.at(*at as u32))
+                    .is_some_and(|it| it.header.items == 0)
+            };
             let at = (0..bytes.len()).step_by(512).find(is_index).expect("the target has an index");
             bytes[at + batch::HEADER_BYTES] ^= 1;
             at
@@ -271,15 +269,38 @@ fn misplaced_record_is_found_and_not_compacted() {
         let image = world.control.image(world.disk);
         let record_at = |at: u64| {
             let bytes = image.read(at, 512);
-            decode_header(&bytes).ok().map(|record| (at, record.header.segment.0, record.total_bytes()))
+            let (label, offset) = place_of(&image, at)?;
+            decode_header(&bytes, label.secret.at(offset))
+                .ok()
+                .map(|record| (at, label.id.segment.0, record.total_bytes()))
         };
         let (start, segment, len) = (1..=8).find_map(|back| record_at(payload - back * 512)).unwrap();
         let at = (start - world.data_start(segment).await) as usize;
         let neighbor = at.checked_sub(len).unwrap_or(at + len);
-        world.damage(segment, |bytes| bytes.copy_within(neighbor..neighbor + len, at)).await;
+        world.damage(segment, |_, bytes| bytes.copy_within(neighbor..neighbor + len, at)).await;
         world.fragment_and_compact(&lane_set).await;
         let found = findings(&lane_set).await;
         assert!(matches!(found[..], [(it, _)] if it == segment), "{found:?}");
+    });
+}
+
+/// A block that ends in its own CRC32C has the same CRC32C as every other such block.
+#[test]
+fn block_in_place_of_another_is_found_although_both_end_in_their_own_crc() {
+    run(|world| async move {
+        world.fill(true).await;
+        let lane_set = world.lane_set(0).await;
+        let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
+        let [first, second] = [0x51, 0x52].map(|byte| {
+            let body = [byte; 4092];
+            [&body[..], &ashlar_codec::crc32c(&body).to_le_bytes()].concat()
+        });
+        disk.write(0, ashlar_env::Buf::from_heap(first[..].into()), Durability::Fua).await.unwrap();
+        let image = world.control.image(world.disk).read(0, super::SIZE_BYTES as usize);
+        let at = (0..image.len()).step_by(512).find(|at| image[*at..].starts_with(&first)).unwrap();
+        world.overwrite(at as u64, &second).await;
+        assert!(disk.read(0, world.env.buffers().alloc(4096).await).await.is_err());
+        assert_eq!(findings(&lane_set).await.len(), 1);
     });
 }
 

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::{crc32c, data_checksum};
 use ashlar_engine::dedup::{CallError, DedupConfig};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{Compression, LaneConfig};
@@ -255,9 +255,11 @@ fn colliding(block: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_freed_block_with_the_crc_of_zeros_is_not_read_as_zeros() {
+fn a_freed_block_with_the_checksum_of_zeros_is_not_read_as_zeros() {
     run(1 << 20, |domain| async move {
-        let forged = Buf::from_heap(colliding(&[0; BLOCK]).into());
+        // A search for these last 8 bytes takes a few seconds.
+        let forged = Buf::from_heap([&[0; BLOCK - 8][..], &0x4956_894B_u64.to_le_bytes()].concat().into());
+        assert_eq!(data_checksum(&forged), data_checksum(&[0; BLOCK]));
         for participant in [1, 2] {
             domain.lane(participant).disk(1, 4096).write(0, forged.clone(), Durability::Fua).await.unwrap();
         }

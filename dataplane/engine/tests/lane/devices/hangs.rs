@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Crash, SimEnv};
 
@@ -123,7 +123,7 @@ fn roll_and_rebuild_delete_the_chunk_of_a_late_create() {
             write(&lane, volume, 0, 4096, 7).await;
             let used = stores[1].list(None)[0];
             let late = ChunkId { segment: SegmentId(1000), kind: SegmentKind::Map, ..used.id };
-            assert!(stores[1].create(late, used.epoch).await.is_ok());
+            assert!(stores[1].create(late, used.epoch, SegmentSecret::NONE).await.is_ok());
             if rolls {
                 lane.roll().await.unwrap();
             } else {

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{ChunkId, SegmentId};
+use ashlar_engine::ids::{ChunkId, SegmentId, SegmentSecret};
 use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::log::Inventory;
 use ashlar_engine::store::pool::Pool;
@@ -468,7 +468,7 @@ fn idle_lane_deletes_the_shard_of_a_late_create() {
         fixture.settle().await;
         let late = ChunkId::shard(LANE.shards(), SegmentId(1 << 20), 0, false);
         let store = &fixture.pool;
-        store.create(late, fixture.lane.epoch()).await.unwrap();
+        store.create(late, fixture.lane.epoch(), SegmentSecret::NONE).await.unwrap();
         for _ in 0..3 {
             fixture.settle().await;
         }

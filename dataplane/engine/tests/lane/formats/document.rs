@@ -199,6 +199,12 @@ impl Document {
     }
 }
 
+/// Returns the tag of `bytes` as the document defines it, for the structure at `offset` of the segment with `secret`.
+pub fn tag(secret: u128, offset: usize, purpose: u8, bytes: &[u8]) -> u128 {
+    let key = [&secret.to_le_bytes()[..], &(offset as u32).to_le_bytes(), &[purpose], &[0; 11]].concat();
+    number(&blake3::keyed_hash(&key.try_into().expect("a key has 32 bytes"), bytes).as_bytes()[..16])
+}
+
 fn number(bytes: &[u8]) -> u128 {
     assert!(bytes.len() <= 16, "no number has {} bytes", bytes.len());
     bytes.iter().rev().fold(0, |number, byte| number << 8 | u128::from(*byte))

@@ -3,13 +3,15 @@
 
 use ashlar_engine::format::checkpoint::Checkpoint;
 use ashlar_engine::format::store::Superblock;
+use ashlar_engine::ids::SegmentSecret;
 
 #[test]
 fn the_checkpoint_seeds_decode() {
     let whole = include_bytes!("../../../fuzz/corpus/segment_format/checkpoint");
     let part = include_bytes!("../../../fuzz/corpus/segment_format/checkpoint-part");
-    assert!(!Checkpoint::decode(&whole[1..]).unwrap().is_part);
-    assert!(Checkpoint::decode(&part[1..]).unwrap().is_part);
+    let key = SegmentSecret([4; 16]).at(0);
+    assert!(!Checkpoint::decode(&whole[1..], key).unwrap().is_part);
+    assert!(Checkpoint::decode(&part[1..], key).unwrap().is_part);
 }
 
 #[test]

@@ -5,7 +5,7 @@ mod document;
 mod encryption;
 mod fuzz_corpus;
 mod reader;
-mod structures;
+pub mod structures;
 
 use std::collections::BTreeMap;
 

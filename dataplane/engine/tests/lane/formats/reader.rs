@@ -3,10 +3,10 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use ashlar_codec::crc32c;
+use ashlar_codec::{crc32c, data_checksum};
 use zstd_safe::{DCtx, DParameter, FrameFormat};
 
-use super::document::{Document, Values};
+use super::document::{Document, Values, tag};
 
 const BLOCK: usize = 4096;
 const GRANULE: usize = 64;
@@ -17,15 +17,25 @@ struct Entry {
     segment: u64,
     position: u64,
     granules: usize,
-    crc: u64,
+    checksum: u64,
 }
 
 impl Entry {
     /// Converts decoded fields to an entry. Returns `None` for an unmapped entry.
     fn from_values(values: &Values) -> Option<Self> {
-        let (segment, place, crc) = (values.get("segment"), values.get("location"), values.get("crc"));
-        let (position, granules) = (place & 0x3FFFF, (place >> 18 & 0xFF) as usize);
-        (segment != 0).then_some(Self { segment, position, granules, crc })
+        let location = values.get("location");
+        let granules = match location >> 18 & 0xFF {
+            0 => return None,
+            form @ 4..=67 => form - 3,
+            form @ 68.. => form - 67,
+            form => panic!("these lanes have no entry of form {form}"),
+        };
+        Some(Self {
+            segment: values.get("segment") | (location >> 26) << 32 | (values.get("birth") >> 31) << 38,
+            position: location & 0x3FFFF,
+            granules: granules as usize,
+            checksum: values.get("checksum"),
+        })
     }
 }
 
@@ -44,6 +54,7 @@ type Volumes = BTreeMap<u64, Version>;
 
 struct Chunk<'a> {
     kind: u64,
+    secret: u128,
     /// The segment in which the log continues, if this one is sealed.
     next: u64,
     data: &'a [u8],
@@ -53,7 +64,6 @@ struct Chunk<'a> {
 pub struct Reader<'a> {
     document: &'a Document,
     align: usize,
-    key: u64,
     chunks: BTreeMap<u64, Chunk<'a>>,
     fanout_bits: u64,
     volumes: Volumes,
@@ -80,7 +90,7 @@ pub fn entries(document: &Document, page: &[u8], fanout: usize) -> BTreeMap<usiz
     };
     let all =
         numbers.into_iter().map(|number| (number, document.read("entry", &mut rest).expect("an entry")));
-    all.filter(|(_, entry)| entry.get("segment") != 0).collect()
+    all.filter(|(_, entry)| entry.get("location") != 0).collect()
 }
 
 impl<'a> Reader<'a> {
@@ -104,13 +114,15 @@ impl<'a> Reader<'a> {
             };
             if header.get("lane key") == key {
                 let (kind, next) = (header.get("kind"), header.get("next"));
-                chunks.insert(header.get("segment"), Chunk { kind, next, data: &slot[8192..8192 + length] });
+                chunks.insert(
+                    header.get("segment"),
+                    Chunk { kind, secret: header.wide("secret"), next, data: &slot[8192..8192 + length] },
+                );
             }
         }
         let mut reader = Self {
             document,
             align,
-            key,
             chunks,
             fanout_bits: 0,
             volumes: BTreeMap::new(),
@@ -140,9 +152,8 @@ impl<'a> Reader<'a> {
         let bytes = self.chunks[&segment].data.get(byte..)?;
         let found = self.document.read("checkpoint", &mut &*bytes)?;
         let length = found.get("length") as usize;
-        let crc = crc32c(&[&bytes[..24], &[0; 4], &bytes[28..length]].concat());
-        let own = (found.get("lane key"), found.get("segment")) == (self.key, segment);
-        (own && u64::from(crc) == found.get("crc")).then_some(found)
+        let tagged = [&bytes[..64], bytes.get(80..length)?].concat();
+        (found.wide("tag") == tag(self.chunks[&segment].secret, byte, 5, &tagged)).then_some(found)
     }
 
     fn newest(&self) -> Values {
@@ -242,7 +253,7 @@ impl<'a> Reader<'a> {
             let granules = checksum.get("granules") as usize;
             volume
                 .changes
-                .insert(block, Some(Entry { segment, position, granules, crc: checksum.get("crc") }));
+                .insert(block, Some(Entry { segment, position, granules, checksum: checksum.get("value") }));
             position += granules as u64;
         }
     }
@@ -292,7 +303,7 @@ impl<'a> Reader<'a> {
         let (mut sequence, mut previous) = (newest.get("log sequence"), newest.get("log previous"));
         loop {
             let Chunk { next, data, .. } = self.chunks[&segment];
-            let Some((record, end)) = self.record(segment, &data[at..], sequence, previous) else {
+            let Some((record, end)) = self.record(segment, at, sequence, previous) else {
                 if next == 0 || at < data.len() {
                     return;
                 }
@@ -317,21 +328,20 @@ impl<'a> Reader<'a> {
                 }
             }
             at += end;
-            (sequence, previous) = (sequence + 1, record.get("crc"));
+            (sequence, previous) = (sequence + 1, u64::from(record.wide("tag") as u32));
             if let Some(next) = follows {
                 (segment, at) = (next, 0);
             }
         }
     }
 
-    /// Returns the record at the start of `bytes` and its length in bytes, if it is intact and next in
-    /// sequence.
-    fn record(&self, segment: u64, bytes: &[u8], sequence: u64, previous: u64) -> Option<(Values, usize)> {
+    /// Returns the record at byte `at` of `segment` and its length in bytes, if it is intact and next in sequence.
+    fn record(&self, segment: u64, at: usize, sequence: u64, previous: u64) -> Option<(Values, usize)> {
+        let Chunk { secret, data, .. } = self.chunks[&segment];
+        let bytes = &data[at..];
         let record = self.document.read("record", &mut &*bytes)?;
-        let is_next = (record.get("lane key"), record.get("segment")) == (self.key, segment)
-            && (record.get("sequence"), record.get("previous")) == (sequence, previous);
+        let is_next = (record.get("sequence"), record.get("previous")) == (sequence, previous);
         let length = record.get("header length") as usize;
-        let crc = crc32c(&[&bytes[..60], &bytes[64..length]].concat());
         let payload = length.next_multiple_of(self.align);
         let end = payload + (record.get("payload length") as usize).next_multiple_of(self.align);
         let mut place = payload;
@@ -343,15 +353,18 @@ impl<'a> Reader<'a> {
                     let mut rest = bytes;
                     extent.list("checksums").iter().all(|checksum| {
                         let block = rest.split_off(..checksum.get("granules") as usize * GRANULE);
-                        block.is_some_and(|block| u64::from(crc32c(block)) == checksum.get("crc"))
+                        block.is_some_and(|block| u64::from(data_checksum(block)) == checksum.get("value"))
                     })
                 }
-                4 => u64::from(crc32c(&bytes[..extent.get("count") as usize])) == extent.get("crc"),
+                4 => {
+                    u64::from(tag(secret, at, 2, &bytes[..extent.get("count") as usize]) as u32)
+                        == extent.get("checksum")
+                }
                 _ => true,
             }
         };
         let is_intact = is_next
-            && u64::from(crc) == record.get("crc")
+            && tag(secret, at, 1, &bytes[24..length]) == record.wide("tag")
             && end <= bytes.len()
             && record.list("extents").iter().all(is_intact);
         is_intact.then_some((record, end))
@@ -366,7 +379,7 @@ impl<'a> Reader<'a> {
             let data = self.chunks[target].data;
             let end = self.open.get(target).copied().unwrap_or(data.len());
             let mut at = 0;
-            while let Some((items, length)) = self.batch(*target, &data[at..end]) {
+            while let Some((items, length)) = self.batch(*target, at, &data[at..end]) {
                 let is_it = |item: &&Values| {
                     (item.get("virtual segment"), item.get("virtual position"))
                         == (entry.segment, entry.position)
@@ -379,12 +392,13 @@ impl<'a> Reader<'a> {
         found.expect("a relocation target has the item")
     }
 
-    /// Returns the items of the batch at the start of `bytes`, and its length in bytes.
-    fn batch(&self, segment: u64, bytes: &[u8]) -> Option<(Vec<Values>, usize)> {
+    /// Returns the items of the batch at the start of `bytes`, which are from byte `at` of `segment`, and its length in
+    /// bytes.
+    fn batch(&self, segment: u64, at: usize, bytes: &[u8]) -> Option<(Vec<Values>, usize)> {
         let batch = self.document.read("batch", &mut &*bytes)?;
         let start = (batch.get("payload start") + batch.get("payload length")) as usize;
         let mut rest = bytes.get(start..)?;
-        let own = (batch.get("lane key"), batch.get("segment")) == (self.key, segment);
+        let own = batch.wide("tag") == tag(self.chunks[&segment].secret, at, 3, &bytes[24..64]);
         let items = (0..batch.get("items")).map(|_| self.document.read("item", &mut rest));
         let items = items.collect::<Option<_>>().filter(|_| own)?;
         Some((items, (bytes.len() - rest.len()).next_multiple_of(self.align)))
@@ -394,7 +408,11 @@ impl<'a> Reader<'a> {
         let (segment, position) = self.find(entry);
         let start = position as usize * GRANULE;
         let stored = &self.chunks[&segment].data[start..start + entry.granules * GRANULE];
-        assert_eq!(u64::from(crc32c(stored)), entry.crc, "{entry:?} is in segment {segment} at {position}");
+        assert_eq!(
+            u64::from(data_checksum(stored)),
+            entry.checksum,
+            "{entry:?} is in segment {segment} at {position}"
+        );
         stored
     }
 

@@ -19,8 +19,8 @@ use ashlar_engine::format::store::{
 };
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::Target;
-use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Birth, ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
+use ashlar_engine::ids::{ReplicaSet, SegmentSecret};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockChecksum, BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
@@ -28,10 +28,14 @@ use ashlar_engine::stripe::Code;
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
-use super::document::{Document, Values};
+use super::document::{Document, Values, tag};
 
 const KEY: u128 = 0x0102_0304_0506_0708;
 const LANE: LaneId = LaneId { key: LaneKey(KEY as u64), index: 3 };
+const SECRET_NUMBER: u128 = 0x2021_2223_2425_2627_2829_2A2B_2C2D_2E2F;
+const SECRET: SegmentSecret = SegmentSecret(SECRET_NUMBER.to_le_bytes());
+/// The offset of the structures in their segment.
+const OFFSET: usize = 20;
 const DEVICE: Uuid = Uuid::from_u128(0x1011_1213_1415_1617_1819_1A1B_1C1D_1E1F);
 
 fn uuid(id: Uuid) -> u128 {
@@ -40,6 +44,10 @@ fn uuid(id: Uuid) -> u128 {
 
 fn crc(parts: &[&[u8]]) -> u128 {
     crc32c(&parts.concat()).into()
+}
+
+fn tag_of(purpose: u8, parts: &[&[u8]]) -> u128 {
+    tag(SECRET_NUMBER, OFFSET, purpose, &parts.concat())
 }
 
 /// Decodes `bytes` using table `name`, and asserts that no bytes remain.
@@ -109,7 +117,7 @@ fn superblock_and_fence_page() {
 #[test]
 fn slot_header_in_each_state() {
     let id = ChunkId { lane: LANE, segment: SegmentId(11), kind: SegmentKind::Relocated, replica_index: 6 };
-    let label = Label { id, epoch: Epoch(12) };
+    let label = Label { id, epoch: Epoch(12), secret: SECRET };
     let seal = Seal { length: 4096, next: Some(SegmentId(13)) };
     let states = [Content::Free, Content::Open(label), Content::Sealed(label, seal), Content::Copying(label)];
     for (content, state) in states.into_iter().zip(1..) {
@@ -128,9 +136,10 @@ fn slot_header_in_each_state() {
             ("lane index", of_chunk(3)),
             ("lane key", of_chunk(KEY)),
             ("segment", of_chunk(11)),
-            ("next", of_seal(13)),
             ("epoch", of_chunk(12)),
             ("length", of_seal(4096)),
+            ("next", of_seal(13)),
+            ("secret", of_chunk(SECRET_NUMBER)),
         ];
         assert_fields(&read("slot header", &bytes), &expected);
     }
@@ -139,8 +148,6 @@ fn slot_header_in_each_state() {
 #[test]
 fn a_record_with_all_kinds_of_extents() {
     let header = Header {
-        lane: LANE,
-        segment: SegmentId(4),
         epoch: Epoch(5),
         sequence: 6,
         previous: 7,
@@ -148,40 +155,37 @@ fn a_record_with_all_kinds_of_extents() {
         payload_bytes: 4096 + 64,
         align_shift: 9,
     };
-    let checksums = [BlockChecksum { crc: 21, granules: 64 }, BlockChecksum { crc: 22, granules: 1 }];
+    let checksums = [BlockChecksum { value: 21, granules: 64 }, BlockChecksum { value: 22, granules: 1 }];
     let extents = [
         Extent::Data { volume: 31, first: 32, checksums: &checksums },
         Extent::Zero { volume: 33, first: 34, count: 35 },
         Extent::Unmap { volume: 36, first: 37, count: 38 },
-        Extent::Control { bytes: 39, crc: 40 },
+        Extent::Control { bytes: 39, checksum: 40 },
         Extent::Next(SegmentId(41)),
     ];
     let mut bytes = Vec::new();
-    let sum = encode_header(&header, extents.into_iter(), &mut bytes);
-    assert_eq!(u128::from(sum), crc(&[&bytes[..60], &bytes[64..]]));
+    let sum = encode_header(&header, extents.into_iter(), SECRET.at(OFFSET as u32), &mut bytes);
+    assert_eq!(sum, tag_of(1, &[&bytes[24..]]) as u32);
     let extent = |nth: usize, numbers: [u128; 5]| {
-        let names = ["kind", "volume", "first", "count", "crc"];
+        let names = ["kind", "volume", "first", "count", "checksum"];
         let named = names.into_iter().zip(numbers);
         named.map(move |(name, number)| (format!("extents {nth} {name}"), number)).collect::<Vec<_>>()
     };
     let head = [
+        ("tag", tag_of(1, &[&bytes[24..]])),
         ("version", Document::load().version("record")),
         ("alignment", 9),
         ("header length", bytes.len() as u128),
-        ("lane key", KEY),
-        ("lane index", 3),
-        ("in flight", 8),
-        ("segment", 4),
         ("epoch", 5),
         ("sequence", 6),
         ("previous", 7),
         ("payload length", 4096 + 64),
         ("extent count", 5),
-        ("crc", sum.into()),
+        ("in flight", 8),
     ];
     let mut expected: Vec<_> = head.map(|(name, number)| (name.to_owned(), number)).into();
     expected.extend(extent(0, [1, 31, 32, 2, 0]));
-    let checksums = [("0 crc", 21), ("0 granules", 64), ("1 crc", 22), ("1 granules", 1)];
+    let checksums = [("0 value", 21), ("0 granules", 64), ("1 value", 22), ("1 granules", 1)];
     expected.extend(checksums.map(|(name, number)| (format!("extents 0 checksums {name}"), number)));
     expected.extend(extent(1, [2, 33, 34, 35, 0]));
     expected.extend(extent(2, [3, 36, 37, 38, 0]));
@@ -193,8 +197,17 @@ fn a_record_with_all_kinds_of_extents() {
 /// Returns the map entry of a copied block, and its expected fields.
 fn entry() -> (Entry, [(&'static str, u128); 4]) {
     let entry =
-        Entry::new(Address { segment: SegmentId(5), position: 9 }, 64, 0x5EED, Birth(0)).reflinked(Birth(3));
-    (entry, [("segment", 5), ("location", 9 | 64 << 18 | 1 << 26), ("crc", 0x5EED), ("birth", 3)])
+        Entry::new(Address { segment: SegmentId(5 | 6 << 32 | 1 << 38), position: 9 }, 64, 0x5EED, Birth(0))
+            .reflinked(Birth(3));
+    (
+        entry,
+        [
+            ("segment", 5),
+            ("location", 9 | (3 + 64) << 18 | 6 << 26),
+            ("checksum", 0x5EED),
+            ("birth", 3 | 1 << 31),
+        ],
+    )
 }
 
 #[test]
@@ -203,13 +216,13 @@ fn control_operations() {
     let create = |thick| Control::Create { volume: 1, id, size_bytes: 2, thick };
     let created = vec![("volume", 1), ("id", uuid(DEVICE)), ("size", 2)];
     let (entry, named) = entry();
-    let [segment, place, crc, birth] = named.map(|(_, number)| number);
+    let [segment, place, checksum, birth] = named.map(|(_, number)| number);
     let copied = vec![
         ("volume", 1),
         ("first", 2),
         ("blocks 0 segment", segment),
         ("blocks 0 location", place),
-        ("blocks 0 crc", crc),
+        ("blocks 0 checksum", checksum),
         ("blocks 0 birth", birth),
     ];
     let cloned = vec![("volume", 1), ("id", uuid(DEVICE)), ("snapshot", 3), ("source volume", 4)];
@@ -241,13 +254,13 @@ fn control_operations() {
         (
             Control::Deduplicate {
                 volume: 1,
-                references: [StoreReference { block: 2, store_block: 3, crc: 4 }].into(),
+                references: [StoreReference { block: 2, store_block: 3, checksum: 4 }].into(),
             },
             vec![
                 ("volume", 1),
                 ("references 0 block", 2),
                 ("references 0 store block", 3),
-                ("references 0 crc", 4),
+                ("references 0 checksum", 4),
             ],
         ),
         (
@@ -279,20 +292,20 @@ fn packed(numbers: &[(u64, usize)]) -> Vec<u8> {
 fn metadata_delta_events() {
     let document = Document::load();
     let place = BlockLocation { segment: SegmentId(3), granule: 4 };
-    let checksums = [BlockChecksum { granules: 5, crc: 6 }].into_iter().collect();
+    let checksums = [BlockChecksum { granules: 5, value: 6 }].into_iter().collect();
     let all = [
-        (DeltaEvent::Opened(SegmentId(1)), packed(&[(1, 4)]), vec![("segment", 1)]),
-        (DeltaEvent::Sealed(SegmentId(1), 2), packed(&[(1, 4), (2, 4)]), vec![("segment", 1), ("length", 2)]),
+        (DeltaEvent::Opened(SegmentId(1)), packed(&[(1, 5)]), vec![("segment", 1)]),
+        (DeltaEvent::Sealed(SegmentId(1), 2), packed(&[(1, 5), (2, 4)]), vec![("segment", 1), ("length", 2)]),
         (
             DeltaEvent::Data { volume: 1, first: 2, checksums, place },
-            packed(&[(1, 4), (2, 8), (3, 4), (4, 4), (1, 4), (5, 1), (6, 4)]),
+            packed(&[(1, 4), (2, 8), (3, 5), (4, 4), (1, 4), (5, 1), (6, 4)]),
             vec![
                 ("volume", 1),
                 ("first", 2),
                 ("segment", 3),
                 ("position", 4),
                 ("blocks 0 granules", 5),
-                ("blocks 0 crc", 6),
+                ("blocks 0 value", 6),
             ],
         ),
         (
@@ -315,29 +328,25 @@ fn metadata_delta_events() {
 
 #[test]
 fn a_batch_and_its_items() {
-    let header =
-        batch::Header { lane: LANE, segment: SegmentId(4), items: 1, lead_bytes: 512, payload_bytes: 640 };
+    let header = batch::Header { items: 1, lead_bytes: 512, payload_bytes: 640 };
     let item = Item {
         kind: ItemKind::Page(11),
         volume: 12,
         block: 13,
         granules: 14,
-        crc: 15,
+        checksum: 15,
         birth: Birth(16),
         address: Address { segment: SegmentId(17), position: 18 },
         position: 19,
     };
-    let (fixed, items) = batch::encode(&header, &[item]);
-    let sum = crc(&[&fixed[..40], &[0; 4], &fixed[44..], &items]);
+    let (fixed, items) = batch::encode(&header, &[item], SECRET.at(OFFSET as u32));
     let expected = [
+        ("tag", tag_of(3, &[&fixed[24..]])),
         ("version", Document::load().version("batch")),
         ("items", 1),
-        ("lane key", KEY),
-        ("lane index", 3),
-        ("segment", 4),
         ("payload start", 512),
         ("payload length", 640),
-        ("crc", sum),
+        ("contents tag", tag_of(4, &[&items])),
     ];
     assert_fields(&read("batch", &fixed), &expected);
     let mut expected = [
@@ -346,7 +355,7 @@ fn a_batch_and_its_items() {
         ("granules", 14),
         ("volume", 12),
         ("block", 13),
-        ("crc", 15),
+        ("checksum", 15),
         ("birth", 16),
         ("virtual segment", 17),
         ("virtual position", 18),
@@ -355,7 +364,10 @@ fn a_batch_and_its_items() {
     assert_fields(&read("item", &items), &expected);
     (expected[0], expected[1]) = (("kind", 1), ("level", 0));
     assert_fields(
-        &read("item", &batch::encode(&header, &[Item { kind: ItemKind::Block, ..item }]).1),
+        &read(
+            "item",
+            &batch::encode(&header, &[Item { kind: ItemKind::Block, ..item }], SECRET.at(OFFSET as u32)).1,
+        ),
         &expected,
     );
 }
@@ -371,7 +383,7 @@ fn decode_relocation_index(document: &Document, bytes: &[u8]) -> Vec<(u64, u64, 
         .read("relocation index trailer", &mut &rest[rest.len() - 16..])
         .expect("the index has a trailer");
     assert_eq!(end.get("length"), rest.len() as u64);
-    assert_eq!(end.wide("crc"), crc(&[&rest[..rest.len() - 12]]));
+    assert_eq!(header.wide("contents tag"), tag_of(4, &[rest]));
     let source_count = rest.split_off(..4).expect("a count");
     let mut all = Vec::new();
     for _ in 0..u32::from_le_bytes(source_count.try_into().unwrap()) {
@@ -403,13 +415,13 @@ fn relocation_index_maps_sources_to_targets() {
         // A mix of adjacent full blocks, gaps, compressed blocks and blocks from a second segment.
         let (segment, from, granules) =
             (5 + nth % 7 / 6, nth * 64 + nth / 50 * 6400, if nth % 5 == 0 { 3 } else { 64 });
-        let address = Address { segment: SegmentId(segment), position: from };
+        let address = Address { segment: SegmentId(segment.into()), position: from };
         let item = Item {
             kind: ItemKind::Block,
             volume: 1,
             block: 0,
             granules,
-            crc: 0,
+            checksum: 0,
             birth: Birth(1),
             address,
             position,
@@ -419,7 +431,7 @@ fn relocation_index_maps_sources_to_targets() {
         expected.extend((0..u32::from(granules)).map(granule));
         position += u32::from(granules);
     }
-    let bytes = arrivals.encode(LANE, SegmentId(90), bytes_max(16 << 20, 4096), 512).expect("it fits");
+    let bytes = arrivals.encode(SECRET.at(OFFSET as u32), bytes_max(16 << 20, 4096), 512).expect("it fits");
     let mut found = decode_relocation_index(&Document::load(), &bytes);
     found.sort_unstable();
     expected.sort_unstable();
@@ -441,13 +453,13 @@ fn dense_and_sparse_map_pages() {
 }
 
 /// Returns a root, and its page entry encoded as an integer.
-fn root(level: u8, segment: u32) -> (Root, u128) {
+fn root(level: u8, segment: u64) -> (Root, u128) {
     let page = Entry::new(Address { segment: SegmentId(segment), position: 8 }, 64, 77, Birth(2));
     (Root { level, page }, u128::from_le_bytes(page.encode()))
 }
 
 /// Returns a checkpoint with every field populated and no two values equal.
-fn checkpoint() -> Checkpoint {
+pub fn checkpoint() -> Checkpoint {
     let held = SnapshotVolumeRecord {
         volume: 41,
         size_bytes: 42,
@@ -474,7 +486,7 @@ fn checkpoint() -> Checkpoint {
     Checkpoint {
         lane: LANE,
         segment: SegmentId(10),
-        offset: 20,
+        offset: OFFSET as u32,
         is_part: true,
         lists_in_parts: false,
         has_duplicate: true,
@@ -507,8 +519,12 @@ fn checkpoint() -> Checkpoint {
             segment(
                 61,
                 Some(
-                    [62, 63]
-                        .map(|it| Target { segment: SegmentId(it), granules: it + 100, end: it + 200 })
+                    [62_u32, 63]
+                        .map(|it| Target {
+                            segment: SegmentId(u64::from(it)),
+                            granules: it + 100,
+                            end: it + 200,
+                        })
                         .into(),
                 ),
                 Some(64),
@@ -537,19 +553,19 @@ fn checkpoint() -> Checkpoint {
 #[test]
 fn checkpoint_with_every_field() {
     let state = checkpoint();
-    let bytes = state.encode();
+    let bytes = state.encode(SECRET);
     let expected = [
         ("version", Document::load().version("checkpoint")),
         ("length", bytes.len() as u128),
         ("sequence", 12),
-        ("crc", crc(&[&bytes[..24], &[0; 4], &bytes[28..]])),
         ("duplicate", 1),
         ("flags", 2 | 4),
         ("lost", 11),
         ("lane key", KEY),
         ("lane index", 3),
         ("segment", 10),
-        ("offset", 20),
+        ("mark", tag(SECRET_NUMBER, 0, 6, &[])),
+        ("tag", tag_of(5, &[&bytes[..64], &bytes[80..]])),
         ("epoch", 13),
         ("log segment", 14),
         ("log byte", 15),
@@ -638,7 +654,7 @@ fn lineage_follows_the_checkpoint() {
         restore_target: Some(SnapshotNumber(5)),
         restored_volume: Some(6),
     };
-    let bytes = Checkpoint { lineage, lists_in_parts: true, ..checkpoint() }.encode();
+    let bytes = Checkpoint { lineage, lists_in_parts: true, ..checkpoint() }.encode(SECRET);
     let mut rest = &bytes[..];
     let header = Document::load().read("checkpoint", &mut rest).expect("it is a checkpoint");
     assert_eq!(header.get("flags"), 2 | 4 | 8 | 32);
@@ -653,14 +669,13 @@ fn lineage_follows_the_checkpoint() {
     assert_fields(&read("lineage", rest), &expected);
 }
 
-/// Sets the version, length and checksum fields of an encoded checkpoint.
+/// Sets the version, length and tag fields of an encoded checkpoint.
 fn finished(mut bytes: Vec<u8>, version: u128) -> Vec<u8> {
     let length = bytes.len() as u32;
     bytes[8..12].copy_from_slice(&version.to_le_bytes()[..4]);
     bytes[12..16].copy_from_slice(&length.to_le_bytes());
-    bytes[24..28].fill(0);
-    let sum = crc32c(&bytes);
-    bytes[24..28].copy_from_slice(&sum.to_le_bytes());
+    let tag = tag_of(5, &[&bytes[..64], &bytes[80..]]);
+    bytes[64..80].copy_from_slice(&tag.to_le_bytes());
     bytes
 }
 
@@ -668,9 +683,12 @@ fn finished(mut bytes: Vec<u8>, version: u128) -> Vec<u8> {
 fn only_the_documented_checkpoint_version_is_decoded() {
     let documented = Document::load().version("checkpoint");
     for version in 1..=documented + 1 {
-        let bytes = finished(checkpoint().encode(), version);
-        assert_eq!(Checkpoint::decode(&bytes), (version == documented).then(checkpoint));
-        assert_eq!(Checkpoint::has_other_version(&bytes), version != documented);
+        let bytes = finished(checkpoint().encode(SECRET), version);
+        assert_eq!(
+            Checkpoint::decode(&bytes, SECRET.at(OFFSET as u32)),
+            (version == documented).then(checkpoint)
+        );
+        assert_eq!(Checkpoint::has_other_version(&bytes, SECRET.at(OFFSET as u32)), version != documented);
     }
 }
 
@@ -678,7 +696,7 @@ fn only_the_documented_checkpoint_version_is_decoded() {
 fn deduplicated_counts_of_a_checkpoint() {
     let mut record = checkpoint();
     record.snapshots[0].volumes[0].deduplicated = 84;
-    let values = read("checkpoint", &record.encode());
+    let values = read("checkpoint", &record.encode(SECRET));
     let counts = values.list("deduplicated").iter().map(|count| count.get("blocks"));
     assert_eq!(counts.collect::<Vec<_>>(), [0, 84]);
 }
@@ -688,9 +706,9 @@ fn stripe_of_a_segment() {
     let (number, code) = (SegmentId(91), Code::new(2, 1).unwrap());
     let stripe = StripeRecord { number, code, length: 92, checksums: vec![93, 94, 95] }.into();
     let mut record = checkpoint();
-    record.segments[1].stripe = Some(StripeSource { stripe, index: 1 });
+    record.segments[1].stripe = Some(StripeSource { stripe, index: 1, secret: SECRET });
     record.segments[1].sealed = Some(90);
-    let values = read("checkpoint", &record.encode());
+    let values = read("checkpoint", &record.encode(SECRET));
     let source = &values.list("segments")[1];
     assert_eq!([source.get("relocated"), source.get("length")], [2, 90]);
     let expected = [
@@ -699,9 +717,10 @@ fn stripe_of_a_segment() {
         ("parity", 1),
         ("index", 1),
         ("length", 92),
-        ("data checksums 0 crc", 93),
-        ("data checksums 1 crc", 94),
-        ("parity checksums 0 crc", 95),
+        ("secret", SECRET_NUMBER),
+        ("data checksums 0 value", 93),
+        ("data checksums 1 value", 94),
+        ("parity checksums 0 value", 95),
     ];
     assert_fields(&source.list("stripe")[0], &expected);
 }

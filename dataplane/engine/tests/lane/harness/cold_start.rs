@@ -11,10 +11,10 @@ use ashlar_engine::chunks::{Chunks, Seal};
 use ashlar_engine::encryption::LaneCipher;
 use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::store::{
-    Content, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
+    Content, HEADER_BYTES, Label, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
-use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{REPLICAS_MAX, SegmentSecret};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::testing::is_valid_stripe;
 use ashlar_env::Clock;
@@ -91,6 +91,7 @@ async fn rebuild_all(env: &SimEnv, lane: &SimLane) -> Result<(), String> {
 /// A sealed chunk on a disk.
 pub struct Sealed {
     pub id: ChunkId,
+    pub secret: SegmentSecret,
     seal: Seal,
     /// The offset of `bytes` on the disk.
     pub start: u64,
@@ -101,7 +102,7 @@ pub struct Sealed {
 impl Sealed {
     /// Returns true if all checksums in the chunk are valid.
     fn is_valid(&self) -> bool {
-        scan(self.id, true, self.align_bytes, &self.bytes).corrupt.is_empty()
+        scan(self.id.kind, self.secret, true, self.align_bytes, &self.bytes).corrupt.is_empty()
     }
 
     /// Returns true if the lengths match and the chunks are either identical or both valid. Padding between
@@ -114,29 +115,50 @@ impl Sealed {
 
 /// Returns the sealed chunks on a disk.
 pub fn sealed(image: &DiskImage) -> Vec<Sealed> {
+    let sealed = |Slot { label, seal, start, align_bytes, .. }| {
+        let seal: Seal = seal?;
+        let bytes = image.read(start, seal.length as usize);
+        Some(Sealed { id: label.id, secret: label.secret, seal, start, bytes, align_bytes })
+    };
+    slots(image).into_iter().filter_map(sealed).collect()
+}
+
+/// A slot with an open or a sealed chunk.
+pub struct Slot {
+    pub label: Label,
+    seal: Option<Seal>,
+    /// The offsets of the start and the end of its data on the disk.
+    pub start: u64,
+    end: u64,
+    align_bytes: usize,
+}
+
+/// Returns the slots of a disk that hold an open or a sealed chunk.
+pub fn slots(image: &DiskImage) -> Vec<Slot> {
     let superblock: [u8; SUPERBLOCK_BYTES] =
         image.read(0, SUPERBLOCK_BYTES).try_into().expect("it has this length");
     let geometry = Superblock::decode(&superblock).expect("it was formatted").geometry;
-    let mut chunks = Vec::new();
-    for slot in 0..geometry.slots {
+    let used = |slot| {
         let copies = [0, u64::from(PAGE_BYTES)].into_iter().filter_map(|at| {
             let bytes = image.read(geometry.slot_start(slot) + at, HEADER_BYTES);
             SlotHeader::decode(&bytes.try_into().expect("it has this length")).ok()
         });
-        let header = copies.max_by_key(|header| header.sequence);
-        if let Some(Content::Sealed(label, seal)) = header.map(|header| header.content) {
-            let start = geometry.data_start(slot);
-            let bytes = image.read(start, seal.length as usize);
-            chunks.push(Sealed {
-                id: label.id,
-                seal,
-                start,
-                bytes,
-                align_bytes: geometry.align_bytes as usize,
-            });
-        }
-    }
-    chunks
+        let (label, seal) = match copies.max_by_key(|header| header.sequence)?.content {
+            Content::Open(label) => (label, None),
+            Content::Sealed(label, seal) => (label, Some(seal)),
+            Content::Free | Content::Copying(_) => return None,
+        };
+        let start = geometry.data_start(slot);
+        let end = start + u64::from(geometry.chunk_bytes());
+        Some(Slot { label, seal, start, end, align_bytes: geometry.align_bytes as usize })
+    };
+    (0..geometry.slots).filter_map(used).collect()
+}
+
+/// Returns the label of the chunk that holds byte `at` of a disk, and the offset of that byte in the chunk.
+pub fn place_of(image: &DiskImage, at: u64) -> Option<(Label, u32)> {
+    let slot = slots(image).into_iter().find(|slot| (slot.start..slot.end).contains(&at))?;
+    Some((slot.label, (at - slot.start) as u32))
 }
 
 /// Checks that the replicas of each sealed segment match and do not exceed the replica count, and that each
@@ -150,7 +172,7 @@ fn check_replicas_match(world: &World) -> Result<(), String> {
             let id = chunk.id;
             cipher.decrypt(id.segment, 0, &mut chunk.bytes);
             if id.kind == SegmentKind::Log
-                && let Err(what) = check_epochs(&chunk.bytes)
+                && let Err(what) = check_epochs(chunk.secret, &chunk.bytes)
                 && chunk.is_valid()
             {
                 return Err(format!("{id:?}: {what}"));

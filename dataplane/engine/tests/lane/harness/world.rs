@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, Indexes, StoreError};
 use ashlar_engine::encryption::XtsKey;
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::lane::{DefragmentationConfig, Lane, LaneConfig, LaneError, Recovery, Stores};
 use ashlar_engine::log::{
     CheckpointMin, Commit, Coordinator, Decision, Doubt, Inventory, LocalCoordinator, LogConfig,
@@ -58,7 +58,7 @@ pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
     let mut taken = Vec::new();
     for segment in (1..).map(SegmentId) {
         let id = ChunkId { lane: other, segment, kind: SegmentKind::Map, replica_index: 0 };
-        let created = chunks.create_reserved(id, Epoch(1)).await.map(drop);
+        let created = chunks.create_reserved(id, Epoch(1), SegmentSecret::NONE).await.map(drop);
         if created == Err(StoreError::Full) {
             break;
         }
@@ -132,7 +132,7 @@ impl Coordinator for SlowCoordinator {
         self.request(move |inner| inner.issue_epoch(lane, above))
     }
 
-    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u64>> {
         self.request(move |inner| inner.reserve_segments(lane, epoch, first))
     }
 

@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_engine::ids::TagPurpose;
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{BufPool, buf::PoolPlan};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimDisk, SimEnv};
 
+use crate::harness::cold_start::place_of;
 use crate::harness::helpers::{filled, id, read};
 use crate::harness::world::{LANE, SimLane, World, tiny};
 use crate::seeds::reproducible;
@@ -54,14 +56,16 @@ pub async fn flip_bits(world: &World, offsets: &[u64], byte: usize) {
 /// Rewrites the checkpoints at `offsets` with a future format version.
 async fn make_newer(world: &World, offsets: &[u64]) {
     let pool = BufPool::on_heap(PoolPlan::for_bytes(4 << 20));
+    // A duplicate has the tag of its original.
+    let (label, original) = place_of(&world.control.image(world.disks[0]), offsets[0]).unwrap();
     for offset in offsets {
         let mut bytes = raw(world).read(*offset, pool.alloc(64 << 10).await).await.unwrap();
         let len = u32::from_le_bytes(bytes[12..16].try_into().unwrap()) as usize;
         assert!(len <= bytes.len(), "{len}");
         bytes[8..12].copy_from_slice(&999_u32.to_le_bytes());
-        bytes[24..28].fill(0);
-        let crc = ashlar_codec::crc32c(&bytes[..len]);
-        bytes[24..28].copy_from_slice(&crc.to_le_bytes());
+        let tag =
+            label.secret.at(original).tag_of_parts(TagPurpose::Checkpoint, &[&bytes[..64], &bytes[80..len]]);
+        bytes[64..80].copy_from_slice(&tag);
         raw(world).write(*offset, bytes.freeze(), Durability::Fua).await.unwrap();
     }
 }

@@ -10,13 +10,14 @@ use std::time::Duration;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::format::batch;
 use ashlar_engine::format::relocation_index::RelocationIndex;
-use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::log::Inventory;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
 
+use crate::harness::cold_start::sealed;
 use crate::harness::faulty_disk::InjectedFault;
 use crate::harness::helpers::{filled, id, pool, read, write};
 use crate::harness::scenario::{self, Scenario, ScenarioConfig};
@@ -260,15 +261,25 @@ fn relocated_blocks_survive_a_foreign_index_in_one_replica() {
             lane.close().await.unwrap();
             drop(lane);
             let image = world.control.image(world.disks[device]);
-            let bytes = image.read(0, image.size_bytes as usize);
             let disk = world.env().open_disk(world.disks[device]);
-            for (nth, sector) in bytes.chunks(512).enumerate() {
-                let Some(header) = batch::peek(sector).filter(|header| header.items == 0) else { continue };
-                let (other, len) = (SegmentId(header.segment.0 + 1), header.bytes());
-                let mut index = pool().alloc(len).await;
-                index.copy_from_slice(&RelocationIndex::default().encode(LANE, other, len, len).unwrap());
-                disk.write(512 * nth as u64, index.freeze(), Durability::Fua).await.unwrap();
+            let mut replaced = 0;
+            for chunk in sealed(&image) {
+                for (sector, offset) in chunk.bytes.chunks(512).zip((0..).step_by(512)) {
+                    let batch = batch::decode_header(sector, chunk.secret.at(offset));
+                    let Some(len) = batch.filter(|it| it.header.items == 0).map(|it| it.header.bytes())
+                    else {
+                        continue;
+                    };
+                    let other = SegmentSecret([1; 16]).at(offset);
+                    let mut index = pool().alloc(len).await;
+                    index.copy_from_slice(&RelocationIndex::default().encode(other, len, len).unwrap());
+                    disk.write(chunk.start + u64::from(offset), index.freeze(), Durability::Fua)
+                        .await
+                        .unwrap();
+                    replaced += 1;
+                }
             }
+            assert!(replaced > 0);
             drop(disk);
             let lane = restart(&world, &BTreeSet::new()).await.unwrap();
             verify(&lane, volume, &patterns).await;
@@ -335,7 +346,7 @@ fn new_segments_skip_the_numbers_on_a_missing_device() {
         fill(&lane, 1).await;
         let unseen = SegmentId(1000);
         let target = ChunkId { lane: LANE, segment: unseen, kind: SegmentKind::Relocated, replica_index: 0 };
-        pool.stores()[2].create(target, Epoch(1)).await.unwrap();
+        pool.stores()[2].create(target, Epoch(1), SegmentSecret::NONE).await.unwrap();
         drop((lane, pool));
 
         world.restart(Crash::Power);

@@ -59,7 +59,7 @@ impl Coordinator for ControlState {
         self.logs.borrow().issue_epoch(lane, above)
     }
 
-    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u64>> {
         self.logs.borrow().reserve_segments(lane, epoch, first)
     }
 

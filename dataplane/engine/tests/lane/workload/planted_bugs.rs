@@ -31,6 +31,7 @@ const NONE: Planted = Planted {
     position_ahead: false,
     release_early: false,
     open_stale_replica: false,
+    predictable_secrets: false,
 };
 
 /// Returns true if one of `seeds` detects the bug, and prints that seed.

@@ -30,7 +30,7 @@ pub struct ControlState {
     /// While true, commits of checkpoints fail.
     pub refuses_checkpoints: Cell<bool>,
     /// The segment numbers reserved for each epoch.
-    pub reserved: RefCell<Vec<(Epoch, Range<u32>)>>,
+    pub reserved: RefCell<Vec<(Epoch, Range<u64>)>>,
     pub sites: Cell<Option<Sites>>,
 }
 
@@ -92,7 +92,7 @@ impl Coordinator for Client {
         })
     }
 
-    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u64>> {
         self.request(move |state| {
             let state = Rc::clone(state);
             Box::pin(async move {

@@ -209,7 +209,7 @@ fn run_late_fences(seed: u64, planted: Planted) -> Result<u64, Failure> {
         config.free_share_min = 0;
         config.leaves_max = LaneConfig::default().leaves_max;
         // A second listing would make up for the first.
-        config.recent_segments = u32::MAX;
+        config.recent_segments = u64::MAX;
         config.log.planted = planted;
     };
     simulate(seed, Profile::fault_free(), &mut Marks::default(), configure, Cluster::write_until_fenced)

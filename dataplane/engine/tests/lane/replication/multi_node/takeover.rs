@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use ashlar_engine::chunks::{ChunkStat, StoreError};
-use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind};
+use ashlar_engine::ids::{REPLICAS_MAX, SegmentSecret};
 use ashlar_engine::log::Coordinator;
 
 use super::*;
@@ -101,14 +101,14 @@ fn returning_store_is_fenced_and_receives_only_what_it_missed() {
 
             // The old owner can still create segments on its own node.
             let stray = |segment| ChunkId { lane: LANE, segment, kind: SegmentKind::Map, replica_index: 0 };
-            own_store.create(stray(SegmentId(900)), old.epoch()).await.unwrap();
+            own_store.create(stray(SegmentId(900)), old.epoch(), SegmentSecret::NONE).await.unwrap();
             cluster.set_partitioned(0, false);
             let end = cluster.env.now().plus(Duration::from_secs(60));
             while cluster.segments_on(0).await.contains(&SegmentId(900)) {
                 assert!(cluster.env.now() < end, "the segment is not deleted");
                 cluster.sleep(Duration::from_millis(100)).await;
             }
-            let created = own_store.create(stray(SegmentId(901)), old.epoch()).await;
+            let created = own_store.create(stray(SegmentId(901)), old.epoch(), SegmentSecret::NONE).await;
             assert_eq!(created.err(), Some(StoreError::Fenced { fence: new.epoch().0 }));
             assert!(
                 new.replication_status().degraded_segments + 3 <= missing,
@@ -295,7 +295,7 @@ fn rebuild_deletes_an_unsealed_chunk_next_to_a_complete_replica() {
         let replica = store.list(None).into_iter().rfind(is_sealed_log).unwrap().id;
         // An interrupted copy leaves such a chunk. A drain can neither seal nor move it.
         let partial = ChunkId { replica_index: replica.replica_index + REPLICAS_MAX as u8, ..replica };
-        store.create(partial, lane.epoch()).await.unwrap();
+        store.create(partial, lane.epoch(), SegmentSecret::NONE).await.unwrap();
         lane.rebuild(|_, _| {}).await.unwrap();
         assert!(store.stat(partial).is_none() && store.stat(replica).is_some());
         assert_eq!(read(&lane, 0).await, Ok(1));
@@ -310,7 +310,7 @@ fn idle_lane_deletes_the_chunk_of_a_create_whose_response_was_lost() {
         let store = cluster.stores(None).await.remove(1);
         let needed = store.list(None);
         let orphan = ChunkId { segment: SegmentId(1 << 20), kind: SegmentKind::Checkpoint, ..needed[0].id };
-        store.create(orphan, lane.epoch()).await.unwrap();
+        store.create(orphan, lane.epoch(), SegmentSecret::NONE).await.unwrap();
         cluster.sleep(Duration::from_secs(61)).await;
         store.refresh_listing(LANE.key).await.unwrap();
         assert!(store.stat(orphan).is_none());

@@ -1,0 +1,23 @@
+//! Reads the slot headers of a device, without the help of a node.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use ashlar_engine::format::store::{Content, Label, SlotHeader, Superblock};
+
+/// Returns the label of each open or sealed chunk on `device`, with the offset of its data in bytes.
+pub fn chunks_on(device: &Path) -> Vec<(u64, Label)> {
+    let file = File::open(device).unwrap();
+    let sector = |offset| {
+        let mut bytes = [0; 512];
+        file.read_exact_at(&mut bytes, offset).unwrap();
+        bytes
+    };
+    let geometry = Superblock::decode(&sector(0)).unwrap().geometry;
+    let chunk_in = |slot| match SlotHeader::decode(&sector(geometry.slot_start(slot))).ok()?.content {
+        Content::Open(label) | Content::Sealed(label, _) => Some((geometry.data_start(slot), label)),
+        Content::Free | Content::Copying(_) => None,
+    };
+    (0..geometry.slots).filter_map(chunk_in).collect()
+}
