@@ -105,6 +105,8 @@ pub enum Bug {
     LateVotesAreLost,
     /// A former sole member does not wait until its unlimited lease is out of use.
     UnlimitedLeaseIgnored,
+    /// A leader follows a rejection that is older than the follower's latest acknowledgement.
+    LateRejectionRewinds,
 }
 
 /// The enabled bug. Always none without the `testing` feature.

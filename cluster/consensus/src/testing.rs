@@ -20,7 +20,7 @@ pub const MESSAGE_OFFSET: usize = 18;
 const DELIVERIES_MAX: usize = 200;
 
 #[derive(Clone, Default)]
-struct Counter(u8);
+pub(crate) struct Counter(u8);
 
 impl StateMachine for Counter {
     type Output = ();
@@ -54,14 +54,14 @@ fn start(storage: &MemoryStorage, now: Instant) -> Option<Node<Counter>> {
 }
 
 /// Three nodes and the frames between them.
-struct Cluster {
-    nodes: Vec<(Node<Counter>, MemoryStorage)>,
-    frames: VecDeque<(NodeId, Transmit)>,
-    now: Instant,
+pub(crate) struct Cluster {
+    pub nodes: Vec<(Node<Counter>, MemoryStorage)>,
+    pub frames: VecDeque<(NodeId, Transmit)>,
+    pub now: Instant,
 }
 
 impl Cluster {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let mut cluster = Self { nodes: Vec::new(), frames: VecDeque::new(), now: Instant(0) };
         for id in (1..=3).filter_map(NodeId::new) {
             let mut storage = MemoryStorage::default();
@@ -79,7 +79,7 @@ impl Cluster {
         cluster
     }
 
-    fn collect(&mut self) {
+    pub fn collect(&mut self) {
         for (node, _) in &mut self.nodes {
             while let Some(transmit) = node.poll_transmit() {
                 self.frames.push_back((node.id(), transmit));
@@ -88,7 +88,7 @@ impl Cluster {
         }
     }
 
-    fn persist(&mut self, at: usize) {
+    pub fn persist(&mut self, at: usize) {
         let (node, storage) = &mut self.nodes[at];
         while let Some(job) = node.poll_job() {
             let _ = node.finish_job(self.now, job.run());
@@ -98,7 +98,7 @@ impl Cluster {
         }
     }
 
-    fn deliver(&mut self, from: NodeId, to: u64, frame: &[u8]) {
+    pub fn deliver(&mut self, from: NodeId, to: u64, frame: &[u8]) {
         if let Ok(decoded) = Frame::decode(frame) {
             assert_eq!(Frame::decode(&decoded.encode()), Ok(decoded));
         }
@@ -114,7 +114,7 @@ impl Cluster {
         }
     }
 
-    fn settle(&mut self) {
+    pub fn settle(&mut self) {
         for _ in 0..DELIVERIES_MAX {
             (0..3).for_each(|at| self.persist(at));
             self.collect();
@@ -123,6 +123,13 @@ impl Cluster {
             }
             self.deliver_next(|_| {});
         }
+    }
+
+    /// Delivers the frames in flight, and then runs one tick on all nodes.
+    pub fn tick(&mut self) {
+        self.settle();
+        self.now = self.now.plus(config::TICK);
+        self.nodes.iter_mut().for_each(|(node, _)| node.tick(self.now, &Zero));
     }
 
     /// Changes one byte of a copy of a store and of a backup, with a valid checksum, and loads them.
@@ -181,11 +188,7 @@ pub fn fuzz(mut script: &[u8]) {
         let (at, position, now) = (usize::from(which % 3), usize::from(position), cluster.now);
         let other = NodeId::new(u64::from(value % 4) + 1).expect("not 0");
         match action % 16 {
-            0..=2 => {
-                cluster.settle();
-                cluster.now = now.plus(config::TICK);
-                cluster.nodes.iter_mut().for_each(|(node, _)| node.tick(cluster.now, &Zero));
-            }
+            0..=2 => cluster.tick(),
             3 => {
                 for _ in 0..value % 32 {
                     cluster.now = cluster.now.plus(config::TICK);

@@ -1,6 +1,7 @@
 //! Validation and dispatch of messages from peers.
 
 use ashlar_env::Instant;
+use raft::StateRole;
 use raft::eraftpb::{self, MessageType};
 
 use super::Node;
@@ -147,6 +148,8 @@ impl<M: StateMachine> Node<M> {
                     }
                     if message.msg_type == MessageType::MsgHeartbeatResponse {
                         self.skip_committed(from, message.commit.min(last_index));
+                    } else if message.reject && !self.limit_rejection(from, &mut message) {
+                        return Ok(());
                     }
                 }
             }
@@ -166,6 +169,102 @@ impl<M: StateMachine> Node<M> {
         (message.from, message.to) = (from.get(), self.id().get());
         // The only possible error is a response from a node that is not a member yet, which is ignored.
         let _ = self.raw.step(message);
+        if let Some(progress) =
+            self.raw.raft.prs().get(from.get()).filter(|_| self.raw.raft.state == StateRole::Leader)
+        {
+            assert!(progress.next_idx > progress.matched, "replication resumes at an acknowledged entry");
+        }
         Ok(())
+    }
+
+    /// Keeps a rejected append from moving the replication back to entries that `follower` has acknowledged since.
+    /// Returns false if the whole rejection is obsolete.
+    ///
+    /// Suppose that leader A sends entries 5 and 6 to B, and 6 arrives first. B rejects 6 with the hint that its log
+    /// ends at 4, and then acknowledges 5. If A receives the rejection last, while it probes B, release 0.7 of the
+    /// `raft` crate follows the hint. A would send entry 5 again, or a whole snapshot if it has compacted entry 4.
+    fn limit_rejection(&self, follower: NodeId, rejection: &mut eraftpb::Message) -> bool {
+        let raft = &self.raw.raft;
+        let Some(progress) = raft.prs().get(follower.get()) else { return true };
+        if self.planted.is(Bug::LateRejectionRewinds) {
+            return true;
+        }
+        // The crate lowers a hint that has a term. That search must precede the limit, so it is done here.
+        if rejection.log_term > 0 {
+            (rejection.reject_hint, _) =
+                raft.raft_log.find_conflict_by_term(rejection.reject_hint, rejection.log_term);
+            rejection.log_term = 0;
+        }
+        rejection.reject_hint = rejection.reject_hint.max(progress.matched);
+        rejection.index > progress.matched
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::testing::Cluster;
+    use crate::{Config, Request};
+
+    /// Removes all frames from the network, and returns those that are Raft messages of `kind` for node `to`.
+    fn take(cluster: &mut Cluster, to: u64, kind: MessageType) -> Vec<(eraftpb::Message, Vec<u8>)> {
+        cluster.collect();
+        let frames = cluster.frames.drain(..).filter(|(_, transmit)| transmit.to.get() == to);
+        let messages =
+            frames.filter_map(|(_, transmit)| match Frame::decode(&transmit.frame).unwrap().message {
+                Message::Raft(message) if message.msg_type == kind => Some((*message, transmit.frame)),
+                _ => None,
+            });
+        messages.collect()
+    }
+
+    /// Node 1 sends 4 entries to node 2, which receives the first one last. The responses are reordered too: the
+    /// acknowledgement of the first entry, the rejection of the fourth, and then that of the one at position `late`.
+    fn reorder(late: usize, planted: Option<Bug>) {
+        let mut cluster = Cluster::new();
+        (0..40).for_each(|_| cluster.tick());
+        cluster.settle();
+        let [leader, follower] = [1, 2].map(|id| NodeId::new(id).unwrap());
+        let node = &mut cluster.nodes[0].0;
+        node.planted = Config { planted, ..Config::default() }.planted();
+        let first_index = node.status().last_index + 1;
+        for _ in 0..4 {
+            node.propose(cluster.now, Request::Command(Bytes::new())).unwrap();
+        }
+        let mut appends = take(&mut cluster, 2, MessageType::MsgAppend);
+        assert_eq!(appends.len(), 4);
+        appends.rotate_left(1);
+        appends.iter().for_each(|(_, frame)| cluster.deliver(leader, 2, frame));
+        cluster.persist(1);
+        let mut responses = take(&mut cluster, 1, MessageType::MsgAppendResponse);
+        responses.rotate_right(1);
+        let rejections: Vec<_> = responses.iter().map(|(response, _)| response.reject).collect();
+        assert_eq!(rejections, [false, true, true, true]);
+
+        cluster.deliver(follower, 1, &responses[0].1);
+        cluster.deliver(follower, 1, &responses[3].1);
+        // The crate ignores a rejection unless it is for the current probe, which a heartbeat response can advance.
+        cluster.nodes[0].0.skip_committed(follower, responses[late].0.index);
+        cluster.deliver(follower, 1, &responses[late].1);
+        let probes = take(&mut cluster, 2, MessageType::MsgAppend);
+        assert!(
+            !probes.is_empty() && probes.iter().all(|(probe, _)| probe.index >= first_index),
+            "{probes:?}"
+        );
+
+        (0..10).for_each(|_| cluster.tick());
+        assert!(cluster.nodes[1].0.status().applied_index >= first_index + 3);
+    }
+
+    #[test]
+    fn a_late_rejection_does_not_resend_acknowledged_entries() {
+        for late in [1, 2] {
+            reorder(late, None);
+            let panic =
+                std::panic::catch_unwind(|| reorder(late, Some(Bug::LateRejectionRewinds))).unwrap_err();
+            assert_eq!(panic.downcast_ref(), Some(&"replication resumes at an acknowledged entry"));
+        }
     }
 }
