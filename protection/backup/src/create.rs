@@ -54,6 +54,8 @@ impl Repository {
                 format!("a backup holds at most {VOLUMES_MAX} volumes"),
             ));
         }
+        // The directory may have been copied or opened up since the repository was created.
+        self.store.make_private(crate::store::Contents::Repository).await?;
         let expires_ms = now_ms() + WRITE_LEASE_MS;
         let catalog =
             self.update(&group, &mut |catalog| begin(catalog, &manifest.summary, source, expires_ms)).await?;

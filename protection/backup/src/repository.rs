@@ -14,7 +14,7 @@ use uuid::Uuid;
 use crate::format::{
     Catalog, Descriptor, Entry, Index, Keys, Kind, Manifest, Object, Reference, VERSION, group_path, to_json,
 };
-use crate::store::Store;
+use crate::store::{Contents, Store};
 use crate::{Error, Result, blocking};
 
 const DESCRIPTOR: &str = "repository.json";
@@ -80,6 +80,7 @@ impl Repository {
         let path = Path::from(DESCRIPTOR);
         if create && store.get(&path, DESCRIPTOR_BYTES_MAX).await?.is_none() {
             check_no_backups(&store).await?;
+            store.make_private(Contents::Unknown).await?;
             store.check_conditional_writes().await?;
             let id = Uuid::new_v4();
             let fingerprint = Keys::derive(id, key).fingerprint();

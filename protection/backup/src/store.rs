@@ -1,7 +1,8 @@
 //! Access to a bucket or a directory: bounded reads, compare-and-swap, and the bandwidth limit.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,6 +28,14 @@ const SWAP_ATTEMPTS: u32 = 3;
 pub(crate) struct Version {
     pub bytes: Vec<u8>,
     e_tag: Option<String>,
+}
+
+/// What the directory of a store is known to contain.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Contents {
+    Repository,
+    /// No repository yet. Any files are those of other programs.
+    Unknown,
 }
 
 pub(crate) struct Store {
@@ -65,7 +74,14 @@ impl Store {
         else {
             return Ok(false);
         };
-        Ok(std::fs::read_dir(directory)?.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found")))
+        is_empty(directory.as_ref())
+    }
+
+    /// Closes the directory of the store, if it has one, to all users but its owner. That protects the files below it,
+    /// which `object_store` creates with the permissions that the umask leaves.
+    pub async fn make_private(&self, contents: Contents) -> Result<()> {
+        let Some(directory) = self.directory.clone() else { return Ok(()) };
+        blocking(move || make_private(&directory, contents)).await?
     }
 
     pub fn objects(&self) -> &Arc<dyn ObjectStore> {
@@ -198,6 +214,44 @@ fn bucket(location: &BackupLocation) -> Result<Arc<dyn ObjectStore>> {
     Ok(Arc::new(PrefixStore::new(builder.build()?, prefix)))
 }
 
+fn is_empty(directory: &std::path::Path) -> std::io::Result<bool> {
+    Ok(std::fs::read_dir(directory)?.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found")))
+}
+
+fn make_private(directory: &std::path::Path, contents: Contents) -> Result<()> {
+    // With an access control list, the bits of the group limit all its entries.
+    const GROUP_AND_OTHERS: u32 = 0o077;
+    const STICKY: u32 = 0o1000;
+    let status = || {
+        std::fs::metadata(directory)
+            .map_err(|error| Error::Unavailable(format!("cannot open the repository's directory: {error}")))
+    };
+    let mut metadata = status()?;
+    if metadata.mode() & GROUP_AND_OTHERS != 0 {
+        // A node that runs as root must not lock all users out of a directory such as /tmp or /srv.
+        if metadata.mode() & STICKY != 0
+            || (contents == Contents::Unknown && !is_empty(directory).unwrap_or(false))
+        {
+            return Err(Error::invalid(
+                "the repository's directory is shared with other users or programs, which could read the backups; no \
+                 data was written to it. Give the repository a directory of its own",
+            ));
+        }
+        // Some network file systems ignore the change and report success, so only the resulting mode counts.
+        let _ =
+            std::fs::set_permissions(directory, Permissions::from_mode(metadata.mode() & !GROUP_AND_OTHERS));
+        metadata = status()?;
+    }
+    if metadata.mode() & GROUP_AND_OTHERS != 0 {
+        return Err(Error::invalid(format!(
+            "other users could read the repository's directory, whose mode {:o} the node cannot change; no data was \
+             written to it. Make the node's user its owner, or mount it with mode 700",
+            metadata.mode() & 0o777
+        )));
+    }
+    Ok(())
+}
+
 /// Replaces a file if it contains `expected`. `object_store` has no conditional update for files.
 ///
 /// Other machines can write to the directory, so this never writes to an existing name: it may be a link to a file
@@ -229,6 +283,13 @@ fn swap_file(path: &std::path::Path, expected: &[u8], bytes: &[u8]) -> std::io::
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_directory_whose_mode_cannot_change_is_refused() {
+        // Not even root can change the mode of a process's directory.
+        let error = super::make_private("/proc/self".as_ref(), super::Contents::Repository).unwrap_err();
+        assert!(error.to_string().contains("mode 555"), "{error}");
+    }
+
     #[test]
     fn swap_does_not_write_through_links() {
         let directory = tempfile::tempdir().unwrap();

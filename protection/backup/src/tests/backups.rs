@@ -254,3 +254,38 @@ async fn errors_of_opening_do_not_reveal_the_url() {
     let replaced = Repository::open(&location, Some(Uuid::nil())).await.map(drop).unwrap_err().to_string();
     assert!(replaced.contains("another repository") && !replaced.contains("hidden"), "{replaced}");
 }
+
+#[tokio::test]
+async fn only_the_owner_can_read_a_repository_in_a_directory() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let parent = tempfile::tempdir().unwrap();
+    let path = |name: &str| parent.path().join(name);
+    let mode = |name: &str| std::fs::metadata(path(name)).unwrap().permissions().mode() & 0o7777;
+    let set_mode =
+        |name: &str, mode| std::fs::set_permissions(path(name), PermissionsExt::from_mode(mode)).unwrap();
+    let create = async |name: &str| {
+        let url = format!("file://{}", path(name).display());
+        Repository::open_or_create(&ashlar_state::BackupLocation { url, ..Default::default() }, true).await
+    };
+    create("new").await.unwrap();
+    assert_eq!(mode("new"), 0o700);
+
+    for (name, mode) in [("empty", 0o755), ("tmp", 0o1777), (".", 0o755)] {
+        std::fs::create_dir_all(path(name)).unwrap();
+        set_mode(name, mode);
+    }
+    let (repository, _) = create("empty").await.unwrap();
+    assert_eq!(mode("empty"), 0o700);
+    set_mode("empty", 0o750);
+    let snapshot = Snapshot::filled(1, 8);
+    repository.back_up(snapshot.manifest(), &snapshot, &Progress::default()).await.unwrap();
+    assert_eq!(mode("empty"), 0o700);
+
+    for shared in ["tmp", "."] {
+        let before = mode(shared);
+        let error = create(shared).await.map(drop).unwrap_err();
+        assert!(error.to_string().contains("is shared"), "{error}");
+        assert_eq!(mode(shared), before);
+    }
+}
