@@ -19,7 +19,7 @@ use super::{Global, output};
 pub(crate) enum ClusterCommand {
     /// Print a token with which a node can join the cluster, or list or revoke such tokens
     ///
-    /// Pass it to `ashlar serve --join` on the new node. Its holder gains full control of the cluster.
+    /// Pass it to `ashlar serve --join-file` on the new node. Its holder gains full control of the cluster.
     #[command(args_conflicts_with_subcommands = true)]
     JoinToken {
         #[command(subcommand)]

@@ -18,7 +18,7 @@ pub(crate) struct StartupArgs {
     /// Join a cluster, with a token from `ashlar cluster join-token`; needed only at the first startup
     ///
     /// The node takes the place of a stopped one with its name, and keeps the data on that node's devices.
-    /// Prefer the environment variable, because other users can read the command line.
+    /// Prefer --join-file, because other users can read the command line.
     #[arg(long, value_name = "TOKEN", env = "ASHLAR_JOIN_TOKEN", hide_env_values = true)]
     #[arg(value_parser = |text: &str| Ok::<_, Infallible>(Secret(text.trim().to_owned())))]
     join: Option<Secret>,
@@ -27,7 +27,7 @@ pub(crate) struct StartupArgs {
     join_file: Option<PathBuf>,
     /// Recover the cluster from the copies of the control state on its devices, into an empty data directory
     ///
-    /// Stop all nodes first. Use this on one node, and start the others with --join. No data is deleted.
+    /// Stop all nodes first. Use this on one node, and start the others with --join-file. No data is deleted.
     #[arg(long)]
     recover: bool,
     /// Like --recover, but begin with the control state in this node's data directory

@@ -1,6 +1,6 @@
 //! Runs the cluster chapter: its configuration and all its commands, on machines with separate network namespaces.
 //!
-//! Only addresses, paths and the placeholders `TOKEN` and `ID` are substituted, and the nodes are made small.
+//! Only addresses, paths, `ssh` and the placeholders `TOKEN` and `ID` are substituted, and the nodes are made small.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -151,18 +151,15 @@ fn follow_the_chapter(network: &Network) {
         &format!("ashlar context add west --api {} --token-file {}", west.api, token.display()),
     );
 
-    // The latest command, with its machine and its output.
-    let mut previous = (0, String::new(), String::new());
+    // The output of the latest command.
+    let mut previous = String::new();
     for block in blocks(&page, "sh") {
-        for (nth, machine) in machines(block).into_iter().enumerate() {
+        for machine in machines(block) {
             for line in block.lines().filter(|line| !line.starts_with('#')) {
-                if nth > 0 {
-                    previous.2 = site.run(previous.0, &previous.1);
-                }
                 let first_column =
-                    previous.2.split_whitespace().find(|it| it.chars().any(|c| c.is_ascii_digit()));
+                    previous.split_whitespace().find(|it| it.chars().any(|c| c.is_ascii_digit()));
                 let word = |word| match word {
-                    "TOKEN" => previous.2.trim(),
+                    "TOKEN" => previous.trim(),
                     "ID" => first_column.expect("the list has a row"),
                     word => word,
                 };
@@ -170,9 +167,11 @@ fn follow_the_chapter(network: &Network) {
                 let line = line.split(' ').map(word).collect::<Vec<_>>().join(" ");
                 if line.starts_with("ashlar serve") {
                     site.start(machine, &line);
+                } else if let Some(remote) = line.strip_prefix("ssh rack1-a ") {
+                    let (command, file) = remote.split_once(" > ").expect("the output goes to a file");
+                    fs::write(site.home(machine).join(file), site.run(0, command)).unwrap();
                 } else {
-                    let output = site.run(machine, &line);
-                    previous = (machine, line, output);
+                    previous = site.run(machine, &line);
                     site.settle(0);
                 }
             }

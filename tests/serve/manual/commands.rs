@@ -82,6 +82,21 @@ fn every_example_uses_existing_commands_and_options() {
 }
 
 #[test]
+fn examples_pass_join_tokens_only_in_files() {
+    // The reference describes the other ways, and has no examples.
+    let pages = pages(&docs("")).into_iter().filter(|page| !page.starts_with(docs("reference")));
+    let mut file_count = 0;
+    for page in pages.chain([docs("../README.md")]) {
+        let text = std::fs::read_to_string(&page).unwrap();
+        for word in text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c)) {
+            assert!(!["--join", "ASHLAR_JOIN_TOKEN"].contains(&word), "{} uses {word}", page.display());
+            file_count += usize::from(word == "--join-file");
+        }
+    }
+    assert!(file_count > 0);
+}
+
+#[test]
 fn only_sh_blocks_hold_commands() {
     let page = "a\n```sh\n# note\nb c # note\nd \\\n  e\n```\nf\n```console\ng\n```\n";
     assert_eq!(commands(page), [["b", "c"], ["d", "e"]]);

@@ -101,7 +101,7 @@ impl State {
             let name = self.node_name(node);
             let paths = self.awaited_devices().filter(|it| it.node == node).map(|it| it.path.clone());
             warnings.push(match self.membership.is_removed(node) {
-                true => format!("waiting for node {name}: start it with `ashlar serve --join TOKEN`"),
+                true => format!("waiting for node {name}: start it with `ashlar serve --join-file FILE`"),
                 false => format!("waiting for devices of node {name}: {}", list_names(paths.collect())),
             });
         }

@@ -292,7 +292,7 @@ fn format_reason(error: &FormatError, state: &State) -> Reason {
             Err(reason) => return reason,
             Ok(()) => {
                 "check that the right data directory is mounted and configured. If that is lost, empty the present one, \
-                 and start the node with `--join` if the disk's cluster is running, or else with `--recover`. If none \
+                 and start the node with `--join-file` if the disk's cluster is running, or else with `--recover`. If none \
                  of its volumes is needed, --force erases the disk"
             }
         },
