@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use ashlar_config::{Config, ConfigError, DEFAULTS, LoadError};
+use ashlar_config::{Config, ConfigError, DEFAULTS, Device, LoadError};
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -20,6 +20,11 @@ pub(crate) enum ConfigCommand {
     },
     /// Print a configuration template with the default and description of every key
     Defaults,
+    /// Print udev rules that give the group ashlar the disks of a configuration file
+    UdevRules {
+        /// The configuration file
+        file: PathBuf,
+    },
 }
 
 /// Output of `config check --output json`.
@@ -43,7 +48,34 @@ pub(crate) fn run(command: ConfigCommand, global: &Global) -> Result<(), CliErro
     match command {
         ConfigCommand::Check { file } => check(&file, global),
         ConfigCommand::Defaults => output::print(DEFAULTS),
+        ConfigCommand::UdevRules { file } => output::print(&udev_rules(&load(&file, "nothing was changed")?)),
     }
+}
+
+/// Returns rules that match each configured disk by its name in `/dev`, which may be the kernel's or a link.
+///
+/// Links outside `/dev` are not followed. The node's user may own one, and could point it at the system disk.
+fn udev_rules(config: &Config) -> String {
+    let mut rules = "# The disks of the Ashlar node, from `ashlar config udev-rules`.\n".to_owned();
+    for device in &config.devices {
+        let Device::Path { path, .. } = device else { continue };
+        let Ok(name) = path.strip_prefix("/dev") else { continue };
+        // udev would take other characters for a pattern, or for the end of the value. Its own links escape them as \xNN.
+        let is_literal = |name: &&str| {
+            !name.is_empty()
+                && name.replace("\\x", "").chars().all(|c| c.is_alphanumeric() || "#+-./:=@_".contains(c))
+        };
+        let Some(name) = name.to_str().filter(is_literal) else {
+            output::print_stderr(&format!(
+                "warning: no rule can match {path:?}; use a link in /dev/disk/by-id"
+            ));
+            continue;
+        };
+        for condition in [format!("ENV{{DEVNAME}}==\"/dev/{name}\""), format!("SYMLINK==\"{name}\"")] {
+            rules += &format!("SUBSYSTEM==\"block\", {condition}, GROUP=\"ashlar\", MODE=\"0660\"\n");
+        }
+    }
+    rules
 }
 
 fn check(file: &Path, global: &Global) -> Result<(), CliError> {

@@ -5,6 +5,7 @@ mod full_data_directory;
 mod graceful_shutdown;
 mod idle;
 mod lifecycle;
+mod package;
 mod resource_limits;
 mod service;
 mod signals;
