@@ -28,6 +28,7 @@ export async function signIn(token) {
   const { role, project } = await request("GET", "/v1/whoami", undefined, token).catch((error) => {
     throw error.status === 401 ? new Error("The token is not valid, or has been revoked.") : error;
   });
+  if (!ROLES.includes(role)) throw new Error(`The console needs at least a viewer token, but this one has the role ${role}.`);
   session = { token, role, project };
   sessionStorage.setItem("session", JSON.stringify(session));
 }

@@ -15,8 +15,8 @@ pub(crate) enum TokenCommand {
     Create {
         /// The token's name; by default its role and a random suffix
         name: Option<String>,
-        /// A viewer only reads. An operator also manages volumes, snapshots, targets and hosts. An admin also
-        /// manages devices, images, nodes, tokens, mirrors and backup schedules, and deletes backups
+        /// A monitor reads the status and the metrics, and a viewer all objects. An operator also manages volumes,
+        /// snapshots, targets and hosts. An admin also manages devices, images, nodes, tokens, mirrors and backup schedules, and deletes backups
         #[arg(long, value_parser = role_parser())]
         role: Role,
         /// Confine a viewer or operator to the objects of this project

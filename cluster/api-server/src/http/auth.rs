@@ -50,13 +50,14 @@ pub struct Actor(pub Name);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
     Public,
-    /// Public on loopback, and for viewers elsewhere.
+    /// Public on loopback, and for all roles elsewhere.
     Local,
     /// Paired clusters, and holders of a pairing token. No API token is accepted.
     Remote,
     AtLeast(Role),
 }
 
+const MONITOR: Access = Access::AtLeast(Role::Monitor);
 const VIEWER: Access = Access::AtLeast(Role::Viewer);
 const OPERATOR: Access = Access::AtLeast(Role::Operator);
 const ADMIN: Access = Access::AtLeast(Role::Admin);
@@ -69,8 +70,8 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("GET", "/readyz", Access::Public, Shared),
     ("GET", "/v1/openapi.json", Access::Public, Shared),
     ("GET", "/metrics", Access::Local, Refused),
-    ("GET", "/v1/status", VIEWER, Shared),
-    ("GET", "/v1/whoami", VIEWER, Shared),
+    ("GET", "/v1/status", MONITOR, Shared),
+    ("GET", "/v1/whoami", MONITOR, Shared),
     ("GET", "/v1/load", VIEWER, Shared),
     ("GET", "/v1/load/history", VIEWER, Refused),
     ("GET", "/v1/events", VIEWER, Shared),
@@ -547,7 +548,7 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor, Te
             let cause = "the caller is not paired with it, and has no valid and unused pairing token";
             return if is_known { Ok(None) } else { Err(error(ApiErrorKind::Unauthenticated, cause)) };
         }
-        Access::Local => Role::Viewer,
+        Access::Local => Role::Monitor,
         Access::AtLeast(role) => role,
     };
     let (role, name, project) = bearer_token(request.headers())
@@ -609,7 +610,7 @@ pub fn describe(document: &mut OpenApi) {
             let requirement = |role: Role| SecurityRequirement::new(SCHEME, [role.as_str()]);
             operation.security = Some(match policy_of(method, route).0 {
                 Access::Public | Access::Remote => continue,
-                Access::Local => vec![SecurityRequirement::default(), requirement(Role::Viewer)],
+                Access::Local => vec![SecurityRequirement::default(), requirement(Role::Monitor)],
                 Access::AtLeast(role) => vec![requirement(role)],
             });
             for status in ["401", "403"] {

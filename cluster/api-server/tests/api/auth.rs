@@ -50,6 +50,7 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
     let collection = path.split('/').nth(2).unwrap_or_default();
     match (method, collection) {
         _ if ["/healthz", "/readyz", "/metrics"].contains(&path) => None,
+        ("GET", "status" | "whoami") => Some(Role::Monitor),
         ("GET", "cluster") if path.ends_with("/ca") || path.ends_with("/rotation") => Some(Role::Viewer),
         (_, "tokens" | "cluster") => Some(Role::Admin),
         (_, "groups") if path.ends_with("/salvage") => Some(Role::Admin),

@@ -14,6 +14,8 @@ pub const TOKENS_MAX: usize = 4096;
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
+    /// May read the status and the metrics.
+    Monitor,
     /// May read.
     Viewer,
     /// May also manage volumes, snapshots, targets and hosts.
@@ -24,11 +26,12 @@ pub enum Role {
 
 impl Role {
     /// All roles, from the least to the most privileged.
-    pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
+    pub const ALL: [Self; 4] = [Self::Monitor, Self::Viewer, Self::Operator, Self::Admin];
 
     /// Returns the name used on the command line and in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
+            Self::Monitor => "monitor",
             Self::Viewer => "viewer",
             Self::Operator => "operator",
             Self::Admin => "admin",
