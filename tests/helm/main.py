@@ -92,6 +92,7 @@ class Rendering(unittest.TestCase):
             ({**EXTERNAL, "images": {"attacher": "registry:5000/attacher"}}, "images"),
             ({**EXTERNAL, "driver": {"transport": "iscsi"}}, "hostKeys"),
             ({**EXTERNAL, "secrets": {"viewer": "ashlar-operator"}}, "must differ"),
+            ({**STORAGE, "secrets": {"monitor": "ashlar-viewer"}}, "must differ"),
         ]:
             done = helm("template ashlar", values)
             self.assertNotEqual(done.returncode, 0, values)
@@ -113,6 +114,16 @@ class Rendering(unittest.TestCase):
             self.assertIn("ashlar-viewer", json.dumps(pods(objects)["ashlar-csi-node"]))
             for rule in (rule for it in objects.values() for rule in it.get("rules", [])):
                 self.assertTrue("secrets" not in rule["resources"] or rule["resourceNames"], rule)
+
+    def test_each_token_reaches_only_the_objects_that_need_it(self):
+        objects = {key: it for key, it in render(STORAGE).items() if not key[1].startswith("ashlar-tokens")}
+        for secret, expected in [
+            ("ashlar-operator", {"ashlar-csi-controller"}),
+            ("ashlar-viewer", {"ashlar-csi-node"}),
+            ("ashlar-monitor", {"ashlar-guard", "ashlar-health-check", "ashlar"}),
+            ("ashlar-join", {"ashlar-node"}),
+        ]:
+            self.assertEqual({name for (_, name), it in objects.items() if f'"{secret}"' in json.dumps(it)}, expected)
 
     def test_mounts_have_volumes_and_selectors_have_pods(self):
         for values in EXTERNAL, PLAIN, STORAGE:
@@ -214,17 +225,20 @@ class Commands(unittest.TestCase):
         first, second = self.issue_secrets(), self.issue_secrets()
         listed = self.cluster("ashlar", "cluster", "join-token", "list", "--output", "json")
         self.assertEqual([it["ashlar-join"]["id"].decode() in listed for it in (first, second)], [False, True])
-        for role in "operator", "viewer":
+        for role in "operator", "viewer", "monitor":
             self.assertEqual(first[f"ashlar-{role}"], second[f"ashlar-{role}"])
             self.assertEqual(len(first[f"ashlar-{role}"]["api"].split(b",")), 4)
             token = {"ASHLAR_TOKEN_FILE": str(self.root / "run/secrets/previous" / role)}
-            self.assertTrue(self.succeeds(["ashlar", "volume", "list"], **token))
-            self.assertEqual(self.succeeds(["ashlar", "target", "create", role], **token), role == "operator")
+            self.assertTrue(self.succeeds(["ashlar", "status"], **token))
+            self.assertEqual(self.succeeds(["ashlar", "volume", "list"], **token), role != "monitor")
+            self.assertEqual(self.succeeds(["ashlar", "target", "create", f"kube.{role}"], **token), role == "operator")
+            self.assertFalse(self.succeeds(["ashlar", "target", "create", role], **token))
 
     def test_only_an_upgrade_and_a_drain_wait_for_health(self):
         rendered = pods(render(STORAGE))
         node, guard = (rendered[it]["containers"][0]["readinessProbe"]["exec"]["command"] for it in ("ashlar-node", "ashlar-guard"))
-        self.assertTrue(self.succeeds(guard))
+        self.issue_secrets()
+        self.assertTrue(self.succeeds(guard, ASHLAR_TOKEN_FILE=str(self.root / "run/secrets/previous/monitor")))
         self.cluster("kill", "c")
         wait("the guard fails", lambda: not self.succeeds(guard))
         # A first start, a restart, and an upgrade.

@@ -20,8 +20,10 @@ api: []
 secrets:
   # An operator token. Only the controller gets it.
   operator: ashlar-operator
-  # A viewer token of the same project, for all machines and for Prometheus.
+  # A viewer token of the same project, for all machines.
   viewer: ashlar-viewer
+  # Only with storage nodes: a monitor token, for their health checks and for Prometheus.
+  monitor: ashlar-monitor
 
 driver:
   # Begins the names of new volumes. Kubernetes clusters that share a project need different ones. Never change it.
@@ -74,6 +76,8 @@ storage:
   firstMachine: ""
   # Lets `firstMachine` create the cluster if it is not a member and there is no join token. For the first installation.
   newCluster: false
+  # The project that the chart creates, and to which it confines the tokens of the driver. Never change it.
+  project: kube
   # Paths, patterns such as /dev/disk/by-id/nvme-SAMSUNG_*, or /var/lib/ashlar/FILE=SIZE.
   devices: []
   # Further tables of the configuration, such as [reactors] and [memory].

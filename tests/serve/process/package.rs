@@ -1,10 +1,14 @@
-//! The privileges that the Debian package gives to a node. `scripts/guest/package-suite` tests them with systemd and udev.
+//! The privileges that the Debian package and the Helm chart hand out.
+//!
+//! The full tier tests them with systemd and udev (`scripts/guest/package-suite`), and with Helm (`tests/helm`).
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::harness::node::NodeDir;
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use crate::harness::node::{NodeDir, cli_ok};
 
 fn packaged(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/debian").join(name)
@@ -70,4 +74,53 @@ fn exactly_the_configured_disks_are_granted() {
         "control --reload\ntrigger --action=add --settle /dev/zero\ntrigger --action=add --settle /dev/null\n"
     );
     assert_eq!(conditions, r#"ENV{DEVNAME}=="/dev/zero" SYMLINK=="zero""#);
+}
+
+#[test]
+fn the_tokens_of_the_helm_chart_can_do_only_what_their_pods_need() {
+    let dir = NodeDir::new();
+    fs::write(
+        dir.config(),
+        fs::read_to_string(dir.config()).unwrap() + "[cluster]\nlisten = \"127.0.0.1:0\"\n",
+    )
+    .unwrap();
+    let node = dir.start();
+    cli_ok(&node, &["target", "create", "foreign"]);
+    for directory in ["root/var/lib", "root/run/ashlar"] {
+        fs::create_dir_all(dir.path(directory)).unwrap();
+    }
+    std::os::unix::fs::symlink(dir.data(), dir.path("root/var/lib/ashlar")).unwrap();
+    let programs = Path::new(env!("CARGO_BIN_EXE_ashlar")).parent().unwrap();
+    let job = Command::new(packaged("../image/ashlar-kubernetes"))
+        .args(["client-secrets", "1", "kube", "operator", "viewer", "monitor"])
+        .env("PATH", format!("{}:/usr/bin:/bin", programs.display()))
+        .env("ASHLAR_ROOT", dir.path("root"))
+        .env("ASHLAR_API", &node.api)
+        .env("ASHLAR_TOKEN_FILE", dir.data().join("admin.token"))
+        .output()
+        .unwrap();
+    assert!(job.status.success(), "{job:?}");
+
+    let secrets = fs::read_to_string(dir.path("root/run/ashlar/secrets.yaml")).unwrap();
+    let tokens = secrets.lines().filter_map(|line| line.strip_prefix("  token: "));
+    let commands = [
+        "status",
+        "target list",
+        "target create kube.t",
+        "target show foreign",
+        "target create t",
+        "device list",
+    ];
+    let permitted = tokens.map(|token| {
+        let file = dir.path("token");
+        fs::write(&file, BASE64_STANDARD.decode(token.trim_matches('\'')).unwrap()).unwrap();
+        let is_permitted = |command: &&str| {
+            let words: Vec<_> = command.split(' ').chain(["--token-file", file.to_str().unwrap()]).collect();
+            let (code, output) = node.cli(&words);
+            assert!(code == 0 || (code == 4 && output.contains("token")), "{command}: {output}");
+            code == 0
+        };
+        commands.into_iter().filter(is_permitted).collect::<Vec<_>>()
+    });
+    assert_eq!(permitted.collect::<Vec<_>>(), [&commands[..3], &commands[..2], &commands[..1]]);
 }

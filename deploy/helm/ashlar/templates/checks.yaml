@@ -11,6 +11,9 @@
 {{- if eq .secrets.operator .secrets.viewer }}
 {{- fail "`secrets.viewer` must differ from `secrets.operator`, because every machine gets it" }}
 {{- end }}
+{{- if has .secrets.monitor (list .secrets.operator .secrets.viewer) }}
+{{- fail "`secrets.monitor` must differ from the other Secrets, because Prometheus gets it" }}
+{{- end }}
 {{- if and .monitoring.podMonitor (not .storage.enabled) }}
 {{- fail "`monitoring.podMonitor` needs `storage.enabled`; scrape external nodes as the manual's monitoring chapter shows" }}
 {{- end }}

@@ -35,7 +35,7 @@ spec:
         - name: guard
           image: {{ include "ashlar.image" . }}
           command: [sleep, "2147483647"]
-          env: {{- include "ashlar.clientEnv" (list . .Values.secrets.viewer) | nindent 12 }}
+          env: {{- include "ashlar.clientEnv" (list . .Values.secrets.monitor) | nindent 12 }}
           securityContext: {{ include "ashlar.unprivileged" . }}
           resources:
             requests: { cpu: 5m, memory: 16Mi }
@@ -46,7 +46,7 @@ spec:
             failureThreshold: 1
           volumeMounts: [{ name: credentials, mountPath: /run/secrets/ashlar, readOnly: true }]
       volumes:
-        - { name: credentials, secret: { secretName: {{ .Values.secrets.viewer | quote }} } }
+        - { name: credentials, secret: { secretName: {{ .Values.secrets.monitor | quote }} } }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -85,9 +85,9 @@ spec:
         - name: check
           image: {{ include "ashlar.image" . }}
           command: [ashlar-kubernetes, healthy]
-          env: {{- include "ashlar.clientEnv" (list . .Values.secrets.viewer) | nindent 12 }}
+          env: {{- include "ashlar.clientEnv" (list . .Values.secrets.monitor) | nindent 12 }}
           securityContext: {{ include "ashlar.unprivileged" . }}
           volumeMounts: [{ name: credentials, mountPath: /run/secrets/ashlar, readOnly: true }]
       volumes:
-        - { name: credentials, secret: { secretName: {{ .Values.secrets.viewer | quote }} } }
+        - { name: credentials, secret: { secretName: {{ .Values.secrets.monitor | quote }} } }
 {{- end }}

@@ -14,10 +14,10 @@ spec:
       scheme: https
       interval: {{ .Values.monitoring.interval | quote }}
       authorization:
-        credentials: { name: {{ .Values.secrets.viewer | quote }}, key: token }
+        credentials: { name: {{ .Values.secrets.monitor | quote }}, key: token }
       tlsConfig:
         ca:
-          secret: { name: {{ .Values.secrets.viewer | quote }}, key: ca.pem }
+          secret: { name: {{ .Values.secrets.monitor | quote }}, key: ca.pem }
 {{- end }}
 {{- if .Values.monitoring.rules }}
 ---

@@ -3,7 +3,7 @@
 {{- $secrets := .Values.secrets }}
 {{- $steps := list
   (list "join" (list "ashlar-kubernetes" "join-secret" $storage.joinTokenValidFor))
-  (list "clients" (list "ashlar-kubernetes" "client-secrets" (toString $storage.machines) $secrets.operator $secrets.viewer)) }}
+  (list "clients" (list "ashlar-kubernetes" "client-secrets" (toString $storage.machines) $storage.project $secrets.operator $secrets.viewer $secrets.monitor)) }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -21,7 +21,7 @@ rules:
   # A server-side apply names the object that it creates.
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: {{ list "ashlar-join" $secrets.operator $secrets.viewer | toJson }}
+    resourceNames: {{ list "ashlar-join" $secrets.operator $secrets.viewer $secrets.monitor | toJson }}
     verbs: [get, create, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -83,4 +83,5 @@ spec:
               - secret: { name: ashlar-join, optional: true, items: [{ key: id, path: join-id }] }
               - secret: { name: {{ $secrets.operator | quote }}, optional: true, items: [{ key: token, path: operator }] }
               - secret: { name: {{ $secrets.viewer | quote }}, optional: true, items: [{ key: token, path: viewer }] }
+              - secret: { name: {{ $secrets.monitor | quote }}, optional: true, items: [{ key: token, path: monitor }] }
 {{- end }}
