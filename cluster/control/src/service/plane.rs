@@ -20,6 +20,7 @@ use super::protection::temporaries::expire_temporaries;
 use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
 use super::security::certificates::{Lifetime, follow_rotations, renew_peer_certificate};
+use super::security::join_tokens;
 use super::security::master_keys::manage_master_keys;
 use super::startup::{catch_up, start_member};
 use super::submit::Submitter;
@@ -30,7 +31,7 @@ use crate::state_copy::snapshot;
 use crate::store::Store;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::{Env, Slots};
-use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, Reason, SecretHash, State};
+use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, Reason, State};
 
 /// Maximum number of requests in progress, for each kind: actions, saves, queries and peers' calls.
 const CONCURRENCY_MAX: usize = 512;
@@ -194,16 +195,7 @@ impl<E: Env> ControlPlane<E> {
                 respond(reply, backup).await;
             }
             Query::JoinToken { control, valid_for, reusable, reply } => {
-                let create = async {
-                    let generated = replica.member().generate_token();
-                    let (token, hash) = generated.map_err(|error| explain(&error, "create a join token"))?;
-                    let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
-                    let expires_at_ms = replica.env().wall_ms().saturating_add(valid_ms);
-                    let action = Action::CreateJoinToken { hash: SecretHash(hash), expires_at_ms, reusable };
-                    control.submit(action).await?;
-                    Ok((token, expires_at_ms))
-                };
-                respond(reply, create).await;
+                respond(reply, join_tokens::create(replica, &control, valid_for, reusable)).await;
             }
         }
     }

@@ -2,5 +2,6 @@
 
 pub(super) mod audit;
 pub(super) mod certificates;
+pub(super) mod join_tokens;
 pub(super) mod master_keys;
 pub(super) mod monitor;

@@ -1,11 +1,16 @@
-//! The certificates of a cluster of 3 nodes over several lifetimes.
+//! The certificates and join tokens of a cluster of 3 nodes.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures_lite::future::zip;
 
 use super::model::{CERTIFICATE_LIFETIME_MS, Cluster, simulate};
 use super::{sleep_ms, wait_until};
 use crate::service::*;
 use ashlar_env::Clock;
 use ashlar_state::testing::new_host;
-use ashlar_state::{Action, MasterKey, NodeChange, NodeId, NodeRole};
+use ashlar_state::{Action, MasterKey, NodeChange, NodeId, NodeRole, SecretHash};
 
 fn expires_at_ms(cluster: &Cluster, index: usize) -> u64 {
     cluster.process(index).control.metrics().credentials().expires_at_ms("node")
@@ -68,5 +73,35 @@ fn nodes_without_the_master_key_outlive_their_certificates_and_then_renew() {
         cluster.ready(3).await;
         wait_until_fresh(&cluster).await;
         assert_eq!(keyless.metrics().credentials().warnings(), [""; 0]);
+    });
+}
+
+#[test]
+fn no_join_token_that_names_a_node_outlasts_its_removal() {
+    simulate(4, async |cluster| {
+        let (remover, issuer) = (cluster.process(0).control, cluster.process(1).control);
+        let has_left = || issuer.state().nodes().get(&NodeId(3)).is_none_or(|node| node.removed);
+        // The removal of a node without a lease takes only a few ticks, and thus few tokens.
+        cluster.crash(2);
+        wait_until(&cluster.env, "its lease has ended", || {
+            issuer.state().incarnation_of(NodeId(3)).is_none()
+        })
+        .await;
+        let overlapping_count = Cell::new(0);
+        // A creation is in flight at all times. The tokens expire quickly, because their number is limited.
+        let create_tokens = async || {
+            while !has_left() {
+                let (token, _) = issuer.create_join_token(Duration::from_millis(50), false).await.unwrap();
+                let is_valid =
+                    issuer.state().membership().join_tokens().contains_key(&SecretHash(token.hash().0));
+                if has_left() && is_valid {
+                    assert!(!token.keys().contains_key(&ashlar_member::PeerId(3)));
+                    overlapping_count.update(|count| count + 1);
+                }
+            }
+        };
+        let removal = async { remover.remove_node(NodeId(3), true).await.unwrap() };
+        zip(removal, zip(create_tokens(), create_tokens())).await;
+        assert!(overlapping_count.get() > 0, "no token was committed after the removal");
     });
 }
