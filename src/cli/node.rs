@@ -244,15 +244,28 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
     };
     output::confirm(global.yes, &format!("Node {name} will be removed from the cluster for good{loss}."))?;
     let revokes = client.join_tokens().is_ok_and(|list| list.tokens.iter().any(|token| token.reusable));
-    match client.remove_node(name, force) {
+    let removal = match client.remove_node(name, force) {
         // All other refusals come first, so that a node is not drained in vain.
         Err(error) if error.detail.kind == ApiErrorKind::InUse && !force => {
             let hint = "  help: if the node is lost for good, use --force";
             client.drain_node(name, true).map_err(|error| CliError::from(error).append(hint))?;
             await_drained(name, watch, global)?;
-            client.remove_node(name, false)?;
+            client.remove_node(name, false)?
         }
         removed => removed?,
+    };
+    if !removal.unconfirmed_nodes.is_empty() {
+        output::print_stderr(&output::printable(format!(
+            "warning: these nodes have not confirmed the removal: {}. Each trusts node {name} until it reaches \
+             another member. If {name} may be in the wrong hands, keep it off their network until then",
+            removal.unconfirmed_nodes.join(", ")
+        )));
+    }
+    if removal.has_ca_key {
+        output::print_stderr(&output::printable(format!(
+            "warning: node {name} has the key of the CA, with which it can pose as the API. Erase its data \
+             directory, or else rotate the CA, beginning with `ashlar cluster ca prepare`"
+        )));
     }
     let note =
         if revokes { "; the reusable join tokens were revoked, so new nodes need a new one" } else { "" };

@@ -180,3 +180,12 @@ impl std::fmt::Debug for JoinTokenView {
         f.debug_struct("JoinTokenView").field("expires_at_ms", &self.expires_at_ms).finish_non_exhaustive()
     }
 }
+
+/// What a removed node could still do if it were in the hands of an intruder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RemovalView {
+    /// The members that have not confirmed the removal. Each trusts the removed node until it reaches another member.
+    pub unconfirmed_nodes: Vec<String>,
+    /// Whether the node could read the key of the CA. Clients of the API then trust it until the CA is rotated.
+    pub has_ca_key: bool,
+}

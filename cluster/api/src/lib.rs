@@ -22,7 +22,7 @@ mod views;
 pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
 pub use cluster::{
     CreateJoinTokenRequest, JoinTokenList, JoinTokenSummary, JoinTokenView, MemberList, MemberState,
-    MemberView, UpdateNodeRequest,
+    MemberView, RemovalView, UpdateNodeRequest,
 };
 pub use healing::{
     ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,

@@ -10,9 +10,9 @@ use ashlar_api::{
     DeviceList, DeviceView, DiffView, EventList, EventQuery, ExplanationView, GroupList, GroupView, HostList,
     HostView, JoinTokenList, JoinTokenSummary, JoinTokenView, LoadHistoryView, LoadView, MaintenanceRequest,
     MemberList, MemberView, MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView,
-    PlannedChange, RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SalvageRequest,
-    SalvageView, Selector, SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList,
-    TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
+    PlannedChange, RemovalView, RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest,
+    SalvageRequest, SalvageView, Selector, SnapshotList, SnapshotView, StatusView, TargetList, TargetView,
+    TokenList, TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
     UpdateVolumeRequest, VolumeList, VolumeView,
 };
 
@@ -71,8 +71,8 @@ impl Client {
     }
 
     /// `DELETE /v1/nodes/{name}`; `force` also removes a node that has volumes or devices.
-    pub fn remove_node(&self, name: &str, force: bool) -> Reply<()> {
-        self.delete(&format!("/v1/nodes/{}?force={force}", segment(name)))
+    pub fn remove_node(&self, name: &str, force: bool) -> Reply<RemovalView> {
+        self.call(Method::DELETE, &format!("/v1/nodes/{}?force={force}", segment(name)))
     }
 
     /// `GET /v1/nodes/{name}/sole-paths`

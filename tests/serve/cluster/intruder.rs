@@ -163,7 +163,7 @@ fn the_data_directory_of_a_removed_node_opens_no_service() {
                 }
             });
         }
-        run(&a, "node remove b --yes");
+        assert!(run(&a, "node remove b --yes").contains("node b has the key of the CA"));
     });
     assert_fails(&a, &with_its_token, 4, "revoked");
 

@@ -16,7 +16,7 @@ use super::healing::now_ms;
 use super::{REPORT_TIMEOUT, parse};
 use ashlar_api::{
     CreateJoinTokenRequest, ErrorBody, JoinTokenList, JoinTokenSummary, JoinTokenView, MemberList,
-    MemberView, UpdateNodeRequest,
+    MemberView, RemovalView, UpdateNodeRequest,
 };
 use ashlar_control::service::{ClusterStatus, ControlHandle, member_view, member_views};
 use ashlar_state::{
@@ -135,16 +135,20 @@ struct RemoveParams {
     delete, path = "/v1/nodes/{name}", operation_id = "remove_node",
     tag = "cluster",
     params(("name" = String, Path, description = "Name of the node"), RemoveParams),
-    responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+    responses((status = 200, body = RemovalView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn remove(
     Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
     ApiQuery(params): ApiQuery<RemoveParams>,
-) -> Result<StatusCode, HttpError> {
-    let node = find(&control.state(), &name, &format!("remove node {name}"))?.node_id;
+) -> Result<Json<RemovalView>, HttpError> {
+    let state = control.state();
+    let node = find(&state, &name, &format!("remove node {name}"))?.node_id;
+    let has_ca_key = state.cluster().is_some_and(|it| state.master_keys().can_reveal(node, &it.ca_key));
     control.remove_node(node, params.force).await?;
-    Ok(StatusCode::NO_CONTENT)
+    let unconfirmed_nodes =
+        control.unconfirmed_nodes().await.into_iter().map(|node| state.node_name(node)).collect();
+    Ok(Json(RemovalView { unconfirmed_nodes, has_ca_key }))
 }
 
 /// Create a token with which nodes can join the cluster

@@ -424,7 +424,7 @@ impl<'a, E: Env> Peers<'a, E> {
                 self.replica.await_group(storage, group, epoch).await.map(|()| Response::Done)?
             }
             Request::Certify { subject, lifetime } => Response::Data(
-                certificates::issue(control, &subject, lifetime.expiry_ms(self.replica.env().wall_ms()))?.0,
+                certificates::issue(control, &subject, lifetime, self.replica.env().wall_ms())?.0,
             ),
             Request::Diff(query) => Response::Diff(storage.diff(query).await?),
             Request::Transfer { group, transfer } => {

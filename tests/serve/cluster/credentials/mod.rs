@@ -211,3 +211,20 @@ fn an_operators_certificate_is_validated_and_reloaded_and_the_clusters_ca_still_
     let token = run(&a, &format!("remote token remote --address {}", a.api));
     run(&remote, &format!("remote add a {} --address {}", token.lines().next().unwrap(), remote.api));
 }
+
+#[test]
+fn a_removal_names_the_nodes_that_may_still_trust_the_removed_one() {
+    let (_dirs, [a, b]) = holder_and_keyless("90d");
+    b.wait_until("it reports a stored certificate", || {
+        (1..expiry(&b, "node") - 80 * 86_400).contains(&expiry(&b, "api"))
+    });
+    assert_eq!(metric(&b, "ashlar_certificate_warning{certificate=\"api\"}"), 0);
+    let dir = member("c");
+    configure(&dir, "c", "roles = [\"storage\"]");
+    join(&dir, &a).crash();
+    let output = run(&a, "node remove b --yes");
+    assert!(
+        output.contains("have not confirmed the removal: c.") && !output.contains("key of the CA"),
+        "{output}"
+    );
+}

@@ -142,6 +142,7 @@ impl ClusterCertificate {
                 break;
             }
         }
+        let lifetime = self.lifetime.of_stored_api_certificate();
         let path = self.path.clone();
         let text = spawn_blocking(move || read(&path).ok()).await.ok().flatten();
         self.stored.send_replace(text.and_then(|text| Served::parse(&text, &text).ok()));
@@ -152,18 +153,15 @@ impl ClusterCertificate {
             let names = self.names_with(&self.addresses.lock().expect("no panic while held"));
             let mut failure = None;
             let ca = self.control.state().cluster().map(|it| it.ca_certificate.clone()).unwrap_or_default();
-            if names != certified
-                || ca != issuer
-                || self.lifetime.is_due(expires_at_ms().unwrap_or(0), now_ms())
-            {
-                match self.renew(names.clone()).await {
+            if names != certified || ca != issuer || lifetime.is_due(expires_at_ms().unwrap_or(0), now_ms()) {
+                match self.renew(names.clone(), lifetime).await {
                     Ok(()) => (certified, issuer) = (names, ca),
                     Err(cause) => failure = Some(cause),
                 }
             }
             let warning = match expires_at_ms() {
                 Some(time_ms) => {
-                    self.lifetime.warning("the API's certificate", time_ms, now_ms(), failure.as_deref())
+                    lifetime.warning("the API's certificate", time_ms, now_ms(), failure.as_deref())
                 }
                 None => failure.as_ref().map(|cause| format!("the API has no certificate: {cause}")),
             };
@@ -173,16 +171,15 @@ impl ClusterCertificate {
                 let switched =
                     self.control.wait_for_state(|state| (!is_issuer(state, &issuer)).then_some(()));
                 let changed = futures_lite::future::or(self.address_added.notified(), switched);
-                let _ = timeout(self.lifetime.check_interval(), changed).await;
+                let _ = timeout(lifetime.check_interval(), changed).await;
             }
         }
     }
 
-    async fn renew(&self, names: Vec<String>) -> Result<(), String> {
+    async fn renew(&self, names: Vec<String>, lifetime: Lifetime) -> Result<(), String> {
         let key = PrivateKey::from_secret_bytes(random_bytes());
         let subject = Subject::Api { names, key: PublicKey(key.public_key().0) };
-        let certificate =
-            self.control.certify(subject, self.lifetime).await.map_err(|reason| reason.cause)?;
+        let certificate = self.control.certify(subject, lifetime).await.map_err(|reason| reason.cause)?;
         let text = [pem("CERTIFICATE", &certificate.0), pem("PRIVATE KEY", key.der().secret_der())].concat();
         let served = Served::new(vec![certificate.0.into()], key.der()).map_err(|error| error.to_string())?;
         self.stored.send_replace(Some(served));

@@ -20,6 +20,9 @@ use ashlar_state::{
 
 /// The longest lifetime that a node grants to another.
 const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
+/// The longest lifetime of an API certificate that a node stores. Clients know no revocations, so this is how long they
+/// trust a removed node that lacks the CA's key. It is also how long an API outlasts all nodes with the master key.
+const STORED_API_LIFETIME_MAX: Duration = Duration::from_secs(86_400);
 /// Maximum number of names and addresses in a certificate for another node.
 const NAMES_MAX: usize = 256;
 /// The longest interval between checks, which bounds the reaction to a step of the wall clock.
@@ -40,6 +43,12 @@ impl Default for Lifetime {
 impl Lifetime {
     fn ms(self) -> u64 {
         self.0.min(LIFETIME_MAX).as_millis() as u64
+    }
+
+    /// Returns the lifetime that a [`Subject::Api`] gets if it asks for this one.
+    #[must_use]
+    pub fn of_stored_api_certificate(self) -> Self {
+        Self(self.0.min(STORED_API_LIFETIME_MAX))
     }
 
     /// Returns the expiry of a certificate that is issued at `now_ms`.
@@ -171,7 +180,8 @@ impl ControlHandle {
 pub(in crate::service) fn issue(
     control: &ControlHandle,
     subject: &Subject,
-    expires_at_ms: u64,
+    lifetime: Lifetime,
+    now_ms: u64,
 ) -> Result<Certificate, Reason> {
     let ca = control.cluster_ca()?;
     match subject {
@@ -179,7 +189,9 @@ pub(in crate::service) fn issue(
             if !control.state().membership().is_key_of(*node, *key) {
                 return Err(Reason::new(ApiErrorKind::NotFound, "no member has that id and key"));
             }
-            Ok(ca.issue_until(PeerId(node.0), &ashlar_member::PublicKey(key.0), expires_at_ms).certificate)
+            Ok(ca
+                .issue_until(PeerId(node.0), &ashlar_member::PublicKey(key.0), lifetime.expiry_ms(now_ms))
+                .certificate)
         }
         Subject::Api { names, .. } if names.len() > NAMES_MAX => {
             Err(Reason::new(ApiErrorKind::Limit, format!("a certificate has at most {NAMES_MAX} names")))
@@ -187,7 +199,8 @@ pub(in crate::service) fn issue(
         Subject::Api { names, key } => Ok(ca.issue_server(
             names.iter().map(String::as_str),
             &ashlar_member::PublicKey(key.0),
-            expires_at_ms,
+            // The issuer applies the limit, because an intruder on the requesting node would not.
+            lifetime.of_stored_api_certificate().expiry_ms(now_ms),
         )),
     }
 }

@@ -105,3 +105,27 @@ fn no_join_token_that_names_a_node_outlasts_its_removal() {
         assert!(overlapping_count.get() > 0, "no token was committed after the removal");
     });
 }
+
+#[test]
+fn a_node_without_the_key_of_the_ca_has_no_api_certificate_a_day_after_its_removal() {
+    simulate(3, async |cluster| {
+        let (holder, keyless) = (cluster.process(0).control, cluster.process(2).control);
+        for node in [NodeId(2), NodeId(3)] {
+            let change = NodeChange {
+                roles: Some([NodeRole::Storage, NodeRole::Control].into()),
+                ..NodeChange::default()
+            };
+            holder.submit(Action::UpdateNode { node, change }).await.unwrap();
+        }
+        holder.keys().set(Ok(vec![MasterKey::new([7; 32])]));
+        wait_until(&cluster.env, "the CA's key is wrapped", || keyless.cluster_ca().is_err()).await;
+        let key =
+            ashlar_state::PublicKey(ashlar_member::PrivateKey::from_secret_bytes([1; 32]).public_key().0);
+        let certify =
+            || keyless.certify(Subject::Api { names: vec!["a".into()], key }, Lifetime(Duration::MAX));
+        let expires_at_ms = certify().await.unwrap().expires_at_ms().unwrap();
+        assert!((86_000_000..=86_400_000).contains(&(expires_at_ms - cluster.env.wall_ms())));
+        holder.remove_node(NodeId(3), true).await.unwrap();
+        assert!(certify().await.is_err());
+    });
+}
