@@ -10,6 +10,7 @@ use ashlar_env::Env;
 use ashlar_peer::{ClusterCa, Identity, JoinFuture, JoinGrant, JoinRequest, PublicKey, Refusal};
 use futures_lite::future::or;
 
+use crate::data_port::DataPort;
 use crate::driver::Driver;
 use crate::error::Error;
 use crate::machine::{KeyRotation, Machine, certificate_expiry_ms, check_token, peer_id};
@@ -17,6 +18,7 @@ use crate::records::{
     Admission, Application, CONTACTS_MAX, Contacts, Endorsement, Endorsements, Grant, JoinEvidence, Roster,
     is_connectable,
 };
+use crate::removals::ReportedRemovals;
 
 /// The time within which the lease of a stopped member ends, with a margin for an election.
 const SUCCESSION_TIME: Duration = Duration::from_secs(3);
@@ -35,6 +37,7 @@ pub(crate) struct Gate<E, M: Machine> {
     /// The members that have joined after the applied index, by the member that has reported them.
     introductions: RefCell<BTreeMap<NodeId, Roster>>,
     has_refused_unknown: Cell<bool>,
+    removals: ReportedRemovals,
 }
 
 impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
@@ -44,6 +47,10 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
     }
 
     fn is_key_of(&self, node: ashlar_peer::NodeId, key: &PublicKey) -> bool {
+        // Not in `is_member`, whose refusal halts the other node. Only an applied removal justifies that.
+        if self.removals.contains(node) {
+            return false;
+        }
         let Some(node) = NodeId::new(node.0) else { return false };
         if let Some(pinned) = self.pinned_key(node) {
             return pinned == key.0 || self.second_key(node) == Some(key.0);
@@ -108,7 +115,7 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
 impl<E: Env, M: Machine> Gate<E, M> {
     pub fn new(
         driver: &Rc<Driver<E, M>>,
-        identity: &Identity,
+        port: &DataPort<E>,
         certificate_lifetime: Duration,
         evidence: JoinEvidence,
     ) -> Rc<Self> {
@@ -117,7 +124,8 @@ impl<E: Env, M: Machine> Gate<E, M> {
             driver: Rc::clone(driver),
             certificate_lifetime,
             ca_source,
-            identity: identity.clone(),
+            identity: port.identity().clone(),
+            removals: port.reported_removals().clone(),
             evidence,
             endorsed,
             introductions,
@@ -154,11 +162,24 @@ impl<E: Env, M: Machine> Gate<E, M> {
         introductions.retain(|by, roster| !roster.0.is_empty() && self.pinned_key(*by).is_some());
     }
 
+    /// Refuses the `nodes` from now on, because the member `by` has applied their removal.
+    pub fn report_removals(&self, by: NodeId, nodes: &[NodeId]) {
+        let is_applied = |node| self.driver.with_node(|own| own.members().is_removed(node));
+        for node in nodes.iter().copied().filter(|node| !is_applied(*node)) {
+            if self.removals.insert(node, is_applied) {
+                tracing::info!(%node, %by, "another member has reported the removal of a node; refusing that node");
+            }
+        }
+    }
+
     fn has_state(&self) -> bool {
         self.driver.with_node(|own| own.members().iter().len() > 0)
     }
 
     fn pinned_key(&self, node: NodeId) -> Option<[u8; 32]> {
+        if self.removals.contains(peer_id(node)) {
+            return None;
+        }
         if !self.has_state() {
             return self.evidence.token_keys.0.iter().find(|(id, _)| *id == node).map(|(_, key)| *key);
         }
@@ -200,7 +221,9 @@ impl<E: Env, M: Machine> Gate<E, M> {
     /// A genuine join precedes the removal of its admitting node, so a state that has the removal lists the joiner.
     fn has_no_removed_node(&self, chain: &[Endorsement]) -> bool {
         let mut nodes = chain.iter().flat_map(|it| [it.admitting_node, it.node]);
-        self.driver.with_node(|own| !nodes.any(|node| own.members().is_removed(node)))
+        self.driver.with_node(|own| {
+            !nodes.any(|node| own.members().is_removed(node) || self.removals.contains(peer_id(node)))
+        })
     }
 
     fn ca(&self) -> Option<ClusterCa> {

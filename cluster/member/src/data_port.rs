@@ -6,25 +6,28 @@ use std::rc::Rc;
 use ashlar_env::Env;
 use ashlar_peer::{Config, Destination, Identity};
 
+use crate::removals::ReportedRemovals;
+
 type Handler<S> = Box<dyn Fn(Destination, S)>;
 
 /// Gives access to the connections on the peer port that name a data reactor. Clones share it.
 pub struct DataPort<E: Env> {
     identity: Identity,
     transport: Config,
+    removals: ReportedRemovals,
     handler: Rc<OnceCell<Handler<E::Stream>>>,
 }
 
 impl<E: Env> Clone for DataPort<E> {
     fn clone(&self) -> Self {
         let (identity, transport) = (self.identity.clone(), self.transport.clone());
-        Self { identity, transport, handler: Rc::clone(&self.handler) }
+        Self { identity, transport, removals: self.removals.clone(), handler: Rc::clone(&self.handler) }
     }
 }
 
 impl<E: Env> DataPort<E> {
     pub(crate) fn new(identity: Identity, transport: Config) -> Self {
-        Self { identity, transport, handler: Rc::default() }
+        Self { identity, transport, removals: ReportedRemovals::default(), handler: Rc::default() }
     }
 
     /// Returns the node's identity, for the endpoints of the data reactors.
@@ -37,6 +40,12 @@ impl<E: Env> DataPort<E> {
     #[must_use]
     pub fn transport(&self) -> &Config {
         &self.transport
+    }
+
+    /// Returns the nodes that the data reactors must refuse even if the state lists them.
+    #[must_use]
+    pub fn reported_removals(&self) -> &ReportedRemovals {
+        &self.removals
     }
 
     /// Passes all further connections to `handler`, before their handshake. Until this call they are closed.

@@ -16,6 +16,7 @@ mod machine;
 mod member;
 mod peers;
 mod records;
+mod removals;
 mod rotation;
 mod start;
 #[cfg(feature = "testing")]
@@ -41,5 +42,6 @@ pub use self::machine::{Authority, KeyRotation, Machine, NewNode, RotationStep, 
 pub use self::member::Member;
 pub use self::peers::{Request, Seeds};
 pub use self::records::DETAILS_BYTES_MAX;
+pub use self::removals::ReportedRemovals;
 pub use self::rotation::Certify;
 pub use self::start::{Config, Start, read_machine};

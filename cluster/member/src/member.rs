@@ -72,7 +72,7 @@ impl<E: Env, M: Machine> Member<E, M> {
         let port = Rc::new(DataPort::new(identity, transport));
         let (contacts, evidence) = (local.contacts.clone(), local.evidence.clone());
         let rotator = Rc::new(Rotator::new(&driver, port.identity(), local));
-        let gate = Gate::new(&driver, port.identity(), config.certificate_lifetime, evidence);
+        let gate = Gate::new(&driver, &port, config.certificate_lifetime, evidence);
         let peers =
             listener.map(|listener| Peers::start(&driver, &gate, &port, listener, contacts, config.seeds));
         let halted = async { Err(StartError::Halted(driver.halted().await)) };

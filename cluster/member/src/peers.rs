@@ -23,19 +23,23 @@ use crate::data_port::DataPort;
 use crate::driver::Driver;
 use crate::error::Halt;
 use crate::machine::{Machine, peer_id};
-use crate::records::{Contacts, Process, Roster};
+use crate::records::{Contacts, NodeIds, PEERS_MAX, Process, Roster};
 
 /// The payload is a Raft frame, or empty for a probe.
 const RAFT: ServiceId = ServiceId::new(0).unwrap();
 const CALLS: ServiceId = ServiceId::new(1).unwrap();
 /// The request is empty, and the reply is a [`Roster`].
 const ROSTER: ServiceId = ServiceId::new(2).unwrap();
+/// The request has [`NodeIds`], and the reply those whose removal the receiver has applied.
+const REMOVALS: ServiceId = ServiceId::new(3).unwrap();
 const WINDOW_BYTES: u32 = 32 << 20;
 /// The arguments of a reply on [`RAFT`]: the sender's process is the one that the receiver listens to, or not.
 const ACCEPTED: &[u8] = &[0];
 const CONTESTED: &[u8] = &[1];
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval at which a node without a lease asks each peer for removals.
+const INQUIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which an unsent frame is discarded, and an unanswered probe fails.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The silence of a peer's process after which another process may take its place.
@@ -100,6 +104,8 @@ struct Peer<E> {
     /// The process that this node listens to, and the time of its last message.
     process: Option<(Process, Instant)>,
     is_probing: bool,
+    /// The earliest time at which to ask the peer for removals again.
+    next_inquiry: Instant,
     /// The result of the latest probe.
     reachability: Result<(), String>,
     /// Since when the peer has listened to another process of this node.
@@ -140,7 +146,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
         let env = driver.env();
         let service = |id| Service { id, window_bytes: WINDOW_BYTES, encryption: Encryption::Required };
         let config = ashlar_peer::Config {
-            services: [RAFT, CALLS, ROSTER].map(service).into(),
+            services: [RAFT, CALLS, ROSTER, REMOVALS].map(service).into(),
             ..port.transport().clone()
         };
         let this = Rc::new(Self {
@@ -157,7 +163,10 @@ impl<E: Env, M: Machine> Peers<E, M> {
         let (task, hand_over) = (Rc::clone(&this), port.hand_over());
         env.spawn(async move {
             let frames = or(task.receive_frames(), task.send_frames());
-            let upkeep = or(task.probe_peers(), or(task.announce_addresses(), task.serve_roster()));
+            let upkeep = or(
+                task.probe_peers(),
+                or(task.announce_addresses(), or(task.serve_roster(), task.serve_removals())),
+            );
             let halted = async { _ = task.driver.halted().await };
             or(halted, or(task.endpoint.serve_or_hand_over(listener, hand_over), or(frames, upkeep))).await;
             task.endpoint.close();
@@ -190,7 +199,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
     fn with_peer<T>(&self, node: NodeId, action: impl FnOnce(&mut Peer<E>) -> T) -> Option<T> {
         let mut peers = self.peers.borrow_mut();
         if !peers.contains_key(&node) {
-            let is_excluded = node == self.id || self.is_removed(node) || peers.len() >= 2 * MEMBERS_MAX;
+            let is_excluded = node == self.id || self.is_removed(node) || peers.len() >= PEERS_MAX;
             if is_excluded || self.driver.check_running().is_err() {
                 return None;
             }
@@ -208,6 +217,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
             addresses,
             process,
             is_probing: false,
+            next_inquiry: Instant(0),
             reachability: Err("not contacted yet".to_owned()),
             contested_since: None,
             last_error: None,
@@ -319,7 +329,10 @@ impl<E: Env, M: Machine> Peers<E, M> {
             for node in members.into_iter().chain(known) {
                 if self.with_peer(node, |peer| std::mem::replace(&mut peer.is_probing, true)) == Some(false) {
                     let this = Rc::clone(self);
-                    self.driver.spawn(async move { this.probe(node).await });
+                    self.driver.spawn(async move {
+                        this.probe(node).await;
+                        this.fetch_removals(node).await;
+                    });
                 }
             }
             self.driver.sleep(PROBE_INTERVAL).await;
@@ -343,6 +356,41 @@ impl<E: Env, M: Machine> Peers<E, M> {
             && let Ok(roster) = Roster::decode(&payload(&reply))
         {
             self.gate.introduce(node, roster);
+        }
+    }
+
+    async fn serve_removals(&self) {
+        loop {
+            let request = Request(self.endpoint.receive(REMOVALS).await);
+            let Ok(NodeIds(mut nodes)) = NodeIds::decode(&request.payload()) else { continue };
+            nodes.retain(|node| self.is_removed(*node));
+            request.reply(&NodeIds(nodes).encode());
+        }
+    }
+
+    /// Asks `node` which peers were removed, if this node's state may be stale. A valid lease shows that it is not: a
+    /// grant counts only once its voter's commit index is applied.
+    async fn fetch_removals(&self, node: NodeId) {
+        let now = self.driver.env().now();
+        if self.driver.lease().is_some_and(|lease| lease.is_valid(now)) {
+            return;
+        }
+        let asked = NodeIds(self.peers.borrow().keys().copied().collect());
+        let call = self.with_peer(node, |peer| {
+            (peer.reachability.is_ok() && now >= peer.next_inquiry).then(|| {
+                peer.next_inquiry = now.plus(INQUIRY_INTERVAL);
+                let payload = &[Buf::from_heap(asked.encode().into())];
+                let outgoing =
+                    Outgoing { service: REMOVALS, args: &[], payload, deadline: now.plus(SEND_TIMEOUT) };
+                peer.raft.call(outgoing, ReplySpace::UpTo(NodeIds::BYTES_MAX))
+            })
+        });
+        if let Some(call) = call.flatten()
+            && let Ok(reply) = call.await
+            && let Ok(NodeIds(mut removed)) = NodeIds::decode(&payload(&reply))
+        {
+            removed.retain(|node| asked.0.binary_search(node).is_ok());
+            self.gate.report_removals(node, &removed);
         }
     }
 

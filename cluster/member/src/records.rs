@@ -8,6 +8,8 @@ use ashlar_peer::{Certificate, Credentials};
 
 /// The size of the largest [`Config::details`](crate::Config::details).
 pub const DETAILS_BYTES_MAX: usize = 2048;
+/// The largest number of peers of a node: the members that its state lists, and those that have joined since.
+pub(crate) const PEERS_MAX: usize = 2 * MEMBERS_MAX;
 /// The largest number of [`Contacts`].
 pub(crate) const CONTACTS_MAX: usize = 64;
 /// The largest number of [`Endorsements`]. They must fit into a [`Grant`] with the contacts.
@@ -148,6 +150,23 @@ impl Roster {
         decode(bytes, |r| {
             (0..r.length(MEMBERS_MAX)?).map(|_| Ok((r.node()?, r.array()?))).collect::<Result<_>>().map(Self)
         })
+    }
+}
+
+/// The peers that a node asks about, or those of them that were removed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NodeIds(pub Vec<NodeId>);
+
+impl NodeIds {
+    /// An upper bound on the size of the encoding.
+    pub const BYTES_MAX: usize = 16 + 16 * PEERS_MAX;
+
+    pub fn encode(&self) -> Vec<u8> {
+        encode(|out| self.0.iter().fold(out.length(self.0.len()), |out, node| out.node(*node)))
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        decode(bytes, |r| (0..r.length(PEERS_MAX)?).map(|_| r.node()).collect::<Result<_>>().map(Self))
     }
 }
 

@@ -12,7 +12,7 @@ use ashlar_env::sync::WaitList;
 use futures_lite::future::or;
 
 use crate::executor::{Computation, Executor, Job};
-use crate::records::{Admission, Application, Endorsements, Grant, Local, Process, Roster};
+use crate::records::{Admission, Application, Endorsements, Grant, Local, NodeIds, Process, Roster};
 use crate::start::Config;
 
 /// Returns the default settings, with TLS that is reproducible and therefore insecure.
@@ -241,6 +241,7 @@ pub fn fuzz(data: &[u8]) {
         Endorsements::decode(data).map(|value| value.encode()),
         Grant::decode(data).map(|value| value.encode()),
         Local::decode(data).map(|value| value.encode()),
+        NodeIds::decode(data).map(|value| value.encode()),
         Roster::decode(data).map(|value| value.encode()),
         Process::decode(data).map(|value| value.encode()),
     ];

@@ -36,7 +36,7 @@ mod tests;
 mod upgrade;
 mod views;
 
-pub use ashlar_member::{DataPort, JoinToken, Seeds};
+pub use ashlar_member::{DataPort, JoinToken, ReportedRemovals, Seeds};
 pub use check::{CheckedGroup, Corruption, check_view};
 pub use data_plane::{
     DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LiveVhostDevice, LocalBoxFuture,

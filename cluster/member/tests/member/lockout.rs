@@ -208,3 +208,38 @@ fn an_endorsement_counts_only_if_a_current_member_has_signed_it() {
         assert!(!is_admitted(id.get(), 66).await, "a removed admitting node");
     });
 }
+
+#[test]
+fn a_node_without_a_leader_refuses_a_removed_node_once_it_reaches_any_member() {
+    run(async |world| {
+        let hosts = world.cluster::<3>().await;
+        let former = world.host("former");
+        former.start(Start::Join(hosts[0].token().await)).await.unwrap();
+        let id = former.id();
+        world
+            .eventually("the join", || hosts.iter().all(|host| host.member().members().get(id).is_some()))
+            .await;
+        let identity = former.member().data_port().unwrap().identity().clone();
+        former.crash(Crash::Process);
+        let first = crate::harness::leader(&hosts);
+        let [leader, follower, stale] = [0, 1, 2].map(|offset| &hosts[(first + offset) % 3]);
+        world.isolate(stale, &hosts, true);
+        leader.ask(async move |member| member.remove(id).await).await.unwrap();
+        world.eventually("the removal", || follower.member().members().is_removed(id)).await;
+
+        let node = PeerId(id.get());
+        let endpoint =
+            Endpoint::new(world.env.clone(), &identity, Rc::new(Everyone), testing::config().transport);
+        let server = (PeerId(stale.id().get()), stale.member().address().unwrap());
+        let refusal = async || RawConnection::open(&endpoint, server, node, Encryption::Required).await.err();
+        assert_eq!(refusal().await, None, "no member can have told it");
+        world.control.set_partition(stale.machine, follower.machine, false);
+        let port = stale.member().data_port().unwrap();
+        world.eventually("the data reactors are told", || port.reported_removals().contains(node)).await;
+        assert_eq!(refusal().await, Some(Refusal::NotAuthenticated.into()));
+        assert!(!stale.member().members().is_removed(id), "it has not applied the removal");
+
+        world.isolate(stale, &hosts, false);
+        world.commit(stale, 1).await;
+    });
+}

@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::service::{ControlHandle, DataPort};
+use ashlar_control::service::{ControlHandle, DataPort, ReportedRemovals};
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::{Env, ReactorId};
 use ashlar_peer::{
@@ -45,6 +45,7 @@ pub(crate) struct PeerSetup {
     identity: Identity,
     config: Config,
     encryption: Encryption,
+    removals: ReportedRemovals,
 }
 
 impl PeerSetup {
@@ -57,7 +58,12 @@ impl PeerSetup {
             receive_pool: PoolPlan::for_bytes(RECEIVE_POOL_BYTES),
             ..port.transport().clone()
         };
-        Self { identity: port.identity().clone(), config, encryption }
+        Self {
+            identity: port.identity().clone(),
+            config,
+            encryption,
+            removals: port.reported_removals().clone(),
+        }
     }
 }
 
@@ -66,6 +72,7 @@ struct Members {
     /// The reactor's copy, sorted by node. It is searched for every message, and needs no lock.
     keys: RefCell<Vec<(NodeId, [u8; 32])>>,
     control: ControlHandle,
+    removals: ReportedRemovals,
 }
 
 impl Members {
@@ -95,6 +102,9 @@ impl Membership for Members {
     }
 
     fn is_key_of(&self, node: ashlar_peer::NodeId, key: &ashlar_peer::PublicKey) -> bool {
+        if self.removals.contains(node) {
+            return false;
+        }
         // The copy has only one key of a node that is rotating it.
         self.key_of(node) == Some(key.0)
             || self.control.state().membership().is_key_of(NodeId(node.0), PublicKey(key.0))
@@ -130,7 +140,8 @@ struct Connected<E> {
 impl<E: Env> Peers<E> {
     /// Creates the endpoint, unless the node has no peer port and `setup` is therefore `None`.
     pub(super) fn new(env: &E, control: ControlHandle, setup: Option<PeerSetup>) -> Rc<Self> {
-        let members = Rc::new(Members { keys: RefCell::default(), control: control.clone() });
+        let removals = setup.as_ref().map(|setup| setup.removals.clone()).unwrap_or_default();
+        let members = Rc::new(Members { keys: RefCell::default(), control: control.clone(), removals });
         let encryption = setup.as_ref().map_or(Encryption::Required, |setup| setup.encryption);
         let endpoint =
             setup.map(|setup| Endpoint::new(env.clone(), &setup.identity, members.clone(), setup.config));
