@@ -104,7 +104,7 @@ fn load_history_sums_all_gateways_and_names_a_lost_one() {
     let (mut reader, mut writer) = (login(&b, "reader"), c.connect("db"));
     a.wait_until("a third node has the reads of one gateway and the writes of another", || {
         retried(&b, &mut reader, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], &[], BLOCK_BYTES as u32);
-        writer.write(1, 0, &[7; BLOCK_BYTES]);
+        retry(&c, &mut writer, io::write(1, 0, 1, false), Data::ToController(512), &[7; BLOCK_BYTES]);
         std::thread::sleep(Duration::from_millis(100));
         [None, Some("db")].into_iter().all(|volume| {
             rates(&a, volume).iter().any(|it| it.read_iops > 0.0 && it.write_latency_us.is_some())

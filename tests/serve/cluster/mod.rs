@@ -29,7 +29,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use ashlar_api::{Health, MemberState};
-use ashlar_nvmeof::wire::{Sqe, Status};
+use ashlar_nvmeof::wire::Sqe;
 use ashlar_perf::client::{Data, io};
 use ashlar_perf::load::multipath::{HostPlan, Multipath, Paths, Plan};
 
@@ -168,12 +168,14 @@ fn transfer(node: &Node, target: &str, sqe: Sqe, data: Data, payload: &[u8]) -> 
     retry(node, &mut node.connect(target), sqe, data, payload)
 }
 
-/// Runs a command of a host that is connected to `node`, retrying after path errors. Returns its data.
+/// Runs a command of a host that is connected to `node`, retrying after path errors. Returns its data. The host
+/// answers probes, so it keeps its session when the owner changes.
 fn retry(node: &Node, host: &mut Host, sqe: Sqe, data: Data, payload: &[u8]) -> Vec<u8> {
     let mut received = Vec::new();
     node.wait_until("the command succeeds", || {
-        let status;
-        (status, received) = host.call(sqe, data, payload);
+        let reply = host.controller.call_io(&mut host.queue, sqe, data, payload).unwrap();
+        let status = reply.completion.status;
+        received = reply.data;
         assert!(status.is_success() || status.sct() == PATH_RELATED, "{status:?}: {}", node.log());
         status.is_success()
     });

@@ -25,7 +25,7 @@ fn every_gateway_keeps_a_rotated_key_and_drops_a_compromised_one() {
     let mut hosts = nodes.each_ref().map(|node| Host::connect(&through(node, &first)).unwrap());
     let second = rotate(&nodes[2], &dirs[0], "");
     for (node, host) in nodes.iter().zip(&mut hosts) {
-        node.wait_until("the old connection writes", || writes(host, 1));
+        retry(node, host, io::write(1, 0, 1, false), Data::ToController(512), &[1; BLOCK_BYTES]);
         node.wait_until("the new keys work", || is_admitted(&through(node, &second)));
     }
     assert_finish_is_refused(&nodes[0], "still in use");

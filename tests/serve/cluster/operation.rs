@@ -31,8 +31,7 @@ fn any_node_manages_the_volumes_of_all_nodes() {
     let help = run(a, "target connect-help t");
     assert!(nodes.iter().all(|node| help.contains(&node.nvme.replace(':', " -s "))), "{help}");
     assert!(help.contains("volume v0 is reachable only through node a"), "{help}");
-    wait_until_exported(b, "t");
-    assert_eq!(b.connect("t").write(1, 0, &[0xb1; BLOCK_BYTES]), Status::SUCCESS);
+    write_block(b, "t", 0xb1);
     run(a, "snapshot create db@first");
     assert_holds(b, "t", 0xb1);
     assert_eq!(c.client.volume("db").unwrap().io.unwrap().writes, 1);

@@ -14,7 +14,7 @@ use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::queue::{Data, Queue, QueueOptions, Reply};
-use super::{ClientError, Digests, Result, Socket, TlsKey};
+use super::{ClientError, Digests, Result, Socket, TlsKey, wait_readable};
 use super::{DhchapKeys, authentication, fabrics};
 
 /// Entries of the admin queue.
@@ -24,6 +24,8 @@ const ADMIN_IN_CAPSULE_BYTES: u32 = 8192;
 /// Maximum in-capsule data size in bytes, even if the controller accepts more. Larger writes are better sent
 /// by R2T, as common hosts do.
 const IN_CAPSULE_BYTES_MAX: u32 = 8192;
+/// How often a [`KeepAliveThread`] checks whether it should stop.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The host's identity and connection parameters.
 #[derive(Clone, Debug)]
@@ -96,6 +98,8 @@ pub struct Controller {
     io_entries_max: u32,
     in_capsule_bytes: u32,
     transfer_bytes_max: u64,
+    /// False once an Asynchronous Event Request has failed. Repeating it would be a busy loop.
+    has_events: bool,
 }
 
 impl Controller {
@@ -128,6 +132,7 @@ impl Controller {
             io_entries_max: 0,
             in_capsule_bytes: 0,
             transfer_bytes_max: 0,
+            has_events: true,
         };
         controller.enable()?;
         controller.read_limits()?;
@@ -355,16 +360,26 @@ impl Controller {
     }
 
     /// Keeps one Asynchronous Event Request outstanding, and discards the events. A cluster uses them to confirm
-    /// that the host has not abandoned the controller. Does not block. No other admin command may follow.
+    /// that the host has not abandoned the controller. Does not block.
     ///
     /// # Errors
     /// If the connection has failed or the controller violated the protocol.
     pub fn poll_events(&mut self, buffer: &mut [u8]) -> Result<()> {
-        self.admin.poll(buffer, &mut Vec::new())?;
-        if self.admin.free_slots() == usize::from(ADMIN_ENTRIES - 1) {
+        let mut done = Vec::new();
+        self.admin.poll(buffer, &mut done)?;
+        self.has_events &= done.iter().all(|completion| completion.status.is_success());
+        if self.has_events && self.admin.free_slots() == usize::from(ADMIN_ENTRIES - 1) {
             self.admin.resubmit(fabrics::command(admin::ASYNC_EVENT, 0));
         }
         self.admin.flush().map(|_| ())
+    }
+
+    /// Sends one command on the idle I/O queue `queue`, and answers [events](Self::poll_events) until it has completed.
+    ///
+    /// # Errors
+    /// As for [`Queue::call`] and [`poll_events`](Self::poll_events).
+    pub fn call_io(&mut self, queue: &mut Queue, sqe: Sqe, data: Data, payload: &[u8]) -> Result<Reply> {
+        queue.call_polling(sqe, data, payload, self.options.timeout, |buffer| self.poll_events(buffer))
     }
 
     /// Requests a normal shutdown (CC.SHN = 01b) and closes the admin connection.
@@ -375,7 +390,7 @@ impl Controller {
         self.set_property(property::CONFIGURATION, 1 << 14 | 4 << 20 | 6 << 16 | 1)
     }
 
-    /// Spawns a thread that sends a Keep Alive every KATO / 2.
+    /// Spawns a thread that sends a Keep Alive every KATO / 2, and answers [events](Self::poll_events).
     #[must_use]
     pub fn keep_alive_in_background(self) -> KeepAliveThread {
         let stop = Arc::new(AtomicBool::new(false));
@@ -384,10 +399,14 @@ impl Controller {
         let thread = std::thread::spawn(move || {
             let every = Duration::from_millis(u64::from(controller.options.kato_ms / 2));
             let mut next = Instant::now() + every;
+            let mut buffer = vec![0; 4096];
             while !stopped.load(Ordering::Relaxed) {
-                std::thread::park_timeout(if every.is_zero() { Duration::MAX } else { every });
+                // A failure surfaces on the I/O queues, which the controller then closes.
+                if controller.poll_events(&mut buffer).is_err() {
+                    return;
+                }
+                wait_readable([controller.as_fd()], STOP_POLL_INTERVAL);
                 if !every.is_zero() && Instant::now() >= next {
-                    // The failure surfaces on the I/O queues, which the controller then closes.
                     if controller.keep_alive().is_err() {
                         return;
                     }
@@ -417,7 +436,6 @@ impl Drop for KeepAliveThread {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            thread.thread().unpark();
             let _ = thread.join();
         }
     }

@@ -288,6 +288,18 @@ impl Queue {
     /// If no slot is free, the connection fails, or `timeout` expires. An error status is returned in the
     /// reply.
     pub fn call(&mut self, sqe: Sqe, data: Data, payload: &[u8], timeout: Duration) -> Result<Reply> {
+        self.call_polling(sqe, data, payload, timeout, |_| Ok(()))
+    }
+
+    /// Runs [`call`](Self::call). Calls `poll` with scratch space before the command is sent, and every 10 ms.
+    pub(super) fn call_polling(
+        &mut self,
+        sqe: Sqe,
+        data: Data,
+        payload: &[u8],
+        timeout: Duration,
+        mut poll: impl FnMut(&mut [u8]) -> Result<()>,
+    ) -> Result<Reply> {
         let Some(slot) = self.next_slot() else {
             return Err(ClientError::Setup("all slots of the queue are in use".into()));
         };
@@ -297,6 +309,7 @@ impl Queue {
         let mut buffer = vec![0; 16 << 10];
         let mut done = Vec::new();
         loop {
+            poll(&mut buffer)?;
             self.flush()?;
             self.poll(&mut buffer, &mut done)?;
             if let Some(completion) = done.drain(..).find(|completion| completion.slot == slot) {
