@@ -13,8 +13,8 @@ use ashlar_env::sync::WaitList;
 /// How long a target waits for the answer to a probe.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the session of a host that answers no probes must stay open to count as confirmed. In this time the
-/// reactors read the end of any connection that the host has already closed.
+/// How long the session of a host that answers no probes must stay open to be reported as such. In this time the
+/// reactors read the end of any connection that the host has already closed, and its first event request.
 const FALLBACK_DELAY: Duration = Duration::from_millis(10);
 
 /// The minimum interval between two observations of a host that is active but does not answer.
@@ -31,23 +31,31 @@ pub enum Confirmation {
     Pending,
     /// The host used the session after the request.
     Proven,
-    /// The session is open, but its host answers no probes.
-    Unprovable,
+    /// The session is open, but its host answers no probes. The host may have abandoned the session, so this alone
+    /// never permits a write.
+    Unprovable {
+        /// A time before which the host sent no command in the session.
+        began: Instant,
+    },
     /// The session has ended.
     Ended,
 }
 
-/// Waits for the outcome of a confirmation, and returns true if the session counts as confirmed. `waiters` must
+/// Waits for the outcome of a confirmation, which stays pending if the host is silent. `waiters` must
 /// be notified whenever the result of `state` may have changed.
-pub async fn outcome(clock: &impl Clock, waiters: &WaitList, state: impl Fn() -> Confirmation) -> bool {
+pub async fn outcome(
+    clock: &impl Clock,
+    waiters: &WaitList,
+    state: impl Fn() -> Confirmation,
+) -> Confirmation {
     let has_answer = || state() != Confirmation::Pending;
     wait_for_answer(clock, waiters, has_answer).await;
-    if state() == Confirmation::Unprovable {
+    if let Confirmation::Unprovable { .. } = state() {
         clock.sleep_until(clock.now().plus(FALLBACK_DELAY)).await;
         // The host may have turned out to answer probes after all.
         wait_for_answer(clock, waiters, has_answer).await;
     }
-    matches!(state(), Confirmation::Proven | Confirmation::Unprovable)
+    state()
 }
 
 async fn wait_for_answer(clock: &impl Clock, waiters: &WaitList, has_answer: impl FnMut() -> bool) {

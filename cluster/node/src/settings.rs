@@ -49,6 +49,8 @@ ashlar_env::planted_bugs! {
         release_pin_early,
         /// A session counts as confirmed without a round trip to its host.
         skip_confirmation,
+        /// An open session counts as confirmed if its host answers no probes.
+        trust_unprovable_sessions,
         /// Forwarded reads take their buffers from the pool for hosts.
         share_host_buffers,
         /// Startup deletes the lanes that the local control state does not list, although that may lag.
@@ -57,6 +59,8 @@ ashlar_env::planted_bugs! {
         collect_on_recovered_state,
         /// An owner that makes no progress neither hands its groups over nor resigns.
         never_hand_over,
+        /// A node that has peers treats its startup as a power loss to the reservations of log-structured volumes.
+        drop_reservations_at_startup,
     }
 }
 

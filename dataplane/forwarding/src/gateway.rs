@@ -23,8 +23,8 @@ use crate::in_flight::{InFlight, Phase};
 use crate::limits::{Limits, OPERATION_BYTES_MIN, Occupied, Window};
 use crate::order::updated_range;
 use crate::route::{Link, Route, Way};
-use crate::wire::{ITEMS_MAX, LIST_REPLY_BYTES_MAX, Reply, Request, Target, decode, encode};
-use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS};
+use crate::wire::{ITEMS_MAX, LIST_REPLY_BYTES_MAX, Reply, Request, Target, Verdict, decode, encode};
+use crate::{BASE_READS, BootId, CONTROL, Hosts, Liveness, OPERATIONS, confirm, revoke_unprovable};
 
 /// How long an operation keeps trying after its first failure. Several times the duration of a takeover.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,6 +74,8 @@ struct Shared<E, L> {
     aborts: Cell<u64>,
     /// See [`Forwarded::set_access_lease`].
     access_lease: OnceCell<Lease>,
+    /// The time of the latest [`Forwarded::expire_unprovable_sessions`].
+    expired_at: Cell<Option<Instant>>,
 }
 
 /// An operation's entry in [`Shared::in_flight`].
@@ -149,6 +151,7 @@ impl<E: Env, L: Start> Forwarded<E, L> {
             sole_futures,
             aborts,
             access_lease: OnceCell::new(),
+            expired_at: Cell::new(None),
         }))
     }
 
@@ -156,6 +159,12 @@ impl<E: Env, L: Start> Forwarded<E, L> {
     /// caller may have missed a detach or a revocation of access. Later calls have no effect.
     pub fn set_access_lease(&self, lease: Lease) {
         self.0.access_lease.get_or_init(|| lease);
+    }
+
+    /// Forwards no more updates of the existing sessions whose hosts answer no probes, because this node's lease has
+    /// ended. Its clock may have stood still, so their age is unknown, and another host may have taken over meanwhile.
+    pub fn expire_unprovable_sessions(&self) {
+        self.0.expired_at.set(Some(self.0.env.now_uncached()));
     }
 
     /// Redirects all operations. With a higher epoch that includes those in flight.
@@ -488,7 +497,7 @@ impl<E: Env, L: Start> Execution<E, L> {
             // The volume was withdrawn, or the session was not confirmed.
             Some(Err(VolumeError::Aborted)) => {
                 let is_rerouted = self.changes != self.shared.changes.get();
-                if !is_rerouted && operation.is_write() && self.confirm().await == Some(false) {
+                if !is_rerouted && operation.is_write() && self.confirm().await == Some(Liveness::Ended) {
                     return Ok(Err(VolumeError::NotServed));
                 }
                 Err(Failure::NotExecuted)
@@ -512,18 +521,30 @@ impl<E: Env, L: Start> Execution<E, L> {
         let service = if self.issuer.rank.is_base() { BASE_READS } else { OPERATIONS };
         let mut reply = self.call(epoch, &client, service, &request, operation, space).await?;
         if let Reply::Confirm { ticket } = reply {
+            let asked_at = shared.env.now_uncached();
             let answer = or(self.confirm(), self.superseded(epoch)).await;
-            let is_confirmed = answer == Some(true) && !self.is_aborted() && self.is_access_current();
-            let decide = Request::Decide { ticket, is_confirmed };
+            let is_expired = matches!(answer, Some(Liveness::Unprovable { began }) if Some(began) <= shared.expired_at.get());
+            let verdict = match answer {
+                _ if is_expired || self.is_aborted() || !self.is_access_current() => Verdict::Refused,
+                Some(Liveness::Proven) => Verdict::Proven,
+                Some(Liveness::Unprovable { began }) => {
+                    Verdict::Unprovable { age_ns: asked_at.0.saturating_sub(began.0) }
+                }
+                Some(Liveness::Ended) | None => Verdict::Refused,
+            };
+            let decide = Request::Decide { ticket, verdict };
             let decided = self.call(epoch, &client, CONTROL, &decide, operation, list_space(operation)).await;
-            if answer == Some(false) {
+            if answer == Some(Liveness::Ended) {
                 return Ok(Err(if self.is_aborted() {
                     VolumeError::Aborted
                 } else {
                     VolumeError::NotServed
                 }));
             }
-            if !is_confirmed {
+            if is_expired {
+                return Box::pin(self.revoke()).await;
+            }
+            if verdict == Verdict::Refused {
                 return Err(Failure::NotExecuted);
             }
             reply = decided?;
@@ -538,6 +559,7 @@ impl<E: Env, L: Start> Execution<E, L> {
             Reply::Failed { error } if error != VolumeError::NotServed => Ok(Err(error)),
             Reply::Rejected => Err(Failure::NotExecuted),
             Reply::Busy => Err(Failure::Busy),
+            Reply::MayBeLate => Box::pin(self.revoke()).await,
             Reply::Moved { reactor } => {
                 if shared.route.borrow().epoch == epoch && shared.reactor.replace(reactor) != reactor {
                     shared.changes.update(|changes| changes + 1);
@@ -576,9 +598,16 @@ impl<E: Env, L: Start> Execution<E, L> {
     }
 
     /// Returns whether the host still uses the session, or `None` if it does not answer in time.
-    async fn confirm(&self) -> Option<bool> {
-        let Shared { env, hosts, .. } = &*self.shared;
-        before(env, env.now().plus(CONFIRM_TIMEOUT), hosts.confirm(self.issuer.session)).await
+    async fn confirm(&self) -> Option<Liveness> {
+        confirm(&self.shared.env, &*self.shared.hosts, self.issuer.session).await
+    }
+
+    /// Ends an attempt that was not executed, because the update may be late.
+    async fn revoke(&self) -> Attempt {
+        match revoke_unprovable(&self.shared.env, &*self.shared.hosts, self.issuer.session).await {
+            true => Ok(Err(VolumeError::NotServed)),
+            false => Err(Failure::NotExecuted),
+        }
     }
 
     /// Makes one call for `operation`, which ends early if it is superseded.

@@ -13,6 +13,7 @@
 //! **Architecture invariant:** this crate has no `unsafe` and does all I/O through the environment.
 
 mod gateway;
+mod history;
 mod in_flight;
 mod limits;
 mod notices;
@@ -26,8 +27,10 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use ashlar_env::reservation::Notice;
+use ashlar_env::timeout::before;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, WritePolicy};
+use ashlar_env::{Env, Instant};
 use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 
 pub use gateway::Forwarded;
@@ -65,17 +68,36 @@ pub struct BootId(pub u64);
 /// The process to which a host is connected: a gateway, or `None` for the owner itself.
 type Origin = Option<(NodeId, BootId)>;
 
+/// The result of [`Hosts::confirm`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness {
+    /// The host used the session at some moment after the call.
+    Proven,
+    /// The session is open, but its host answers no probes, and may have abandoned it.
+    Unprovable {
+        /// A time on this node's clock before which the host sent no command in the session.
+        began: Instant,
+    },
+    /// The session has ended.
+    Ended,
+}
+
 /// The hosts that are connected to this node, by [`Issuer::session`].
 pub trait Hosts: 'static {
-    /// Makes a round trip to the host, and returns true if the host still used `session` at some moment after
+    /// Makes a round trip to the host, to find out whether the host still used `session` at some moment after
     /// this call. Data that the host may have sent earlier, such as a keepalive, proves nothing. The future may
     /// be dropped.
-    fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = bool>>>;
+    fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = Liveness>>>;
 
     /// Ends `session`, without completing its commands, aborts or resets. Called when one of its
     /// writes may still take effect, so that the host's retry arrives in another session. A
     /// [`Self::confirm`] that follows must not complete before the session has ended.
     fn disconnect(&self, session: u64);
+
+    /// Ends `session` like [`Self::disconnect`], because its host answers no probes and its updates may be late.
+    fn revoke(&self, session: u64) {
+        self.disconnect(session);
+    }
 
     /// Returns whether the writes of `issuer` may start, as far as the targets know without a round trip.
     fn write_policy(&self, issuer: Issuer) -> WritePolicy;
@@ -85,4 +107,20 @@ pub trait Hosts: 'static {
 
     /// Reports that a host of another node has reset the logical unit of a volume. Only SCSI hosts need that.
     fn notify_reset(&self, _volume: VolumeId) {}
+}
+
+/// Returns the liveness of a session of this node, or `None` if its host does not answer in time.
+async fn confirm(env: &impl Env, hosts: &dyn Hosts, session: u64) -> Option<Liveness> {
+    before(env, env.now().plus(CONFIRM_TIMEOUT), hosts.confirm(session)).await
+}
+
+/// Revokes a session whose update may be late, and returns true once the session has ended. A host that has begun to
+/// answer probes keeps its session, because the next attempt of the update gets a proof.
+async fn revoke_unprovable(env: &impl Env, hosts: &dyn Hosts, session: u64) -> bool {
+    let is_unprovable = matches!(confirm(env, hosts, session).await, Some(Liveness::Unprovable { .. }));
+    if is_unprovable {
+        hosts.revoke(session);
+        confirm(env, hosts, session).await;
+    }
+    is_unprovable
 }

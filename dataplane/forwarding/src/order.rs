@@ -5,6 +5,9 @@
 //! taken its place, any retry therefore comes later in the order. One such confirmation also covers the
 //! session's later updates, except those that overlap what has since arrived in other sessions: the host's
 //! retry, or the data of another host that has taken over from it.
+//!
+//! A session whose host answers no probes is confirmed without a proof. Each of its updates must also pass the
+//! [`History`] when its turn comes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,10 +15,12 @@ use std::collections::VecDeque;
 use ashlar_env::reservation::{NexusAction, ReservationAction};
 use ashlar_env::sync::{LockGuard, LockMode, RangeLock};
 use ashlar_env::units::{BlockRange, Lba};
-use ashlar_env::volume::Operation;
+use ashlar_env::volume::{Issuer, Operation};
+use ashlar_env::{Clock, Instant};
 use ashlar_peer::NodeId;
 
 use crate::Origin;
+use crate::history::{History, Subject};
 
 /// The maximum length of [`Session::rivals`], and so the number of sessions that a volume remembers. Exceeding it only
 /// costs another confirmation.
@@ -69,8 +74,17 @@ fn is_exempt(operation: &Operation) -> bool {
     }
 }
 
-#[derive(Default)]
+/// The evidence on which a session is confirmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    /// The host has answered a probe.
+    Proof,
+    /// The host answers no probes. The session is open, and did not begin before this time on the owner's clock.
+    EarliestStart(Instant),
+}
+
 pub(crate) struct Order {
+    history: RefCell<History>,
     locks: RangeLock<()>,
     sessions: RefCell<Vec<Session>>,
     /// The position of the latest update.
@@ -85,6 +99,8 @@ struct Session {
     used_at: u64,
     /// The position of its latest confirmed update, or 0.
     confirmed_at: u64,
+    /// The evidence for that update.
+    evidence: Option<Evidence>,
     /// The positions and ranges of the updates in other sessions since `confirmed_at`.
     rivals: VecDeque<(u64, BlockRange)>,
     /// `rivals` is complete from this position on. Never 0.
@@ -101,9 +117,10 @@ impl Session {
         self.rivals.push_back((position, range));
     }
 
-    /// Returns true if no retry of an update to `range` can have arrived yet.
-    fn is_confirmed_for(&self, range: BlockRange) -> bool {
-        self.confirmed_at >= self.complete_from && !self.rivals.iter().any(|(_, rival)| rival.overlaps(range))
+    /// Returns the evidence of the latest confirmation, unless a retry of an update to `range` may have arrived since.
+    fn evidence_for(&self, range: BlockRange) -> Option<Evidence> {
+        let has_rival = self.rivals.iter().any(|(_, rival)| rival.overlaps(range));
+        self.evidence.filter(|_| self.confirmed_at >= self.complete_from && !has_rival)
     }
 }
 
@@ -113,22 +130,36 @@ pub(crate) struct Place<'a> {
     lock: LockGuard<'a, ()>,
     key: SessionKey,
     position: u64,
-    is_confirmed: bool,
+    range: BlockRange,
+    /// `None` until the update is confirmed.
+    evidence: Option<Evidence>,
 }
 
 impl Order {
+    /// Creates the order of an owner that starts to serve at `now`.
+    pub fn new(now: Instant) -> Self {
+        Self {
+            history: RefCell::new(History::new(now)),
+            locks: RangeLock::default(),
+            sessions: RefCell::default(),
+            position: Cell::new(0),
+            barriers: Cell::new(0),
+        }
+    }
+
     /// Appends `operation` to the order. Returns `None` if it is not an update.
     pub fn enter(&self, key: SessionKey, operation: &Operation) -> Option<Place<'_>> {
         let range = updated_range(operation)?;
         let position = self.position.get() + 1;
         self.position.set(position);
-        let is_confirmed = self.record(key, position, range) || is_exempt(operation);
+        let earlier = self.record(key, position, range);
+        let evidence = if is_exempt(operation) { Some(Evidence::Proof) } else { earlier };
         let lock = self.locks.request(range, LockMode::Exclusive, ());
-        Some(Place { order: self, lock, key, position, is_confirmed })
+        Some(Place { order: self, lock, key, position, range, evidence })
     }
 
-    /// Records an update. Returns true if an earlier confirmation covers it.
-    fn record(&self, key: SessionKey, position: u64, range: BlockRange) -> bool {
+    /// Records an update. Returns the evidence of an earlier confirmation that covers it.
+    fn record(&self, key: SessionKey, position: u64, range: BlockRange) -> Option<Evidence> {
         let mut sessions = self.sessions.borrow_mut();
         sessions.retain_mut(|other| {
             if other.key != key {
@@ -139,11 +170,18 @@ impl Order {
         });
         if let Some(session) = sessions.iter_mut().find(|session| session.key == key) {
             session.used_at = position;
-            return session.is_confirmed_for(range);
+            return session.evidence_for(range);
         }
         let rivals = VecDeque::new();
-        sessions.push(Session { key, used_at: position, confirmed_at: 0, rivals, complete_from: position });
-        false
+        sessions.push(Session {
+            key,
+            used_at: position,
+            confirmed_at: 0,
+            evidence: None,
+            rivals,
+            complete_from: position,
+        });
+        None
     }
 
     /// Forgets the sessions of `gateway`, so that their next updates need a confirmation.
@@ -173,23 +211,44 @@ impl Order {
 
 impl<'a> Place<'a> {
     pub fn needs_confirmation(&self) -> bool {
-        !self.is_confirmed
+        self.evidence.is_none()
     }
 
-    /// Records that the host has used the session since this place was taken.
-    pub fn confirm(&mut self) {
-        self.is_confirmed = true;
+    /// Records a confirmation that was requested after this place was taken.
+    pub fn confirm(&mut self, evidence: Evidence) {
+        self.evidence = Some(evidence);
         let mut sessions = self.order.sessions.borrow_mut();
-        if let Some(session) = sessions.iter_mut().find(|session| session.key == self.key) {
-            session.confirmed_at = session.confirmed_at.max(self.position);
+        if let Some(session) = sessions.iter_mut().find(|session| session.key == self.key)
+            && session.confirmed_at < self.position
+        {
+            (session.confirmed_at, session.evidence) = (self.position, Some(evidence));
             session.rivals.retain(|(position, _)| *position > self.position);
         }
     }
 
-    /// Waits for all earlier overlapping updates. The update may run while the guard exists.
-    pub async fn reached(self) -> LockGuard<'a, ()> {
-        assert!(self.is_confirmed, "an unconfirmed update never runs");
-        self.lock.granted().await
+    /// Waits for all earlier overlapping updates. The update may run while the guard exists. Returns `None` if the
+    /// update has no proof, and its host may have replaced it in another session.
+    pub async fn reached(self, clock: &impl Clock, issuer: Issuer) -> Option<LockGuard<'a, ()>> {
+        let Self { order, lock, key, range, evidence, .. } = self;
+        let evidence = evidence.expect("an unconfirmed update never runs");
+        let guard = lock.granted().await;
+        let subject = match range == RESERVATIONS {
+            true => Subject::Reservations,
+            false => Subject::Blocks(range.first().0..range.end().0),
+        };
+        let mut history = order.history.borrow_mut();
+        let earliest_start = match evidence {
+            Evidence::Proof => Instant::default(),
+            Evidence::EarliestStart(start) if history.may_be_late(issuer, &subject, start) => {
+                // The next update asks again, because the host may have begun to answer probes.
+                order.sessions.borrow_mut().retain(|session| session.key != key);
+                return None;
+            }
+            Evidence::EarliestStart(start) => start,
+        };
+        // After a pause, the cached time could precede the moment at which the host sent the update.
+        history.record(issuer, subject, earliest_start, clock.now_uncached());
+        Some(guard)
     }
 }
 
@@ -204,33 +263,33 @@ mod tests {
 
     #[test]
     fn a_confirmation_covers_all_but_what_has_since_arrived_in_other_sessions() {
-        let order = Order::default();
+        let order = Order::new(Instant(0));
         let enter = |session, lba| enter(&order, session, lba);
         assert!(enter(1, 0).needs_confirmation());
-        enter(1, 0).confirm();
+        enter(1, 0).confirm(Evidence::Proof);
         drop((enter(2, 7), enter(3, 1)));
         assert!(!enter(1, 0).needs_confirmation());
         let mut slow = enter(1, 1);
         assert!(slow.needs_confirmation());
         // The host may have answered before this arrived.
         drop(enter(3, 2));
-        slow.confirm();
+        slow.confirm(Evidence::Proof);
         assert!(!enter(1, 1).needs_confirmation());
         assert!(enter(1, 2).needs_confirmation());
     }
 
     #[test]
     fn a_forgotten_update_or_session_needs_a_confirmation() {
-        let order = Order::default();
+        let order = Order::new(Instant(0));
         let enter = |session, lba| enter(&order, session, lba);
-        enter(1, 0).confirm();
+        enter(1, 0).confirm(Evidence::Proof);
         (0..=RIVALS_MAX as u64).for_each(|lba| drop(enter(2, lba)));
         let mut slow = enter(1, 0);
         assert!(slow.needs_confirmation());
         (0..=RIVALS_MAX as u64).for_each(|other| drop(enter(10 + other, 0)));
         assert!(order.sessions.borrow().len() <= RIVALS_MAX + 1);
         drop(enter(1, 1));
-        slow.confirm();
+        slow.confirm(Evidence::Proof);
         assert!(enter(1, 0).needs_confirmation());
     }
 }

@@ -6,6 +6,7 @@ use std::future::Future;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use ashlar_env::reservation::NexusAction;
 use ashlar_env::stripes::PartKey;
@@ -19,11 +20,15 @@ use ashlar_peer::{Endpoint, NodeId, Request as Call};
 use ashlar_volume::{OperationFuture, Start};
 use futures_lite::future::{or, zip};
 
+use crate::history::earliest_start;
 use crate::limits::{Limits, OPERATION_BYTES_MIN};
 use crate::notices::{NoticeBatch, NoticeLog, deliver, reset_notice};
-use crate::order::{Order, Place, SessionKey};
-use crate::wire::{Reply, Request, Target, decode, encode};
-use crate::{BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin};
+use crate::order::{Evidence, Order, Place, SessionKey};
+use crate::wire::{Reply, Request, Target, Verdict, decode, encode};
+use crate::{
+    BASE_READS, BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, Liveness, OPERATIONS, Origin, confirm,
+    revoke_unprovable,
+};
 
 /// Maximum number of sources whose operations on one volume are counted separately.
 const COUNTED_SOURCES_MAX: usize = 16;
@@ -124,10 +129,20 @@ impl<V> Served<V> {
 
 #[derive(Default)]
 struct Decision {
-    /// The gateway's call, and whether it has confirmed the session.
-    received: RefCell<Option<(Call, bool)>>,
+    /// The gateway's call, and its verdict on the session.
+    received: RefCell<Option<(Call, Verdict)>>,
     arrived: WaitList,
 }
+
+/// Why an operation was not executed.
+enum Refusal {
+    /// The volume was withdrawn, or the session was not confirmed.
+    Rejected,
+    /// See [`Reply::MayBeLate`].
+    MayBeLate,
+}
+
+type Executed = Result<Result<Outcome, VolumeError>, Refusal>;
 
 impl<E: Env, V: Volume> Owner<E, V> {
     /// Creates an owner without volumes.
@@ -162,14 +177,14 @@ impl<E: Env, V: Volume> Owner<E, V> {
     pub fn serve_split(&self, key: PartKey, volume: V, local: V, epoch: u64) -> Local<E, V> {
         let unit_holder = self.0.find(Target { key, epoch }).and_then(|it| it.unit_holder.get()).into();
         self.withdraw(key);
-        let (order, is_withdrawn, traffic, in_flight_bytes) = Default::default();
+        let (is_withdrawn, traffic, in_flight_bytes) = Default::default();
         let served = Rc::new(Served {
             key,
             epoch,
             is_striped: volume.info().atomic_boundary_blocks > 0,
             volume,
             local,
-            order,
+            order: Order::new(self.0.env.now_uncached()),
             is_withdrawn,
             unit_holder,
             traffic,
@@ -273,12 +288,12 @@ fn respond(call: Call, reply: &Reply) {
     call.reply(&encoded.args, &encoded.payload);
 }
 
-/// Returns the reply for the result of an operation, or for `None` if it was not executed.
-fn reply_for(result: Option<Result<Outcome, VolumeError>>) -> Reply {
+fn reply_for(result: Executed) -> Reply {
     match result {
-        Some(Ok(outcome)) => Reply::Done { outcome },
-        Some(Err(error)) => Reply::Failed { error },
-        None => Reply::Rejected,
+        Ok(Ok(outcome)) => Reply::Done { outcome },
+        Ok(Err(error)) => Reply::Failed { error },
+        Err(Refusal::Rejected) => Reply::Rejected,
+        Err(Refusal::MayBeLate) => Reply::MayBeLate,
     }
 }
 
@@ -353,11 +368,11 @@ impl<E: Env, V: Volume> Shared<E, V> {
                     self.env.spawn(task);
                 }
             }
-            Some(Request::Decide { ticket, is_confirmed }) => {
+            Some(Request::Decide { ticket, verdict }) => {
                 let Some(decision) = self.undecided.borrow_mut().remove(&(node, ticket)) else {
                     return respond(call, &Reply::Rejected);
                 };
-                decision.received.replace(Some((call, is_confirmed)));
+                decision.received.replace(Some((call, verdict)));
                 decision.arrived.notify();
             }
             Some(Request::AbortQueued { target, boot, issuer }) => {
@@ -393,11 +408,13 @@ impl<E: Env, V: Volume> Shared<E, V> {
         let issuer = localize(node, boot, issuer);
         if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
             match self.ask_gateway(call).await {
-                Some((decide, true)) => call = decide,
-                Some((decide, false)) => return respond(decide, &Reply::Rejected),
+                Some((decide, Some(evidence))) => {
+                    call = decide;
+                    place.confirm(evidence);
+                }
+                Some((decide, None)) => return respond(decide, &Reply::Rejected),
                 None => return,
             }
-            place.confirm();
         }
         let mut execution = pin!(self.execute(origin, served, place, issuer, operation));
         let cancelled = async {
@@ -407,15 +424,15 @@ impl<E: Env, V: Volume> Shared<E, V> {
         let Some(result) = or(async { Some(execution.as_mut().await) }, cancelled).await else {
             // Return the credit, so that a stalled volume does not fill the connection with what has been given up.
             drop(call);
-            execution.await;
+            let _ = execution.await;
             return;
         };
         respond(call, &reply_for(result));
     }
 
-    /// Executes a compare-and-write across the parts of a striped volume. Returns `None` if it was not executed.
+    /// Executes a compare-and-write across the parts of a striped volume.
     ///
-    /// A confirmation counts only after the update has its place in the order of every part. `decide` must therefore
+    /// A confirmation counts only after the update has its place in the order of every part. `confirm` must therefore
     /// wait for the vote, which shows that, and then have the session confirmed.
     async fn coordinate(
         &self,
@@ -423,8 +440,8 @@ impl<E: Env, V: Volume> Shared<E, V> {
         served: &Served<V>,
         issuer: Issuer,
         operation: Operation,
-        decide: impl AsyncFnOnce(Ballot),
-    ) -> Option<Result<Outcome, VolumeError>> {
+        confirm: impl AsyncFnOnce(&Ballot) -> Option<Evidence>,
+    ) -> Executed {
         let Operation::CompareAndWrite { range, expected, data, durability } = operation else {
             unreachable!("no other operation spans parts")
         };
@@ -432,8 +449,17 @@ impl<E: Env, V: Volume> Shared<E, V> {
         let operation = Operation::CompareAndWritePart { range, expected, data, durability, vote };
         // This place is for the barrier that follows an unknown outcome.
         let place = served.order.enter((origin, session), &operation);
-        let (result, ()) = zip(self.execute(origin, served, place, issuer, operation), decide(ballot)).await;
-        result.filter(|result| !matches!(result, Err(VolumeError::Aborted)))
+        let decide = async move {
+            let evidence = confirm(&ballot).await;
+            ballot.decide(evidence == Some(Evidence::Proof));
+            evidence
+        };
+        match zip(self.execute(origin, served, place, issuer, operation), decide).await {
+            // Without a proof, only the histories of the parts could show that the command is not late.
+            (_, Some(Evidence::EarliestStart(_))) => Ok(Err(VolumeError::Unsupported)),
+            (Ok(Err(VolumeError::Aborted)), _) => Err(Refusal::Rejected),
+            (result, _) => result,
+        }
     }
 
     async fn coordinate_forwarded(
@@ -445,7 +471,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
         operation: Operation,
     ) {
         let (node, unanswered) = (call.peer(), &Cell::new(None));
-        let decide = async move |ballot: Ballot| {
+        let confirm = async move |ballot: &Ballot| {
             let cancelled = async {
                 call.cancelled().await;
                 None
@@ -455,28 +481,33 @@ impl<E: Env, V: Volume> Shared<E, V> {
             if vote == Some(false) || (vote.is_some() && self.suspended.borrow().contains(&node)) {
                 unanswered.set(Some(call));
             } else if vote == Some(true)
-                && let Some((decision, is_confirmed)) = self.ask_gateway(call).await
+                && let Some((decision, evidence)) = self.ask_gateway(call).await
             {
-                ballot.decide(is_confirmed);
                 unanswered.set(Some(decision));
+                return evidence;
             }
+            None
         };
         let session = (Some((node, boot)), issuer.session);
-        let result = self.coordinate(session, served, localize(node, boot, issuer), operation, decide).await;
+        let result = self.coordinate(session, served, localize(node, boot, issuer), operation, confirm).await;
         if let Some(call) = unanswered.take() {
             respond(call, &reply_for(result));
         }
     }
 
-    /// Returns true if a host of this node is seen in time to use `session`.
-    async fn confirm_local(&self, session: u64) -> bool {
-        before(&self.env, self.env.now().plus(CONFIRM_TIMEOUT), self.hosts.confirm(session)).await
-            == Some(true)
+    /// Confirms the session of a host of this node. Returns `None` if it has ended, or its host does not answer in time.
+    async fn confirm_local(&self, session: u64) -> Option<Evidence> {
+        match confirm(&self.env, &*self.hosts, session).await? {
+            Liveness::Proven => Some(Evidence::Proof),
+            Liveness::Unprovable { began } => Some(Evidence::EarliestStart(began)),
+            Liveness::Ended => None,
+        }
     }
 
     /// Answers `call` with a request for a confirmation. Returns the gateway's decision, or `None` if it does
     /// not arrive in time.
-    async fn ask_gateway(&self, call: Call) -> Option<(Call, bool)> {
+    async fn ask_gateway(&self, call: Call) -> Option<(Call, Option<Evidence>)> {
+        let asked_at = self.env.now_uncached();
         let ticket = self.next_ticket.replace(self.next_ticket.get().wrapping_add(1));
         let (key, decision) = ((call.peer(), ticket), Rc::new(Decision::default()));
         self.undecided.borrow_mut().insert(key, Rc::clone(&decision));
@@ -484,10 +515,18 @@ impl<E: Env, V: Volume> Shared<E, V> {
         let arrived = decision.arrived.wait_until(|| decision.received.borrow().is_some());
         before(&self.env, self.env.now().plus(CONFIRM_TIMEOUT), arrived).await;
         self.undecided.borrow_mut().remove(&key);
-        decision.received.take()
+        let (call, verdict) = decision.received.take()?;
+        let evidence = match verdict {
+            Verdict::Proven => Some(Evidence::Proof),
+            Verdict::Unprovable { age_ns } => {
+                Some(Evidence::EarliestStart(earliest_start(asked_at, Duration::from_nanos(age_ns))))
+            }
+            Verdict::Refused => None,
+        };
+        Some((call, evidence))
     }
 
-    /// Executes an operation in its turn. Returns `None` if the volume was withdrawn before that.
+    /// Executes an operation in its turn.
     async fn execute(
         &self,
         origin: Origin,
@@ -495,16 +534,16 @@ impl<E: Env, V: Volume> Shared<E, V> {
         place: Option<Place<'_>>,
         issuer: Issuer,
         operation: Operation,
-    ) -> Option<Result<Outcome, VolumeError>> {
+    ) -> Executed {
         let guard = match place {
-            Some(place) => Some(place.reached().await),
+            Some(place) => Some(place.reached(&self.env, issuer).await.ok_or(Refusal::MayBeLate)?),
             None => {
                 served.order.await_updates(&operation).await;
                 None
             }
         };
         if served.is_withdrawn.get() {
-            return None;
+            return Err(Refusal::Rejected);
         }
         if matches!(operation, Operation::Read { .. } | Operation::Write { .. }) {
             served.count(Source::new(origin.map(|(node, _)| node), issuer));
@@ -527,7 +566,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
                 Box::pin(self.announce(NoticeBatch { origin, notices })).await;
             }
         }
-        Some(result)
+        Ok(result)
     }
 
     /// Delivers notices to the hosts of all nodes but their origin. A host expects the unit attention on every path as
@@ -546,7 +585,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
 /// A served volume as the owner's own hosts access it. Their updates are ordered with the forwarded ones.
 ///
 /// An operation fails with [`VolumeError::Aborted`] if the volume has been withdrawn or the session is not
-/// confirmed. It was not executed then.
+/// confirmed or has been revoked. It was not executed then.
 #[derive(Clone)]
 pub struct Local<E, V> {
     shared: Rc<Shared<E, V>>,
@@ -559,20 +598,23 @@ impl<E: Env, V: Volume> Start for Local<E, V> {
         let run = || async move {
             let session = (None, issuer.session);
             if served.spans_parts(&operation) {
-                let decide = async |ballot: Ballot| {
-                    ballot.decide(ballot.vote().await && shared.confirm_local(issuer.session).await);
+                let confirm = async |ballot: &Ballot| {
+                    if ballot.vote().await { shared.confirm_local(issuer.session).await } else { None }
                 };
-                let result = Box::pin(shared.coordinate(session, &served, issuer, operation, decide)).await;
+                let result = Box::pin(shared.coordinate(session, &served, issuer, operation, confirm)).await;
                 return result.unwrap_or(Err(VolumeError::Aborted));
             }
             let mut place = served.order.enter(session, &operation);
             if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
-                if !shared.confirm_local(issuer.session).await {
-                    return Err(VolumeError::Aborted);
-                }
-                place.confirm();
+                place.confirm(shared.confirm_local(issuer.session).await.ok_or(VolumeError::Aborted)?);
             }
-            shared.execute(None, &served, place, issuer, operation).await.unwrap_or(Err(VolumeError::Aborted))
+            match shared.execute(None, &served, place, issuer, operation).await {
+                Ok(result) => return result,
+                Err(Refusal::Rejected) => return Err(VolumeError::Aborted),
+                Err(Refusal::MayBeLate) => {}
+            }
+            Box::pin(revoke_unprovable(&shared.env, &*shared.hosts, issuer.session)).await;
+            Err(VolumeError::Aborted)
         };
         self.shared.local_futures.start(&self.shared.env, run, true)
     }

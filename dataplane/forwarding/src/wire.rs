@@ -52,7 +52,7 @@ pub(crate) enum Request {
     /// Answers [`Reply::Confirm`]. The reply is that of the operation.
     Decide {
         ticket: u64,
-        is_confirmed: bool,
+        verdict: Verdict,
     },
     AbortQueued {
         target: Target,
@@ -90,6 +90,19 @@ pub(crate) enum Reply {
     },
     /// The operation was not executed, because the owner has too many others.
     Busy,
+    /// The update was not executed, because its session is unproven and its host may have replaced it.
+    MayBeLate,
+}
+
+/// A gateway's answer to [`Reply::Confirm`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Proven,
+    /// The host answers no probes. The session was `age_ns` old when the gateway received the question.
+    Unprovable {
+        age_ns: u64,
+    },
+    Refused,
 }
 
 /// The arguments and the payload of a frame.
@@ -370,7 +383,7 @@ macro_rules! wire_enums {
 wire_enums! {
     Request {
         1 Execute { target, boot, issuer, operation },
-        2 Decide { ticket, is_confirmed },
+        2 Decide { ticket, verdict },
         3 AbortQueued { target, boot, issuer },
         4 Watch { boot, cursor },
     }
@@ -382,7 +395,9 @@ wire_enums! {
         5 Notices { cursor, notices },
         6 Moved { reactor },
         7 Busy,
+        8 MayBeLate,
     }
+    Verdict { 1 Proven, 2 Unprovable { age_ns }, 3 Refused, }
     Operation {
         1 Read { range },
         2 Write { range, data, durability },
@@ -509,6 +524,7 @@ mod tests {
             ("move", input(&execute(Operation::ReserveNexus(Box::new(action))))),
             ("preempt", input(&execute(Operation::Reserve(preempt)))),
             ("watch", input(&Request::Watch { boot: BootId(1), cursor: Cursor { log: 2, next: 3 } })),
+            ("decide", input(&Request::Decide { ticket: 1, verdict: Verdict::Unprovable { age_ns: 2 } })),
             ("report", input(&report(1))),
             ("moved", input(&Reply::Moved { reactor: 3 })),
             ("extents", input(&Reply::Done { outcome: extents })),

@@ -25,7 +25,7 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 use ashlar_env::{BufPool, Env};
 use ashlar_target_common::admission::ConnectionLimiter;
-use ashlar_target_common::confirmation;
+use ashlar_target_common::confirmation::{self, Confirmation};
 use ashlar_target_common::dispatcher::{Dispatcher, NewConnection};
 pub use ashlar_target_common::stats;
 
@@ -143,12 +143,11 @@ where
         self.inner.registry.as_ref().map(|registry| registry.borrow().report()).unwrap_or_default()
     }
 
-    /// Returns true if the initiator still used `session` at some moment after this call. An initiator that
-    /// ignores pings cannot prove that, and only has to keep its connection for a short time. Returns false on
-    /// any reactor but that of the registry.
-    pub async fn confirm(&self, session: u64) -> bool {
-        let Some(registry) = &self.inner.registry else { return false };
-        let Some(ticket) = registry.borrow_mut().confirm(session) else { return false };
+    /// Finds out whether the initiator still used `session` at some moment after this call. An initiator that
+    /// ignores pings cannot prove that. Only the reactor of the registry knows any session.
+    pub async fn confirm(&self, session: u64) -> Confirmation {
+        let Some(registry) = &self.inner.registry else { return Confirmation::Ended };
+        let Some(ticket) = registry.borrow_mut().confirm(session) else { return Confirmation::Ended };
         self.deliver_replies();
         let state = || registry.borrow().confirmation(ticket);
         confirmation::outcome(&self.inner.env, &self.inner.confirmations, state).await

@@ -188,7 +188,7 @@ impl Registry {
         match self.sessions.get(&ticket.connection) {
             Some(entry) if entry.proven >= ticket.number => Confirmation::Proven,
             Some(entry) if entry.ending || entry.is_closed => Confirmation::Ended,
-            Some(entry) if entry.ignores_pings => Confirmation::Unprovable,
+            Some(entry) if entry.ignores_pings => Confirmation::Unprovable { began: entry.report.since },
             Some(_) => Confirmation::Pending,
             None => Confirmation::Ended,
         }

@@ -53,14 +53,14 @@ impl Probes {
         self.requested
     }
 
-    /// Returns the state of confirmation `number`.
-    pub fn state(&self, number: u64, has_enabled_events: bool) -> Confirmation {
+    /// Returns the state of confirmation `number`, for a controller that was created at `connected`.
+    pub fn state(&self, number: u64, has_enabled_events: bool, connected: Instant) -> Confirmation {
         // Linux enables events before it starts I/O, but its first write may overtake its first request.
         let uses_events = self.has_had_request || has_enabled_events;
         if self.proven >= number {
             Confirmation::Proven
         } else if !uses_events || self.history.ignores_probes() {
-            Confirmation::Unprovable
+            Confirmation::Unprovable { began: connected }
         } else {
             Confirmation::Pending
         }

@@ -233,7 +233,7 @@ impl ControllerManager {
     pub fn confirmation(&self, ticket: Ticket) -> Confirmation {
         let controller = self.controllers.get(&ticket.key).filter(|it| it.session == ticket.session);
         controller.map_or(Confirmation::Ended, |it| {
-            it.events.probes.state(ticket.number, it.events.configuration != 0)
+            it.events.probes.state(ticket.number, it.events.configuration != 0, it.connected)
         })
     }
 

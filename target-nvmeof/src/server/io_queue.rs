@@ -388,7 +388,7 @@ impl<V: Volume> IoQueue<V> {
         );
         self.reading_bytes -= in_flight_read_bytes(owner, link.transport);
         // The queue is closing. Without a completion the host retries; a status would report a failure.
-        if self.liveness.has_ended() && matches!(result, Err(VolumeError::Aborted)) {
+        if self.liveness.has_ended() && matches!(result, Err(VolumeError::Aborted | VolumeError::NotServed)) {
             return;
         }
         match owner {

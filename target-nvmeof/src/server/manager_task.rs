@@ -15,7 +15,7 @@ use ashlar_env::reservation::ReservationAction;
 use ashlar_env::sync::WaitList;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError};
-use ashlar_target_common::confirmation;
+use ashlar_target_common::confirmation::{self, Confirmation};
 
 use super::message::{Message, Reply, Request};
 use super::usage::Overdue;
@@ -96,13 +96,12 @@ where
         task.confirmations.notify();
     }
 
-    /// Returns true if the host still used `session` at some moment after this call. A host that submits no
-    /// Asynchronous Event Requests cannot prove that, and only has to keep its controller for a short time.
-    /// Returns false on any reactor but that of the controller manager.
-    pub async fn confirm(&self, session: u64) -> bool {
+    /// Finds out whether the host still used `session` at some moment after this call. A host that submits no
+    /// Asynchronous Event Requests cannot prove that. Only the reactor of the controller manager knows any session.
+    pub async fn confirm(&self, session: u64) -> Confirmation {
         let (env, mut ticket) = (&self.inner.env, None);
         self.with_manager(|manager, now| ticket = manager.confirm(session, now));
-        let (Some(task), Some(ticket)) = (&self.inner.manager, ticket) else { return false };
+        let (Some(task), Some(ticket)) = (&self.inner.manager, ticket) else { return Confirmation::Ended };
         confirmation::outcome(env, &task.confirmations, || task.manager.borrow().confirmation(ticket)).await
     }
 

@@ -31,6 +31,7 @@ use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 use ashlar_target_common::admission::ConnectionLimiter;
+pub use ashlar_target_common::confirmation::Confirmation;
 use ashlar_target_common::dispatcher::{Dispatcher, NewConnection};
 pub use ashlar_target_common::stats;
 

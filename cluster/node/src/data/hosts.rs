@@ -8,8 +8,9 @@ use ashlar_env::ReactorId;
 use ashlar_env::reservation::Notice;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, WritePolicy};
-use ashlar_forwarding::Hosts;
+use ashlar_forwarding::{Hosts, Liveness};
 use ashlar_iscsi::scsi::Shared;
+use ashlar_nvmeof::server::Confirmation;
 use ashlar_volume::qos::Throttle;
 
 use super::{ISCSI_SESSION_BIT, MANAGER_REACTOR, Reactors, VHOST_REACTOR_SHIFT, VHOST_SESSION_BIT};
@@ -53,19 +54,37 @@ pub(super) fn notify_nvme<P: Platform>(reactors: &Reactors<P>, notices: Vec<Noti
 }
 
 impl<P: Platform> Hosts for NodeHosts<P> {
-    fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = bool>>> {
+    fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = Liveness>>> {
         if self.planted.skip_confirmation() {
-            return Box::pin(std::future::ready(true));
+            return Box::pin(std::future::ready(Liveness::Proven));
         }
         let (protocol, id) = locate(session, self.reactors.count());
         let answer = self.reactors.call(id, move |reactor| async move {
             match protocol {
                 Protocol::Nvme => reactor.nvme.confirm(session).await,
                 Protocol::Iscsi => reactor.iscsi.confirm(session).await,
-                Protocol::Vhost => reactor.vhost.confirm(session),
+                Protocol::Vhost if reactor.vhost.confirm(session) => Confirmation::Proven,
+                Protocol::Vhost => Confirmation::Ended,
             }
         });
-        Box::pin(async move { answer.await == Ok(true) })
+        let is_trusted = self.planted.trust_unprovable_sessions();
+        Box::pin(async move {
+            match answer.await {
+                Ok(Confirmation::Proven) => Liveness::Proven,
+                Ok(Confirmation::Unprovable { .. }) if is_trusted => Liveness::Proven,
+                Ok(Confirmation::Unprovable { began }) => Liveness::Unprovable { began },
+                Ok(Confirmation::Pending | Confirmation::Ended) | Err(_) => Liveness::Ended,
+            }
+        })
+    }
+
+    fn revoke(&self, session: u64) {
+        tracing::info!(
+            session,
+            "ending a session whose write may be late: its host answers no probes, and has written on another path, or \
+             the volume was reopened. No acknowledged write is lost. The host must reconnect, and should use one path at a time"
+        );
+        self.disconnect(session);
     }
 
     fn disconnect(&self, session: u64) {

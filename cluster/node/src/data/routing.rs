@@ -443,6 +443,9 @@ impl<P: Platform> Routing<P> {
         let local = state.local_node();
         if self.incarnations.borrow().get(&local).is_some_and(|it| state.incarnation_of(local) != Some(*it)) {
             self.report_lost_reservations(|unit| self.paths.borrow().contains_key(&unit));
+            for branch in self.paths.borrow().values().flat_map(|path| &path.branches) {
+                branch.handle.expire_unprovable_sessions();
+            }
         }
         self.incarnations.borrow_mut().retain(|node, number| {
             let is_live = state.incarnation_of(*node) == Some(*number);

@@ -1,7 +1,7 @@
 //! Three nodes that are each a gateway and a possible owner of one volume, and the sessions of their hosts.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -12,8 +12,10 @@ use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::stripes::PartKey;
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation, VolumeInfo, WritePolicy};
-use ashlar_env::{Buf, Net, Rng, Spawn, Volume};
-use ashlar_forwarding::{BootId, Forwarded, Hosts, Limits, Link, Local, Owner, Route, Way, services};
+use ashlar_env::{Buf, Clock, Instant, Net, Rng, Spawn, Volume};
+use ashlar_forwarding::{
+    BootId, Forwarded, Hosts, Limits, Link, Liveness, Local, Owner, Route, Way, services,
+};
 use ashlar_peer::{
     Client, ClusterCa, ClusterId, Config, Encryption, Endpoint, Identity, JoinFuture, JoinRequest,
     Membership, NodeId, PrivateKey, Refusal,
@@ -71,18 +73,36 @@ pub struct Sessions {
     pub write_policy: Cell<WritePolicy>,
     /// A planted bug: sessions are confirmed without asking the host.
     pub skips_round_trip: Cell<bool>,
+    /// The sessions whose hosts answer no probes, with their starts.
+    without_probes: RefCell<BTreeMap<u64, Instant>>,
+    /// A planted bug: those sessions are confirmed for as long as they are open.
+    pub trusts_open_sessions: Cell<bool>,
+}
+
+impl Sessions {
+    pub fn open_without_probes(&self, session: u64) {
+        self.without_probes.borrow_mut().insert(session, self.env.now_uncached());
+    }
 }
 
 impl Hosts for Sessions {
-    fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = bool>>> {
+    fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = Liveness>>> {
         self.confirmations.update(|count| count + 1);
+        let began = self.without_probes.borrow().get(&session).copied();
+        let began = began.filter(|_| !self.disconnected.borrow().contains(&session));
+        let trusts = self.trusts_open_sessions.get();
         let (env, abandoned, skips) =
             (self.env.clone(), Rc::clone(&self.abandoned), self.skips_round_trip.get());
         Box::pin(async move {
             sleep(&env, ms(env.random_below(2))).await;
             let is_used = !abandoned.borrow().contains(&session);
             sleep(&env, ms(env.random_below(4))).await;
-            is_used || skips
+            match began {
+                Some(_) if trusts => Liveness::Proven,
+                Some(began) => Liveness::Unprovable { began },
+                None if is_used || skips => Liveness::Proven,
+                None => Liveness::Ended,
+            }
         })
     }
 
@@ -163,6 +183,8 @@ pub fn start_with<V: Volume>(control: &Control, limits: Limits) -> [Node<V>; NOD
             confirmations,
             write_policy: Cell::new(WritePolicy::Run),
             skips_round_trip,
+            without_probes: RefCell::default(),
+            trusts_open_sessions: Cell::new(false),
         });
         let owner = Owner::new(env.clone(), sessions.clone(), limits);
         let forwarded = Forwarded::new(env.clone(), BOOT, sessions.clone(), WHOLE, info(), limits);

@@ -6,3 +6,4 @@ mod random;
 mod scenarios;
 mod sole;
 mod striped;
+mod without_probes;

@@ -31,6 +31,7 @@ const LEASE_MS: u64 = 200;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Bug {
     LateForwardedWrite,
+    LateWriteWithoutProbes,
     ReadWithoutLeaseCheck,
 }
 
@@ -98,6 +99,8 @@ struct World {
     /// The machine of the hosts and of the control plane.
     env: SimEnv,
     bug: Option<Bug>,
+    /// The host that answers no probes.
+    silent_host: Option<u8>,
     nodes: [Node<Served>; NODES],
     storage: Rc<Storage>,
     owner: Cell<usize>,
@@ -176,6 +179,9 @@ impl World {
         let sessions = &self.nodes[index].sessions;
         if current.get() == 0 || sessions.abandoned.borrow().contains(&current.get()) {
             current.set(self.next());
+            if self.silent_host == Some(host) {
+                sessions.open_without_probes(current.get());
+            }
         }
         let session = current.get();
         let reply = Rc::new((RefCell::new(None), WaitList::default()));
@@ -186,11 +192,14 @@ impl World {
             sleep(&node.env, ms(node.env.random_below(if node.env.random_below(20) == 0 { 100 } else { 2 })))
                 .await;
             let result = node.forwarded.execute(issuer, operation).await;
-            if !node.sessions.disconnected.borrow().contains(&session) {
+            if node.sessions.disconnected.borrow().contains(&session) {
+                // The host sees its connection close, which does not complete the command.
+                sender.0.replace(Some(Err(VolumeError::NotServed)));
+            } else {
                 world.storage.finished.borrow_mut().insert(attempt);
                 sender.0.replace(Some(result));
-                sender.1.notify();
             }
+            sender.1.notify();
         });
         let timeout_ms = if self.is_stopping.get() {
             20_000
@@ -287,6 +296,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), Failure> {
             env: env.clone(),
             control,
             bug,
+            silent_host: seed.is_multiple_of(2).then_some(1),
             storage,
             owner,
             cut_until,
@@ -299,6 +309,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), Failure> {
         env.spawn(Rc::clone(&world).fail_over());
         for (index, node) in world.nodes.iter().enumerate() {
             node.sessions.skips_round_trip.set(bug == Some(Bug::LateForwardedWrite));
+            node.sessions.trusts_open_sessions.set(bug == Some(Bug::LateWriteWithoutProbes));
             node.env.spawn(Rc::clone(&world).follow(index));
         }
         (0..BLOCKS).for_each(|own| env.spawn(Rc::clone(&world).work(own)));
@@ -329,6 +340,11 @@ fn assert_found(bug: Bug) {
 #[test]
 fn a_late_forwarded_write_is_found() {
     assert_found(Bug::LateForwardedWrite);
+}
+
+#[test]
+fn a_late_write_of_a_host_without_probes_is_found() {
+    assert_found(Bug::LateWriteWithoutProbes);
 }
 
 #[test]

@@ -21,9 +21,9 @@ use futures_lite::future::zip;
 
 use crate::cluster::{BOOT, NODES, Node, VOLUME, WHOLE, block, data, info, issuer, ms, number, start, write};
 
-type Real = BlockVolume<SimEnv, NoAllocDisk>;
+pub type Real = BlockVolume<SimEnv, NoAllocDisk>;
 
-fn real(env: &SimEnv) -> Real {
+pub fn real(env: &SimEnv) -> Real {
     let (block_size, reservations) = (BlockSize::B512, Reservations::default().into());
     let settings =
         Settings { id: VOLUME, block_size, read_only: false, reservations, scratch: scratch_pool() };

@@ -20,6 +20,7 @@ use futures_lite::future::zip;
 
 use crate::cluster::{BOOT, Node, VOLUME, WHOLE, data, info, issuer, ms, write};
 use crate::scenarios::{read, run};
+use crate::without_probes::Session;
 
 /// Blocks 0 to 3 are in the first part, and blocks 4 to 7 in the second.
 const STRIPES: Stripes = Stripes::new(2, 2);
@@ -97,6 +98,18 @@ fn swap_pair(lba: u64, from: u64, to: u64) -> Operation {
     let [expected, data] = [from, to].map(|value| Buf::from_heap(data(value, 0).repeat(2).into()));
     let range = BlockRange::new(Lba(lba), 2).unwrap();
     Operation::CompareAndWrite { range, expected, data, durability: Durability::Fua }
+}
+
+#[test]
+fn a_compare_and_write_across_parts_needs_a_proof() {
+    run(async |_, env, nodes| {
+        let handles = serve(&nodes);
+        for at in [0, 1] {
+            Session::open(&env, &nodes[at], 1, 1).await;
+            let result = handles[at].execute(issuer(1, 1), swap_pair(3, 0, 1)).await;
+            assert_eq!((result.err(), read(&handles[at], 3).await), (Some(VolumeError::Unsupported), 0));
+        }
+    });
 }
 
 #[test]

@@ -82,8 +82,10 @@ fn a_host_with_all_requests_outstanding_needs_one_round_trip() {
 #[test]
 fn only_a_host_without_events_is_exempt() {
     let mut host = Host::with_requests(&[]);
+    let began = host.fixture.now;
+    host.fixture.advance(Duration::from_secs(1));
     let ticket = host.confirm();
-    assert_eq!(host.state(ticket), Confirmation::Unprovable);
+    assert_eq!(host.state(ticket), Confirmation::Unprovable { began });
 
     host.fixture.run(host.admin, &set_feature(0x0B, 1 << 11, 0));
     assert_eq!(host.state(ticket), Confirmation::Pending);
@@ -94,13 +96,14 @@ fn only_a_host_without_events_is_exempt() {
 #[test]
 fn an_active_host_that_never_replaces_its_request_becomes_exempt() {
     let mut host = Host::with_requests(&[31]);
+    let began = host.fixture.now;
     let states = [(); 3].map(|()| {
         host.queue.shared.record_traffic(host.fixture.now);
         let ticket = host.confirm();
         host.fixture.advance(Duration::from_secs(2));
         host.state(ticket)
     });
-    assert_eq!(states, [Confirmation::Pending, Confirmation::Pending, Confirmation::Unprovable]);
+    assert_eq!(states, [Confirmation::Pending, Confirmation::Pending, Confirmation::Unprovable { began }]);
 }
 
 #[test]
