@@ -181,7 +181,7 @@ impl<P: Platform> Node<P> {
             }
         }
         self.storage.start(&state, self.settings.drop_newer).await;
-        if !has_peers(&state) {
+        if !has_peers(&state) || self.settings.planted.drop_reservations_at_startup() {
             report_power_loss(&self.control, &state).await;
         }
         self.groups.start(self.settings.config.placement, self.routes.clone());

@@ -1,19 +1,21 @@
 //! Scripted runs through races that random faults would rarely produce. Each must pass on correct nodes, and must
 //! detect a planted bug.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::Scope;
 use ashlar_env::Rng;
 use ashlar_env::timeout::within;
+use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
 use ashlar_state::NodeRole::{Control, Gateway, Storage};
 
 use super::admin::set_replicas;
-use super::directed::{self, Script, Victim, group_plan};
+use super::directed::{self, Loss, Script, Victim, group_plan};
 use super::testbed::{Cut, simulate};
-use crate::host::{Multipath, Tolerance};
+use crate::host::{Answer, Link, Multipath, Protocol, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::operator::{Operator, Site};
@@ -108,6 +110,93 @@ pub fn late_forwarded_write(test: &str, seed: u64, planted: Planted) -> Result<R
         bed.sleep(PAUSE + Duration::from_secs(3)).await;
         bed.control.set_partition(bed.env.node(), gateway.id, false);
     })
+}
+
+/// Runs the race of [`late_forwarded_write`] with a host that answers no probes. The host must then be able to write
+/// through the gateway again.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn late_write_without_probes(
+    test: &str,
+    seed: u64,
+    planted: Planted,
+    protocol: Protocol,
+) -> Result<Report, Failure> {
+    run(test, seed, 3, planted, async move |script| {
+        const PAUSE: Duration = Duration::from_millis(300);
+        let (bed, gateway, lba) =
+            (&script.bed, Rc::clone(&script.replicas()[0]), script.volume.extents()[0].start);
+        // An iSCSI target stops waiting for answers only if the host is otherwise active.
+        let first_write = async |link: &Link<'_>, lba: u64| {
+            let is_written = Cell::new(false);
+            join_all([true, false].map(async |is_writer| {
+                if is_writer {
+                    script.write(link, lba).await;
+                    is_written.set(true);
+                }
+                while !is_written.get() {
+                    let _ = link.read(lba).await;
+                    bed.sleep(Duration::from_millis(200)).await;
+                }
+            }))
+            .await;
+        };
+        let host =
+            script.host_of(protocol).await.with(Multipath { ignores_probes: true, ..Multipath::default() });
+        let twin = host.second_session();
+        bed.sleep(Duration::from_secs(1)).await;
+        let forwarded = script.link(&host, &gateway).await;
+        first_write(&forwarded, lba + 1).await;
+        let direct = script.link(&twin, &script.owner()).await;
+        first_write(&direct, lba).await;
+
+        bed.pause(&gateway, PAUSE);
+        let _ = forwarded.write_within(lba, Duration::from_millis(100)).await;
+        bed.control.set_partition(bed.env.node(), gateway.id, true);
+        drop(forwarded);
+        script.write(&direct, lba).await;
+        bed.sleep(PAUSE + Duration::from_secs(1)).await;
+        bed.control.set_partition(bed.env.node(), gateway.id, false);
+        let _ = direct.read(lba).await;
+        first_write(&script.link(&host, &gateway).await, lba).await;
+    })
+}
+
+/// Restarts the owner of a group that cannot fail over. A host that was fenced without APTPL or PTPL must stay fenced,
+/// in a session on another gateway that survives the restart.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn restart_with_a_reservation(
+    test: &str,
+    seed: u64,
+    planted: Planted,
+    protocol: Protocol,
+) -> Result<Report, Failure> {
+    let one_replica =
+        |_: &mut [NodePlan], group: &mut GroupPlan| (group.replicas, group.min_replicas) = (1, 1);
+    let script = async move |script: &mut Script| {
+        let owner = script.owner();
+        let gateway = Rc::clone(&script.all_but(std::slice::from_ref(&owner))[0]);
+        let hosts = [script.host_of(protocol).await, script.host_of(protocol).await];
+        let fenced = script.link(&hosts[0], &gateway).await;
+        let holder = script.link(&hosts[1], &gateway).await;
+        let expect = async |link: &Link<'_>, request: Request, expected: Answer| {
+            let answer = link.send(&request).await;
+            script.ensure("reservation", answer == expected, format!("{request:?}: {answer:?}")).await;
+        };
+        expect(&holder, Request::Register, Answer::Done).await;
+        expect(&holder, Request::Reserve, Answer::Done).await;
+        script.lose(&owner, [Loss::Crash, Loss::Power][seed as usize % 2]).await;
+        script.bed.await_health().await;
+        script.ensure("command", script.owner().id == owner.id, "the group has failed over").await;
+        let zeros = Request::Write(0, vec![0; script.volume.block_bytes as usize]);
+        expect(&fenced, zeros.clone(), Answer::Conflict).await;
+        expect(&holder, zeros, Answer::Done).await;
+        Duration::ZERO
+    };
+    Ok(directed::run_adjusted(test, seed, 3, planted, one_replica, script)?.0)
 }
 
 /// Lets an owner whose clock has stopped go on writing while another node takes over. The takeover must

@@ -10,6 +10,7 @@ use ashlar_cluster_sim::cluster::{
 };
 use ashlar_cluster_sim::nodes::Planted;
 use ashlar_sim::{Failure, Report};
+use ashlar_target_sim::host::Protocol;
 
 /// Default number of seeds.
 const SEEDS: u64 = 8;
@@ -206,6 +207,42 @@ fn planted_listing_before_fencing_is_found() {
 fn planted_late_forwarded_write_is_found() {
     assert_race_detects("planted_late", races::late_forwarded_write, &["late write"], |planted| {
         planted.node.skip_confirmation = true;
+    });
+}
+
+#[test]
+fn planted_trust_without_probes_is_found_over_nvme() {
+    let race: Race =
+        |test, seed, planted| races::late_write_without_probes(test, seed, planted, Protocol::Nvme);
+    assert_race_detects("planted_trust", race, &["late write"], |planted| {
+        planted.node.trust_unprovable_sessions = true;
+    });
+}
+
+#[test]
+fn planted_trust_without_probes_is_found_over_iscsi() {
+    let race: Race =
+        |test, seed, planted| races::late_write_without_probes(test, seed, planted, Protocol::Iscsi);
+    assert_race_detects("planted_trust", race, &["late write"], |planted| {
+        planted.node.trust_unprovable_sessions = true;
+    });
+}
+
+#[test]
+fn planted_loss_of_reservations_is_found_over_nvme() {
+    let race: Race =
+        |test, seed, planted| races::restart_with_a_reservation(test, seed, planted, Protocol::Nvme);
+    assert_race_detects("planted_loss_of_reservations", race, &["reservation"], |planted| {
+        planted.node.drop_reservations_at_startup = true;
+    });
+}
+
+#[test]
+fn planted_loss_of_reservations_is_found_over_iscsi() {
+    let race: Race =
+        |test, seed, planted| races::restart_with_a_reservation(test, seed, planted, Protocol::Iscsi);
+    assert_race_detects("planted_loss_of_reservations", race, &["reservation"], |planted| {
+        planted.node.drop_reservations_at_startup = true;
     });
 }
 

@@ -1,5 +1,8 @@
 //! Single commands on a chosen path, for scenarios that script their hosts.
 
+use std::time::Duration;
+
+use ashlar_env::timeout::within;
 use ashlar_sim::check::volume::WriteEnd;
 
 use super::iscsi::IscsiInitiator;
@@ -134,9 +137,19 @@ impl Link<'_> {
 
     /// Writes block `lba`. After an error, the caller must drop the link before the host sends another write.
     pub async fn write(&self, lba: u64) -> Result<(), Answer> {
+        self.write_by(lba, async |request| self.send(request).await).await
+    }
+
+    /// Writes block `lba` like [`Self::write`], but gives up after `timeout`.
+    pub async fn write_within(&self, lba: u64, timeout: Duration) -> Result<(), Answer> {
+        let send = async |request: &Request| within(&self.host.env, timeout, self.send(request)).await;
+        self.write_by(lba, async |request| send(request).await.unwrap_or(Answer::Lost)).await
+    }
+
+    async fn write_by(&self, lba: u64, send: impl AsyncFnOnce(&Request) -> Answer) -> Result<(), Answer> {
         let mut data = vec![0; self.host.bytes_of(1)];
         let ticket = self.host.begin_write(lba, &mut data, true);
-        let answer = self.send(&Request::Write(lba, data)).await;
+        let answer = send(&Request::Write(lba, data)).await;
         let end = match answer {
             Answer::Done => WriteEnd::Done,
             _ => WriteEnd::Unknown,

@@ -75,6 +75,8 @@ pub struct Multipath {
     pub pause_max: Duration,
     /// Distinguishes the concurrent sessions of one host, each of which is a [`Host`] with the same number.
     pub channel: u8,
+    /// Whether the host answers no probes: it requests no asynchronous events, and ignores pings.
+    pub ignores_probes: bool,
 }
 
 /// A read or compare in flight.

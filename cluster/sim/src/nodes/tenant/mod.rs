@@ -303,7 +303,7 @@ impl Tenant {
     }
 
     /// Returns a random way to use the paths of a shared volume.
-    fn any_multipath(&self, volume: &Volume) -> Multipath {
+    fn any_multipath(&self, volume: &Volume, protocol: Protocol) -> Multipath {
         let mut timeout = Duration::from_millis([150, 600, 4_000, 30_000][self.random_below(4) as usize]);
         let is_permanent = |path: &&Path| {
             self.operator
@@ -323,6 +323,8 @@ impl Tenant {
             follows_path_states: self.random_below(3) == 0,
             pause_max: Duration::from_millis([0, 100, 500, 1_000][self.random_below(4) as usize]),
             channel: 0,
+            // A target needs seconds to recognize an iSCSI host that ignores pings, and most hosts here give up sooner.
+            ignores_probes: protocol == Protocol::Nvme && self.random_below(3) == 0,
         }
     }
 
@@ -334,9 +336,10 @@ impl Tenant {
         let mut hosts = Vec::new();
         for _ in 0..free.min(1 + self.random_below(2) as usize) {
             let env = self.choose(&self.clients.envs).expect("there are clients");
-            let mut host = self.new_host_on(env.clone(), self.any_protocol(), volume).await;
+            let protocol = self.any_protocol();
+            let mut host = self.new_host_on(env.clone(), protocol, volume).await;
             if self.operator.uses_any_node() {
-                host = host.with(self.any_multipath(volume));
+                host = host.with(self.any_multipath(volume, protocol));
                 if self.random_below(4) == 0 {
                     self.env().marks().hit("tenant: host with two sessions");
                     hosts.push((env, host.second_session()));

@@ -111,6 +111,7 @@ impl<'a> IscsiInitiator<'a> {
             r2ts: 1,
             lun: self.host.export.nsid,
             read_pause_max: self.host.read_pause_max(),
+            ignores_pings: self.host.multipath.ignores_probes,
         };
         let (first_burst, r2ts) =
             (options.burst.min(length(self.random_below(5))), 1 + options.segment / 1000 % 4);

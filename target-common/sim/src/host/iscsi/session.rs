@@ -38,6 +38,7 @@ pub struct Options {
     /// The logical unit that all commands of the session address; below 256.
     pub lun: u32,
     pub read_pause_max: Duration,
+    pub ignores_pings: bool,
 }
 
 /// A session. Dropping it closes the connection.
@@ -354,6 +355,7 @@ impl Inner {
                 let pdu: TaskManagementResponse = received.header();
                 self.finish(pdu.itt.get(), |_| Ok(Reply { status: pdu.response, ..Reply::default() }))
             }
+            opcode::NOP_IN if self.options.ignores_pings => Ok(()),
             opcode::NOP_IN => {
                 let ping: NopIn = received.header();
                 let mut header = NopOut::new_zeroed();

@@ -193,7 +193,11 @@ impl<'a> NvmeInitiator<'a> {
         }
         self.set_property(&admin, property::CONFIGURATION, ENABLE).await?;
         self.await_status(&admin, 1, 1).await?;
-        admin.request_events();
+        if self.host.multipath.ignores_probes {
+            self.env.marks().hit("host: answers no probes");
+        } else {
+            admin.request_events();
+        }
         let write_through = self.random_below(4) == 0;
         if !write_through {
             let controller = self.identify(&admin, 1, 0).await?;
