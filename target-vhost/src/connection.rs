@@ -8,7 +8,7 @@ use ashlar_env::counts::VolumeCounter;
 use ashlar_env::disk::Durability;
 use ashlar_env::ipc::{Ipc, LocalStream};
 use ashlar_env::sync::WaitList;
-use ashlar_env::volume::{InitiatorKey, Issuer, VolumeInfo};
+use ashlar_env::volume::{Issuer, VolumeInfo};
 use ashlar_env::{BufPool, Instant, Volume};
 
 use crate::memory::GuestMemory;
@@ -45,10 +45,8 @@ impl<E: Ipc, V: Volume> Connection<E, V> {
         stream: E::LocalStream,
         (volume, counter): (V, Rc<VolumeCounter>),
         session: u64,
+        owner: BufOwner,
     ) -> Self {
-        // Each socket has its own quota, because the guests of one host do not trust each other. The top bit of an owner
-        // has a meaning.
-        let owner = BufOwner::from_bits((InitiatorKey::from_name(&path).to_bits() >> 1).max(1));
         let issuer = Issuer { initiator: grant.initiator, owner, ..Issuer::new(grant.host_id, session) };
         Self {
             buffers: env.buffers().for_owner(owner),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use ashlar_env::buf::BufOwner;
 use ashlar_env::ipc::{Accounts, Ipc, IpcError, LocalListener, LocalStream};
 use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
@@ -223,6 +224,7 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
     /// Makes the file system follow `published`. One task does it all, so that the changes of a path stay in order.
     async fn maintain_sockets(self: Rc<Self>) {
         let mut listening = BTreeMap::<String, Rc<Closing>>::new();
+        let mut sockets_created = 0;
         loop {
             let wanted = Arc::clone(&self.published.borrow());
             let mut unwanted = Vec::new();
@@ -244,7 +246,10 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
                         Ok(listener) => {
                             let closing = Rc::<Closing>::default();
                             listening.insert(path.clone(), Rc::clone(&closing));
-                            self.env.spawn(Rc::clone(&self).accept(path.clone(), listener, closing));
+                            // Each socket has its own quota, because the guests of one host do not trust each other.
+                            sockets_created += 1;
+                            let owner = BufOwner::for_socket(sockets_created);
+                            self.env.spawn(Rc::clone(&self).accept(path.clone(), owner, listener, closing));
                         }
                         Err(error) => failures.get_or_insert_with(|| (0, format!("{path}: {error}"))).0 += 1,
                     }
@@ -264,7 +269,13 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
     }
 
     /// Accepts connections at one socket until it is closed.
-    async fn accept(self: Rc<Self>, path: String, listener: E::LocalListener, closing: Rc<Closing>) {
+    async fn accept(
+        self: Rc<Self>,
+        path: String,
+        owner: BufOwner,
+        listener: E::LocalListener,
+        closing: Rc<Closing>,
+    ) {
         loop {
             let accepted: Option<Result<E::LocalStream, IpcError>> = poll_fn(|cx| {
                 if closing.is_closed.get() {
@@ -276,7 +287,7 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
             .await;
             match accepted {
                 Some(Ok(stream)) => {
-                    let is_admitted = self.admit(&path, stream).is_some();
+                    let is_admitted = self.admit(&path, owner, stream).is_some();
                     let (connections, refused) = (is_admitted.into(), (!is_admitted).into());
                     self.common.stats.add(&IoCounts { connections, refused, ..IoCounts::default() });
                     yield_now().await;
@@ -293,7 +304,7 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
     }
 
     /// Starts to serve a connection. Returns `None`, and closes it, if it is refused.
-    fn admit(self: &Rc<Self>, path: &str, stream: E::LocalStream) -> Option<()> {
+    fn admit(self: &Rc<Self>, path: &str, owner: BufOwner, stream: E::LocalStream) -> Option<()> {
         // The two differ while the handles of volumes change.
         let grant = self.published.borrow().get(path)?.clone();
         let others = self.connections.borrow().values().filter(|it| it.path == path).count();
@@ -307,7 +318,7 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
             self.connections.borrow().iter().filter(|(_, it)| is_closed(it)).map(|(id, _)| *id).collect();
         let id = self.new_session();
         let connection =
-            Rc::new(Connection::new(self.env.clone(), (path.to_owned(), grant), stream, volume, id));
+            Rc::new(Connection::new(self.env.clone(), (path.to_owned(), grant), stream, volume, id, owner));
         self.connections.borrow_mut().insert(id, Rc::clone(&connection));
         let registration = Registration { server: Rc::clone(self), id };
         self.env.spawn(async move {

@@ -117,31 +117,31 @@ impl Issuer {
 /// A host's key for rate limits, the same on all its connections. It is derived from the NQN or iSCSI name,
 /// so limits also apply to hosts that connected before they were set, and no per-connection state is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct InitiatorKey(u64);
+pub struct InitiatorKey([u8; 12]);
 
 impl InitiatorKey {
     /// No host at all: the node itself.
-    pub const NODE: Self = Self(0);
+    pub const NODE: Self = Self([0; _]);
 
-    /// Returns the key as an integer, for transmission to another node.
+    /// Returns the key as bytes, for transmission to another node.
     #[must_use]
-    pub const fn to_bits(self) -> u64 {
+    pub const fn to_bytes(self) -> [u8; 12] {
         self.0
     }
 
-    /// Returns the key for a result of [`Self::to_bits`].
+    /// Returns the key for a result of [`Self::to_bytes`].
     #[must_use]
-    pub const fn from_bits(bits: u64) -> Self {
-        Self(bits)
+    pub const fn from_bytes(bytes: [u8; 12]) -> Self {
+        Self(bytes)
     }
 
-    /// Returns the key for an NQN or a lower-case iSCSI name. A hash collision only makes two hosts share a
-    /// limit, which an attacker could also achieve by claiming the other's name.
+    /// Returns the key for an NQN or a lower-case iSCSI name: the first 96 bits of its BLAKE3 hash.
+    ///
+    /// A tenant chooses the names of its hosts, and its limits would apply to any other host with the same key. Finding
+    /// a name with a given key takes 2^96 attempts. A longer key would enlarge the [`Issuer`] of every operation.
     #[must_use]
     pub fn from_name(name: &str) -> Self {
-        // FNV-1a.
-        let fold = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-        Self(name.bytes().fold(0xcbf2_9ce4_8422_2325, fold).max(1))
+        Self(*blake3::hash(name.as_bytes()).as_bytes().first_chunk().expect("a hash has 32 bytes"))
     }
 }
 
@@ -466,5 +466,22 @@ impl WritePause {
 impl Drop for WritePause {
     fn drop(&mut self) {
         (self.0)(WritePolicy::Run);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_collide_under_a_weak_hash_have_different_keys() {
+        let fnv = |name: &str| {
+            let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+            name.bytes().fold(0xcbf2_9ce4_8422_2325, step)
+        };
+        let victim = "nqn.2014-08.org.nvmexpress:uuid:11111111-2222-3333-4444-555555555555";
+        let twin = "nqn.2000-01.com.example:20044g=sh&v8sm\"";
+        assert_eq!(fnv(victim), fnv(twin));
+        assert_ne!(InitiatorKey::from_name(victim), InitiatorKey::from_name(twin));
     }
 }

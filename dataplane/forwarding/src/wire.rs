@@ -316,7 +316,7 @@ wire_as! {
     BootId: |boot| boot.0, |number| Some(BootId(number));
     HostId: |host| host.0, |bytes| Some(HostId(bytes));
     VolumeId: |id| id.0.into_bytes(), |bytes| Some(VolumeId(uuid::Uuid::from_bytes(bytes)));
-    InitiatorKey: InitiatorKey::to_bits, |bits| Some(InitiatorKey::from_bits(bits));
+    InitiatorKey: InitiatorKey::to_bytes, |bytes| Some(InitiatorKey::from_bytes(bytes));
     BufOwner: BufOwner::to_bits, |bits| Some(BufOwner::from_bits(bits));
     Rank: |rank| rank.index() as u8, |index: u8| Rank::from_index(index.into());
     ReservationType: |kind| kind as u8, ReservationType::from_code;

@@ -25,6 +25,10 @@ pub struct BufOwner(u64);
 
 /// The bit of a [`BufOwner`] that marks an urgent allocation.
 const URGENT: u64 = 1 << 63;
+/// The bit of a [`BufOwner`] that marks an IPv6 address, whose hash is in the lower bits.
+const IPV6: u64 = 1 << 47;
+/// Without [`IPV6`], the bit that marks a local socket. The lower bits have its number, or else an IPv4 address.
+const SOCKET: u64 = 1 << 46;
 
 impl BufOwner {
     /// The node itself, which has no quota.
@@ -49,16 +53,24 @@ impl BufOwner {
         if self.0 == 0 { self } else { Self(self.0 | URGENT) }
     }
 
-    /// Returns the owner for the host at `address`. IPv4 addresses never collide. Others collide rarely, and
-    /// then share one quota.
+    /// Returns the owner for the host at `address`. An IPv4 address collides with no other owner. IPv6 addresses can be
+    /// made to collide with each other, and then share one quota.
     #[must_use]
     pub fn for_address(address: IpAddr) -> Self {
-        let bits = match address.to_canonical() {
-            IpAddr::V4(address) => address.to_bits().into(),
-            IpAddr::V6(address) => address.to_bits(),
-        };
-        let (network, host) = ((bits >> 64) as u64, bits as u64);
-        Self(((network.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ host) & !URGENT).max(1))
+        match address.to_canonical() {
+            IpAddr::V4(address) => Self(u64::from(address.to_bits()).max(1)),
+            IpAddr::V6(address) => {
+                let (network, host) = ((address.to_bits() >> 64) as u64, address.to_bits() as u64);
+                let hash = network.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ host;
+                Self(IPV6 | ((hash ^ (hash >> 47)) % IPV6))
+            }
+        }
+    }
+
+    /// Returns the owner for the processes at a local socket. `number` counts the sockets of a reactor.
+    #[must_use]
+    pub const fn for_socket(number: u64) -> Self {
+        Self(SOCKET | (number % SOCKET))
     }
 }
 
@@ -261,6 +273,8 @@ mod tests {
         assert_ne!(at("192.0.2.1"), at("192.0.2.2"));
         assert_ne!(at("2001:db8::1"), at("2001:db8::2"));
         assert_ne!(at("2001:db8::1"), at("2001:db8:1::1"));
+        assert_ne!(at("192.0.2.1"), at("::c000:201"));
+        assert_ne!(at("192.0.2.1"), BufOwner::for_socket(0xC000_0201));
     }
 
     #[test]
