@@ -6,6 +6,9 @@
 //!
 //! An RDMA peer can claim any address. RDMA connections that are unauthenticated or for discovery therefore share one
 //! allowance, a quarter of the total. If that or the total is used up, the oldest of them makes room for a newcomer.
+//!
+//! A connection to a target of a project also counts against the [`share`] of that project, from its Connect or login until
+//! it has closed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,6 +18,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use ashlar_env::clock::Instant;
+use ashlar_env::share::{self, ProjectNumber};
 
 /// The age from which an RDMA connection makes room for another one. Linux opens all queues of a controller before
 /// it sends their Connects, so hosts that reconnect together would otherwise keep evicting each other.
@@ -22,12 +26,25 @@ pub const EVICTION_AGE: Duration = Duration::from_secs(2);
 
 /// Counts the node's connections of one protocol. Only the accepting reactor uses it.
 pub struct ConnectionLimiter {
-    total: Arc<AtomicU32>,
-    total_max: u32,
+    counts: Arc<Counts>,
     sources: BTreeMap<IpAddr, Arc<Source>>,
     unauthenticated_per_address_max: u32,
     /// The RDMA connections without credentials and when they were admitted, oldest first.
     evictable: Vec<(Instant, Weak<Eviction>)>,
+}
+
+/// The numbers of connections, which all reactors change.
+struct Counts {
+    total: AtomicU32,
+    total_max: u32,
+    /// By [`ProjectNumber`], from 1.
+    projects: Box<[AtomicU32]>,
+}
+
+impl Counts {
+    fn of(&self, project: ProjectNumber) -> &AtomicU32 {
+        &self.projects[usize::from(project.get()) - 1]
+    }
 }
 
 /// Tells a connection's task, on any reactor, to close the connection.
@@ -62,7 +79,8 @@ struct Source {
 
 /// A connection's share of the limits. Dropping it, on any reactor, releases the share.
 pub struct ConnectionPermit {
-    total: Arc<AtomicU32>,
+    counts: Arc<Counts>,
+    project: Option<ProjectNumber>,
     /// `Some` until a TCP connection is authenticated.
     source: Option<Arc<Source>>,
     /// `Some` until an RDMA connection is authenticated.
@@ -74,9 +92,9 @@ impl ConnectionLimiter {
     /// Creates a limiter with no connections.
     #[must_use]
     pub fn new(total_max: u32, unauthenticated_per_address_max: u32) -> Self {
+        let projects = (0..ProjectNumber::MAX).map(|_| AtomicU32::new(0)).collect();
         Self {
-            total: Arc::default(),
-            total_max,
+            counts: Arc::new(Counts { total: AtomicU32::new(0), total_max, projects }),
             sources: BTreeMap::new(),
             unauthenticated_per_address_max,
             evictable: Vec::new(),
@@ -90,14 +108,15 @@ impl ConnectionLimiter {
         let new = || Arc::new(Source { discovery_max: max, ..Source::default() });
         let source = Arc::clone(self.sources.entry(address).or_insert_with(new));
         if source.unauthenticated.load(Ordering::Relaxed) >= max
-            || self.count() >= self.total_max && !self.evict_oldest(|_| true)
+            || self.count() >= self.counts.total_max && !self.evict_oldest(|_| true)
         {
             return None;
         }
-        self.total.fetch_add(1, Ordering::Relaxed);
+        self.counts.total.fetch_add(1, Ordering::Relaxed);
         source.unauthenticated.fetch_add(1, Ordering::Relaxed);
         Some(ConnectionPermit {
-            total: Arc::clone(&self.total),
+            counts: Arc::clone(&self.counts),
+            project: None,
             source: Some(source),
             eviction: None,
             is_discovery: false,
@@ -108,8 +127,8 @@ impl ConnectionLimiter {
     /// [`ConnectionPermit::poll_evicted`].
     pub fn admit_rdma(&mut self, now: Instant) -> Option<ConnectionPermit> {
         self.evictable.retain(|(_, eviction)| eviction.strong_count() > 0);
-        let (held, allowance) = (self.evictable.len(), self.total_max.div_ceil(4) as usize);
-        let is_full = held >= allowance || self.count() >= self.total_max;
+        let (held, allowance) = (self.evictable.len(), self.counts.total_max.div_ceil(4) as usize);
+        let is_full = held >= allowance || self.count() >= self.counts.total_max;
         // Evicted connections count until they have closed, so a hung reactor cannot collect them without bound.
         if held >= 2 * allowance
             || is_full && !self.evict_oldest(|admitted| now.since(admitted) >= EVICTION_AGE)
@@ -118,9 +137,10 @@ impl ConnectionLimiter {
         }
         let eviction = Arc::new(Eviction::default());
         self.evictable.push((now, Arc::downgrade(&eviction)));
-        self.total.fetch_add(1, Ordering::Relaxed);
+        self.counts.total.fetch_add(1, Ordering::Relaxed);
         Some(ConnectionPermit {
-            total: Arc::clone(&self.total),
+            counts: Arc::clone(&self.counts),
+            project: None,
             source: None,
             eviction: Some(eviction),
             is_discovery: false,
@@ -137,7 +157,7 @@ impl ConnectionLimiter {
     /// Returns the number of connections, including evicted ones that have not closed yet.
     #[must_use]
     pub fn count(&self) -> u32 {
-        self.total.load(Ordering::Relaxed)
+        self.counts.total.load(Ordering::Relaxed)
     }
 }
 
@@ -151,7 +171,24 @@ impl ConnectionPermit {
         if eviction.is_due.load(Ordering::Relaxed) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Stops counting the connection against any limit but the total.
+    /// Counts the connection for `project`, if its target has one. Returns false if that project has its share; the
+    /// connection must then be refused. Call it only once the host is admitted, so that no stranger can use up a share.
+    #[must_use]
+    pub fn charge_to(&mut self, project: Option<ProjectNumber>) -> bool {
+        assert!(self.project.is_none(), "a connection is charged once");
+        let Some(project) = project else { return true };
+        // The total already includes this connection.
+        let free = (self.counts.total_max as usize + 1)
+            .saturating_sub(self.counts.total.load(Ordering::Relaxed) as usize);
+        // Evicted connections can keep the total above its limit for a moment.
+        let take = |held: u32| share::fits(held as usize, 1, free.max(1)).then(|| held + 1);
+        let is_charged =
+            self.counts.of(project).fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok();
+        self.project = is_charged.then_some(project);
+        is_charged
+    }
+
+    /// Stops counting the connection against the limits for strangers.
     pub fn mark_authenticated(&mut self) {
         self.eviction = None;
         if let Some(source) = self.source.take() {
@@ -174,7 +211,10 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.mark_authenticated();
-        self.total.fetch_sub(1, Ordering::Relaxed);
+        if let Some(project) = self.project {
+            self.counts.of(project).fetch_sub(1, Ordering::Relaxed);
+        }
+        self.counts.total.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -211,6 +251,28 @@ mod tests {
             let flood: Vec<_> = std::iter::from_fn(|| discover(1)).collect();
             assert_eq!(flood.len(), 3);
             assert!(discover(2).is_some());
+        }
+    }
+
+    #[test]
+    fn a_project_leaves_tcp_and_rdma_connections_for_others() {
+        for is_rdma in [false, true] {
+            let mut limiter = ConnectionLimiter::new(16, 1);
+            let mut fill = |project: u16| {
+                let log_in = || {
+                    let address = IpAddr::from([127, 0, 0, 1]);
+                    let mut permit =
+                        if is_rdma { limiter.admit_rdma(Instant(0)) } else { limiter.admit(address) }?;
+                    permit.mark_authenticated();
+                    permit.charge_to(ProjectNumber::new(project)).then_some(permit)
+                };
+                std::iter::from_fn(log_in).collect::<Vec<_>>()
+            };
+            // The second round finds everything released. Number 0 stands for no project.
+            for _ in 0..2 {
+                let held = [1, ProjectNumber::MAX, 0].map(&mut fill);
+                assert_eq!(held.each_ref().map(Vec::len), [8, 4, 4]);
+            }
         }
     }
 

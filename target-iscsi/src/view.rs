@@ -5,6 +5,7 @@ use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use ashlar_env::share::ProjectNumber;
 use ashlar_env::volume::VolumeInfo;
 pub use ashlar_target_common::target_map::TargetMap;
 
@@ -100,6 +101,8 @@ pub struct Target {
     pub port_groups: BTreeMap<u16, AluaState>,
     /// The other nodes that export the target.
     pub remote_nodes: Vec<RemoteNode>,
+    /// The project whose share new sessions use.
+    pub project: Option<ProjectNumber>,
 }
 
 /// The ports of a target on another node. This node only reports them.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use ashlar_crypto::dh::Group as DhGroup;
 pub use ashlar_crypto::interchange::{DhchapKey, Hash, TlsKey};
+use ashlar_env::share::ProjectNumber;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 pub use ashlar_target_common::target_map::TargetMap;
@@ -188,6 +189,8 @@ pub struct Subsystem {
     pub remote_ports: Vec<RemotePort>,
     /// Which connections use TLS.
     pub tls: TlsPolicy,
+    /// The project whose share new controllers and connections use.
+    pub project: Option<ProjectNumber>,
 }
 
 /// A port of another node. This node only announces it.

@@ -241,14 +241,14 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
             let mut failures: Option<(usize, String)> = None;
             for (count, (path, grant)) in (1_usize..).zip(wanted.iter()) {
                 if !listening.contains_key(path) {
-                    let account = self.accounts.of(&grant.host);
+                    let account = self.accounts.of(&grant.host).in_project(grant.project);
                     match self.env.listen_at(path, &account).await {
                         Ok(listener) => {
                             let closing = Rc::<Closing>::default();
                             listening.insert(path.clone(), Rc::clone(&closing));
                             // Each socket has its own quota, because the guests of one host do not trust each other.
                             sockets_created += 1;
-                            let owner = BufOwner::for_socket(sockets_created);
+                            let owner = BufOwner::for_socket(sockets_created).in_project(grant.project);
                             self.env.spawn(Rc::clone(&self).accept(path.clone(), owner, listener, closing));
                         }
                         Err(error) => failures.get_or_insert_with(|| (0, format!("{path}: {error}"))).0 += 1,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_env::reservation::HostId;
+use ashlar_env::share::ProjectNumber;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::InitiatorKey;
 
@@ -26,4 +27,6 @@ pub struct Grant {
     pub host_id: HostId,
     /// The host's identity for rate limits.
     pub initiator: InitiatorKey,
+    /// The project whose share the socket and its connections use.
+    pub project: Option<ProjectNumber>,
 }

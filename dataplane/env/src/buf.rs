@@ -27,8 +27,9 @@ use std::task::{Context, Poll, Waker};
 use crossbeam_queue::{ArrayQueue, SegQueue};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use crate::share::ProjectNumber;
 pub use quota::BufOwner;
-use quota::{Accounts, Charge};
+use quota::{Accounts, Charge, Payers};
 
 /// The alignment of every buffer, in bytes.
 pub const ALIGN_BYTES: usize = 4096;
@@ -227,8 +228,8 @@ impl Class {
 }
 
 impl Pool {
-    /// Returns a host's account, or `None` for the node itself.
-    fn account(&self, owner: BufOwner) -> Option<(&Accounts, usize)> {
+    /// Returns a host's accounts, or `None` for the node itself.
+    fn account(&self, owner: BufOwner) -> Option<(&Accounts, Payers)> {
         (owner != BufOwner::NODE).then(|| {
             let accounts = self.accounts.get_or_init(Accounts::new);
             (accounts, accounts.find(owner))
@@ -236,9 +237,9 @@ impl Pool {
     }
 
     fn take_for(&self, owner: BufOwner, class: usize) -> Option<Arc<Chunk>> {
-        let Some((accounts, account)) = self.account(owner) else { return self.take(class, |_| 0) };
-        let chunk = self.take(class, |class| accounts.free_required(account, owner, class))?;
-        accounts.take(account, chunk.class.into(), &chunk.charge);
+        let Some((accounts, payers)) = self.account(owner) else { return self.take(class, |_| 0) };
+        let chunk = self.take(class, |class| accounts.free_required(payers, owner, class))?;
+        accounts.take(payers, chunk.class.into(), &chunk.charge);
         Some(chunk)
     }
 
@@ -272,7 +273,7 @@ impl Pool {
             _ => self.classes[class].push(chunk),
         }
         self.waiting.wake();
-        if of.is_some_and(|(accounts, account)| accounts.take_waiting(account)) {
+        if of.is_some_and(|(accounts, payers)| accounts.take_waiting(payers)) {
             self.waiting_for_own.wake();
         }
     }
@@ -280,14 +281,14 @@ impl Pool {
     /// Registers `waker` to be woken when a buffer of this class or larger may be available for `owner`.
     fn register_waiter(&self, owner: BufOwner, class: usize, waker: &Waker) {
         // A larger buffer would do as well.
-        let is_near_quotas = |(all, account): &(&Accounts, usize)| {
+        let is_near_quotas = |(all, payers): &(&Accounts, Payers)| {
             let mut classes = self.classes.iter().enumerate().skip(class);
-            classes.all(|(at, class)| all.is_near_quota(*account, at, class.limit))
+            classes.all(|(at, class)| all.is_near_quota(payers.host, at, class.limit))
         };
         match self.account(owner).filter(is_near_quotas) {
-            Some((accounts, account)) => {
+            Some((accounts, payers)) => {
                 self.waiting_for_own.add(waker);
-                accounts.wait(account);
+                accounts.wait(payers.host);
             }
             None => self.waiting.add(waker),
         }
@@ -371,6 +372,11 @@ impl BufPool {
     #[must_use]
     pub fn for_owner(&self, owner: BufOwner) -> Self {
         Self { inner: Arc::clone(&self.inner), owner }
+    }
+
+    /// Makes the later allocations through this handle count for `project` too.
+    pub fn set_project(&mut self, project: Option<ProjectNumber>) {
+        self.owner = self.owner.in_project(project);
     }
 
     /// Returns the owner to which allocations are charged.

@@ -26,6 +26,7 @@ pub mod rdma;
 pub mod rejection;
 pub mod reservation;
 pub mod rng;
+pub mod share;
 pub mod slots;
 pub mod spawn;
 pub mod stripes;

@@ -213,6 +213,7 @@ impl Service {
                 namespaces: indexes.iter().map(namespace).collect(),
                 ana_groups: BTreeMap::from([(1, AnaState::Optimized)]),
                 remote_ports: Vec::new(),
+                project: None,
                 tls: Default::default(),
             };
             (SUBSYSTEMS[number].to_owned(), subsystem)
@@ -244,6 +245,7 @@ impl Service {
                 ports: BTreeMap::new(),
                 port_groups: BTreeMap::from([(1, AluaState::Optimized)]),
                 remote_nodes: Vec::new(),
+                project: None,
             };
             (name.to_owned(), target)
         };

@@ -313,6 +313,7 @@ fn targets(volume: &TestVolume) -> Targets {
         ports: [].into(),
         port_groups: [(1, AluaState::Optimized)].into(),
         remote_nodes: Vec::new(),
+        project: None,
     };
     Targets {
         targets: [(TARGET.to_owned(), target)].into(),

@@ -39,6 +39,7 @@ fn targets() -> Targets {
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
         remote_nodes: Vec::new(),
+        project: None,
     };
     let credentials =
         |user: &str, secret: &[u8]| Credentials { user: user.into(), secret: Secret::new(secret) };

@@ -73,6 +73,7 @@ impl Fixture {
             ports: [].into(),
             port_groups: [(1, AluaState::Optimized)].into(),
             remote_nodes: Vec::new(),
+            project: None,
         });
         let shared = Arc::new(Shared::default());
         let portals: Arc<[Portal]> = Arc::new([Portal { tag: 1, listen: ADDRESS, advertise: None }]);

@@ -39,6 +39,7 @@ fn targets(access: Access) -> Arc<Targets> {
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
         remote_nodes: Vec::new(),
+        project: None,
     };
     let portal = Portal { tag: 7, listen: ([0, 0, 0, 0], 3260).into(), advertise: None };
     Arc::new(Targets { targets: [(TARGET.into(), target)].into(), portals: vec![portal] })

@@ -493,13 +493,18 @@ where
     }
 
     fn begin_nexus(
-        &self,
+        &mut self,
         established: &Established,
         target: &str,
         registration: Registration,
     ) -> Result<Commands<V>, LoginStatus> {
         let exports = &self.server.inner.exports;
         let export = exports.target(target).ok_or(LoginStatus::TargetRemoved)?;
+        let project = export.units.borrow().target().project;
+        if !self.permit.charge_to(project) {
+            return Err(LoginStatus::OutOfResources);
+        }
+        self.session.set_project(project);
         let name = NexusName {
             initiator: established.initiator.clone(),
             isid: established.isid,
@@ -510,7 +515,7 @@ where
         let nexus = exports.shared().begin(name, registration.session, units.target());
         drop(units);
         let nexus = nexus.ok_or(LoginStatus::InitiatorError)?;
-        Ok(Commands::new(nexus, export, BufOwner::for_address(self.peer.ip())))
+        Ok(Commands::new(nexus, export, BufOwner::for_address(self.peer.ip()).in_project(project)))
     }
 
     fn poll_timer(&mut self, cx: &mut Context<'_>, mut now: Instant) -> Poll<()> {

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_env::clock::Instant;
+use ashlar_env::share::{self, ProjectNumber};
 use ashlar_env::units::VolumeId;
 use ashlar_target_common::confirmation::Confirmation;
 
@@ -37,6 +38,8 @@ pub struct SessionReport {
 
 struct Entry {
     report: SessionReport,
+    /// The project of the target at the time of the login.
+    project: Option<ProjectNumber>,
     /// The connection ID.
     cid: u16,
     parameters: Parameters,
@@ -265,16 +268,25 @@ impl Registry {
         }
         let others = self.sessions.values().filter(|entry| !entry.is_replaced_by(established));
         let (mut all, mut own, mut discovery) = (self.pending.len() as u32, 0, 0);
+        let project = self.project_of(established);
+        let mut of_project = self.pending.iter().filter(|(_, it)| self.project_of(it) == project).count();
         for entry in others {
             all += 1;
+            of_project += usize::from(entry.project == project);
             own += u32::from(entry.report.initiator == established.initiator);
             discovery += u32::from(entry.report.target.is_none());
         }
         let full = all >= self.sessions_max
             || own >= self.per_initiator_max
+            // A project can register any number of initiator names.
+            || project.is_some() && !share::fits(of_project, 1, (self.sessions_max - all) as usize)
             // Any peer can open discovery sessions under any name. They must not crowd out normal sessions.
             || established.target.is_none() && discovery >= self.sessions_max.div_ceil(2);
         if full { Err(LoginStatus::OutOfResources) } else { Ok(()) }
+    }
+
+    fn project_of(&self, established: &Established) -> Option<ProjectNumber> {
+        self.targets.targets.get(established.target.as_ref()?)?.project
     }
 
     fn grant(&mut self, connection: ConnectionId, established: &Established, now: Instant) {
@@ -294,8 +306,19 @@ impl Registry {
         };
         let &Established { cid, parameters, local, .. } = established;
         let (ending, proven, ignores_pings, is_closed) = Default::default();
-        let entry =
-            Entry { report, cid, parameters, local, ending, session, proven, ignores_pings, is_closed };
+        let project = self.project_of(established);
+        let entry = Entry {
+            report,
+            project,
+            cid,
+            parameters,
+            local,
+            ending,
+            session,
+            proven,
+            ignores_pings,
+            is_closed,
+        };
         self.sessions.insert(connection, entry);
         self.effects
             .push_back((connection, Reply::Registered(Ok(Registration { tsih, session, parameters }))));

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ashlar_env::clock::Instant;
+use ashlar_env::share::ProjectNumber;
 use zerocopy::FromBytes;
 use zerocopy::IntoBytes;
 use zerocopy::big_endian::U16;
@@ -101,6 +102,13 @@ impl Session {
     /// Overrides the negotiated parameters. Must be called before [`Self::establish`].
     pub fn set_parameters(&mut self, parameters: Parameters) {
         self.parameters = parameters;
+    }
+
+    /// Makes the buffers that the session allocates from now on count for `project`.
+    pub fn set_project(&mut self, project: Option<ProjectNumber>) {
+        for pool in [&mut self.buffers, &mut self.unsolicited_buffers, &mut self.first_burst_buffers] {
+            pool.set_project(project);
+        }
     }
 
     /// Completes the login with the non-zero `tsih`: sends the final response and enters full feature phase.

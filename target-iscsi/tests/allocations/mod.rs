@@ -81,6 +81,7 @@ fn targets(volume: &impl Volume) -> Targets {
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
         remote_nodes: Vec::new(),
+        project: None,
     };
     let portal = Portal { tag: 1, listen: ADDRESS, advertise: None };
     Targets { targets: [(host::TARGET.into(), target)].into(), portals: vec![portal] }

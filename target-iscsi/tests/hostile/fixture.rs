@@ -219,6 +219,7 @@ fn targets(volumes: &[TestVolume], attached: Option<usize>, listen: SocketAddr) 
         ports: BTreeMap::new(),
         port_groups: BTreeMap::from([(1, AluaState::Optimized)]),
         remote_nodes: Vec::new(),
+        project: None,
     };
     let credentials =
         |user: &str, secret| Some(Credentials { user: user.into(), secret: Secret::new(secret) });

@@ -185,6 +185,7 @@ pub fn targets(volume: VolumeInfo) -> Targets {
         ports: BTreeMap::new(),
         port_groups: BTreeMap::from([(1, AluaState::Optimized)]),
         remote_nodes: Vec::new(),
+        project: None,
     };
     let portal = |tag: u16| Portal { tag, listen: ([0, 0, 0, 0], 3259 + tag).into(), advertise: None };
     Targets { targets: [(TARGET.to_owned(), target)].into(), portals: vec![portal(1), portal(2)] }

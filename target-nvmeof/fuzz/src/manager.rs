@@ -301,6 +301,7 @@ fn targets(choice: u8) -> Targets {
         namespaces,
         ana_groups: BTreeMap::from([(1, AnaState::Optimized), (2, state)]),
         remote_ports: Vec::new(),
+        project: None,
         tls: Default::default(),
     };
     let mut subsystems = ashlar_nvmeof::view::TargetMap::default();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::HostId;
+use ashlar_env::share::{self, ProjectNumber};
 use ashlar_target_common::admission::EVICTION_AGE;
 use zerocopy::FromBytes;
 
@@ -63,7 +64,7 @@ impl ConnectError {
             QUEUE_ID | QUEUE_SIZE => "invalid queue ID or queue size",
             Self { status: Status::CONNECT_HOST, .. } => "the host is not allowed to access this target",
             Self { status: Status::CONNECT_BUSY, .. } => {
-                "the connection or controller limit of the host or the node has been reached"
+                "the connection or controller limit of the host, its project or the node has been reached"
             }
             Self { status: Status::COMMAND_SEQUENCE_ERROR, .. } => {
                 "the queue is already connected, or its controller is not enabled"
@@ -306,7 +307,18 @@ impl ControllerManager {
         {
             return Err(Status::CONNECT_BUSY.into());
         }
+        // A project can register any number of NQNs, so the limits per host do not bind it.
+        if let Some(project) = self.project_of(request) {
+            let held = self.controllers.values().filter(|it| it.project == Some(project)).count();
+            if !share::fits(held, 1, capacity - self.controllers.len()) {
+                return Err(Status::CONNECT_BUSY.into());
+            }
+        }
         Ok(())
+    }
+
+    fn project_of(&self, request: &Request<'_>) -> Option<ProjectNumber> {
+        self.targets.subsystems.get(request.subsystem)?.project
     }
 
     /// Keeps RDMA to half of the discovery controllers, because no limit per address holds there. The oldest one
@@ -344,6 +356,7 @@ impl ControllerManager {
         self.restart_keep_alive(key, now);
         let controller = self.controller(key);
         Arc::new(ConnectedQueue {
+            project: controller.project,
             host: controller.host,
             session: controller.session,
             shared: Arc::clone(&controller.shared),
@@ -367,6 +380,7 @@ impl ControllerManager {
             key,
             cntlid,
             subsystem: request.subsystem.to_owned(),
+            project: self.project_of(request),
             host_nqn: request.host_nqn.to_owned(),
             host: request.reservation_host(cntlid, session),
             connect_host_id: request.host,
@@ -449,6 +463,7 @@ fn check_queue_size(command: &ConnectCommand, entries_max: u16) -> Result<(), Co
 fn unauthenticated_queue(request: &Request<'_>, cntlid: u16) -> ConnectedQueue {
     ConnectedQueue {
         subsystem: request.subsystem.to_owned(),
+        project: None,
         host: request.host,
         host_nqn: request.host_nqn.to_owned(),
         cntlid,

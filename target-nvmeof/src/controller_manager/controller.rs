@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::HostId;
+use ashlar_env::share::ProjectNumber;
 
 use crate::view::{Fabric, Subsystem, Targets, TlsPeer};
 
@@ -27,6 +28,8 @@ pub(super) struct Controller {
     pub key: ControllerKey,
     pub cntlid: u16,
     pub subsystem: String,
+    /// The project of the subsystem at the time of the Connect.
+    pub project: Option<ProjectNumber>,
     pub host_nqn: String,
     /// The identifier used for reservations: the HOSTID, unless the host sent neither a HOSTID nor an NQN.
     pub host: HostId,

@@ -48,6 +48,7 @@ use std::sync::atomic::Ordering;
 
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::{HostId, ReservationAction};
+use ashlar_env::share::ProjectNumber;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Issuer;
 pub use ashlar_target_common::dispatcher::ConnectionId;
@@ -154,6 +155,8 @@ pub enum Effect {
 pub struct ConnectedQueue {
     /// The subsystem's NQN.
     pub subsystem: String,
+    /// The project whose share the queue's connection and buffers use. `None` while the queue must authenticate.
+    pub project: Option<ProjectNumber>,
     /// The host's identifier for reservations. Hosts with an NQN that leave HOSTID zero share one
     /// registration. A host with neither gets an identifier unique to the controller.
     pub host: HostId,

@@ -378,7 +378,8 @@ where
         while let Some(reply) = self.inbox.pop() {
             match reply {
                 Reply::Connected(result) => self.connected(result, now),
-                Reply::Authenticated(connected) => self.start_queue(connected),
+                // A refusal can only close the connection, because Connect has already succeeded.
+                Reply::Authenticated(connected) => _ = self.start_queue(connected),
                 Reply::AuthenticationFailed(reason) => self.report_authentication_failure(reason),
                 Reply::Complete { cid, cqe, data } => {
                     if let Some(slot) = self.transport.find(cid) {
@@ -414,8 +415,8 @@ where
                         now,
                     );
                     self.stage = Stage::Authenticating(connected);
-                } else {
-                    self.start_queue(connected);
+                } else if let Err(status) = self.start_queue(connected) {
+                    return self.transport.complete(slot, completion(status), None, now);
                 }
                 self.transport.complete(slot, Cqe::new(0, Status::SUCCESS, dw0, 0), None, now);
             }
@@ -438,7 +439,16 @@ where
         }
     }
 
-    fn start_queue(&mut self, connected: Arc<ConnectedQueue>) {
+    /// Starts the queue that the controller manager has created, or closes the connection if its project has too many.
+    fn start_queue(&mut self, connected: Arc<ConnectedQueue>) -> Result<(), Status> {
+        if !self.permit.charge_to(connected.project) {
+            let reason = "the target's project has reached its share of the node's connections";
+            self.report_rejection(&connected, reason);
+            // The stage makes `finish` remove the queue from the controller manager.
+            (self.stage, self.closing) = (Stage::Admin(connected), true);
+            return Err(Status::CONNECT_BUSY);
+        }
+        self.transport.set_project(connected.project);
         let io = connected.qid != 0;
         self.transport.connected(connected.queue_entries, connected.sq_flow_control_disabled, io);
         if connected.discovery {
@@ -447,17 +457,28 @@ where
             self.permit.mark_authenticated();
         }
         self.stage = self.stage_for(connected);
+        Ok(())
+    }
+
+    fn report_rejection(&self, queue: &ConnectedQueue, reason: &'static str) {
+        let (host, target) = (queue.host_nqn.clone(), queue.subsystem.clone());
+        let (peer, local, is_rdma) = (self.peer, self.local, T::FABRIC == Fabric::Rdma);
+        self.server.inner.dispatcher.report_rejection(&Rejection {
+            host,
+            target,
+            peer,
+            local,
+            is_rdma,
+            reason,
+        });
     }
 
     fn report_authentication_failure(&mut self, reason: &'static str) {
         let (Stage::Authenticating(queue) | Stage::Admin(queue) | Stage::Io(queue, _)) = &self.stage else {
             return;
         };
-        let (host, target) = (queue.host_nqn.clone(), queue.subsystem.clone());
-        let dispatcher = &self.server.inner.dispatcher;
-        dispatcher.stats().add(&IoCounts { refused_logins: 1, ..IoCounts::default() });
-        let (peer, local, is_rdma) = (self.peer, self.local, T::FABRIC == Fabric::Rdma);
-        dispatcher.report_rejection(&Rejection { host, target, peer, local, is_rdma, reason });
+        self.server.inner.dispatcher.stats().add(&IoCounts { refused_logins: 1, ..IoCounts::default() });
+        self.report_rejection(queue, reason);
         self.authentication_failed = true;
     }
 
@@ -476,7 +497,7 @@ where
             Rc::clone(&self.liveness),
             namespaces,
             max_transfer_bytes,
-            BufOwner::for_address(self.peer.ip()),
+            BufOwner::for_address(self.peer.ip()).in_project(connected.project),
         ));
         Stage::Io(connected, queue)
     }

@@ -168,6 +168,7 @@ mod tests {
             namespaces,
             ana_groups: BTreeMap::new(),
             remote_ports: Vec::new(),
+            project: None,
             tls: Default::default(),
         };
         Arc::new(Targets { subsystems: [("nqn".to_owned(), subsystem)].into(), ..Targets::default() })

@@ -2,6 +2,7 @@
 
 use ashlar_env::Buf;
 use ashlar_env::clock::Instant;
+use ashlar_env::share::ProjectNumber;
 
 use super::{Admission, Event, Slot, Transfer, Transport};
 use crate::view::Fabric;
@@ -36,6 +37,9 @@ pub trait QueueTransport {
 
     /// Sizes the connection for a queue of `entries` after Connect has succeeded. `io` is true for an I/O queue.
     fn connected(&mut self, entries: u16, no_flow_control: bool, io: bool);
+
+    /// Makes the buffers that it allocates from now on count for `project`.
+    fn set_project(&mut self, project: Option<ProjectNumber>);
 
     /// Returns true if a command's data waits for a buffer.
     fn waits_for_buffer(&self) -> bool;
@@ -96,6 +100,11 @@ impl QueueTransport for Transport {
 
     fn connected(&mut self, entries: u16, no_flow_control: bool, io: bool) {
         Self::connected(self, entries, no_flow_control, io);
+    }
+
+    fn set_project(&mut self, project: Option<ProjectNumber>) {
+        self.buffers.set_project(project);
+        self.urgent_buffers.set_project(project);
     }
 
     #[inline]

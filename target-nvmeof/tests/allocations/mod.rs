@@ -85,6 +85,7 @@ fn targets(volume: &impl Volume) -> Targets {
         namespaces: [(1, Namespace { volume: volume.info(), ana_group: 1 })].into(),
         ana_groups: [(1, AnaState::Optimized)].into(),
         remote_ports: Vec::new(),
+        project: None,
         tls: Default::default(),
     };
     Targets {

@@ -424,6 +424,7 @@ impl Fixture {
             namespaces,
             ana_groups: [(1, AnaState::Optimized)].into(),
             remote_ports: Vec::new(),
+            project: None,
             tls: Default::default(),
         };
         let second = self

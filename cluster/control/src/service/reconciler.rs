@@ -420,7 +420,6 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::MasterKeysChanged
             | Event::RotationChanged
             | Event::MirrorChanged
-            | Event::ProjectChanged
             | Event::RecoveryAdvanced
             | Event::Logged
             | Event::ScheduleChanged { .. }

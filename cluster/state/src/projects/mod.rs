@@ -8,6 +8,9 @@ mod quota;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
+use ashlar_env::share::ProjectNumber;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
@@ -63,8 +66,14 @@ impl Projects {
                 return Err(Reason::new(ApiErrorKind::Limit, cause));
             }
             ProjectAction::Create { limits, .. } => {
-                let new =
-                    Project { quota_bytes: None, objects_max: PROJECT_OBJECTS_DEFAULT, created_ms: time_ms };
+                let used: BTreeSet<u16> = self.0.values().map(|project| project.number).collect();
+                let number = (1..=ProjectNumber::MAX).find(|it| !used.contains(it)).expect("checked above");
+                let new = Project {
+                    number,
+                    quota_bytes: None,
+                    objects_max: PROJECT_OBJECTS_DEFAULT,
+                    created_ms: time_ms,
+                };
                 self.0.insert(name.clone(), with_limits(new, limits));
             }
             ProjectAction::Set(limits) => {
@@ -95,8 +104,10 @@ impl Projects {
         Err(Reason::new(ApiErrorKind::Forbidden, cause))
     }
 
-    /// Checks that each confined token has a project, and is no admin.
+    /// Checks the numbers of the projects, and that each confined token has a project and is no admin.
     pub(crate) fn check(&self, tokens: &Tokens) -> Result<(), String> {
+        let numbers: BTreeSet<_> = self.0.values().filter_map(|it| ProjectNumber::new(it.number)).collect();
+        ensure(numbers.len() == self.0.len(), || "a project has an invalid or duplicate number".into())?;
         tokens.all().values().try_for_each(|token| {
             let is_valid = |project| self.0.contains_key(project) && token.role != Role::Admin;
             ensure(token.project.as_ref().is_none_or(is_valid), || {
@@ -135,6 +146,11 @@ impl<'a> Tenancy<'a> {
     /// Returns the existing project that contains the name `object`.
     pub fn project_of(self, object: &str) -> Option<(&'a ProjectName, &'a Project)> {
         self.projects().get_key_value(&ProjectName::of(object)?)
+    }
+
+    /// Returns the number of the existing project that contains the name `object`.
+    pub fn number_of(self, object: &str) -> Option<ProjectNumber> {
+        ProjectNumber::new(self.project_of(object)?.1.number)
     }
 
     /// Returns the totals of `project`, without the requests that are queued.

@@ -4,16 +4,22 @@
 //! its connections and commands. Its first buffer is always granted if one is free. A greedy host therefore
 //! gets 80 %, a second one 80 % of the rest, and a light user still finds buffers. Urgent allocations have a
 //! higher quota ([`URGENT_QUOTA_RATIO`]), so that ordinary ones cannot block them.
+//!
+//! A project can have any number of hosts, so its hosts together have a quota too. That one is [`PROJECT_FACTOR`] times
+//! that of a host, so that one greedy host leaves buffers for the other hosts of its project.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
 use super::CLASS_BYTES;
+use crate::share::ProjectNumber;
 
 /// Maximum ratio of a host's buffers to the free buffers.
 const QUOTA_RATIO: usize = 4;
 /// Maximum ratio of a host's buffers to the free buffers, for urgent allocations.
 const URGENT_QUOTA_RATIO: usize = 16;
+/// The ratios of a project are this many times those of a host.
+const PROJECT_FACTOR: usize = 2;
 /// The associativity of the account table.
 const WAYS: usize = 8;
 const SETS: usize = 128;
@@ -25,6 +31,8 @@ pub struct BufOwner(u64);
 
 /// The bit of a [`BufOwner`] that marks an urgent allocation.
 const URGENT: u64 = 1 << 63;
+/// The position of the [`ProjectNumber`] in a [`BufOwner`]. The bits below it identify the host.
+const PROJECT_SHIFT: u32 = 48;
 /// The bit of a [`BufOwner`] that marks an IPv6 address, whose hash is in the lower bits.
 const IPV6: u64 = 1 << 47;
 /// Without [`IPV6`], the bit that marks a local socket. The lower bits have its number, or else an IPv4 address.
@@ -54,7 +62,7 @@ impl BufOwner {
     }
 
     /// Returns the owner for the host at `address`. An IPv4 address collides with no other owner. IPv6 addresses can be
-    /// made to collide with each other, and then share one quota.
+    /// made to collide with each other, and then share one quota if they are in the same project.
     #[must_use]
     pub fn for_address(address: IpAddr) -> Self {
         match address.to_canonical() {
@@ -72,20 +80,41 @@ impl BufOwner {
     pub const fn for_socket(number: u64) -> Self {
         Self(SOCKET | (number % SOCKET))
     }
+
+    /// Returns this host as one of `project`. Its buffers then count for that project too.
+    #[must_use]
+    pub fn in_project(self, project: Option<ProjectNumber>) -> Self {
+        let number = u64::from(project.map_or(0, ProjectNumber::get));
+        Self((self.0 & URGENT) | (number << PROJECT_SHIFT) | (self.0 % (1 << PROJECT_SHIFT)))
+    }
+
+    #[inline]
+    fn project(self) -> Option<ProjectNumber> {
+        ProjectNumber::new(((self.0 & !URGENT) >> PROJECT_SHIFT) as u16)
+    }
 }
 
-/// The account to which a buffer is charged.
-pub(super) struct Charge(AtomicU16);
+/// The indexes of the accounts that pay for the buffers of one owner.
+#[derive(Clone, Copy)]
+pub(super) struct Payers {
+    pub host: usize,
+    /// `None` outside a project, and if `host` is itself the account of the project.
+    project: Option<usize>,
+}
+
+/// The accounts to which a buffer is charged: those of [`Payers`].
+pub(super) struct Charge([AtomicU16; 2]);
 
 impl Charge {
     const NONE: u16 = u16::MAX;
 
     pub const fn none() -> Self {
-        Self(AtomicU16::new(Self::NONE))
+        Self([const { AtomicU16::new(Self::NONE) }; 2])
     }
 }
 
-/// The per-host accounts of a pool. Only its reactor allocates for hosts, but any thread may free.
+/// The accounts of a pool: a table of [`SETS`] sets for hosts, then one account for the hosts outside all projects that
+/// find their set full, then one for each project. Only the pool's reactor allocates for hosts, but any thread may free.
 pub(super) struct Accounts(Box<[Account]>);
 
 /// One host's buffer counts. Reserved for that host while it holds any buffer.
@@ -110,50 +139,62 @@ impl Account {
 
 impl Accounts {
     pub fn new() -> Self {
-        Self(std::iter::repeat_with(Account::default).take(SETS * WAYS).collect())
+        let count = SETS * WAYS + 1 + usize::from(ProjectNumber::MAX);
+        Self(std::iter::repeat_with(Account::default).take(count).collect())
     }
 
-    /// Returns the index of a host's account. If its set is full, the host shares another host's account.
+    /// Returns the accounts of a host. A tenant can choose addresses that fill any set, so a host that finds its set
+    /// full shares an account only with hosts of its own project.
     #[inline]
-    pub fn find(&self, owner: BufOwner) -> usize {
+    pub fn find(&self, owner: BufOwner) -> Payers {
         let key = owner.0 & !URGENT;
         let set = (key.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize % SETS * WAYS;
         let ways = &self.0[set..set + WAYS];
-        let own = ways.iter().position(|account| account.owner.load(Ordering::Relaxed) == key);
-        set + own.unwrap_or_else(|| {
-            let idle = ways.iter().position(Account::is_idle);
-            if let Some(idle) = idle {
+        let way =
+            ways.iter().position(|account| account.owner.load(Ordering::Relaxed) == key).or_else(|| {
+                let idle = ways.iter().position(Account::is_idle)?;
                 ways[idle].owner.store(key, Ordering::Relaxed);
-            }
-            idle.unwrap_or(0)
-        })
-    }
-
-    /// Returns how many buffers of `class` must remain free after `owner`, the owner of `account`, takes one
-    /// more.
-    #[inline]
-    pub fn free_required(&self, account: usize, owner: BufOwner, class: usize) -> usize {
-        match self.0[account].held(class) {
-            0 => 0,
-            held if owner.0 & URGENT == 0 => (held + 1).div_ceil(QUOTA_RATIO),
-            held => (held + 1).div_ceil(URGENT_QUOTA_RATIO),
+                Some(idle)
+            });
+        let project = owner.project().map(|number| SETS * WAYS + usize::from(number.get()));
+        match way {
+            Some(way) => Payers { host: set + way, project },
+            None => Payers { host: project.unwrap_or(SETS * WAYS), project: None },
         }
     }
 
-    /// Charges a buffer of `class` to `account`.
+    /// Returns how many buffers of `class` must remain free after `owner`, whose accounts are `payers`, takes one more.
     #[inline]
-    pub fn take(&self, account: usize, class: usize, charge: &Charge) {
-        self.0[account].held[class].fetch_add(1, Ordering::SeqCst);
-        charge.0.store(account as u16, Ordering::Relaxed);
+    pub fn free_required(&self, payers: Payers, owner: BufOwner, class: usize) -> usize {
+        let required = |account: usize, factor: usize| match self.0[account].held(class) {
+            0 => 0,
+            held if owner.0 & URGENT == 0 => (held + 1).div_ceil(factor * QUOTA_RATIO),
+            held => (held + 1).div_ceil(factor * URGENT_QUOTA_RATIO),
+        };
+        required(payers.host, 1).max(payers.project.map_or(0, |account| required(account, PROJECT_FACTOR)))
     }
 
-    /// Credits a freed buffer to its account. Returns the account, if the buffer was charged to one.
+    /// Charges a buffer of `class` to `payers`.
     #[inline]
-    pub fn credit(&self, class: usize, charge: &Charge) -> Option<usize> {
-        let account = usize::from(charge.0.load(Ordering::Relaxed));
-        self.0.get(account)?.held[class].fetch_sub(1, Ordering::SeqCst);
-        charge.0.store(Charge::NONE, Ordering::Relaxed);
-        Some(account)
+    pub fn take(&self, payers: Payers, class: usize, charge: &Charge) {
+        for (account, slot) in [Some(payers.host), payers.project].into_iter().zip(&charge.0) {
+            if let Some(account) = account {
+                self.0[account].held[class].fetch_add(1, Ordering::SeqCst);
+                slot.store(account as u16, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Credits a freed buffer to its accounts, and returns those.
+    #[inline]
+    pub fn credit(&self, class: usize, charge: &Charge) -> Option<Payers> {
+        let [host, project] = charge.0.each_ref().map(|slot| {
+            let account = usize::from(slot.load(Ordering::Relaxed));
+            self.0.get(account)?.held[class].fetch_sub(1, Ordering::SeqCst);
+            slot.store(Charge::NONE, Ordering::Relaxed);
+            Some(account)
+        });
+        Some(Payers { host: host?, project })
     }
 
     /// Returns true if the account holds roughly its quota of the `limit` buffers of `class`. Such a host
@@ -167,11 +208,14 @@ impl Accounts {
         self.0[account].is_waiting.store(true, Ordering::SeqCst);
     }
 
-    /// Clears the account's waiting mark. Returns true if it was set.
+    /// Clears the waiting marks of `payers`. Returns true if one was set.
     #[inline]
-    pub fn take_waiting(&self, account: usize) -> bool {
-        let is_waiting = &self.0[account].is_waiting;
-        is_waiting.load(Ordering::SeqCst) && is_waiting.swap(false, Ordering::SeqCst)
+    pub fn take_waiting(&self, payers: Payers) -> bool {
+        let take = |account: usize| {
+            let is_waiting = &self.0[account].is_waiting;
+            is_waiting.load(Ordering::SeqCst) && is_waiting.swap(false, Ordering::SeqCst)
+        };
+        take(payers.host) | payers.project.is_some_and(take)
     }
 }
 
@@ -285,5 +329,36 @@ mod tests {
         let held: Vec<_> = hosts.map(|host| pool.try_alloc_for(host, 1).unwrap()).collect();
         drop(held);
         assert_eq!(all(&pool, host(1)).len(), 3276);
+    }
+
+    fn tenant(project: u16, number: u32) -> BufOwner {
+        BufOwner::for_address(std::net::Ipv4Addr::from_bits(number).into())
+            .in_project(ProjectNumber::new(project))
+    }
+
+    #[test]
+    fn a_project_with_many_addresses_leaves_buffers_for_others() {
+        let pool = BufPool::on_heap(PoolPlan { limits: [99, 0, 0, 0, 0] });
+        // The second round finds everything credited.
+        for _ in 0..2 {
+            let mut held: Vec<_> = (1..=50).map(|number| all(&pool, tenant(1, number))).collect();
+            assert_eq!(held[..3].iter().map(Vec::len).collect::<Vec<_>>(), [79, 9, 0]);
+            held.extend((1..=50).map(|number| all(&pool, tenant(1, number).urgent())));
+            assert_eq!(held.iter().map(Vec::len).sum::<usize>(), 96);
+            assert_eq!(all(&pool, tenant(2, 1)).len(), 2);
+        }
+    }
+
+    #[test]
+    fn a_project_that_fills_the_table_shares_no_account_with_another() {
+        let accounts = Accounts::new();
+        let charge = |owner| {
+            let payers = accounts.find(owner);
+            accounts.take(payers, 0, &Charge::none());
+            payers.host
+        };
+        let taken: Vec<usize> = (1..=20_000).map(|number| charge(tenant(1, number))).collect();
+        assert!((0..SETS * WAYS).all(|account| taken.contains(&account)));
+        assert!(!taken.contains(&charge(tenant(2, 1))) && !taken.contains(&charge(tenant(0, 1))));
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::share::ProjectNumber;
+
 /// Maximum size of all mappings: half of the address space, so that the process's own allocations never fail.
 const MAPPED_BYTES_MAX: u64 = 64 << 40;
 /// Maximum number of mappings: half of the default of `vm.max_map_count`, for the same reason.
@@ -25,8 +27,16 @@ pub struct ShareExceeded {
 
 struct Ledger {
     free: Amounts,
-    /// Only the accounts that hold something.
-    held: BTreeMap<Arc<str>, Amounts>,
+    /// Only the holders that have something.
+    held: BTreeMap<Holder, Amounts>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Holder {
+    /// A host, as far as it uses the volumes of one project, or of none.
+    Host(Option<ProjectNumber>, Arc<str>),
+    /// All hosts, as far as they use the volumes of this project.
+    Project(ProjectNumber),
 }
 
 /// The accounts of a node. Clones share them, also across threads.
@@ -45,7 +55,7 @@ impl Accounts {
     /// Returns the account of the host `name`.
     #[must_use]
     pub fn of(&self, name: &str) -> Account {
-        Account { accounts: self.clone(), name: name.into() }
+        Account { accounts: self.clone(), name: name.into(), project: None }
     }
 
     fn lock(&self) -> MutexGuard<'_, Ledger> {
@@ -58,9 +68,25 @@ impl Accounts {
 pub struct Account {
     accounts: Accounts,
     name: Arc<str>,
+    project: Option<ProjectNumber>,
 }
 
 impl Account {
+    /// Returns the account of the same host for the volumes of `project`. All such accounts together get the
+    /// [share](crate::share) of that project.
+    #[must_use]
+    pub fn in_project(self, project: Option<ProjectNumber>) -> Self {
+        Self { project, ..self }
+    }
+
+    fn host(&self) -> Holder {
+        Holder::Host(self.project, Arc::clone(&self.name))
+    }
+
+    fn holders(&self) -> impl Iterator<Item = Holder> {
+        std::iter::once(self.host()).chain(self.project.map(Holder::Project))
+    }
+
     /// Returns the name of the host.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -85,16 +111,25 @@ impl Account {
 
     fn charge(&self, amounts: Amounts) -> Result<Charge, ShareExceeded> {
         let mut ledger = self.accounts.lock();
-        let (mut free, mut held) = (ledger.free, ledger.held.get(self.name()).copied().unwrap_or_default());
+        let held_by = |holder: Holder| ledger.held.get(&holder).copied().unwrap_or_default();
+        let of_host = held_by(self.host());
+        let of_project = self.project.map(|project| held_by(Holder::Project(project)));
         for (index, amount) in amounts.into_iter().enumerate().filter(|(_, amount)| *amount > 0) {
-            free[index] = free[index].saturating_sub(amount);
-            held[index] = held[index].saturating_add(amount);
-            if held[index] > free[index].saturating_mul(HELD_PER_FREE_MAX) {
+            let free = ledger.free[index].saturating_sub(amount);
+            // A project may grow until it holds as much as is free. Its host must leave a part of that to the others.
+            let headroom = match of_project {
+                Some(held) => free.saturating_sub(held[index].saturating_add(amount)) / 2,
+                None => free,
+            };
+            if of_host[index].saturating_add(amount) > headroom.saturating_mul(HELD_PER_FREE_MAX) {
                 return Err(ShareExceeded { name: self.name().to_owned(), resource: RESOURCES[index] });
             }
         }
-        ledger.free = free;
-        ledger.held.insert(Arc::clone(&self.name), held);
+        ledger.free = std::array::from_fn(|index| ledger.free[index] - amounts[index]);
+        for holder in self.holders() {
+            let held = ledger.held.entry(holder).or_default();
+            *held = std::array::from_fn(|index| held[index] + amounts[index]);
+        }
         Ok(Charge { account: self.clone(), amounts })
     }
 }
@@ -124,14 +159,14 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         let mut ledger = self.account.accounts.lock();
-        let Ledger { free, held } = &mut *ledger;
-        let Some(own) = held.get_mut(self.account.name()) else { return };
-        for (index, amount) in self.amounts.into_iter().enumerate() {
-            free[index] += amount;
-            own[index] -= amount;
-        }
-        if *own == Amounts::default() {
-            held.remove(self.account.name());
+        ledger.free = std::array::from_fn(|index| ledger.free[index] + self.amounts[index]);
+        for holder in self.account.holders() {
+            // An empty charge can outlast the entries of its account.
+            let Some(held) = ledger.held.get_mut(&holder) else { continue };
+            *held = std::array::from_fn(|index| held[index] - self.amounts[index]);
+            if *held == Amounts::default() {
+                ledger.held.remove(&holder);
+            }
         }
     }
 }
@@ -192,5 +227,20 @@ mod tests {
         };
         (0..1000).for_each(|index| start(&format!("small{index}"), 2, 4, 6 << 30));
         start("huge", 16, 64, 2 << 40);
+    }
+
+    #[test]
+    fn a_project_with_many_hosts_leaves_half_of_each_account_total() {
+        let accounts = Accounts::new(1024, u64::MAX);
+        let fill = |project: u16, host: usize| {
+            let account = accounts.of(&host.to_string()).in_project(ProjectNumber::new(project));
+            std::iter::from_fn(|| account.charge_descriptors(1).ok()).collect::<Vec<_>>()
+        };
+        let greedy: Vec<_> = (0..100).map(|host| fill(1, host)).collect();
+        assert_eq!((greedy[0].len(), greedy[1].len()), (384, 96));
+        assert_eq!(accounts.lock().free[0], 513);
+        assert_eq!(fill(2, 0).len(), 192);
+        drop(greedy);
+        assert!(accounts.lock().held.is_empty());
     }
 }

@@ -75,6 +75,7 @@ impl Bed {
             host: "host".to_owned(),
             host_id: HostId([1; 16]),
             initiator: InitiatorKey::from_name("host"),
+            project: None,
         }
     }
 

@@ -66,8 +66,8 @@ pub(super) fn extended<V: Volume>(
         unit: id,
         id: u32::from(list.id),
     });
-    let running =
-        command.nexus.shared().copies.begin(key, Owner { unit: id, issuer }, EXTENDED_COPY_LID1, false)?;
+    let owner = Owner { unit: id, issuer, project: command.units.target().project };
+    let running = command.nexus.shared().copies.begin(key, owner, EXTENDED_COPY_LID1, false)?;
     let segments: Vec<_> =
         list.segments.iter().map(|segment| resolve(command.units, unit, &list, segment)).collect();
     let permit = reservation::permit(&command.request.cdb, &unit.volume, issuer);

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 
+use ashlar_env::share::{self, ProjectNumber};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Issuer;
 
@@ -42,6 +43,8 @@ pub struct Owner {
     pub unit: VolumeId,
     /// The session; `queue` holds the command's task number.
     pub issuer: Issuer,
+    /// The project of the target that received the command.
+    pub project: Option<ProjectNumber>,
 }
 
 /// The result of a completed copy.
@@ -175,7 +178,9 @@ impl Registry {
         {
             return Err(Sense::parameter(0).into());
         }
-        if lists.running.len() == RUNNING_MAX {
+        let held =
+            lists.running.values().filter(|(it, _)| it.project.is_some() && it.project == owner.project);
+        if !share::fits(held.count(), 1, RUNNING_MAX - lists.running.len()) {
             return Err(Status::TaskSetFull.into());
         }
         lists.begun += 1;
@@ -319,7 +324,7 @@ mod tests {
 
     fn owner(session: u64, queue: u16) -> Owner {
         let issuer = Issuer { queue, ..Issuer::new(HostId::default(), session) };
-        Owner { unit: VolumeId(uuid::Uuid::from_u128(1)), issuer }
+        Owner { unit: VolumeId(uuid::Uuid::from_u128(1)), issuer, project: None }
     }
 
     #[test]
@@ -388,5 +393,15 @@ mod tests {
         drop(running);
         registry.end_session(1);
         assert_eq!(registry.counts(), (0, 0));
+    }
+
+    #[test]
+    fn a_project_leaves_copies_for_others() {
+        let registry = Arc::new(Registry::default());
+        let held = [1, 2, 0].map(|project| {
+            let owner = Owner { project: ProjectNumber::new(project), ..owner(1, 1) };
+            std::iter::from_fn(|| registry.begin(None, owner, 0, true).ok()).collect::<Vec<_>>()
+        });
+        assert_eq!(held.each_ref().map(Vec::len), [RUNNING_MAX / 2, RUNNING_MAX / 4, RUNNING_MAX / 4]);
     }
 }

@@ -58,6 +58,7 @@ fn target(stores: &[TestVolume]) -> Target {
         ports: BTreeMap::new(),
         port_groups: BTreeMap::default(),
         remote_nodes: Vec::new(),
+        project: None,
     }
 }
 

@@ -66,7 +66,7 @@ pub(super) fn populate<V: Volume>(
     let parameters = list::populate(&list, info)?;
     let shared = Arc::clone(command.nexus.shared());
     let issuer = command.issuer();
-    let owner = Owner { unit: info.id, issuer };
+    let owner = Owner { unit: info.id, issuer, project: command.units.target().project };
     let running = shared.copies.begin(Some(key(command, info)), owner, POPULATE_TOKEN, false)?;
     let permit = reservation::permit(&command.request.cdb, &unit.volume, issuer);
     let (info, descriptor) = (*info, unit.state.descriptor_sense());
@@ -77,7 +77,14 @@ pub(super) fn populate<V: Volume>(
         };
         let blocks: u64 = parameters.ranges.iter().map(|range| range.blocks()).sum();
         let created = permitted.and_then(|()| {
-            shared.tokens.make(&copy_env, issuer.session, &info, parameters.ranges, parameters.timeout)
+            shared.tokens.make(
+                &copy_env,
+                issuer.session,
+                owner.project,
+                &info,
+                parameters.ranges,
+                parameters.timeout,
+            )
         });
         match created {
             Ok(token) => {
@@ -107,7 +114,7 @@ pub(super) fn write<V: Volume>(
     let found = shared.tokens.find(&parameters.token, copy_env.now(), parameters.delete)?;
     let plan = Plan::new(command.units, unit, &parameters, &found)?;
     let issuer = command.issuer();
-    let owner = Owner { unit: info.id, issuer };
+    let owner = Owner { unit: info.id, issuer, project: command.units.target().project };
     let running =
         shared.copies.begin(Some(key(command, info)), owner, WRITE_USING_TOKEN, parameters.immediate)?;
     let permit = reservation::permit(&command.request.cdb, &unit.volume, issuer);

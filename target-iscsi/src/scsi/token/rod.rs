@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_env::Instant;
+use ashlar_env::share::{self, ProjectNumber};
 use ashlar_env::units::{BlockRange, Lba, VolumeId};
 use ashlar_env::volume::{Operation, VolumeInfo};
 use ashlar_env::watch::{WatchedRanges, WriteWatch};
@@ -63,6 +64,7 @@ struct Entry {
     rod: Rod,
     /// The session that created the token.
     session: u64,
+    project: Option<ProjectNumber>,
     timeout: Duration,
     used: Instant,
 }
@@ -124,6 +126,7 @@ impl Tokens {
         &self,
         copy_env: &CopyEnv,
         session: u64,
+        project: Option<ProjectNumber>,
         info: &VolumeInfo,
         ranges: Box<[BlockRange]>,
         timeout: Duration,
@@ -133,13 +136,13 @@ impl Tokens {
         if table.foreign.contains(&info.id) {
             return Err(Sense::illegal(Asc::NO_TOKEN_RESOURCES).into());
         }
-        table.evict(session, now)?;
+        table.evict(session, project, now)?;
         table.last_id += 1;
         let id = table.last_id;
         let token = write(copy_env, id, info, &ranges);
         let blocks = self.watch.watch(info.id, ranges, now.plus(timeout + WATCH_SLACK));
         let rod = Rod { volume: info.id, blocks };
-        table.by_id.insert(id, Entry { token: token.clone(), rod, session, timeout, used: now });
+        table.by_id.insert(id, Entry { token: token.clone(), rod, session, project, timeout, used: now });
         Ok(token)
     }
 
@@ -215,7 +218,7 @@ impl Entry {
 }
 
 impl Table {
-    fn evict(&mut self, session: u64, now: Instant) -> Result<(), Failure> {
+    fn evict(&mut self, session: u64, project: Option<ProjectNumber>, now: Instant) -> Result<(), Failure> {
         let own = |table: &Self| -> Vec<u64> {
             table.by_id.iter().filter(|(_, entry)| entry.session == session).map(|(id, _)| *id).collect()
         };
@@ -223,10 +226,14 @@ impl Table {
         if of_session.len() >= TOKENS_PER_NEXUS_MAX {
             self.by_id.remove(&of_session[0]);
         }
-        if self.by_id.len() >= TOKENS_MAX {
+        let is_full = |table: &Self| {
+            let held = table.by_id.values().filter(|entry| project.is_some() && entry.project == project);
+            !share::fits(held.count(), 1, TOKENS_MAX - table.by_id.len())
+        };
+        if is_full(self) {
             self.by_id.retain(|_, entry| !entry.is_expired(now));
         }
-        if self.by_id.len() >= TOKENS_MAX {
+        if is_full(self) {
             return Err(Sense::illegal(Asc::NO_TOKEN_RESOURCES).into());
         }
         Ok(())
@@ -311,7 +318,7 @@ mod tests {
     fn a_token_is_found_until_it_expires() {
         let (copy_env, now) = copy_env();
         let tokens = Tokens::default();
-        let token = tokens.make(&copy_env, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();
+        let token = tokens.make(&copy_env, 1, None, &info(), ranges(), Duration::from_secs(10)).unwrap();
         for second in [0, 9, 18] {
             now.set(second * 1_000_000_000);
             assert_eq!(token_error(&tokens, &token, copy_env.now(), false), None);
@@ -319,7 +326,7 @@ mod tests {
         now.set(29 * 1_000_000_000);
         assert_eq!(token_error(&tokens, &token, copy_env.now(), false), Some(EXPIRED));
         assert_eq!(token_error(&tokens, &token, copy_env.now(), false), Some(REVOKED));
-        let last = tokens.make(&copy_env, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();
+        let last = tokens.make(&copy_env, 1, None, &info(), ranges(), Duration::from_secs(10)).unwrap();
         assert_eq!(token_error(&tokens, &last, copy_env.now(), true), None);
         assert_eq!(token_error(&tokens, &last, copy_env.now(), true), Some(REVOKED));
     }
@@ -328,7 +335,7 @@ mod tests {
     fn every_forged_byte_is_detected() {
         let (copy_env, _) = copy_env();
         let tokens = Tokens::default();
-        let token = tokens.make(&copy_env, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();
+        let token = tokens.make(&copy_env, 1, None, &info(), ranges(), Duration::from_secs(10)).unwrap();
         for at in 0..TOKEN_BYTES {
             let mut forged = token.clone();
             forged[at] ^= 1;
@@ -351,7 +358,8 @@ mod tests {
     fn tokens_are_unique_and_bounded_in_number() {
         let (copy_env, now) = copy_env();
         let tokens = Tokens::default();
-        let make = |session| tokens.make(&copy_env, session, &info(), ranges(), Duration::from_secs(10));
+        let make =
+            |session| tokens.make(&copy_env, session, None, &info(), ranges(), Duration::from_secs(10));
         let (first, second) = (make(0).unwrap(), make(0).unwrap());
         assert!(
             first[SECRET..] != second[SECRET..] && first[SECRET..].windows(64).all(|part| part != [0; 64])
@@ -371,5 +379,23 @@ mod tests {
         assert_eq!(tokens.count(), 1);
         tokens.revoke(info().id);
         assert_eq!(tokens.count(), 0);
+    }
+
+    #[test]
+    fn a_project_leaves_copy_tokens_for_others() {
+        let (copy_env, _) = copy_env();
+        let tokens = Tokens::default();
+        let make = |session, project| {
+            tokens.make(
+                &copy_env,
+                session,
+                ProjectNumber::new(project),
+                &info(),
+                ranges(),
+                Duration::from_secs(10),
+            )
+        };
+        assert_eq!((0..).take_while(|session| make(*session, 1).is_ok()).count(), TOKENS_MAX / 2);
+        make(u64::MAX, 2).unwrap();
     }
 }

@@ -18,6 +18,7 @@ fn targets(access: Access) -> Arc<Targets> {
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
         remote_nodes: Vec::new(),
+        project: None,
     };
     Arc::new(Targets { targets: [("iqn.t".into(), target)].into(), portals: Vec::new() })
 }

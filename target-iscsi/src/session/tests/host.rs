@@ -44,6 +44,7 @@ pub fn targets(count: usize) -> Arc<Targets> {
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
         remote_nodes: Vec::new(),
+        project: None,
     };
     let mut all = crate::view::TargetMap::from([(TARGET.to_owned(), target(TARGET.to_owned()))]);
     all.extend((1..count).map(|n| (format!("{TARGET}{n}"), target(format!("{TARGET}{n}")))));

@@ -67,6 +67,7 @@ pub fn targets() -> Targets {
         namespaces,
         ana_groups: BTreeMap::from([(1, AnaState::Optimized), (2, AnaState::NonOptimized)]),
         remote_ports: Vec::new(),
+        project: None,
         tls: Default::default(),
     };
     Targets {

@@ -28,6 +28,7 @@ use ashlar_env::buf::PoolPlan;
 use ashlar_env::clock::Instant;
 use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::rdma::{Completion, RemoteMemory, Setup, Work};
+use ashlar_env::share::ProjectNumber;
 use ashlar_env::{Buf, BufMut, BufPool};
 use zerocopy::little_endian::U16;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
@@ -415,6 +416,10 @@ impl QueueTransport for RdmaTransport {
         (self.queue_entries, self.no_flow_control, self.is_io) = (entries, no_flow_control, io);
         self.step_deadline = None;
         self.commands.resize(entries);
+    }
+
+    fn set_project(&mut self, project: Option<ProjectNumber>) {
+        self.buffers.set_project(project);
     }
 
     #[inline]

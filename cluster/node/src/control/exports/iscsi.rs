@@ -73,6 +73,7 @@ fn target(
         units: units.collect(),
         ports: target.port_ids.as_ref().map(|numbers| numbers.ports.clone()).unwrap_or_default(),
         port_groups: port_groups.collect(),
+        project: state.tenancy().number_of(target.name.as_str()),
         remote_nodes: super::remote_gateways(state)
             .map(|node| remote_node(state, target, node, &numbers))
             .collect(),

@@ -90,6 +90,7 @@ impl Inputs {
             && state.volumes().is_clone_of(other.state.volumes())
             && state.groups().is_clone_of(other.state.groups())
             && state.nodes().is_clone_of(other.state.nodes())
+            && state.tenancy().projects().is_clone_of(other.state.tenancy().projects())
             && (key_generation, open, offline) == (&other.key_generation, &other.open, &other.offline)
             && (ports, portals) == (&other.ports, &other.portals)
     }

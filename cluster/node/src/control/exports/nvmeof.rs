@@ -60,6 +60,7 @@ pub(super) async fn targets(
             namespaces: namespaces.collect(),
             ana_groups: groups.collect(),
             remote_ports: remote_ports(state, target),
+            project: state.tenancy().number_of(target.name.as_str()),
             tls: match target.tls {
                 state::TlsPolicy::Off => TlsPolicy::Off,
                 state::TlsPolicy::Optional => TlsPolicy::Optional,

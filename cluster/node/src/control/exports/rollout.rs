@@ -125,10 +125,19 @@ async fn exchange<T: Clone>(wanted: &mut TargetMap<T>, current: &TargetMap<T>) -
     taken
 }
 
-/// Returns true if at most the path states and the ports of other nodes differ.
+/// Returns true if at most the path states, the ports of other nodes and the project differ.
 fn has_same_access(before: &Subsystem, after: &Subsystem) -> bool {
-    let Subsystem { serial, volatile_cache, access, listen, namespaces, tls, ana_groups: _, remote_ports: _ } =
-        before;
+    let Subsystem {
+        serial,
+        volatile_cache,
+        access,
+        listen,
+        namespaces,
+        tls,
+        ana_groups: _,
+        remote_ports: _,
+        project: _,
+    } = before;
     (serial, volatile_cache, namespaces) == (&after.serial, &after.volatile_cache, &after.namespaces)
         && (access, listen, tls) == (&after.access, &after.listen, &after.tls)
 }
@@ -158,11 +167,22 @@ mod tests {
                 namespaces: [(1, Namespace { volume, ana_group: 1 })].into(),
                 ana_groups: [(1, path)].into(),
                 remote_ports: Vec::new(),
+                project: None,
                 tls: TlsPolicy::Off,
             };
             let (nqn, iqn, access) = (name.clone(), name.clone(), Access::any_host());
             let (alias, listen, units, ports, port_groups, remote_nodes) = Default::default();
-            let target = Target { name, alias, access, listen, units, ports, port_groups, remote_nodes };
+            let target = Target {
+                name,
+                alias,
+                access,
+                listen,
+                units,
+                ports,
+                port_groups,
+                remote_nodes,
+                project: None,
+            };
             all.insert(Views { nqn, subsystem, iqn, target });
         }
         all

@@ -10,9 +10,10 @@ use ashlar_config::Vhost;
 use ashlar_env::ReactorId;
 use ashlar_env::join::join;
 use ashlar_env::reservation::HostId;
+use ashlar_env::share::{self, ProjectNumber};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{InitiatorKey, VolumeInfo};
-use ashlar_state::{AnaState, Host, Name, ProjectName, State, Target, TlsPolicy, Volume};
+use ashlar_state::{AnaState, Host, Name, State, Target, TlsPolicy, Volume};
 use ashlar_vhost::view::{Grant, Sockets};
 
 use crate::control::slices::Pacer;
@@ -91,28 +92,29 @@ fn grant(state: &State, volume: &Volume, host: &Host, before: Option<&Grant>) ->
             host: host.name.to_string(),
             host_id: HostId(host.id.into_bytes()),
             initiator: InitiatorKey::from_name(name),
+            // A socket stays with the project that it was created for, because a change would end its connections.
+            project: before.map_or_else(|| state.tenancy().number_of(volume.name.as_str()), |it| it.project),
         })
     });
     grants.max_by_key(|grant| (!grant.read_only, Some(grant) == before))
 }
 
-/// Divides `vhost.max_sockets`. A project gets another socket only while it has fewer than are free, so it can take
-/// half of what the others have left.
+/// Divides `vhost.max_sockets`, of which each project gets its [`share`].
 struct Budget {
     free: usize,
     /// The number of sockets of each project's volumes.
-    taken: BTreeMap<ProjectName, usize>,
+    taken: BTreeMap<ProjectNumber, usize>,
 }
 
 impl Budget {
-    fn has_room(&self, project: Option<&ProjectName>) -> bool {
-        project.and_then(|name| self.taken.get(name)).copied().unwrap_or(0) < self.free
+    fn has_room(&self, project: Option<ProjectNumber>) -> bool {
+        share::fits(project.and_then(|number| self.taken.get(&number)).copied().unwrap_or(0), 1, self.free)
     }
 
-    fn take(&mut self, project: Option<&ProjectName>) {
+    fn take(&mut self, project: Option<ProjectNumber>) {
         self.free = self.free.saturating_sub(1);
-        if let Some(name) = project {
-            *self.taken.entry(name.clone()).or_default() += 1;
+        if let Some(number) = project {
+            *self.taken.entry(number).or_default() += 1;
         }
     }
 }
@@ -130,8 +132,7 @@ async fn derive(
     let open_volume =
         |id: VolumeId| state.volumes().get(&ashlar_state::VolumeId(id.0)).filter(|_| open.contains_key(&id));
     let reactor_of = |volume: &Volume| (volume.id.0.as_u128() % reactors as u128) as usize;
-    let project_of =
-        |volume: &Volume| state.tenancy().project_of(volume.name.as_str()).map(|(name, _)| name.clone());
+    let project_of = |volume: &Volume| state.tenancy().number_of(volume.name.as_str());
     let mut wanted = vec![Sockets::new(); reactors];
     let mut budget = Budget { free: config.max_sockets as usize, taken: BTreeMap::new() };
     let mut pacer = Pacer::default();
@@ -142,7 +143,7 @@ async fn derive(
             if let (Some(volume), Some(host)) = (open_volume(before.volume), host)
                 && let Some(grant) = grant(state, volume, host, Some(before))
             {
-                budget.take(project_of(volume).as_ref());
+                budget.take(project_of(volume));
                 wanted[reactor_of(volume)].insert(path.clone(), grant);
             }
         }
@@ -167,12 +168,12 @@ async fn derive(
                 pacer.step().await;
                 let path = vhost_socket_path(directory, host.name.as_str(), id.0);
                 let Entry::Vacant(entry) = sockets.entry(path) else { continue };
-                if !budget.has_room(project.as_ref()) {
+                if !budget.has_room(project) {
                     is_full = true;
                     break;
                 }
                 if let Some(grant) = grant(state, volume, host, None) {
-                    budget.take(project.as_ref());
+                    budget.take(project);
                     entry.insert(grant);
                 }
             }
@@ -205,7 +206,7 @@ mod tests {
     use ashlar_env::Volume as _;
     use ashlar_env::units::BlockSize;
     use ashlar_state::testing::{name, new_host, new_target, new_volume, run, volume_name};
-    use ashlar_state::{Action, NewTarget, ProjectAction, ProjectLimits};
+    use ashlar_state::{Action, NewTarget, ProjectAction, ProjectLimits, ProjectName};
     use futures_lite::future::block_on;
 
     use super::*;
@@ -300,5 +301,7 @@ mod tests {
         let second = table(&state, 4, &first);
         assert_eq!(grants(&second), [("acme.a", "acme.t"), ("acme.b", "acme.t"), ("h", "t")]);
         assert!(second.warnings[0].contains("vhost.max_sockets"));
+        let projects: Vec<_> = second.by_reactor[0].values().map(|it| it.project.is_some()).collect();
+        assert_eq!(projects, [true, true, false]);
     }
 }

@@ -1,11 +1,12 @@
 //! Projects: the tenants of a cluster, with their limits.
 
+use ashlar_env::share::ProjectNumber;
 use serde::{Deserialize, Serialize};
 
 use crate::ProjectName;
 
 /// Maximum number of projects in a cluster.
-pub const PROJECTS_MAX: usize = 1024;
+pub const PROJECTS_MAX: usize = ProjectNumber::MAX as usize;
 
 /// The default of [`Project::objects_max`].
 pub const PROJECT_OBJECTS_DEFAULT: u32 = 1000;
@@ -23,6 +24,8 @@ const PROJECT_LANES_MIN: u64 = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Project {
+    /// Its [`ProjectNumber`], which no other existing project has.
+    pub number: u16,
     /// Limits both [`ProjectUsage::provisioned_bytes`] and [`ProjectUsage::stored_bytes`]; `None` for no limit.
     pub quota_bytes: Option<u64>,
     /// Maximum number of its volumes, of its targets, and of its hosts.
