@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_env::share;
 use uuid::Uuid;
 
 use super::{CHANGED, Mirrors, require};
@@ -15,11 +16,13 @@ use crate::{
     Name, ProjectName, Reason, SecretHash, TargetCopy, Withheld,
 };
 
-/// Maximum size of the copies from one remote, in bytes.
-const REMOTE_COPY_BYTES_MAX: usize = 32 << 20;
+/// The size up to which the copy for a group always fits, in bytes. Only admins create mirrors, and a cluster has at most
+/// [`MIRRORS_MAX`](crate::MIRRORS_MAX), so these take at most 16 MiB.
+const RESERVED_COPY_BYTES: usize = 16 << 10;
 
-/// The part of [`REMOTE_COPY_BYTES_MAX`] that the groups of one project can take, in bytes.
-const PROJECT_COPY_BYTES_MAX: usize = 8 << 20;
+/// The space for what the copies from one remote have beyond [`RESERVED_COPY_BYTES`], in bytes. Each project gets its
+/// [`share`] of it.
+const SHARED_COPY_BYTES: usize = 16 << 20;
 
 /// Maximum number of attachments that a group remembers.
 const DETACHED_MAX: usize = 4096;
@@ -53,9 +56,12 @@ impl Mirrors {
         let mirror = self.find(group)?;
         require(mirror.epoch == epoch && mirror.role == MirrorRole::Replica, CHANGED)?;
         let copy_bytes = description.exports.iter().flatten().next().map_or(Ok(0), ExportCopy::check)?;
-        let others = self.with_remote(&mirror.remote).filter(|(other, _)| *other != group);
-        let others = others.filter_map(|(other, _)| Some((other, self.exports_of(other)?.copy_bytes)));
-        check_space(group, copy_bytes, others)?;
+        // A copy that does not grow needs no space, even if other projects have taken more since it was stored.
+        if copy_bytes > self.exports_of(group).map_or(0, |record| record.copy_bytes) {
+            let others = self.with_remote(&mirror.remote).filter(|(other, _)| *other != group);
+            let others = others.filter_map(|(other, _)| Some((other, self.exports_of(other)?.copy_bytes)));
+            check_space(group, copy_bytes, others)?;
+        }
         self.update_exports(group, |record| {
             record.labels = Some(description.labels.clone());
             match &description.exports {
@@ -200,42 +206,56 @@ fn check_space<'a>(
 ) -> Result<(), Reason> {
     // The project need not exist here: its tenant is one of the remote.
     let project = ProjectName::of(group.as_str());
-    let (mut remote_bytes, mut project_bytes) = (copy_bytes, copy_bytes);
+    let (mut free_bytes, mut held_bytes) = (SHARED_COPY_BYTES, 0);
     for (other, bytes) in others {
-        remote_bytes += bytes;
+        let bytes = bytes.saturating_sub(RESERVED_COPY_BYTES);
+        free_bytes = free_bytes.saturating_sub(bytes);
         if project.as_ref().is_some_and(|it| it.contains(other.as_str())) {
-            project_bytes += bytes;
+            held_bytes += bytes;
         }
     }
-    let cause = if let Some(project) = project.filter(|_| project_bytes > PROJECT_COPY_BYTES_MAX) {
-        format!(
-            "the targets and hosts of the groups {project}.* need more than {} MiB",
-            PROJECT_COPY_BYTES_MAX >> 20
-        )
-    } else if remote_bytes > REMOTE_COPY_BYTES_MAX {
-        format!("the remote's targets and hosts need more than {} MiB", REMOTE_COPY_BYTES_MAX >> 20)
-    } else {
-        return Ok(());
+    let added_bytes = copy_bytes.saturating_sub(RESERVED_COPY_BYTES);
+    let cause = match project {
+        Some(project) if !share::fits(held_bytes, added_bytes, free_bytes) => {
+            format!(
+                "the targets and hosts of the groups {project}.* need more than their share of the space for copies"
+            )
+        }
+        _ if added_bytes > free_bytes => {
+            format!("the remote's targets and hosts need more than {} MiB", SHARED_COPY_BYTES >> 20)
+        }
+        _ => return Ok(()),
     };
     Err(Reason::new(ApiErrorKind::Limit, cause))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{PROJECT_COPY_BYTES_MAX, REMOTE_COPY_BYTES_MAX, check_space};
+    use super::{RESERVED_COPY_BYTES, SHARED_COPY_BYTES, check_space};
+    use crate::EXPORT_COPY_BYTES_MAX;
     use crate::testing::name;
 
     #[test]
-    fn one_project_cannot_take_the_space_of_all_copies() {
-        let fits = |group: &str, other: &str, bytes: usize| {
-            check_space(&name(group), 1, std::iter::once((&name(other), bytes))).is_ok()
+    fn no_number_of_projects_takes_the_space_for_the_copy_of_another() {
+        let mut copies = Vec::new();
+        let mut store = |group: String, bytes: usize| {
+            let others = copies.iter().map(|(other, bytes)| (other, *bytes));
+            let fits = check_space(&name(&group), bytes, others).is_ok();
+            copies.extend(fits.then(|| (name(&group), bytes)));
+            fits
         };
-        assert!(fits("acme.a", "acme.b", PROJECT_COPY_BYTES_MAX - 1));
-        assert!(!fits("acme.a", "acme.b", PROJECT_COPY_BYTES_MAX));
-        for group in ["rival.a", "a"] {
-            assert!(fits(group, "acme.b", PROJECT_COPY_BYTES_MAX));
-            assert!(fits(group, "b", REMOTE_COPY_BYTES_MAX - 1));
-            assert!(!fits(group, "b", REMOTE_COPY_BYTES_MAX));
+        let mut counts = Vec::new();
+        for prefix in ["a.", "b.", "c.", "d.", "e.", "f.", "g.", "no-project-"] {
+            let fits = |number: &usize| store(format!("{prefix}{number}"), EXPORT_COPY_BYTES_MAX);
+            counts.push((0..).take_while(fits).count());
+        }
+        assert_eq!(counts, [34, 17, 8, 4, 2, 1, 1, 1]);
+        let left_bytes = SHARED_COPY_BYTES % (EXPORT_COPY_BYTES_MAX - RESERVED_COPY_BYTES);
+        assert!(store("rest".into(), RESERVED_COPY_BYTES + left_bytes));
+        for group in ["shop.db", "db"] {
+            assert!(
+                !store(group.into(), RESERVED_COPY_BYTES + 1) && store(group.into(), RESERVED_COPY_BYTES)
+            );
         }
     }
 }
