@@ -588,6 +588,11 @@ pub fn is_known(keyring: &Keyring, headers: &HeaderMap) -> bool {
         || link::secret_of(headers).is_some_and(|secret| keyring.is_remote(&secret))
 }
 
+/// Returns the project to which the request's token is confined. Like [`is_known`], it only prioritizes the request.
+pub fn project_of(keyring: &Keyring, headers: &HeaderMap) -> Option<ProjectName> {
+    keyring.identify(&bearer_token(headers).ok()?)?.2
+}
+
 /// Parses the `Authorization` header (RFC 6750, section 2.1). Errors never quote it.
 fn bearer_token(headers: &HeaderMap) -> Result<TokenSecret, &'static str> {
     let value = headers.get(header::AUTHORIZATION).ok_or("the request has no token")?;

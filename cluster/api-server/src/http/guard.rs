@@ -39,6 +39,9 @@ pub async fn guard(
     let slot = request.extensions().get::<Arc<Slot>>().cloned();
     let is_known = super::auth::is_known(&keyring, request.headers());
     let sender = if is_known { Sender::Authenticated } else { Sender::Anonymous };
+    if let Some(slot) = &slot {
+        slot.set_project(super::auth::project_of(&keyring, request.headers()));
+    }
     let mut response = if let Some(host) =
         host_header(request.headers()).filter(|host| !is_allowed_host(host, &names))
     {

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | connections | at most [`CONNECTIONS_MAX`]; a further one waits, and after 2 s evicts an idle one of the address with the most |
 //! | requests in progress | 3/4 of the connections (1/8 without a token), then 503; status and health checks are exempt |
+//! | requests in progress of one project | half of what the others leave, then 503 |
 //! | a connection's first byte and TLS handshake | 5 s |
 //! | a request's head | 16 KiB, 64 headers, 5 s |
 //! | a request's body | [`BODY_BYTES_MAX`], 5 s |

@@ -2,7 +2,8 @@
 //!
 //! When all slots are taken, a new connection evicts one that waits for its client: the oldest of the address
 //! that has the most. Requests in progress are never evicted. Those with a known token may take only 3/4 of the
-//! slots, and all others a further 1/8; status and health checks are exempt.
+//! slots, and all others a further 1/8; status and health checks are exempt. The tokens of a project
+//! together get its [`share`] of those 3/4, whatever they ask for.
 //!
 //! An evicted connection gets an answer only if its request has begun, and a burst of busy clients looks like a flood at first. New connections
 //! therefore wait in the listen backlog, and eviction begins only once an idle one has waited too long, or they have while
@@ -18,7 +19,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::error::HttpError;
-use ashlar_state::{ApiError, ApiErrorKind};
+use ashlar_env::share;
+use ashlar_state::{ApiError, ApiErrorKind, ProjectName};
 
 /// How long a connection may wait for its client before it can be evicted.
 const GRACE: Duration = Duration::from_millis(50);
@@ -69,6 +71,8 @@ struct Entry {
     address: IpAddr,
     /// The sender of the latest request.
     sender: Sender,
+    /// The project to which the token of that request is confined.
+    project: Option<ProjectName>,
     /// Since when the connection has waited for its client; `None` while the node works on a request.
     waiting_since: Option<Instant>,
     evict: Arc<Notify>,
@@ -97,9 +101,10 @@ impl Slots {
                     let (id, evict) = (table.next_id, Arc::new(Notify::new()));
                     table.next_id += 1;
                     let (sender, waiting_since) = (Sender::Anonymous, Some(now));
-                    table
-                        .entries
-                        .insert(id, Entry { address, sender, waiting_since, evict: Arc::clone(&evict) });
+                    table.entries.insert(
+                        id,
+                        Entry { address, sender, project: None, waiting_since, evict: Arc::clone(&evict) },
+                    );
                     return Slot { slots: Arc::clone(self), id, evict, closing: Notify::new() };
                 }
                 let queued_since = table.turned_over_at.map_or(queued_since, |at| at.max(queued_since));
@@ -130,6 +135,11 @@ impl Slots {
 }
 
 impl Slot {
+    /// Records the project for which [`Self::begin_work`] counts the request that has arrived.
+    pub fn set_project(&self, project: Option<ProjectName>) {
+        self.slots.lock().entries.entry(self.id).and_modify(|entry| entry.project = project);
+    }
+
     /// Protects the connection from eviction while the node works on the request `what` for `path`.
     ///
     /// # Errors
@@ -142,8 +152,20 @@ impl Slot {
             Sender::Anonymous => self.slots.capacity.div_ceil(8),
             Sender::Authenticated => self.slots.capacity * 3 / 4,
         };
-        if working >= working_max && !ALWAYS_SERVED.contains(&path) {
-            let cause = format!("the API is overloaded: {working} requests are in progress");
+        let project = &table.entries[&self.id].project;
+        let of_project =
+            table.entries.values().filter(|entry| project.is_some() && entry.project == *project);
+        let held = of_project.filter(|entry| entry.waiting_since.is_none()).count();
+        let cause = if working >= working_max && !ALWAYS_SERVED.contains(&path) {
+            Some(format!("the API is overloaded: {working} requests are in progress"))
+        } else if held > 0 && !share::fits(held, 1, working_max.saturating_sub(working)) {
+            Some(format!(
+                "the token's project has {held} requests in progress, which is its share of the API"
+            ))
+        } else {
+            None
+        };
+        if let Some(cause) = cause {
             let error = ApiError::new(ApiErrorKind::Unavailable, what, cause).impact("nothing was changed");
             return Err(error.hint("retry later, with fewer requests at a time").into());
         }
@@ -291,6 +313,23 @@ mod tests {
             () = distant.evicted() => panic!("a connection of another address was evicted"),
             _ = acquire(&slots, attacker) => panic!("there are more connections than slots"),
             () = flood[0].evicted() => {}
+        }
+    }
+
+    #[test]
+    fn a_project_leaves_requests_for_others() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        // A request for the status is exempt only from the limit for all clients.
+        for path in ["/v1/volumes", "/v1/status"] {
+            let slots = Slots::new(16);
+            let begin = |project: &str| {
+                let slot = runtime.block_on(acquire(&slots, CLIENT));
+                slot.set_project(ProjectName::parse(project).ok());
+                slot.begin_work("test", path, Sender::Authenticated).ok().map(|()| slot)
+            };
+            let held = ["acme", "shop"]
+                .map(|project| std::iter::from_fn(|| begin(project)).take(12).collect::<Vec<_>>());
+            assert_eq!(held.each_ref().map(Vec::len), [6, 3]);
         }
     }
 }
