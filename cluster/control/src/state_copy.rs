@@ -177,8 +177,13 @@ fn decode_input(bytes: &mut &[u8]) -> Option<Input> {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_state::testing::{N1, TIME_MS, chap_host, new_target, storage_cluster_of};
-    use ashlar_state::{Action, Change, Placement, Proposal};
+    use std::collections::BTreeMap;
+
+    use ashlar_state::testing::*;
+    use ashlar_state::{
+        Action, Change, NAME_CHARS_MAX, NewDevice, NewVolume, Placement, ProjectAction, ProjectLimits,
+        ProjectName, Proposal, state_area_bytes,
+    };
 
     use super::*;
     use crate::machine::member_id;
@@ -213,6 +218,63 @@ mod tests {
                 torn[index].truncate(length);
                 assert!(decode(&torn).is_err(), "payload {index} with {length} bytes");
             }
+        }
+    }
+
+    /// Returns a name within `project` that has the maximum length, and cannot be compressed.
+    fn long_name(project: &str, number: usize) -> String {
+        const LETTERS: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
+        let random = (0..).flat_map(|part| id_of(&format!("{project} {number} {part}")).into_bytes());
+        let letters = random.map(|byte| char::from(LETTERS[usize::from(byte) % LETTERS.len()]));
+        project.chars().chain(['.']).chain(letters).take(NAME_CHARS_MAX).collect()
+    }
+
+    #[test]
+    fn the_copy_fits_the_smallest_device_whatever_a_project_creates() {
+        let acme = |number| long_name("acme", number);
+        let volume = |text: &str| Action::CreateVolume(log_volume(text));
+        let mut base = storage_cluster_of(1);
+        for project in ["acme", "shop"] {
+            let limits = ProjectLimits { quota_bytes: None, objects_max: Some(100_000) };
+            let step = ProjectAction::Create { limits, adopt: false };
+            perform(&mut base, N1, Action::Project { project: ProjectName::parse(project).unwrap(), step });
+        }
+        perform(
+            &mut base,
+            N1,
+            Action::AddDevice(NewDevice { size_bytes: Some(1 << 30), ..new_device("/small") }),
+        );
+        for number in 0..100 {
+            perform(&mut base, N1, volume(&format!("acme.g/{number}")));
+        }
+        let kinds: [&dyn Fn(usize) -> Action; 5] = [
+            &|number| volume(&acme(number)),
+            &|number| Action::CreateTarget(new_target(&acme(number))),
+            &|number| Action::CreateHost(new_host(&acme(number))),
+            &|number| Action::CreateSnapshot {
+                snapshot: snapshot_name(&format!("acme.g@{}", acme(number))),
+                id: None,
+            },
+            &|number| {
+                let pairs =
+                    (0..64).map(|label| (acme(64 * number + label), long_name("v", 64 * number + label)));
+                let labels = pairs.collect::<BTreeMap<_, _>>().try_into().unwrap();
+                Action::CreateVolume(NewVolume { labels, ..log_volume(&format!("acme.{number}")) })
+            },
+        ];
+        for (index, kind) in kinds.into_iter().enumerate() {
+            let mut state = base.clone();
+            let error = (0..5000).find_map(|number| {
+                finish_all(&mut state);
+                submit(&mut state, N1, kind(number)).err()
+            });
+            assert!(
+                error.as_ref().is_some_and(|it| it.cause.contains("share of the control state")),
+                "{error:?}"
+            );
+            let copy_bytes = snapshot(&state, 0).bytes.len();
+            assert!(copy_bytes <= state_area_bytes(1 << 30) as usize / 4, "kind {index}: {copy_bytes} bytes");
+            perform(&mut state, N1, volume("shop.db"));
         }
     }
 }

@@ -123,7 +123,9 @@ pub use model::security::master_key::{KeyAction, REWRAPS_MAX};
 pub use model::security::nvme::{Dhchap, DhchapPair, NvmeKeyChange, NvmeSecurityAction, Rotating};
 pub use model::storage::clone::ANCESTORS_MAX;
 pub use model::storage::dedup::{BLOCK_STORE_BYTES, DedupRole};
-pub use model::storage::device::{DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, is_same_disk};
+pub use model::storage::device::{
+    DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, is_same_disk, state_area_bytes,
+};
 pub use model::storage::erasure::{ErasureCode, PARITY_SHARDS_MAX, SHARDS_MAX};
 pub use model::storage::group::{
     Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX, STRIPED_BYTES_MIN,

@@ -2,6 +2,7 @@
 
 mod quota;
 mod routes;
+mod shares;
 mod walk;
 
 use std::io::{Read, Write};

@@ -170,7 +170,7 @@ impl Catalog {
     /// Replaces the labels of a group, if it exists.
     pub(crate) fn set_labels(&mut self, name: &Name, labels: Labels) -> Option<Event> {
         self.groups.get(name).filter(|group| group.labels != labels)?;
-        self.groups.get_mut(name)?.labels = labels;
+        self.update_group(name, |group| group.labels = labels);
         Some(Event::GroupLabelsChanged { group: name.clone() })
     }
 

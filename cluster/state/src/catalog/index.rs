@@ -6,6 +6,7 @@
 
 use crate::devices::Devices;
 use crate::map::{MultiMap, Numbers, Set, count};
+use crate::model::cluster::project::record_bytes;
 use crate::model::layout::usage::saturate;
 use crate::model::storage::device::disk_key;
 use crate::{
@@ -140,26 +141,27 @@ impl Index {
     }
 
     /// The entries of a volume on which quotas depend.
-    fn charged_volume(&mut self, volume: &Volume, group: &Group, present: bool) {
+    pub(super) fn charged_volume(&mut self, volume: &Volume, group: &Group, present: bool) {
         let size_bytes = provisioned_bytes(volume, group);
         self.group_bytes.update(group.id, |total| count(total, size_bytes, present));
         if let Some(project) = ProjectName::of(volume.name.as_str()) {
             self.projects.update(project, |total| {
                 count(&mut total.provisioned_bytes, size_bytes, present);
                 count(if volume.is_base() { &mut total.bases } else { &mut total.volumes }, 1, present);
+                count(&mut total.state_bytes, record_bytes::VOLUME + volume.reservation_bytes(), present);
             });
         }
     }
 
-    /// The entries of a group on which quotas depend. A block store counts for the project of its domain.
+    /// The entries of a group on which quotas depend.
     fn charged_group(&mut self, name: &Name, group: &Group, present: bool) {
-        let name = if let Some(DedupRole::Store(domain)) = &group.dedup { domain } else { name };
-        let Some(project) = ProjectName::of(name.as_str()) else { return };
+        let Some(project) = ProjectName::of(group.charged_name(name).as_str()) else { return };
         let bytes = u128::from(group.usage.live_bytes);
         self.projects.update(project, |total| {
             count(&mut total.stored_bytes, bytes, present);
             count(&mut total.snapshots, group.snapshots.len() as u64, present);
             count(&mut total.lanes, u64::from(group.policy.lanes), present);
+            count(&mut total.state_bytes, state_bytes(group), present);
         });
     }
 
@@ -289,6 +291,15 @@ impl Index {
         change(self);
         set(self, true);
     }
+}
+
+/// Returns what `group` adds to [`ProjectUsage::state_bytes`], with its snapshots but without its volumes.
+pub(crate) fn state_bytes(group: &Group) -> usize {
+    let snapshot_volumes: usize = group.snapshots.values().map(|snapshot| snapshot.volumes.len()).sum();
+    usize::from(group.policy.lanes) * record_bytes::LANE
+        + group.labels.text_bytes()
+        + group.snapshots.len() * record_bytes::SNAPSHOT
+        + snapshot_volumes * record_bytes::SNAPSHOT_VOLUME
 }
 
 /// Returns the size with which `volume` counts. That of a block store says nothing about its data. A base cannot grow,

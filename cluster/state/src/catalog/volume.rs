@@ -258,7 +258,10 @@ impl Catalog {
                 ));
             }
         }
+        let group = &self.groups[&volume.group()];
+        self.index.charged_volume(volume, group, false);
         volume.reservation = Some(Reservation { generation, blob: blob.to_vec() });
+        self.index.charged_volume(volume, group, true);
         Ok(vec![Event::ReservationSaved { volume: id, generation }])
     }
 }

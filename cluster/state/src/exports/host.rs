@@ -194,7 +194,7 @@ impl Exports {
         if let Some(provenance) = &mut self.target_mut(target).provenance {
             provenance.awaited_hosts.remove(host);
         }
-        self.index.allowing_targets.set(host.clone(), target.clone(), true);
+        self.index.allowed_host(host, target, true);
         Ok(self.access_changed(target))
     }
 
@@ -209,7 +209,7 @@ impl Exports {
             )
             .hint(format!("ashlar target show {target}")));
         }
-        self.index.allowing_targets.set(host.clone(), target.clone(), false);
+        self.index.allowed_host(host, target, false);
         Ok(self.access_changed(target))
     }
 

@@ -16,11 +16,12 @@ use self::target::DeletedTarget;
 use crate::catalog::Catalog;
 use crate::error::ensure;
 use crate::map::{MultiMap, Set, count};
+use crate::model::cluster::project::record_bytes;
 use crate::model::export::chap::check_chap;
 use crate::model::qos::check_limits;
 use crate::{
     Action, AnaState, ApiErrorKind, Event, Host, Map, NAMESPACES_PER_TARGET_MAX, Name, NodeId, ProjectName,
-    Reason, SERIAL_CHARS, Target, VolumeId,
+    Reason, SERIAL_CHARS, TARGETS_MAX, Target, VolumeId,
 };
 
 /// Maximum number of SCSI target ports of a cluster. Reservations identify ports by a 16-bit relative
@@ -60,6 +61,8 @@ struct Index {
     limited_hosts: Set<Name>,
     /// The numbers of targets and of hosts of each project that a name implies.
     projects: Map<ProjectName, (u64, u64)>,
+    /// The number of attached volumes and allowed hosts in the targets of each such project.
+    project_links: Map<ProjectName, usize>,
 }
 
 impl Index {
@@ -77,7 +80,7 @@ impl Index {
             self.attachment(*volume, name, present.then_some(*nsid));
         }
         for host in &target.access.hosts {
-            self.allowing_targets.set(host.clone(), name.clone(), present);
+            self.allowed_host(host, name, present);
         }
         if let Some(ids) = &target.port_ids {
             for offset in ids.node_offsets.values().chain([&ids.port_group_offset]) {
@@ -91,12 +94,24 @@ impl Index {
 
     /// Records the namespace id of `volume` in `target`; `None` if it is no longer attached.
     fn attachment(&mut self, volume: VolumeId, target: &Name, nsid: Option<u32>) {
+        self.link(target, nsid.is_some());
         self.attachments.update(volume, |targets| {
             match nsid {
                 Some(nsid) => targets.insert(target.clone(), nsid),
                 None => targets.remove(target),
             };
         });
+    }
+
+    fn allowed_host(&mut self, host: &Name, target: &Name, present: bool) {
+        self.link(target, present);
+        self.allowing_targets.set(host.clone(), target.clone(), present);
+    }
+
+    fn link(&mut self, target: &Name, present: bool) {
+        if let Some(project) = ProjectName::of(target.as_str()) {
+            self.project_links.update(project, |links| count(links, 1, present));
+        }
     }
 
     fn host(&mut self, host: &Host, present: bool) {
@@ -142,6 +157,20 @@ impl Exports {
     /// Returns the numbers of targets and of hosts of `project`, which need not exist.
     pub(crate) fn project_counts(&self, project: &ProjectName) -> (u64, u64) {
         self.index.projects.get(project).copied().unwrap_or_default()
+    }
+
+    /// Returns what the targets and hosts of `project` add to its [`state_bytes`](crate::ProjectUsage::state_bytes).
+    pub(crate) fn project_state_bytes(&self, project: &ProjectName) -> usize {
+        let (targets, hosts) = self.project_counts(project);
+        let links = self.index.project_links.get(project).copied().unwrap_or(0);
+        targets as usize * record_bytes::TARGET
+            + hosts as usize * record_bytes::HOST
+            + links * record_bytes::LINK
+    }
+
+    /// Returns the number of targets that can still be created.
+    pub(crate) fn free_targets(&self) -> usize {
+        TARGETS_MAX.min(TARGET_PORTS_MAX / self.portals.len().max(1)).saturating_sub(self.targets.len())
     }
 
     /// Returns the discovery log's generation counter, which advances whenever the log may change for a host.
@@ -297,5 +326,19 @@ mod tests {
             Exports { portals, ..state.exports }.admit(&create).unwrap_err().kind,
             ApiErrorKind::Limit
         );
+    }
+
+    #[test]
+    fn a_project_leaves_targets_for_others() {
+        let mut state = State::default();
+        for project in ["acme", "shop"] {
+            let step = ProjectAction::Create { limits: ProjectLimits::default(), adopt: false };
+            run(&mut state, [Action::Project { project: ProjectName::parse(project).unwrap(), step }]);
+        }
+        run(&mut state, ["acme.a", "acme.b"].map(|target| Action::CreateTarget(new_target(target))));
+        // These allow four targets.
+        state.exports.portals = (1..=u16::MAX / 4).map(|tag| (tag, ([127, 0, 0, 1], tag).into())).collect();
+        let admits = |target| state.tenancy().admit(&Action::CreateTarget(new_target(target))).is_ok();
+        assert_eq!(["acme.c", "shop.a"].map(admits), [false, true]);
     }
 }

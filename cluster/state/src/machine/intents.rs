@@ -160,6 +160,7 @@ impl State {
                 .hint("retry when `ashlar node list` shows that one is up"));
         }
         self.intents.check_queue(&self.membership, &self.tombstones, self.local_node(), action)?;
+        group.iter().try_for_each(|group| self.tenancy().check_intent_share(node, group))?;
         Ok(vec![self.intents.enqueue(node, origin, group, action, time_ms)])
     }
 

@@ -38,6 +38,11 @@ impl Labels {
         self.0.is_empty()
     }
 
+    /// Returns the length of all keys and values with a separator after each, in bytes.
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.iter().map(|(key, value)| key.len() + value.len() + 2).sum()
+    }
+
     /// Returns a copy of the pairs.
     pub fn to_map(&self) -> BTreeMap<String, String> {
         (*self.0).clone()

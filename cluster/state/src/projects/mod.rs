@@ -5,6 +5,7 @@
 
 mod confinement;
 mod quota;
+mod shares;
 #[cfg(test)]
 mod tests;
 
@@ -156,7 +157,9 @@ impl<'a> Tenancy<'a> {
     /// Returns the totals of `project`, without the requests that are queued.
     pub fn usage(self, project: &ProjectName) -> ProjectUsage {
         let (targets, hosts) = self.exports.project_counts(project);
-        ProjectUsage { targets, hosts, ..self.catalog.project_usage(project) }
+        let of_groups = self.catalog.project_usage(project);
+        let state_bytes = of_groups.state_bytes + self.exports.project_state_bytes(project);
+        ProjectUsage { targets, hosts, state_bytes, ..of_groups }
     }
 
     /// Returns the only hosts that `target` admits although it is open to any, if there is such a restriction. The
@@ -193,6 +196,7 @@ impl<'a> Tenancy<'a> {
             {
                 self.projects.check_consent(self.mirrors, &new.remote, group)
             }
+            Action::SetReservation { volume, blob, .. } => self.check_reservation_share(*volume, blob.len()),
             action => self.check_quotas(action),
         }
     }

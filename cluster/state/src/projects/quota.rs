@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use super::Tenancy;
+use crate::catalog::index;
 use crate::error::unavailable;
+use crate::model::cluster::project::record_bytes;
 use crate::model::layout::usage::saturate;
 use crate::placer::new_group::default_lanes;
 use crate::{
@@ -27,6 +29,7 @@ struct Growth {
     lanes: u64,
     targets: u64,
     hosts: u64,
+    state_bytes: usize,
 }
 
 impl<'a> Tenancy<'a> {
@@ -56,6 +59,8 @@ impl<'a> Tenancy<'a> {
             }
             Action::CreateTarget(new) => new.name.clone(),
             Action::CreateHost(new) => new.name.clone(),
+            Action::AllowHost { target, .. } | Action::AttachVolume { target, .. } => target.clone(),
+            Action::SetGroupLabels { group, .. } => group.clone(),
             Action::RenameGroup { group, to } => return self.check_transfer(group, to),
             Action::RenameVolume { volume, to } => return self.check_transfer(&volume.group(), &to.group()),
             _ => return Ok(()),
@@ -104,11 +109,14 @@ impl<'a> Tenancy<'a> {
             return Err(unavailable(format!("another request for group {from} is in progress")));
         }
         let queued = self.growth(self.intents.of_project(project).map(|intent| &intent.action));
+        let volumes = self.catalog.volumes_of(from);
+        let volumes_bytes: usize = volumes.map(|it| record_bytes::VOLUME + it.reservation_bytes()).sum();
         let all = Growth {
             bytes: queued.bytes + self.catalog.provisioned_bytes(from),
             volumes: queued.volumes + self.catalog.visible_volumes_of(from).count() as u64,
             snapshots: queued.snapshots + group.snapshots.len() as u64,
             lanes: queued.lanes + u64::from(group.policy.lanes),
+            state_bytes: queued.state_bytes + index::state_bytes(group) + volumes_bytes,
             ..queued
         };
         self.check_project(project, limits, queued, all)
@@ -134,6 +142,7 @@ impl<'a> Tenancy<'a> {
         };
         for action in actions {
             growth.pins += u64::from(pins_protective_snapshot(action));
+            growth.state_bytes += self.detail_bytes(action);
             match action {
                 Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => {
                     request(new.id, new.size_bytes.unwrap_or(0));
@@ -178,7 +187,45 @@ impl<'a> Tenancy<'a> {
             growth.volumes += u64::from(current.is_none());
             growth.bytes += u128::from(size_bytes.saturating_sub(current.unwrap_or(0)));
         }
+        growth.state_bytes += (growth.volumes + growth.bases) as usize * record_bytes::VOLUME
+            + growth.lanes as usize * record_bytes::LANE
+            + growth.snapshots as usize * record_bytes::SNAPSHOT
+            + growth.targets as usize * record_bytes::TARGET
+            + growth.hosts as usize * record_bytes::HOST;
         growth
+    }
+
+    /// Returns what `action` adds to the control state apart from the objects that [`Growth`] counts, in bytes.
+    fn detail_bytes(self, action: &Action) -> usize {
+        let (catalog, targets) = (self.catalog, self.exports.targets());
+        match action {
+            Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => new.labels.text_bytes(),
+            Action::SetGroupLabels { group, labels } => catalog.groups().get(group).map_or(0, |group| {
+                let changed =
+                    group.labels.changed(labels.iter().map(|(key, value)| (key.as_str(), value.as_deref())));
+                changed.map_or(0, |changed| changed.text_bytes().saturating_sub(group.labels.text_bytes()))
+            }),
+            Action::CreateSnapshot { snapshot, .. } => {
+                let group = catalog
+                    .groups()
+                    .get(&snapshot.group)
+                    .filter(|it| it.snapshot(&snapshot.snapshot).is_none());
+                group.map_or(0, |_| {
+                    catalog.volumes_of(&snapshot.group).count() * record_bytes::SNAPSHOT_VOLUME
+                })
+            }
+            Action::AttachSnapshot { .. } => record_bytes::LINK,
+            Action::AttachVolume { target, volume, .. } => {
+                let both = targets.get(target).zip(catalog.volume(volume));
+                both.filter(|(target, volume)| target.nsid_of(volume.id).is_none())
+                    .map_or(0, |_| record_bytes::LINK)
+            }
+            Action::AllowHost { target, host } => targets
+                .get(target)
+                .filter(|it| !it.access.hosts.contains(host))
+                .map_or(0, |_| record_bytes::LINK),
+            _ => 0,
+        }
     }
 
     /// Checks the limits to which `all` adds more than `queued` does. The others may already be exceeded.
@@ -204,6 +251,10 @@ impl<'a> Tenancy<'a> {
                     .hint(format!("delete unused ones; {}", raise("--objects-max N"))));
             }
         }
+        self.check_target_share(name, (all.targets - queued.targets) as usize)?;
+        // A queued request adds to what the project holds, and takes as much from what is free.
+        let held_bytes = usage.state_bytes + 2 * queued.state_bytes;
+        self.check_state_share(name, held_bytes, all.state_bytes - queued.state_bytes)?;
         let Some(quota_bytes) = project.quota_bytes else { return Ok(()) };
         let (used_bytes, added_bytes) = (usage.provisioned_bytes + queued.bytes, all.bytes - queued.bytes);
         check_size(&format!("project {name}"), quota_bytes, used_bytes, added_bytes)
@@ -263,7 +314,7 @@ fn check_size(holder: &str, quota_bytes: u64, used_bytes: u128, added_bytes: u12
 }
 
 /// Formats a size in its largest binary unit, with up to 2 decimals.
-fn size_text(bytes: u128) -> String {
+pub(super) fn size_text(bytes: u128) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let unit = (bytes.max(1).ilog2() as usize / 10).min(UNITS.len() - 1);
     let hundredths = (bytes * 100) >> (10 * unit);

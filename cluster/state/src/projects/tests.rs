@@ -270,6 +270,61 @@ fn the_numbers_of_objects_are_limited() {
 }
 
 #[test]
+fn a_project_leaves_pending_requests_for_others() {
+    let state = &mut with_quota(0);
+    let is_queued = |number: &usize| submit(state, N1, create(&format!("acme.{number}"), 1)).is_ok();
+    assert_eq!((0..INTENTS_PER_NODE_MAX).take_while(is_queued).count(), INTENTS_PER_NODE_MAX / 2);
+    assert!(refused(state, create("acme.x", 1), ApiErrorKind::Limit).cause.contains("pending requests"));
+    perform_all(state, [create("other", 1), create("acme.x", 1)]);
+}
+
+#[test]
+fn a_project_at_its_share_of_the_state_can_still_repeat_shrink_and_fence() {
+    let state = &mut with_quota(0);
+    let attach =
+        |volume| Action::AttachVolume { target: name("acme.t"), volume: volume_name(volume), nsid: None };
+    let allow = |host| Action::AllowHost { target: name("acme.t"), host: name(host) };
+    let label = |value: Option<&str>| Action::SetGroupLabels {
+        group: name("acme.a"),
+        labels: [("k".to_owned(), value.map(String::from))].into(),
+    };
+    let reserve = |bytes| Action::SetReservation {
+        volume: VolumeId(id_of("acme.a")),
+        generation: 0,
+        blob: vec![0; bytes],
+    };
+    perform_all(state, ["acme.a", "acme.b", "outside"].map(|volume| create(volume, 1)));
+    perform_all(state, [Action::CreateTarget(new_target("acme.t")), attach("acme.a"), label(Some("v"))]);
+    perform_all(state, (0..350).map(|number| Action::CreateHost(new_host(&format!("acme.{number}")))));
+    perform_all(state, [allow("acme.0"), snapshot("acme.a@1")]);
+    // With this device, the share is 512 KiB.
+    perform(state, N1, Action::AddDevice(NewDevice { size_bytes: Some(1 << 30), ..new_device("/small") }));
+    for action in [
+        create("acme.c", 1),
+        clone("acme.a@1", "acme.a/c"),
+        snapshot("acme.a@2"),
+        rename("outside", "acme.c"),
+        Action::CreateTarget(new_target("acme.u")),
+        Action::CreateHost(new_host("acme.h")),
+        attach("acme.b"),
+        allow("acme.1"),
+        label(Some("longer")),
+        reserve(RESERVATION_BYTES_MAX),
+    ] {
+        let cause = state.tenancy().admit(&action).unwrap_err().cause;
+        assert!(cause.contains("share of the control state"), "{action:?}: {cause}");
+    }
+    for action in [attach("acme.a"), allow("acme.0"), snapshot("acme.a@1"), resize("acme.a", 2)] {
+        state.tenancy().admit(&action).unwrap();
+    }
+    let before = state.tenancy().usage(&acme()).state_bytes;
+    perform_all(state, [label(None), reserve(1000)]);
+    assert_eq!(state.tenancy().usage(&acme()).state_bytes, before - 4 + 1000);
+    perform_all(state, [Action::DeleteTarget { target: name("acme.t"), force: true }]);
+    state.check().unwrap();
+}
+
+#[test]
 fn a_project_adopts_only_with_consent_and_outlives_its_tokens() {
     let state = &mut storage_cluster_of(1);
     let token = |role| {

@@ -1,10 +1,11 @@
 //! The limit on a node's lanes. Every lane has a fence on every device, and a device's fence table has the
-//! size that it was formatted with.
+//! size that it was formatted with. Each project gets its [`share`] of them.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-use ashlar_state::{ApiErrorKind, NewVolume, Reason, State};
+use ashlar_env::share;
+use ashlar_state::{ApiErrorKind, Group, Name, NewVolume, Reason, State};
 
 use super::devices::MissingDevices;
 use super::dispatch::Dispatcher;
@@ -37,13 +38,18 @@ impl<P: Platform> LaneLimit<P> {
         let mut lanes = self.upper_bound.get().unwrap_or_else(|| lane_count(state)) + added;
         // A missing device may have the smallest table, and could not rejoin with more lanes than fences.
         let all_open = self.missing_devices.is_empty();
-        let lanes_max = if lanes > FENCES_MIN && all_open {
+        // While half of the fences are free, no project can have more than its share.
+        let is_in_project = state.tenancy().project_of(new.name.as_str()).is_some();
+        let factor = if is_in_project { 2 } else { 1 };
+        let lanes_max = if factor * lanes > FENCES_MIN && all_open {
             self.dispatcher.on_pool(async |pool| pool.fences_max()).await?.max(FENCES_MIN)
         } else {
             FENCES_MIN
         };
-        if lanes > lanes_max {
-            lanes = lane_count(state) + added;
+        if factor * lanes > lanes_max {
+            let existing = lane_count(state);
+            check_share(state, &new.name.group(), added, lanes_max.saturating_sub(existing))?;
+            lanes = existing + added;
         }
         if lanes <= lanes_max {
             self.upper_bound.set(Some(lanes));
@@ -51,15 +57,36 @@ impl<P: Platform> LaneLimit<P> {
         }
         let devices = if all_open { "its devices allow" } else { "with a device missing the limit is" };
         let cause = format!("the node's groups would have {lanes} lanes in total, and {devices} {lanes_max}");
-        Err(Reason::new(ApiErrorKind::Limit, cause).hint(
-            "put the volume into an existing group (GROUP/NAME), ask for fewer lanes, or delete a group",
-        ))
+        Err(limit_reached(cause))
     }
 }
 
+fn limit_reached(cause: String) -> Reason {
+    Reason::new(ApiErrorKind::Limit, cause)
+        .hint("put the volume into an existing group (GROUP/NAME), ask for fewer lanes, or delete a group")
+}
+
+/// Checks that the project of `group`, if there is one, may take `added` of the node's `free` lanes.
+fn check_share(state: &State, group: &Name, added: usize, free: usize) -> Result<(), Reason> {
+    let Some((project, _)) = state.tenancy().project_of(group.as_str()) else { return Ok(()) };
+    let held = lanes_of(state, |name, group| project.contains(group.charged_name(name).as_str()));
+    if share::fits(held, added, free) {
+        return Ok(());
+    }
+    Err(limit_reached(format!(
+        "project {project} would exceed its share of the node's lanes: its groups have {held}, and this adds {added}"
+    )))
+}
+
 fn lane_count(state: &State) -> usize {
-    let groups = state.stored_groups();
-    groups.filter(|(name, _)| state.has_log_volume(name)).map(|(_, it)| usize::from(it.policy.lanes)).sum()
+    lanes_of(state, |_, _| true)
+}
+
+/// Returns the number of lanes of those groups on this node for which `counts` returns true.
+fn lanes_of(state: &State, counts: impl Fn(&Name, &Group) -> bool) -> usize {
+    let groups =
+        state.stored_groups().filter(|(name, group)| counts(name, group) && state.has_log_volume(name));
+    groups.map(|(_, group)| usize::from(group.policy.lanes)).sum()
 }
 
 /// Returns the number of lanes that creating `new` adds, or `None` if it adds none.
@@ -100,5 +127,28 @@ mod tests {
             assert_eq!(lanes_added(&state, &new).map(|added| lane_count(&state) + added), total, "{name}");
             state.apply(&Command { time_ms: 0, action: Action::CreateVolume(new) }).unwrap();
         }
+    }
+
+    #[test]
+    fn a_project_leaves_lanes_for_others() {
+        use ashlar_state::testing::{log_volume, name, new_device, run};
+        use ashlar_state::{ProjectAction, ProjectLimits, ProjectName};
+
+        let mut state = State::default();
+        run(&mut state, [Action::AddDevice(new_device("/d"))]);
+        for project in ["acme", "shop"] {
+            let step = ProjectAction::Create { limits: ProjectLimits::default(), adopt: false };
+            run(&mut state, [Action::Project { project: ProjectName::parse(project).unwrap(), step }]);
+        }
+        run(
+            &mut state,
+            [Action::CreateVolume(NewVolume {
+                lanes: Some(16),
+                size_bytes: Some(1 << 40),
+                ..log_volume("acme.a")
+            })],
+        );
+        let fits = |group, free| check_share(&state, &name(group), 1, free).is_ok();
+        assert_eq!([fits("acme.b", 17), fits("acme.b", 16), fits("shop.a", 16)], [true, false, true]);
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_control::state_copy::position_of;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::debug::{ControlState, StoreCheck, check_overlays};
-use ashlar_engine::format::store::{PAGE_BYTES, STATE_BYTES_MAX};
+use ashlar_engine::format::store::PAGE_BYTES;
 use ashlar_engine::store::{
     Attachment, ChunkStore, Driver, FormatError, FormatOptions, OpenError, OpenOptions, StateArea,
     StateError, StoredState, read_state_area, reserve_slots,
@@ -18,7 +18,7 @@ use ashlar_engine::store::{
 use ashlar_env::overlay::Overlaid;
 use ashlar_env::timeout::within;
 use ashlar_env::{Disk, Env, Spawn};
-use ashlar_state::{ApiErrorKind, Device, History, Map, Position, Reason, State};
+use ashlar_state::{ApiErrorKind, Device, History, Map, Position, Reason, State, state_area_bytes};
 use uuid::Uuid;
 
 use super::DeviceDisk;
@@ -135,7 +135,7 @@ impl<P: Platform> DrivenDevices<P> {
             align_bytes_min: ALIGN_BYTES,
             fence_entries: (lanes_max.min(FENCES_MAX) as u32).max(fences_min as u32),
             slot_bytes: self.slot_bytes,
-            state_bytes: state_area_bytes(disk.info().size_bytes),
+            state_bytes: state_area_bytes(disk.info().size_bytes).next_multiple_of(PAGE_BYTES),
             ..FormatOptions::new(id, cluster)
         };
         let store = ChunkStore::format(self.env.clone(), disk, options).await;
@@ -272,12 +272,6 @@ pub async fn check_offline<E: Env, D: Overlaid>(
 ) -> StoreCheck {
     let overlay = |(name, disk): (String, D)| (name, WatchedDisk::unwatched(disk.overlaid()));
     check_overlays(env, disks.into_iter().map(overlay).collect(), known).await
-}
-
-/// Returns the size of each half of the state area on a disk of `size_bytes`. 2 MiB hold about 10,000 volumes.
-fn state_area_bytes(size_bytes: u64) -> u32 {
-    let bytes = (size_bytes / 2048).max((size_bytes / 256).min(2 << 20)).min(STATE_BYTES_MAX.into());
-    (bytes as u32).next_multiple_of(PAGE_BYTES)
 }
 
 fn failed(error: impl Display) -> Reason {

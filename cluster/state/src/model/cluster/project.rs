@@ -20,6 +20,25 @@ const QUOTA_PER_LANE_BYTES: u64 = 64 << 20;
 /// The number of lanes that any quota allows.
 const PROJECT_LANES_MIN: u64 = 16;
 
+/// The sizes with which records count for [`ProjectUsage::state_bytes`], in bytes. Each exceeds what a record with the
+/// longest random names adds to the compressed copy of the control state. Labels and reservations count with their length.
+pub(crate) mod record_bytes {
+    /// A volume, or the base of a clone.
+    pub const VOLUME: usize = 320;
+    /// A lane, with its part of its group.
+    pub const LANE: usize = 384;
+    /// A snapshot without its volumes.
+    pub const SNAPSHOT: usize = 160;
+    /// Each volume in each snapshot.
+    pub const SNAPSHOT_VOLUME: usize = 32;
+    /// A target without its volumes and hosts.
+    pub const TARGET: usize = 512;
+    /// A host with all its secrets.
+    pub const HOST: usize = 1536;
+    /// Each attached volume and each allowed host of each target.
+    pub const LINK: usize = 160;
+}
+
 /// The limits of the objects whose names start with the name of a project and a dot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -65,6 +84,8 @@ pub struct ProjectUsage {
     pub targets: u64,
     /// Number of its hosts.
     pub hosts: u64,
+    /// An estimate of what its objects add to the copy of the control state on each device, in bytes.
+    pub state_bytes: usize,
 }
 
 /// A change of a project's limits. Omitted fields are unchanged, or have their defaults in a new project.

@@ -11,6 +11,12 @@ pub const DEVICES_MAX: usize = 4096;
 /// Minimum device size in bytes: enough for a few chunks and their headers.
 pub const DEVICE_BYTES_MIN: u64 = 1 << 30;
 
+/// Returns the space for the copy of the control state on a device that is formatted with `size_bytes`, which is the size
+/// of each half of its state area. 2 MiB hold about 10,000 volumes.
+pub fn state_area_bytes(size_bytes: u64) -> u32 {
+    (size_bytes / 2048).max((size_bytes / 256).min(2 << 20)).min(256 << 20) as u32
+}
+
 /// Lifecycle state of a device.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,

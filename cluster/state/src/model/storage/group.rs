@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::model::layout::usage::is_default;
 use crate::{
     ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Holder, Labels, Map,
-    NodeId, Reason, Schedule, Secret, Snapshot, VolumeId,
+    Name, NodeId, Reason, Schedule, Secret, Snapshot, VolumeId,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -236,6 +236,11 @@ pub struct Group {
 }
 
 impl Group {
+    /// Returns the name whose project this group counts for: its own `name`, or for a block store that of its domain.
+    pub fn charged_name<'a>(&'a self, name: &'a Name) -> &'a Name {
+        if let Some(DedupRole::Store(domain)) = &self.dedup { domain } else { name }
+    }
+
     /// Returns true if the group has log-structured volumes, or is being created with one. Any other group has
     /// pass-through, memory or null volumes, which have no replicas and stay on their node.
     pub fn has_lanes(&self) -> bool {

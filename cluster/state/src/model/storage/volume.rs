@@ -123,6 +123,11 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// Returns the length of its saved reservation state, in bytes.
+    pub(crate) fn reservation_bytes(&self) -> usize {
+        self.reservation.as_ref().map_or(0, |saved| saved.blob.len())
+    }
+
     /// Returns the name of the volume's group.
     pub fn group(&self) -> Name {
         self.name.group()
