@@ -158,6 +158,15 @@ fn every_documented_failure_names_its_tests() {
 }
 
 #[test]
+fn every_resource_that_projects_share_names_its_tests() {
+    let (workspace, path) = (Workspace::load(), "docs/security/threat-model.md");
+    let page = workspace.files.iter().find(|file| file.path == path).expect("the chapter exists");
+    let (_, section) = page.text.split_once("## What projects share").expect("the section exists");
+    let is_test = |name: &str| workspace.sources().any(|file| file.text.contains(&format!("fn {name}() {{")));
+    assert_no_violations(documents::check_named_tests(path, section, is_test));
+}
+
+#[test]
 fn links_and_paths_in_documents_exist() {
     let workspace = Workspace::load();
     let pages = workspace.files.iter().filter(|file| file.path.ends_with(".md"));
