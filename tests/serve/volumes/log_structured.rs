@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io::Read;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use ashlar_api::{
@@ -498,4 +499,35 @@ fn a_control_state_that_lacks_a_device_serves_nothing() {
     let node = dir.start();
     assert!(!is_older(&node));
     assert_eq!(node.client.volume("db").unwrap().fault, None);
+}
+
+/// The device loses the log record that has created a volume. No later record or checkpoint shows that.
+#[test]
+fn a_group_that_lacks_a_listed_volume_stays_closed_until_it_is_salvaged() {
+    let dir = NodeDir::new();
+    // A scrub pass ends with a checkpoint.
+    let config = fs::read_to_string(dir.config()).unwrap();
+    fs::write(dir.config(), format!("{config}[scrub]\nrate = \"0\"\n")).unwrap();
+    let node = start(&dir);
+    create(&node, "vm/a");
+    node.target("t", &["vm/a"]);
+    node.connect("t").put(1, 0, 0xA0);
+    cli_ok(&node, &["group", "optimize", "vm", "--watch"]);
+    let (disk, copy) = (dir.path("disk0"), dir.path("copy"));
+    assert!(Command::new("cp").arg("--sparse=always").args([&disk, &copy]).status().unwrap().success());
+    create(&node, "vm/b");
+    node.crash();
+    fs::rename(&copy, &disk).unwrap();
+
+    let node = dir.start();
+    let status = cli_ok(&node, &["status"]);
+    assert!(status.contains("include vm/b") && status.contains("`ashlar group salvage vm`"), "{status}");
+    assert!(node.client.volume("vm/a").unwrap().fault.is_some());
+    cli_ok(&node, &["group", "salvage", "vm", "--yes"]);
+    wait_until("the group is not served", || node.client.volume("vm/a").unwrap().fault.is_none());
+    node.stop();
+    // The loss stays accepted.
+    let node = dir.start();
+    node.connect("t").assert_has(1, 0, 0xA0);
+    assert!(node.client.volume("vm/b").unwrap().fault.is_some());
 }

@@ -111,6 +111,22 @@ impl State {
         warnings
     }
 
+    /// Returns the volumes and the snapshots that `lane` must have. A lane creates an object before the state lists it,
+    /// and deletes it only after the state has dropped it, so the lack of one is a loss.
+    pub fn required_in_lane(&self, lane: GroupId) -> (Vec<VolumeId>, Vec<u64>) {
+        // A recovered state may predate a deletion, and a salvage has accepted the loss. The owner then reports what the
+        // lanes lack. A lane that was never written has its volumes only in memory.
+        let is_binding = |group: &Group| {
+            !group.is_unconfirmed
+                && !group.unwritten_lanes.iter().any(|it| group.id.0 + u64::from(*it) == lane.0)
+        };
+        let Some((name, group)) = self.group_of_lane(lane).filter(|(_, group)| is_binding(group)) else {
+            return Default::default();
+        };
+        let volumes = self.volumes_of(name).filter(|it| it.backing.is_log() && it.failure.is_none());
+        (volumes.map(|it| it.id).collect(), group.snapshots.keys().copied().collect())
+    }
+
     /// Refuses a change that a newer state could contradict, while a recovery looks for one.
     pub(super) fn check_not_recovering(&self, change: &Change) -> Result<(), Reason> {
         let Change::Submit { action, .. } = change else { return Ok(()) };

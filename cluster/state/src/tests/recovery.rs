@@ -295,6 +295,24 @@ fn salvage_is_bound_to_its_replicas_and_drops_the_snapshots_that_they_lack() {
 }
 
 #[test]
+fn a_lane_must_have_what_the_state_lists_until_its_loss_is_accepted() {
+    let mut state = cluster_with_db();
+    perform(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot_name("db@s"), id: None });
+    let lane = db(&state).id;
+    let volumes: Vec<_> = state.volumes().keys().copied().collect();
+    let snapshots: Vec<_> = db(&state).snapshots.keys().copied().collect();
+    assert_eq!(state.required_in_lane(lane), (volumes.clone(), snapshots.clone()));
+    step(&mut state, N1, RecoveryAction::Salvage { group: name("db"), keep: None, replicas: 1 }).unwrap();
+    assert_eq!(state.required_in_lane(lane), (vec![], vec![]));
+    let unlisted = Unlisted { absent_volumes: volumes.into_iter().collect(), ..Unlisted::default() };
+    step(&mut state, N1, RecoveryAction::ConfirmGroup { group: lane, unlisted }).unwrap();
+    assert_eq!(state.required_in_lane(lane), (vec![], snapshots));
+
+    perform(&mut state, N1, Action::CreateVolume(NewVolume { lazy: true, ..log_volume("new") }));
+    assert_eq!(state.required_in_lane(state.groups()[&name("new")].id), (vec![], vec![]));
+}
+
+#[test]
 fn cut_spares_only_the_writable_nodes_that_the_writer_has_compared() {
     const N4: NodeId = NodeId(4);
     let mut before = storage_cluster_of(4);

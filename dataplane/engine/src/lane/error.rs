@@ -3,7 +3,7 @@
 use ashlar_env::disk::DiskError;
 
 use crate::chunks::StoreError;
-use crate::log::LogError;
+use crate::log::{LogError, Objects};
 use crate::segment::ReplicaError;
 
 /// An error from a lane operation.
@@ -43,6 +43,13 @@ pub enum LaneError {
     /// Data that the group needs is temporarily unreachable.
     #[error("{0}. The group needs its devices and the control state to be available")]
     Unavailable(String),
+    /// The lane was not opened, because it lacks these of the objects that its coordinator requires.
+    #[error(
+        "its stored data lacks {} volume(s) and {} snapshot(s) that the control state lists; nothing was deleted",
+        .0.volumes.len(),
+        .0.snapshots.len()
+    )]
+    Lacks(Box<Objects>),
     /// The lane's key is unavailable, or is not the one that it was written with.
     #[error("{0}; no data was changed")]
     Key(String),

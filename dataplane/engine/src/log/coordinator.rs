@@ -1,17 +1,19 @@
 //! The coordinator, which durably records the decisions that invalidate a replica.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, ready};
 use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_env::units::VolumeId;
+
 use super::Planted;
 use crate::chunks::StoreError;
 use crate::encryption::XtsKey;
-use crate::ids::{Epoch, LaneId, LaneKey, ReplicaSet, SegmentId};
+use crate::ids::{Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SnapshotNumber};
 use crate::segment::{FenceBug, Fencing, Sites};
 
 /// A decision on where a segment ends, which of its replicas are valid, and where the log continues.
@@ -71,6 +73,15 @@ pub struct Cut {
     pub length: u32,
     /// The sequence number of the first record that the log lacked.
     pub sequence: u64,
+}
+
+/// Volumes and snapshots of a lane.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Objects {
+    /// The volumes.
+    pub volumes: BTreeSet<VolumeId>,
+    /// The snapshots.
+    pub snapshots: BTreeSet<SnapshotNumber>,
 }
 
 /// The coordinator did not commit.
@@ -135,6 +146,13 @@ pub trait Coordinator: 'static {
     /// Returns the last value committed by `commit_checkpoint` for `lane`, if any. Its epoch is that of the
     /// last committed checkpoint or decision; issuing an epoch does not change it.
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin>;
+
+    /// Returns the volumes and snapshots without which `lane` must not be opened. The creation of each was
+    /// acknowledged by the lane, and its deletion has not been requested.
+    fn required_objects(&self, lane: LaneId) -> Objects {
+        let _ = lane;
+        Objects::default()
+    }
 
     /// Returns why the commits for `lane` must be derived from its stores, if they must.
     fn doubt(&self, lane: LaneId) -> Option<Doubt> {
@@ -252,6 +270,7 @@ pub struct LocalCoordinator {
     keys: Rc<RefCell<BTreeMap<LaneKey, XtsKey>>>,
     issued: Rc<RefCell<BTreeMap<LaneId, Issued>>>,
     doubts: Rc<RefCell<BTreeMap<LaneId, Doubt>>>,
+    required: Rc<RefCell<BTreeMap<LaneId, Objects>>>,
 }
 
 impl LocalCoordinator {
@@ -297,6 +316,11 @@ impl LocalCoordinator {
     /// Has the next recovery of `lane` derive the commits from the stores.
     pub fn set_doubt(&self, lane: LaneId, doubt: Doubt) {
         self.doubts.borrow_mut().insert(lane, doubt);
+    }
+
+    /// Sets the [`Coordinator::required_objects`] of `lane`.
+    pub fn require(&self, lane: LaneId, objects: Objects) {
+        self.required.borrow_mut().insert(lane, objects);
     }
 
     /// Returns all decisions, in commit order.
@@ -357,6 +381,10 @@ impl Coordinator for LocalCoordinator {
         let known = self.checkpoints.borrow().get(&lane).copied()?;
         let current = self.epochs.borrow().get(&lane).copied();
         Some(CheckpointMin { epoch: current.unwrap_or(known.epoch), ..known })
+    }
+
+    fn required_objects(&self, lane: LaneId) -> Objects {
+        self.required.borrow().get(&lane).cloned().unwrap_or_default()
     }
 
     fn doubt(&self, lane: LaneId) -> Option<Doubt> {

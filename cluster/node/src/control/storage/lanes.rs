@@ -154,7 +154,7 @@ impl<P: Platform> GroupLanes<P> {
         if replayed == Err(LaneError::Full) {
             self.dispatcher.reclaim_space().await?;
         }
-        let replayed = replayed.map_err(|error| error.to_string())?;
+        let replayed = replayed.map_err(|error| explain_open_error(&self.control.state(), id, &error))?;
         let lanes = self.dispatcher.placement().lanes(id);
         for (lane, replayed) in lanes.iter().zip(replayed) {
             let reactor = self.dispatcher.placement().reactor_of(lane.key).map(|it| it.0);
@@ -426,6 +426,23 @@ impl<P: Platform> GroupLanes<P> {
             });
         Ok(results.await?.into_iter().flatten().collect())
     }
+}
+
+/// Tells the operator why a lane of group `id` was not opened.
+fn explain_open_error(state: &State, id: GroupId, error: &LaneError) -> String {
+    const NAMES_MAX: usize = 5;
+    let (LaneError::Lacks(lacking), Some((name, group))) = (error, state.group_by_id(id)) else {
+        return error.to_string();
+    };
+    let volumes = lacking.volumes.iter().filter_map(|id| state.volumes().get(&VolumeId(id.0)));
+    let snapshots = lacking.snapshots.iter().filter_map(|number| group.snapshots.get(&u64::from(*number)));
+    let names =
+        volumes.map(|it| it.name.to_string()).chain(snapshots.map(|it| format!("{name}@{}", it.name)));
+    format!(
+        "{error}. They include {}. If a disk was replaced by an older copy, bring back the original; to accept the \
+         loss, run `ashlar group salvage {name}`",
+        names.take(NAMES_MAX).collect::<Vec<_>>().join(", ")
+    )
 }
 
 /// Returns the contents of `lane` if the control state records it as never written.

@@ -10,13 +10,18 @@ use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
-use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Cut, Decision, Doubt, Inventory, Remedy};
+use ashlar_engine::log::{
+    CheckpointMin, CommitError, Coordinator, Cut, Decision, Doubt, Inventory, Objects, Remedy,
+};
 use ashlar_engine::segment::Sites;
 use ashlar_env::Env;
+use ashlar_env::units::VolumeId;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, GroupId, LaneDoubt, LaneRecord, LaneSeal, LaneUpdate, State,
 };
 use futures_lite::future::or;
+
+use super::snapshot_number;
 
 /// Interval between attempts to commit. An attempt already waits for a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -169,6 +174,15 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
             sequence: record.checkpoint,
             segment: SegmentId(record.start_segment),
         })
+    }
+
+    fn required_objects(&self, lane: LaneId) -> Objects {
+        let state = self.control.state();
+        let (volumes, snapshots) = state.required_in_lane(GroupId(lane.key.0));
+        Objects {
+            volumes: volumes.into_iter().map(|id| VolumeId(id.0)).collect(),
+            snapshots: snapshots.into_iter().map(snapshot_number).collect(),
+        }
     }
 
     fn doubt(&self, lane: LaneId) -> Option<Doubt> {

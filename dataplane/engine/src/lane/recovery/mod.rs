@@ -13,12 +13,16 @@
 //!    compaction), and stale replicas. A replica of a sealed segment is valid only if it is sealed at the
 //!    length in the table.
 //!
+//! A lane that lacks a volume or snapshot which the coordinator requires is not opened (`contents`). That is checked before
+//! step 3, and again before the log is changed.
+//!
 //! While devices are missing, an absent chunk is unreachable, not lost. The lane then opens only if every
 //! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
 //!
 //! A lane whose segment table has parts lists and loads only its recent segments before it serves hosts. The rest of
 //! steps 2 and 5 is `deferred`, and precedes all background work.
 
+mod contents;
 mod deferred;
 mod doubt;
 mod find_checkpoint;
@@ -34,8 +38,10 @@ use std::rc::Rc;
 use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
+use ashlar_env::spawn::yield_now;
 use ashlar_env::timeout::with_deadline;
 
+use self::contents::Contents;
 pub(super) use self::deferred::Deferred;
 use self::doubt::resolve_doubt;
 use self::leftovers::{delete_remains, may_hold_data};
@@ -43,7 +49,7 @@ use self::takeover::take_over;
 use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::format::applied::Event;
 use crate::format::checkpoint::Checkpoint;
-use crate::format::delta::DeltaEvent;
+use crate::format::delta::{DeltaEvent, decode};
 use crate::ids::{Generation, LaneId, SegmentKind};
 use crate::lane::base::Base;
 use crate::lane::checkpoint::committer::{commit_failed, committed_checkpoint};
@@ -55,7 +61,7 @@ use crate::lane::state::deletion::PendingDeletions;
 use crate::lane::state::thick::Thick;
 use crate::lane::state::{LaneState, Volume, snapshot_of, tree_of};
 use crate::lane::{Lane, LaneConfig, LaneError};
-use crate::log::recover::{RecoverError, recover};
+use crate::log::recover::{RecoverError, end_log, read_log};
 use crate::log::{Coordinator, Inventory, LocalCoordinator, Log, LogError};
 use crate::map::Shape;
 use crate::segment::{ReplicaError, Segments};
@@ -423,6 +429,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             return Err(only_replica_incomplete());
         }
         segments.drop_replicas(record.segment, found.lagging);
+        check_creations(&lane.base, &*coordinator, record, &deltas).await?;
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
         // device.
@@ -451,8 +458,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let unfinished = recoverer.delete_unfinished().await?;
         let mut events = Vec::new();
         let each = |event: Event<'_>| events.push(DeltaEvent::from_event(event));
-        let from = record.position;
-        let recovered = recover(&segments, &*coordinator, from, &config.log, each).await?;
+        let read = read_log(&segments, &*coordinator, record.position, &config.log, each).await?;
+        // The log may have deleted a required object. Each attempt that got beyond this would take another segment.
+        let mut contents = Contents::of(&lane.base.state());
+        events.iter().for_each(|event| contents.apply(event));
+        contents.check(coordinator.required_objects(segments.lane()))?;
+        let recovered = end_log(read, |event| events.push(DeltaEvent::from_event(event))).await?;
         recoverer.replay_all(&events).await?;
         // Open and seal events are reported even for empty segments, so they do not count as operations.
         let operations =
@@ -481,6 +492,33 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let deferred = is_deferred.then(|| Box::new(Deferred { record: found.record, new_segment }));
         Ok((Self::start(lane, deferred), recovery))
     }
+}
+
+/// Fails unless the checkpoint `record`, its `deltas` or the log has each required object. Changes nothing. `base` must
+/// have the state of `record`.
+async fn check_creations<E: Env, C: Chunks>(
+    base: &Base<E, C>,
+    coordinator: &dyn Coordinator,
+    record: &Checkpoint,
+    deltas: &[Vec<u8>],
+) -> Result<(), LaneError> {
+    let mut contents = Contents::of(&base.state());
+    let check = |contents: &Contents| contents.check(coordinator.required_objects(base.id));
+    // Each source is read only if the earlier ones lack an object, so most recoveries read the log once.
+    for delta in deltas {
+        if check(&contents).is_ok() {
+            return Ok(());
+        }
+        let events = decode(delta).ok_or_else(|| LaneError::Corrupt("malformed metadata delta".into()))?;
+        events.iter().for_each(|event| contents.apply(event));
+        yield_now().await;
+    }
+    if check(&contents).is_ok() {
+        return Ok(());
+    }
+    let each = |event: Event<'_>| contents.apply(&DeltaEvent::from_event(event));
+    read_log(&base.segments, coordinator, record.position, &base.config.log, each).await?;
+    check(&contents)
 }
 
 /// Builds the in-memory state from a checkpoint.

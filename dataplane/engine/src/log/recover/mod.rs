@@ -155,10 +155,38 @@ pub async fn recover<C: Chunks>(
     config: &LogConfig,
     mut each: impl FnMut(Event<'_>),
 ) -> Result<Recovered<C::Chunk>, RecoverError> {
+    let log = read_log(segments, coordinator, from, config, &mut each).await?;
+    end_log(log, each).await
+}
+
+/// A log that has been read to its end, and not changed.
+pub(crate) struct ReadLog<'a, C: Chunks> {
+    recovery: Recovery<'a, C>,
+    walked: Vec<WalkedSegment>,
+    end: Position,
+}
+
+/// Performs the first part of [`recover`], which reports all operations. It writes and commits nothing.
+pub(crate) async fn read_log<'a, C: Chunks>(
+    segments: &'a Segments<C>,
+    coordinator: &'a dyn Coordinator,
+    from: Position,
+    config: &LogConfig,
+    mut each: impl FnMut(Event<'_>),
+) -> Result<ReadLog<'a, C>, RecoverError> {
     let (epoch, reachable, planted) = (segments.epoch(), segments.visible(), config.planted);
     let recovery = Recovery { segments, coordinator, epoch, reachable, planted };
     let (walked, end) = recovery.walk(from, &mut each).await?;
     recovery.check_end(&walked, &end).await?;
+    Ok(ReadLog { recovery, walked, end })
+}
+
+/// Performs the rest of [`recover`], which reports the seal of each segment.
+pub(crate) async fn end_log<C: Chunks>(
+    ReadLog { recovery, walked, end }: ReadLog<'_, C>,
+    mut each: impl FnMut(Event<'_>),
+) -> Result<Recovered<C::Chunk>, RecoverError> {
+    let segments = recovery.segments;
     recovery.commit_cut(&walked, &end).await?;
     recovery.delete_unused(&walked).await?;
     // A chunk on a device that hangs or was removed cannot be deleted, which suspends its store in every recovery. The

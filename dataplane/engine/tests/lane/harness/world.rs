@@ -156,6 +156,10 @@ impl Coordinator for SlowCoordinator {
         self.inner.checkpoint(lane)
     }
 
+    fn required_objects(&self, lane: LaneId) -> ashlar_engine::log::Objects {
+        self.inner.required_objects(lane)
+    }
+
     fn doubt(&self, lane: LaneId) -> Option<Doubt> {
         self.inner.doubt(lane)
     }

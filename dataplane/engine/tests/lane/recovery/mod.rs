@@ -2,3 +2,4 @@
 
 pub mod corrupt_checkpoints;
 mod crash_points;
+mod required_objects;
