@@ -41,6 +41,7 @@ pub fn plan_salvage(
         Some((_, other)) => vec![format!("The acknowledged writes that only node {other} has are lost.")],
         None => stale_effects(state, live, group, replicas),
     };
+    effects.extend(lane_effects(name, group));
     if !group.snapshots.is_empty() || state.volumes_of(name).nth(1).is_some() {
         effects.push(
             "Snapshots that this state lacks are deleted, and such volumes fail; `ashlar events` then names them."
@@ -108,5 +109,59 @@ fn stale_effects(state: &State, live: &Live, group: &Group, replicas: u8) -> Vec
             absent.join(" or ")
         ),
     };
-    vec![format!("The group continues from the latest consistent state on {}.", used.join(" and ")), lost]
+    let subject = if group.policy.lanes > 1 { "Each lane" } else { "The group" };
+    vec![format!("{subject} continues from its latest consistent state on {}.", used.join(" and ")), lost]
+}
+
+/// Warns that the salvage of a group with several lanes keeps no order among their writes. Nothing records that order.
+fn lane_effects(name: &Name, group: &Group) -> Vec<String> {
+    if group.policy.lanes == 1 {
+        return Vec::new();
+    }
+    let warning = format!(
+        "Its {} lanes have separate logs, which may end at different times. A volume may then keep a later write and \
+         lose an earlier one, which no power failure can cause, and which a journal or database cannot repair.",
+        group.policy.lanes
+    );
+    let remedy = match group.snapshots.values().last() {
+        Some(snapshot) => format!(
+            "For a state that once existed, restore the newest snapshot that all lanes have, at best {name}@{}. \
+             `ashlar events` names it once the group is served.",
+            snapshot.name
+        ),
+        None => "The group has no snapshot, so only a backup or a mirror has a state that once existed."
+            .to_owned(),
+    };
+    vec![warning, remedy]
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_state::NewVolume;
+    use ashlar_state::testing::*;
+
+    use super::*;
+
+    #[test]
+    fn a_salvage_of_several_lanes_promises_no_order_and_offers_a_snapshot() {
+        let mut state = storage_cluster_of(1);
+        for (group, lanes) in [("one", 1), ("two", 2)] {
+            let new = NewVolume { lanes: Some(lanes), size_bytes: Some(1 << 30), ..log_volume(group) };
+            perform(&mut state, N1, Action::CreateVolume(new));
+        }
+        let effects = |state: &State, group| {
+            let mut live = Live::default();
+            live.storage.unavailable.insert(state.groups()[&name(group)].id, "its log is corrupt".into());
+            plan_salvage(state, &live, &name(group), None).unwrap().0.effects.join(" ")
+        };
+        assert!(!effects(&state, "one").contains("lane"));
+        assert!(
+            effects(&state, "two").contains("different times")
+                && effects(&state, "two").contains("no snapshot")
+        );
+        for snapshot in ["two@old", "two@new"] {
+            perform(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot_name(snapshot), id: None });
+        }
+        assert!(effects(&state, "two").contains("at best two@new"));
+    }
 }

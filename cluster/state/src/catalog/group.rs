@@ -112,6 +112,7 @@ impl Catalog {
             schedule: None,
             unwritten_lanes: BTreeSet::new(),
             is_unconfirmed: false,
+            is_salvaged: false,
             revision: 0,
         }
     }

@@ -391,7 +391,21 @@ impl State {
                 format!("group {name} lacks the data of these volumes; delete them: {}", list_names(lost));
             self.log(Severity::Error, "volumes_lost", message, time_ms);
         }
-        self.catalog.update_group(&name, |group| group.is_unconfirmed = false);
+        let group = &self.catalog.groups()[&name];
+        if group.is_salvaged && group.policy.lanes > 1 {
+            // The snapshots that any lane lacks were removed above.
+            let remedy = match group.snapshots.values().last() {
+                Some(snapshot) => format!(
+                    "`ashlar snapshot restore {name}@{}` returns to the newest snapshot that all lanes have",
+                    snapshot.name
+                ),
+                None => "no snapshot is in all lanes, so restore a backup if the order of writes matters"
+                    .to_owned(),
+            };
+            let message = format!("the lanes of group {name} may end at different times; {remedy}");
+            self.log(Severity::Warning, "salvage_unordered", message, time_ms);
+        }
+        self.catalog.update_group(&name, |group| (group.is_unconfirmed, group.is_salvaged) = (false, false));
         events.push(Event::LaneUpdated { group: id, lane: 0 });
         Ok(events)
     }
@@ -509,7 +523,11 @@ impl State {
             }
         };
         let revision = self.history.revise();
-        self.catalog.update_group(name, |group| (group.is_unconfirmed, group.revision) = (true, revision));
+        self.catalog.update_group(name, |group| {
+            group.is_unconfirmed = true;
+            group.is_salvaged = true;
+            group.revision = revision;
+        });
         self.log(Severity::Warning, "group_salvaged", format!("group {name} may have lost writes"), time_ms);
         events.extend(self.reopen_groups(std::slice::from_ref(name), "its group is being salvaged"));
         Ok(events)

@@ -313,6 +313,23 @@ fn a_lane_must_have_what_the_state_lists_until_its_loss_is_accepted() {
 }
 
 #[test]
+fn salvage_of_several_lanes_names_the_newest_snapshot_that_all_have() {
+    let mut state = storage_cluster_of(3);
+    let new = NewVolume { lanes: Some(2), size_bytes: Some(1 << 30), ..volume_in_domain("db", "node") };
+    perform(&mut state, N1, Action::CreateVolume(new));
+    for snapshot in ["db@first", "db@second", "db@third"] {
+        perform(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot_name(snapshot), id: None });
+    }
+    step(&mut state, N1, RecoveryAction::Salvage { group: name("db"), keep: None, replicas: 1 }).unwrap();
+    let absent_snapshots = db(&state).snapshots.keys().copied().skip(2).collect();
+    let unlisted = Unlisted { absent_snapshots, ..Unlisted::default() };
+    let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
+    step(&mut state, N1, confirm).unwrap();
+    assert!(String::from_utf8(state.encode()).unwrap().contains("`ashlar snapshot restore db@second`"));
+    assert!(!db(&state).is_salvaged);
+}
+
+#[test]
 fn cut_spares_only_the_writable_nodes_that_the_writer_has_compared() {
     const N4: NodeId = NodeId(4);
     let mut before = storage_cluster_of(4);

@@ -229,6 +229,9 @@ pub struct Group {
     /// True from a recovery of the cluster until the state lists everything that an owner has found in its lanes.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_unconfirmed: bool,
+    /// True from a salvage until the group is confirmed.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_salvaged: bool,
     /// The last [revision](crate::Position::revision) that has changed its placement or added to its contents. Hosts
     /// must not write to it before the devices have a copy of that state.
     #[serde(default, skip_serializing_if = "is_default")]
