@@ -531,3 +531,21 @@ fn a_group_that_lacks_a_listed_volume_stays_closed_until_it_is_salvaged() {
     node.connect("t").assert_has(1, 0, 0xA0);
     assert!(node.client.volume("vm/b").unwrap().fault.is_some());
 }
+
+#[test]
+fn a_deleted_device_file_fails_and_its_data_can_be_moved() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
+    create(&node, "db");
+    node.target("t", &["db"]);
+    node.connect("t").put(1, 0, 0xA0);
+    let path = dir.path("disk0");
+    let path = path.to_str().unwrap();
+    fs::remove_file(path).unwrap();
+    wait_until("the deletion is not reported", || cli_ok(&node, &["status"]).contains("file was deleted"));
+    assert_rejected(&node, &["device", "add", path], "stays open");
+    add(&dir, &node, "disk1");
+    cli_ok(&node, &["device", "remove", path, "--yes", "--watch"]);
+    node.stop();
+    dir.start().connect("t").assert_has(1, 0, 0xA0);
+}

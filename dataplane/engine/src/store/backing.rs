@@ -158,21 +158,21 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
         self.backing.hit_no_space.get() || !self.has_space(Priority::Data)
     }
 
-    /// Updates the free space of the file system. Returns the device's size in bytes; `None` if the probe
-    /// failed.
-    pub(super) async fn probe(&self) -> Option<u64> {
-        let probe = self.device.disk.probe().await.ok()?;
+    /// Updates the free space of the file system. Returns the device's size in bytes.
+    pub(super) async fn probe(&self) -> Result<u64, DiskError> {
+        let probe = self.device.disk.probe().await?;
         self.backing.file.set(probe.file);
         if self.is_backing_full() {
             self.backing.was_full.set(true);
         }
-        Some(probe.size_bytes)
+        Ok(probe.size_bytes)
     }
 
     /// Fails with [`StoreError::Full`] if a chunk of `priority` would take headroom that is not meant for it.
     pub(super) async fn check_headroom(&self, priority: Priority) -> Result<(), StoreError> {
         if self.backing.is_file() {
-            self.probe().await;
+            // After an error, the result of the last probe applies.
+            let _ = self.probe().await;
         }
         let is_rejected = priority == Priority::Data && self.backing.hit_no_space.get();
         if is_rejected || !self.has_space(priority) { Err(StoreError::Full) } else { Ok(()) }

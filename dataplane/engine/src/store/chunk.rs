@@ -65,6 +65,8 @@ pub(crate) struct ChunkEntry {
     pub prefill: Prefill,
     /// True while the slot's header is being written.
     pub writing_header: Cell<bool>,
+    /// True while the header of the open chunk is being repaired. A seal or a deletion may begin, but must write later.
+    pub restoring_header: Cell<bool>,
     pub changed: WaitList,
 }
 
@@ -99,6 +101,7 @@ impl ChunkEntry {
             reading: Cell::new(0),
             prefill: Prefill::default(),
             writing_header: Cell::new(false),
+            restoring_header: Cell::new(false),
             changed: WaitList::default(),
         }
     }
@@ -456,13 +459,13 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
     }
 }
 
-/// Rewrites the header of a sealed chunk if a copy of it is damaged. Otherwise only a restart would read it.
-async fn restore_header<E: Env, D: Disk>(
+/// Returns the first copy of the header of `entry` that is unreadable, misplaced or differs from `content`.
+async fn find_damaged_header<E: Env, D: Disk>(
     store: &StoreInner<E, D>,
     entry: &ChunkEntry,
-    seal: Seal,
-) -> Result<(), StoreError> {
-    let (superblock, content) = (store.superblock.get(), Content::Sealed(entry.label, seal));
+    content: Content,
+) -> Option<Side> {
+    let superblock = store.superblock.get();
     for side in [Side::A, Side::B] {
         if store.device.is_failed() {
             break;
@@ -471,27 +474,64 @@ async fn restore_header<E: Env, D: Disk>(
         let page = store.device.disk.read(offset, store.device.page().await).await;
         let header = page.ok().and_then(|page| SlotHeader::decode(page.first_chunk()?).ok());
         if header
-            .is_some_and(|it| (it.device, it.slot, it.content) == (superblock.device, entry.slot, content))
+            .is_none_or(|it| (it.device, it.slot, it.content) != (superblock.device, entry.slot, content))
         {
-            continue;
+            return Some(side);
         }
-        store.detacher.wait_until(&entry.changed, || !entry.writing_header.replace(true)).await;
-        let written = if entry.state.get() == State::Sealed(seal) {
-            store.table.borrow_mut().active.insert(entry.label.id);
-            // The damaged copy comes first, so that a torn write cannot destroy the only intact one.
-            match side {
-                Side::A => store.table.borrow_mut().second_first.remove(&entry.slot),
-                Side::B => store.table.borrow_mut().second_first.insert(entry.slot),
-            };
-            store.write_header(entry.slot, content).await
-        } else {
-            Err(StoreError::NotFound)
-        };
-        entry.writing_header.set(false);
-        entry.changed.notify();
-        return written;
     }
-    Ok(())
+    None
+}
+
+/// Writes both copies of a header. The `damaged` one comes first, so that a torn write cannot destroy the only intact one.
+async fn rewrite_header<E: Env, D: Disk>(
+    store: &StoreInner<E, D>,
+    slot: u32,
+    content: Content,
+    damaged: Side,
+) -> Result<(), StoreError> {
+    match damaged {
+        Side::A => store.table.borrow_mut().second_first.remove(&slot),
+        Side::B => store.table.borrow_mut().second_first.insert(slot),
+    };
+    store.write_header(slot, content).await
+}
+
+/// Rewrites the header of a sealed chunk if a copy of it is damaged. Otherwise only a restart would read it.
+async fn restore_header<E: Env, D: Disk>(
+    store: &StoreInner<E, D>,
+    entry: &ChunkEntry,
+    seal: Seal,
+) -> Result<(), StoreError> {
+    let content = Content::Sealed(entry.label, seal);
+    let Some(damaged) = find_damaged_header(store, entry, content).await else { return Ok(()) };
+    store.detacher.wait_until(&entry.changed, || !entry.writing_header.replace(true)).await;
+    let written = if entry.state.get() == State::Sealed(seal) {
+        store.table.borrow_mut().active.insert(entry.label.id);
+        rewrite_header(store, entry.slot, content, damaged).await
+    } else {
+        Err(StoreError::NotFound)
+    };
+    entry.writing_header.set(false);
+    entry.changed.notify();
+    written
+}
+
+/// Rewrites the header of a chunk that takes appends if a copy of it is damaged.
+pub(super) async fn restore_open_header<E: Env, D: Disk>(store: &StoreInner<E, D>, entry: &ChunkEntry) {
+    // A chunk that was found open may have its seal in a copy that is unreadable only at present.
+    let takes_appends = || entry.state.get() == State::Open && entry.end.get().is_some();
+    if !takes_appends() {
+        return;
+    }
+    let content = Content::Open(entry.label);
+    // A seal or a deletion that has begun during the reads writes both copies itself.
+    if let Some(damaged) = find_damaged_header(store, entry, content).await.filter(|_| takes_appends()) {
+        entry.restoring_header.set(true);
+        // An error has latched the device.
+        let _ = rewrite_header(store, entry.slot, content, damaged).await;
+        entry.restoring_header.set(false);
+        entry.changed.notify();
+    }
 }
 
 async fn write_seal<E: Env, D: Disk>(
@@ -501,7 +541,10 @@ async fn write_seal<E: Env, D: Disk>(
     before: State,
     is_writer: bool,
 ) -> Result<(), StoreError> {
-    store.detacher.wait_until(&entry.changed, || !entry.is_appending()).await;
+    store
+        .detacher
+        .wait_until(&entry.changed, || !entry.is_appending() && !entry.restoring_header.get())
+        .await;
     let written = match entry.check_written(seal.length) {
         Err(error) if is_writer => Err(error),
         _ => store.write_header(entry.slot, Content::Sealed(entry.label, seal)).await,

@@ -48,7 +48,6 @@ pub(crate) struct Device<D> {
     durability: Durability,
     failed: RefCell<Option<String>>,
     gone: Cell<bool>,
-    is_probing: Cell<bool>,
     pages: BufPool,
     /// Notified when the device is latched, and when its store leaves the pool.
     pub changed: WaitList,
@@ -60,8 +59,8 @@ impl<D: Disk> Device<D> {
         let durability = if info.volatile_cache { Durability::Fua } else { Durability::Cached };
         let failed = info.read_only.then(|| DiskError::ReadOnly.to_string());
         let pages = env.pool(PoolPlan { limits: [PAGES, 0, 0, 0, 0] });
-        let (gone, is_probing, changed) = Default::default();
-        Self { disk, durability, failed: RefCell::new(failed), gone, is_probing, pages, changed }
+        let (gone, changed) = Default::default();
+        Self { disk, durability, failed: RefCell::new(failed), gone, pages, changed }
     }
 
     pub fn is_failed(&self) -> bool {
@@ -139,17 +138,6 @@ impl<D: Disk> Device<D> {
         self.check()?;
         let written = self.disk.write_vectored(at, pieces.into_vec(), self.durability).await;
         Ok(written.inspect_err(|error| self.fail(error))?)
-    }
-
-    /// Reads the first page to find out whether the device was hot-removed, unless such a read is in flight.
-    pub async fn probe(&self) {
-        if self.is_failed() || self.is_probing.replace(true) {
-            return;
-        }
-        if let Err(error @ DiskError::Gone) = self.disk.read(0, self.page().await).await {
-            self.fail(&error);
-        }
-        self.is_probing.set(false);
     }
 
     /// Allocates a zeroed page.

@@ -26,7 +26,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.superblock.get().geometry.size_bytes
     }
 
-    /// Follows changes below the device: adds slots if it has grown, latches the store if it has shrunk, and
+    /// Follows changes below the device: adds slots if it has grown, latches the store if it has shrunk or was deleted, and
     /// accepts new chunks again if a full file system has space. The owner calls this periodically. A file
     /// smaller than `size_bytes_min` is extended first. Concurrent calls run one at a time.
     ///
@@ -48,8 +48,16 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
 impl<E: Env, D: Disk> StoreInner<E, D> {
     async fn refresh(&self, size_bytes_min: u64) -> Result<(), StoreError> {
         self.device.check()?;
-        // A disk that is being hot-removed reports a size of 0. Its next I/O finds it gone, not failed.
-        let Some(size_bytes) = self.probe().await.filter(|&bytes| bytes > 0) else { return Ok(()) };
+        let size_bytes = match self.probe().await {
+            // The file was deleted. No further write may be acknowledged, because none would survive the process.
+            Err(DiskError::Latched(why)) => {
+                self.device.latch(why);
+                return self.device.check();
+            }
+            // A disk that is being hot-removed reports a size of 0. Its next I/O finds it gone, not failed.
+            Ok(0) | Err(_) => return Ok(()),
+            Ok(size_bytes) => size_bytes,
+        };
         let formatted_bytes = self.superblock.get().geometry.size_bytes;
         if size_bytes < formatted_bytes {
             self.device.latch(OpenError::Truncated { size_bytes, formatted_bytes });

@@ -54,6 +54,7 @@ mod fences;
 mod grow;
 mod mkfs;
 mod open;
+mod patrol;
 pub mod pool;
 mod prefill;
 mod reserve;
@@ -110,8 +111,13 @@ pub(crate) struct StoreInner<E, D> {
     /// Only the size and the number of slots ever change; see [`grow`].
     superblock: Cell<Superblock>,
     backing: Backing,
-    /// True while [`ChunkStore::refresh`] runs.
+    /// True while [`ChunkStore::refresh`] runs, or a patrol rewrites the superblocks.
     refreshing: Cell<bool>,
+    is_patrolling: Cell<bool>,
+    /// The chunk after which the next patrol continues.
+    last_patrolled: Cell<Option<ChunkId>>,
+    /// The number of damaged superblocks that were rewritten since the store was opened.
+    restored_superblocks: Cell<u64>,
     report: OpenReport,
     /// The current and the target number of slots that only [`Chunks::create_reserved`] may take. If too few
     /// slots were free, or checkpoints have used some, the next freed slots refill the reserve.
@@ -215,10 +221,11 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.device.is_gone()
     }
 
-    /// Reads from the device, so that [`Self::is_gone`] reflects a removal even if the store is idle.
+    /// Verifies and repairs the superblocks, and the headers of some open chunks. Fails the store if another program has
+    /// taken its disk. Afterwards, [`Self::is_gone`] reflects a removal even if the store is idle.
     pub fn probe(&self) -> impl Future<Output = ()> + 'static {
         let inner = Rc::clone(&self.inner);
-        self.inner.detacher.run(async move { inner.device.probe().await })
+        self.inner.detacher.run(async move { inner.patrol().await })
     }
 
     /// Returns the lost slots; see the module documentation.
@@ -443,7 +450,12 @@ async fn delete<E: Env, D: Disk>(
     }
     entry.state.set(State::Deleting);
     inner.table.borrow_mut().active.insert(entry.label.id);
-    let is_idle = || !entry.is_appending() && !entry.is_reading() && !entry.prefill.delays(u32::MAX);
+    let is_idle = || {
+        !entry.is_appending()
+            && !entry.is_reading()
+            && !entry.prefill.delays(u32::MAX)
+            && !entry.restoring_header.get()
+    };
     inner.detacher.wait_until(&entry.changed, is_idle).await;
     let written = inner.write_header(entry.slot, Content::Free).await;
     match &written {

@@ -303,6 +303,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             superblock: Cell::new(superblock),
             backing: Backing::default(),
             refreshing: Cell::new(false),
+            is_patrolling: Cell::new(false),
+            last_patrolled: Cell::new(None),
+            restored_superblocks: Cell::new(0),
             report,
             reserve_slots: Cell::new(options.reserve_slots),
             reserve_slots_target: Cell::new(options.reserve_slots),
@@ -315,7 +318,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             detacher,
             released: WaitList::default(),
         };
-        inner.probe().await;
+        // The next refresh repeats a probe that fails.
+        let _ = inner.probe().await;
         Ok(Self::from_inner(Rc::new(inner)))
     }
 }

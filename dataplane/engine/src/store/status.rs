@@ -23,6 +23,8 @@ pub struct StoreStatus {
     pub failure: Option<String>,
     pub is_gone: bool,
     pub backing: BackingReport,
+    /// The number of damaged superblocks that were rewritten since the store was opened.
+    pub restored_superblocks: u64,
     /// The number of chunk creations that the store has been asked for.
     pub(super) creations: u64,
 }
@@ -50,6 +52,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             failure: self.failure(),
             is_gone: self.is_gone(),
             backing: self.backing(),
+            restored_superblocks: self.inner.restored_superblocks.get(),
             creations: self.inner.creations.get(),
         }
     }

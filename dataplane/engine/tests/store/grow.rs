@@ -22,7 +22,7 @@ type Store = ChunkStore<SimEnv, SimDisk>;
 const GROWN_SLOTS: u32 = 11;
 const GROWN_BYTES: u64 = (GROWN_SLOTS as u64 + 1) * SLOT_BYTES as u64 + 4096;
 
-fn page(bytes: &[u8]) -> Buf {
+pub(super) fn page(bytes: &[u8]) -> Buf {
     let mut page = vec![0; 4096];
     page[..bytes.len()].copy_from_slice(bytes);
     Buf::from_heap(page.into())

@@ -9,6 +9,7 @@ mod grow;
 mod model;
 mod ordering;
 mod parallel_drain;
+mod patrol;
 mod pool;
 mod recorder;
 mod removal;

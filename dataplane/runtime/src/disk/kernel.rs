@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::future::Future;
 use std::ops::Deref;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -28,6 +29,10 @@ use crate::uring::{InFlight, OpBuffer, Ring, RingFuture};
 
 /// The bounce buffers per size class that a device may use for misaligned data.
 const BOUNCE: PoolPlan = PoolPlan { limits: [16, 8, 4, 4, 4] };
+
+/// The failure of a file that has no name any more.
+const DELETED: &str = "its file was deleted, and its data is lost when the node stops. Do not restart the node; add \
+     another device, and move the data there with `ashlar device remove`";
 
 /// The state of an open file or device, shared by all reactors.
 #[derive(Debug)]
@@ -111,13 +116,25 @@ impl Shared {
         if self.read_only { Err(DiskError::ReadOnly) } else { Ok(()) }
     }
 
-    /// Implements [`Disk::probe`]. May block on a network file system.
-    fn probe(&self) -> std::io::Result<DiskProbe> {
+    /// Returns true if the kernel knows that the path of the file was unlinked.
+    fn is_unlinked(&self) -> bool {
+        let path = std::fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
+        path.is_ok_and(|path| path.as_os_str().as_encoded_bytes().ends_with(b" (deleted)"))
+    }
+
+    /// Implements [`Disk::probe`]. May block on a network file system. Fails with [`DiskError::Latched`] if the file
+    /// was deleted.
+    fn probe(&self) -> Result<DiskProbe, DiskError> {
+        let failed = |error| disk_error(self, &error);
         let (bytes, file) = if self.is_block {
-            (super::block::size_bytes(&self.file)?, None)
+            (super::block::size_bytes(&self.file).map_err(failed)?, None)
         } else {
-            let metadata = self.file.metadata()?;
-            let (free_bytes, total_bytes) = sys::fs::free_and_total_bytes(&self.file)?;
+            let metadata = self.file.metadata().map_err(failed)?;
+            // Some FUSE and network file systems report 0 links for every file.
+            if metadata.nlink() == 0 && self.is_unlinked() {
+                return Err(DiskError::Latched(DELETED.to_owned()));
+            }
+            let (free_bytes, total_bytes) = sys::fs::free_and_total_bytes(&self.file).map_err(failed)?;
             let space = FileSpace { allocated_bytes: metadata.blocks() * 512, free_bytes, total_bytes };
             // A file system without a limit (ramfs, some FUSE drivers) reports a size of 0.
             (metadata.len(), (total_bytes > 0).then_some(space))
@@ -139,7 +156,7 @@ impl Shared {
         // The kernel answers from memory for block devices and local file systems. A network file system may
         // hang, so it gets its own thread: on the helper thread it would delay discards.
         let is_local = shared.is_block || shared.is_memory || shared.reserves_on_write;
-        let probe = move || shared.probe().map_err(|error| disk_error(&shared, &error));
+        let probe = move || shared.probe();
         async move {
             if is_local {
                 return probe();

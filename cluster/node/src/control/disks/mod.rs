@@ -29,7 +29,7 @@ use std::time::Duration;
 use ashlar_api::{DeviceBackend, SelectedBackend};
 use ashlar_control::service::DiskContents;
 use ashlar_env::{Clock, Instant};
-use ashlar_state::{ApiErrorKind, NewDevice, Reason, State, Volume, is_same_disk};
+use ashlar_state::{ApiErrorKind, Device, NewDevice, Reason, State, Volume, is_same_disk};
 use uuid::Uuid;
 
 use super::disks::locate::{RecordedDisk, image_hint, image_mismatch};
@@ -238,6 +238,15 @@ impl<P: Platform> Disks<P> {
     /// Returns true if the disk of the device or volume `id` is open and is not a file.
     pub fn is_block_device(&self, id: Uuid) -> bool {
         self.open.borrow().get(&id).is_some_and(|selected| selected.backend != DeviceBackend::File)
+    }
+
+    /// Returns true if the open `device` is a file, and its path is not known to lead to that file any more.
+    pub async fn is_other_file(&self, device: &Device) -> bool {
+        if self.is_block_device(device.id) {
+            return false;
+        }
+        let found = self.with_timeout(self.platform.metadata(&device.path)).await.and_then(Result::ok);
+        found.is_none_or(|found| device.identity.matches(&found.identity) == Some(false))
     }
 
     /// Returns the backend of each open disk, by the id of its device or volume.

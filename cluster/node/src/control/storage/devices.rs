@@ -360,7 +360,14 @@ impl<P: Platform> Devices<P> {
             return Err(Reason::new(ApiErrorKind::Conflict, "it is being drained")
                 .hint("add it again after the drain; `ashlar operation list` shows the progress"));
         } else if device.state != DeviceState::Failed && !self.enable_writes(id).await? {
-            // Only closing and reopening a store clears its failure.
+            // Only closing and reopening a store clears its failure. Closing a deleted file would destroy its data.
+            if self.disks.is_other_file(device).await {
+                return Err(Reason::new(
+                    ApiErrorKind::Conflict,
+                    "its file was deleted, moved or replaced, so it stays open",
+                )
+                .hint("add another device, and move the data there with `ashlar device remove`"));
+            }
             self.lose(state, id).await?;
             self.rejoin(device).await?;
         }

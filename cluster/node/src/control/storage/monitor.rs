@@ -23,7 +23,8 @@ use crate::data::{Reactor, Stopped};
 use crate::ownership;
 use crate::platform::Platform;
 
-/// The number of polls after which a node of a cluster reads from each of its devices.
+/// The number of polls after which the node verifies the superblocks of its devices. That also reveals the removal of
+/// an idle device, whose data other nodes can then take over.
 const POLLS_PER_PROBE: u64 = 10;
 
 /// The status of a device in the pool.
@@ -32,6 +33,7 @@ struct DeviceStatus {
     failure: Option<String>,
     is_gone: bool,
     accepts_chunks: bool,
+    restored_superblocks: u64,
 }
 
 /// The status of the pool.
@@ -47,12 +49,13 @@ impl PoolStatus {
     fn read<P: Platform>(pool: &DevicePool<P>, counts: &ReplicaCounts) -> Self {
         let (stores, pool) = (pool.devices(), pool.chunks());
         let devices = stores.iter().map(|store| {
-            let StoreStatus { size_bytes, failure, is_gone, .. } = store.status();
+            let StoreStatus { size_bytes, failure, is_gone, restored_superblocks, .. } = store.status();
             let status = DeviceStatus {
                 size_bytes,
                 failure,
                 is_gone,
                 accepts_chunks: pool.accepts_chunks(store.device()),
+                restored_superblocks,
             };
             (store.device(), status)
         });
@@ -90,6 +93,8 @@ pub(super) struct DeviceMonitor<P: Platform> {
     published_space: Option<Space>,
     /// The number of writable devices and the space generation at the last poll.
     rebuilt_under: (usize, u64),
+    /// The number of superblocks that each device had rewritten at the last poll.
+    restored_superblocks: BTreeMap<Uuid, u64>,
 }
 
 impl<P: Platform> DeviceMonitor<P> {
@@ -100,16 +105,25 @@ impl<P: Platform> DeviceMonitor<P> {
         free_space: Rc<FreeSpace<P>>,
         rebuilder: Rc<Rebuilder<P>>,
     ) -> Self {
-        Self { env, dispatcher, control, free_space, rebuilder, published_space: None, rebuilt_under: (0, 0) }
+        Self {
+            env,
+            dispatcher,
+            control,
+            free_space,
+            rebuilder,
+            published_space: None,
+            rebuilt_under: (0, 0),
+            restored_superblocks: BTreeMap::new(),
+        }
     }
 
     /// Polls until the data reactors stop.
     pub async fn run(mut self) {
         for polls in 1_u64.. {
             self.env.sleep_until(P::next_poll(self.env.now(), POLL_INTERVAL)).await;
-            // Other nodes can take over the data of a lost device, but only once it is known to be lost. Until
-            // then, the planner also counts an empty one as free space.
-            if polls.is_multiple_of(POLLS_PER_PROBE) && self.control.state().nodes().len() > 1 {
+            if polls.is_multiple_of(POLLS_PER_PROBE)
+                && ownership::devices(&self.control.state()).next().is_some()
+            {
                 let _ = self.dispatcher.on_pool(async |pool| pool.start_probes()).await;
             }
             if self.poll().await.is_err() {
@@ -121,6 +135,7 @@ impl<P: Platform> DeviceMonitor<P> {
     async fn poll(&mut self) -> Result<(), Stopped> {
         let mut seen = self.observe().await?;
         self.publish_space(&seen).await?;
+        self.log_restored_superblocks(&seen.pool);
         if seen.pool.devices.is_empty() && ownership::devices(&seen.state).next().is_none() {
             return Ok(());
         }
@@ -137,6 +152,20 @@ impl<P: Platform> DeviceMonitor<P> {
             self.rebuilder.reset_delays(|_| true);
         }
         Ok(())
+    }
+
+    fn log_restored_superblocks(&mut self, pool: &PoolStatus) {
+        let counts = pool.devices.iter().map(|(device, status)| (*device, status.restored_superblocks));
+        let before =
+            std::mem::replace(&mut self.restored_superblocks, counts.filter(|it| it.1 > 0).collect());
+        for (device, _) in
+            self.restored_superblocks.iter().filter(|(id, count)| before.get(id) != Some(count))
+        {
+            tracing::warn!(
+                %device,
+                "rewrote a damaged superblock; check that no other program writes to the disk, and run `ashlar debug check`"
+            );
+        }
     }
 
     /// Reads the control state and the pool, and starts the probes whose results the next poll sees.

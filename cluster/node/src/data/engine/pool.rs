@@ -122,7 +122,7 @@ impl<P: Platform> DevicePool<P> {
         }
     }
 
-    /// Starts a read from every device, which reveals the removal of an idle one.
+    /// Starts to verify the superblocks of every device, which also reveals the removal of an idle one.
     pub fn start_probes(&self) {
         self.devices().iter().for_each(|store| store.start_probe());
     }

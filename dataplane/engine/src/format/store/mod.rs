@@ -14,7 +14,8 @@
 //!   appears free.
 //! * The invalid or older copy is always written first, so a valid copy exists at all times.
 //!
-//! The superblock is written last when a device is formatted, and rewritten only when the device has grown.
+//! The superblock is written last when a device is formatted, and rewritten only when the device has grown
+//! or a copy is damaged.
 //!
 //! **Versions.** Only the superblock has a version and feature flags. They apply to the whole device.
 

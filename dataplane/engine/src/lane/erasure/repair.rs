@@ -266,6 +266,18 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         stripe.indexes().filter(|index| is_corrupt(index) && !stripe.sources().is_empty()).collect()
     }
 
+    /// Has the stores verify and repair the slot headers of the shards of `stripe`, which repeating a seal does.
+    pub(crate) async fn restore_headers(&self, stripe: &Stripe<C::Chunk>) {
+        let seal = Seal { length: stripe.record().length, next: None };
+        for index in stripe.indexes() {
+            let shard = stripe.shard(index).filter(|it| !it.chunk.is_failing() && self.base.check().is_ok());
+            if let Some(shard) = shard {
+                // After a failure, the next pass retries.
+                let _ = self.base.segments.with_timeout(shard.chunk.seal(self.base.epoch, seal)).await;
+            }
+        }
+    }
+
     /// Verifies the stripe of the encoded `segment`. Returns true if its data shard is healthy afterwards.
     pub(crate) async fn repair_encoded(&self, segment: SegmentId) -> bool {
         let Some((stripe, index)) = self.base.segments.stripes().of(segment) else { return false };

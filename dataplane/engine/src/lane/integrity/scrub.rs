@@ -304,6 +304,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
             (stripe.record().number, self.shards.verify_and_repair_stripe(stripe, pace).await);
         self.findings.retain_corruptions(|other| other != segment);
         corrupt.into_iter().for_each(|index| self.findings.record_corrupt_shard(segment, index));
+        self.shards.restore_headers(stripe).await;
     }
 
     /// Counts a read of `len` bytes that `took` so long, and waits until the next may start.

@@ -277,6 +277,27 @@ fn a_scrub_repairs_corrupt_parity() {
 }
 
 #[test]
+fn a_scrub_repairs_the_slot_headers_of_shards() {
+    run(3, &[code(2, 1)], 100, async |mut fixture| {
+        // Shard 0 gets the headers of the next slot, and shard 1 gets zeros. The stripe cannot do without both.
+        let shards = [0, 1].map(|index| fixture.oldest_shard(index));
+        for (index, (at, start, _)) in shards.into_iter().enumerate() {
+            let env = fixture.world.env();
+            let (disk, slot) = (env.open_disk(fixture.world.disks[at]), start - 8192);
+            let mut headers = disk.read(slot + (1 << 16), env.buffers().alloc(8192).await).await.unwrap();
+            if index == 1 {
+                headers.fill(0);
+            }
+            disk.write(slot, headers.freeze(), Durability::Fua).await.unwrap();
+        }
+        fixture.lane.scrub(1 << 40).await;
+        fixture.restart(&[]).await.unwrap();
+        assert!(fixture.pool.stores().iter().all(|store| store.lost().is_empty()));
+        fixture.audit().await;
+    });
+}
+
+#[test]
 fn an_online_check_reports_and_repairs_corrupt_parity() {
     run(6, &[code(4, 2)], 200, async |fixture| {
         fixture.settle().await;
