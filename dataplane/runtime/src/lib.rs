@@ -46,7 +46,7 @@ pub use config::{BufferRegistration, RuntimeConfig, Spin, usable_cores};
 pub use disk::Device;
 pub use disk::backend::Backend;
 pub use disk::open::{OpenDevice, OpenError, OpenOptions};
-pub use disk::probe::{DiskNames, DiskProbe, unclaimed_block_devices};
+pub use disk::probe::{DiskNames, DiskProbe, DiskStack, unclaimed_block_devices};
 pub use env::ReactorEnv;
 pub use ipc::{Descriptor, EventFdReceiver, EventFdSender, LocalSocket, SharedMapping, SocketListener};
 pub use ipc::{receive_with_descriptors, sealed_memory, send_with_descriptors};

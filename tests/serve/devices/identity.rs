@@ -306,3 +306,27 @@ fn a_node_is_ready_only_with_all_configured_devices() {
         starting.join().unwrap().stop();
     });
 }
+
+/// A host writes all that a device has to its pass-through image.
+#[test]
+fn a_disk_that_hosts_can_write_to_is_never_taken_for_a_device() {
+    let dir = NodeDir::new();
+    let (device, away, image) = (dir.path("device"), dir.path("away"), dir.image("image", GIB));
+    configure(&dir, &[&device]);
+    let node = dir.start();
+    create_and_fill(&node);
+    node.image("lab", &image);
+    node.stop();
+    copy(&device, &image);
+    fs::rename(&device, &away).unwrap();
+
+    // The image is at a configured path that replaces the device's, as a device would be after a migration.
+    configure(&dir, &[&image]);
+    let node = dir.start();
+    assert!(node.client.volume("db").unwrap().fault.is_some());
+    assert!(warnings(&node).contains("to which hosts can write"), "{}", warnings(&node));
+    assert_rejected(&node, &["device", "add", text(&image)], "volume lab");
+    assert!(node.client.volume("db").unwrap().fault.is_some());
+    cli_ok(&node, &["device", "add", text(&away)]);
+    assert_filled(&node, 1);
+}

@@ -520,8 +520,10 @@ fn a_group_that_lacks_a_listed_volume_stays_closed_until_it_is_salvaged() {
     fs::rename(&copy, &disk).unwrap();
 
     let node = dir.start();
-    let status = cli_ok(&node, &["status"]);
-    assert!(status.contains("include vm/b") && status.contains("`ashlar group salvage vm`"), "{status}");
+    wait_until("the status does not name the loss and its remedy", || {
+        let status = cli_ok(&node, &["status"]);
+        status.contains("include vm/b") && status.contains("`ashlar group salvage vm`")
+    });
     assert!(node.client.volume("vm/a").unwrap().fault.is_some());
     cli_ok(&node, &["group", "salvage", "vm", "--yes"]);
     wait_until("the group is not served", || node.client.volume("vm/a").unwrap().fault.is_none());

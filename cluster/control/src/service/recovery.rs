@@ -69,7 +69,8 @@ impl<E: Env> Recovery<'_, E> {
         report_keys(self.replica).await?;
         let (mut copies, mut problems) = storage.find_state_copies(&self.replica.state()).await;
         let position = |copy: &FoundCopy| state_copy::position_of(&copy.payloads);
-        let clusters: BTreeSet<_> = copies.iter().filter_map(|copy| Some(position(copy)?.cluster)).collect();
+        let identified = copies.iter().filter(|copy| copy.is_identified);
+        let clusters: BTreeSet<_> = identified.filter_map(|copy| Some(position(copy)?.cluster)).collect();
         if clusters.len() > 1 && self.replica.state().history().cluster().is_none() {
             let describe =
                 |copy: &FoundCopy| Some(format!("{} of cluster {}", copy.path, position(copy)?.cluster));
@@ -78,16 +79,16 @@ impl<E: Env> Recovery<'_, E> {
             copies.clear();
         }
         let rank =
-            |copy: &FoundCopy| (copy.is_configured, position(copy).map(|it| (it.revision, it.applied)));
+            |copy: &FoundCopy| (copy.is_identified, position(copy).map(|it| (it.revision, it.applied)));
         copies.sort_by_key(|copy| std::cmp::Reverse(rank(copy)));
         let mut devices = BTreeSet::new();
-        let damaged = copies.iter().filter(|copy| copy.is_cut_short);
+        let damaged = copies.iter().filter(|copy| copy.is_identified && copy.is_cut_short);
         let damaged: Vec<_> = damaged.map(|copy| (copy.path.clone(), position(copy))).collect();
         for copy in copies {
-            let (device, path) = (copy.device, copy.path.clone());
+            let (examined, path) = (copy.is_identified.then_some(copy.device), copy.path.clone());
             tracing::debug!(path, position = ?position(&copy), "found a copy of the control state");
             match self.offer(position(&copy), copy).await? {
-                Ok(()) => drop(devices.insert(device)),
+                Ok(()) => devices.extend(examined),
                 Err(problem) => problems.push(format!("{path} was passed over: {problem}")),
             }
         }
@@ -106,7 +107,7 @@ impl<E: Env> Recovery<'_, E> {
         position: Option<Position>,
         copy: FoundCopy,
     ) -> Result<Result<(), String>, ApiError> {
-        let (state, FoundCopy { device, payloads, is_configured, .. }) = (self.replica.state(), copy);
+        let (state, FoundCopy { device, payloads, is_identified, .. }) = (self.replica.state(), copy);
         let Some(position) = position else {
             return Ok(Err("it has no readable copy of the control state".to_owned()));
         };
@@ -125,8 +126,9 @@ impl<E: Env> Recovery<'_, E> {
             return Ok(check_history());
         }
         // Any disk of the machine can claim to be a device.
-        if !is_configured && state.history().cluster().is_some() && !state.devices().contains_key(&device) {
-            let problem = "it has a newer control state, but is not a known device; if it is one, list it in the configuration";
+        if !is_identified {
+            let problem = "it has a newer control state, but is not a known device, so a host may have written it. \
+                           If it is a device, list it in the configuration";
             return Ok(Err(problem.to_owned()));
         }
         let decode = move || {

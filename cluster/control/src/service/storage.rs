@@ -224,8 +224,9 @@ pub struct SnapshotSpace {
 pub struct FoundCopy {
     /// Where the disk is.
     pub path: String,
-    /// True if the node's configuration lists it.
-    pub is_configured: bool,
+    /// True if the node's configuration lists it, or if it has the identity that the state records for the device.
+    /// Any other disk may once have been a host's, which can forge all of its contents.
+    pub is_identified: bool,
     /// The device that it is.
     pub device: Uuid,
     /// The payloads of its [copy](crate::state_copy); none if that is unreadable.

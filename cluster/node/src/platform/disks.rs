@@ -205,4 +205,8 @@ pub struct DiskMetadata {
     pub size_bytes: u64,
     /// The names by which the disk can be recognised after a restart.
     pub identity: DiskIdentity,
+    /// The disks and files from which a partition, or a mapped, RAID or loop device, gets its contents.
+    pub lower: Vec<DiskIdentity>,
+    /// Whether the disk, or one of the lower ones, is a volume of any Ashlar cluster that this machine has connected.
+    pub is_volume: bool,
 }

@@ -10,7 +10,7 @@ use ashlar_config::Device as ConfiguredDevice;
 use ashlar_env::DiskInfo;
 use ashlar_node::platform::{DiskAccess, DiskMetadata, OpenDisk, OpenError, OpenErrorKind, OpenMode};
 use ashlar_runtime::{
-    Backend, Device, DiskNames, DiskProbe, OpenDevice, OpenOptions, PciPath, ReactorEnv, Sysfs,
+    Backend, Device, DiskNames, DiskProbe, DiskStack, OpenDevice, OpenOptions, PciPath, ReactorEnv, Sysfs,
     spawn_blocking,
 };
 use ashlar_state::DiskIdentity;
@@ -74,13 +74,15 @@ impl DiskAccess for Linux {
 
     async fn metadata(&self, path: &str) -> io::Result<DiskMetadata> {
         let describe = |path: &Path| {
-            let DiskProbe { target, is_block, size_bytes, names } = DiskProbe::at(path)?;
+            let DiskProbe { target, is_block, size_bytes, names, stack } = DiskProbe::at(path)?;
             Ok(DiskMetadata {
                 target,
                 is_block,
                 is_kernel_name: is_block && !path.is_symlink(),
                 size_bytes,
                 identity: identity_of(names),
+                lower: stack.lower.into_iter().map(identity_of).collect(),
+                is_volume: stack.has_volume,
             })
         };
         with_path(path, describe).await
@@ -88,7 +90,13 @@ impl DiskAccess for Linux {
 
     async fn read_ends(&self, disk: &DiskMetadata) -> io::Result<[Vec<u8>; 2]> {
         let DiskMetadata { target, is_block, size_bytes, .. } = disk.clone();
-        let probe = DiskProbe { target, is_block, size_bytes, names: DiskNames::default() };
+        let probe = DiskProbe {
+            target,
+            is_block,
+            size_bytes,
+            names: DiskNames::default(),
+            stack: DiskStack::default(),
+        };
         run_blocking(move || probe.read_ends()).await
     }
 

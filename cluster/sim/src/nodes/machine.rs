@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ashlar_api::Phase;
-use ashlar_config::{Bytes, Config};
+use ashlar_config::{Backend, Bytes, Config, Device};
 use ashlar_control::service::{
     ControlHandle, ControlMetrics, ControlPlane, HealingConfig, JoinToken, NodeConfig, Seeds, Startup,
 };
@@ -78,6 +78,8 @@ pub struct Machine {
     /// The options of the next processes.
     startup: RefCell<Startup>,
     drop_newer: Cell<bool>,
+    /// True if the configuration of the next processes lists the connected disks.
+    pub lists_disks: Cell<bool>,
     /// The port for other nodes, and the addresses of `[cluster] peers`.
     peer_port: Cell<u16>,
     pub seeds: Seeds,
@@ -125,6 +127,7 @@ impl Machine {
             control_sync_time: Cell::new(CONTROL_SYNC_TIME),
             startup: RefCell::new(Startup::Normal),
             drop_newer: Cell::new(false),
+            lists_disks: Cell::new(false),
             peer_port: Cell::new(PEER_PORT),
             seeds: Seeds::default(),
             early_handle: RefCell::default(),
@@ -278,6 +281,10 @@ impl Machine {
         let mut config =
             Config { repair: self.plan.repair, placement: self.plan.placement, ..Config::default() };
         config.vhost.directory = self.plan.vhost_directory.map(str::to_owned);
+        if self.lists_disks.get() {
+            let entry = |disk| Device::Path { path: self.bays.path_of(disk).into(), backend: Backend::Block };
+            config.devices = self.bays.disks().into_iter().map(entry).collect();
+        }
         let mut lanes = self.plan.lanes;
         (lanes.planted, lanes.log.planted) = (self.planted.engine, self.planted.log);
         Settings {

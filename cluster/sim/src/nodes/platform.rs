@@ -244,6 +244,8 @@ impl DiskAccess for SimPlatform {
             is_kernel_name: true,
             size_bytes: NOMINAL_BYTES,
             identity: self.bays.at(path)?.identity(),
+            lower: Vec::new(),
+            is_volume: false,
         })
     }
 

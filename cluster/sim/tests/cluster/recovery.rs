@@ -34,3 +34,8 @@ fn a_rolled_back_replica_discards_no_write() {
 fn all_addresses_change_at_once() {
     crate::run_seeds(2, &[], |seed| scripts::renumbering("all_addresses", seed));
 }
+
+#[test]
+fn unlisted_disks_start_no_recovery() {
+    crate::run_seeds(1, &[], |seed| scripts::unlisted_disks("unlisted_disks", seed));
+}

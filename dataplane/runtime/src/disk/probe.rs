@@ -27,6 +27,12 @@ const NAME_ATTRIBUTES: [(&str, &str); 7] = [
     ("dm-name", "dm/name"),
 ];
 
+/// The NVMe model and the SCSI vendor that Ashlar's targets report, apart from case.
+const OWN_PRODUCT: &str = "ashlar";
+
+/// Maximum number of block devices that are examined for one [`DiskStack`].
+const STACK_DEVICES_MAX: usize = 1024;
+
 /// The names under which a disk or file can be recognised again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskNames {
@@ -88,6 +94,52 @@ impl DiskNames {
     }
 }
 
+/// The disks and files from which a block device gets its contents.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DiskStack {
+    /// The disk of a partition, the members of a mapped or RAID device, the file of a loop device and the device of its
+    /// file system, and so on downwards.
+    pub lower: Vec<DiskNames>,
+    /// True if the block device or one of those is a volume of any Ashlar cluster that this machine has connected.
+    pub has_volume: bool,
+}
+
+impl DiskStack {
+    /// Returns the stack of the disk or partition that sysfs describes in `dir`.
+    fn from_sysfs(dir: &Path) -> Self {
+        let mut stack = Self::default();
+        let mut dirs: Vec<_> = fs::canonicalize(dir).into_iter().collect();
+        let mut examined = 0;
+        while let Some(dir) = dirs.get(examined).filter(|_| examined < STACK_DEVICES_MAX).cloned() {
+            if examined > 0 {
+                stack.lower.push(DiskNames::from_sysfs(&dir));
+            }
+            examined += 1;
+            let is_own = |file| text(&dir.join(file)).is_some_and(|it| it.eq_ignore_ascii_case(OWN_PRODUCT));
+            stack.has_volume |= is_own("device/model") || is_own("device/vendor");
+            let members = fs::read_dir(dir.join("slaves")).into_iter().flatten().flatten();
+            let mut below: Vec<_> = members.map(|entry| entry.path()).collect();
+            below.extend(dir.join("start").exists().then(|| dir.join("..")));
+            if let Some(backing) = text(&dir.join("loop/backing_file")).map(PathBuf::from)
+                && let Ok(metadata) = fs::metadata(&backing)
+            {
+                if metadata.file_type().is_block_device() {
+                    below.push(sysfs(metadata.rdev()));
+                } else {
+                    stack.lower.extend(DiskProbe::of_file(&backing));
+                    below.push(sysfs(metadata.dev()));
+                }
+            }
+            for lower in below.iter().filter_map(|path| fs::canonicalize(path).ok()) {
+                if !dirs.contains(&lower) {
+                    dirs.push(lower);
+                }
+            }
+        }
+        stack
+    }
+}
+
 /// A regular file or block device, as far as it is known without reading it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskProbe {
@@ -99,6 +151,8 @@ pub struct DiskProbe {
     pub size_bytes: u64,
     /// The names by which the disk can be recognised after a restart.
     pub names: DiskNames,
+    /// What a block device is built from; nothing for a file.
+    pub stack: DiskStack,
 }
 
 impl DiskProbe {
@@ -116,13 +170,14 @@ impl DiskProbe {
             let sectors = number(&sysfs(metadata.rdev()).join("size"));
             let sectors = sectors.ok_or_else(|| io::Error::other("sysfs does not describe the device"))?;
             let names = DiskNames::of_block(metadata.rdev());
-            return Ok(Self { target, is_block: true, size_bytes: sectors * 512, names });
+            let stack = DiskStack::from_sysfs(&sysfs(metadata.rdev()));
+            return Ok(Self { target, is_block: true, size_bytes: sectors * 512, names, stack });
         }
         if !metadata.is_file() {
             return Err(io::Error::other("neither a regular file nor a block device"));
         }
         let names = Self::of_file(&target)?;
-        Ok(Self { target, is_block: false, size_bytes: metadata.len(), names })
+        Ok(Self { target, is_block: false, size_bytes: metadata.len(), names, stack: DiskStack::default() })
     }
 
     fn of_file(path: &Path) -> io::Result<DiskNames> {
@@ -211,6 +266,39 @@ mod tests {
         assert_eq!(disk.persistent, ["wwid naa.5"]);
         assert_eq!(part.persistent, ["wwid naa.5 at byte 1048576"]);
         assert_ne!(disk.attachment, part.attachment);
+    }
+
+    #[test]
+    fn a_volume_is_found_below_partitions_and_mapped_devices() {
+        let root = tempfile::tempdir().unwrap();
+        let image = root.path().join("image");
+        let files = [
+            ("nvme1n1/device/model", "Ashlar      \n"),
+            ("nvme1n1/nvme1n1p1/start", "2048\n"),
+            ("sda/device/vendor", "ASHLAR  \n"),
+            ("sdb/device/vendor", "ATA\n"),
+            ("sdb/device/wwid", "naa.5\n"),
+            ("sdb/sdb1/start", "2048\n"),
+            ("image", ""),
+            ("loop0/loop/backing_file", image.to_str().unwrap()),
+        ];
+        write(root.path(), &files);
+        for (upper, lower) in
+            [("dm-0", "nvme1n1/nvme1n1p1"), ("md0", "dm-0"), ("md0", "sdb"), ("dm-1", "sdb/sdb1")]
+        {
+            let members = root.path().join(upper).join("slaves");
+            fs::create_dir_all(&members).unwrap();
+            std::os::unix::fs::symlink(root.path().join(lower), members.join(lower.replace('/', "-")))
+                .unwrap();
+        }
+        let stack = |name| DiskStack::from_sysfs(&root.path().join(name));
+        assert!(
+            ["nvme1n1", "nvme1n1/nvme1n1p1", "sda", "dm-0", "md0"].iter().all(|it| stack(*it).has_volume)
+        );
+        assert!(!stack("sdb").has_volume && !stack("dm-1").has_volume);
+        let lower: Vec<_> = stack("dm-1").lower.into_iter().flat_map(|it| it.persistent).collect();
+        assert_eq!(lower, ["wwid naa.5 at byte 1048576", "wwid naa.5"]);
+        assert_eq!(stack("loop0").lower[0], DiskProbe::at(&image).unwrap().names);
     }
 
     #[test]

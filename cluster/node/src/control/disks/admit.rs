@@ -20,7 +20,12 @@ pub(crate) async fn admit<P: Platform>(
 ) -> Result<(), Reason> {
     let admission = Admission { disks, storage, state };
     match action {
-        Action::AddDevice(new) => admission.check_free(&new.path, new.id).await.map(drop),
+        Action::AddDevice(new) => {
+            let Some(probe) = admission.check_free(&new.path, new.id).await? else { return Ok(()) };
+            let Some(cause) = disks.certain_exposure(state, &probe).await else { return Ok(()) };
+            Err(Reason::new(ApiErrorKind::InUse, cause)
+                .hint("choose another disk; this one was not modified"))
+        }
         Action::CreateVolume(new) => match &new.backing {
             Backing::Image { path } => admission.check_image(path, new.id.0, new.force).await.map(drop),
             _ => Ok(()),

@@ -98,7 +98,7 @@ impl<P: Platform> ConfiguredDevices<P> {
         let scan = locator.scan(self.pending().map(|entry| &*entry.path)).await;
         for entry in self.pending() {
             let found = scan.get(&entry.path);
-            let added = match self.is_new(&control.state(), entry, found, missing).await {
+            let added = match self.is_new(&control.state(), locator, entry, found, missing).await {
                 Ok(true) if self.is_due(entry, found).await => self.add(control, entry, found).await,
                 Ok(true) => continue,
                 known => known.map(drop),
@@ -127,6 +127,7 @@ impl<P: Platform> ConfiguredDevices<P> {
     async fn is_new(
         &self,
         state: &State,
+        locator: &Locator<P>,
         entry: &Entry,
         found: Option<&Option<Probe>>,
         missing: &BTreeSet<Uuid>,
@@ -136,6 +137,26 @@ impl<P: Platform> ConfiguredDevices<P> {
             |cause, hint| Err(ApiError::new(ApiErrorKind::Conflict, "add a device", cause).hint(hint));
         let (is_absent, probe) = (matches!(found, Some(None)), found.and_then(Option::as_ref));
         if let Some(probe) = probe {
+            // A volume that this machine connects can get the kernel name of a disk that is absent.
+            if let Some(bits) = probe.disk.identity.names.iter().find_map(|name| wwid_bits(name))
+                && let Some(volume) =
+                    state.volumes().values().find(|it| it.id.0.as_u128() & WWID_MASK == bits)
+            {
+                let cause = format!("it is volume {} of this cluster", volume.name);
+                return conflict(cause, "name the disk by its path in /dev/disk/by-id".to_owned());
+            }
+            if let Some(exposure) = locator.host_disks(state).await.exposure(probe) {
+                // The former path of a device may have passed to an image, which is no mistake of the operator.
+                if devices().any(|device| device.former_paths.contains(path))
+                    && self.disks.find_alias(state.disks(), path).await.is_some()
+                {
+                    return Ok(false);
+                }
+                return conflict(
+                    exposure.into_cause(),
+                    "correct the configuration; the disk was not modified".to_owned(),
+                );
+            }
             if let Contents::Device(id) = probe.contents
                 && let Some(device) = state.devices().get(&id)
             {
@@ -153,14 +174,6 @@ impl<P: Platform> ConfiguredDevices<P> {
             }
             if self.disks.find_alias(devices().map(|device| &*device.path), path).await.is_some() {
                 return Ok(false);
-            }
-            // A volume that this machine connects can get the kernel name of a disk that is absent.
-            if let Some(bits) = probe.disk.identity.names.iter().find_map(|name| wwid_bits(name))
-                && let Some(volume) =
-                    state.volumes().values().find(|it| it.id.0.as_u128() & WWID_MASK == bits)
-            {
-                let cause = format!("it is volume {} of this cluster", volume.name);
-                return conflict(cause, "name the disk by its path in /dev/disk/by-id".to_owned());
             }
         }
         if let Some(device) = devices().find(|device| device.former_paths.contains(path)) {

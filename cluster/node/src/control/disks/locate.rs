@@ -14,11 +14,9 @@ use ashlar_engine::format::store::PAGE_BYTES;
 use ashlar_state::{Backing, Device, DiskIdentity, State, Volume};
 use uuid::Uuid;
 
-use super::probe::{Contents, Probe, Prober, Scan};
+use super::host_disks::HostDisks;
+use super::probe::{Contents, NEVER_READ, Probe, Prober, Scan};
 use crate::platform::{Platform, is_pci_path};
-
-/// A size threshold in bytes with which a scan reads no disk.
-const NEVER_READ: u64 = u64::MAX;
 
 /// Prefixes of the names that the kernel gives to plain disks in order of discovery. Replicated and cloned
 /// volumes (`drbd`, `md`, `dm-`, `rbd`, `zd`) are left out: other block devices show their contents, too.
@@ -150,10 +148,7 @@ impl<'a> RecordedDisk<'a> {
     /// Returns why `probe`, which has the names of this image, may be another one of `disks`; `None` if it
     /// cannot be. Cheap USB bridges all report the same serial number.
     pub fn ambiguity(self, probe: &Probe, disks: &[RecordedDisk<'_>]) -> Option<String> {
-        // The links in `by-id` are made from the serial number, so they add no evidence to it.
-        let is_named = probe.path == self.path()
-            && !probe.disk.is_kernel_name
-            && !probe.path.starts_with("/dev/disk/by-id/");
+        let is_named = probe.path == self.path() && probe.has_stable_path();
         if is_named || self.identity().is_same_attachment(&probe.disk.identity) {
             return None;
         }
@@ -195,8 +190,13 @@ impl<'a> RecordedDisk<'a> {
             (Self::Image(..), _) => {
                 return Some(image_mismatch(self.path(), self.identity(), &probe.disk.identity));
             }
-            (_, Contents::Unread | Contents::UnusableSuperblock) => return None,
+            // Opening a disk checks only its superblock, which a former pass-through disk can imitate.
+            (_, Contents::Unread | Contents::UnusableSuperblock) => {
+                let is_other = self.identity().matches(&probe.disk.identity) == Some(false);
+                (probe.disk.is_block && is_other).then(|| probe.disk.identity.to_string())?
+            }
             (_, Contents::Device(other)) => format!("device {other}"),
+            (_, Contents::HostData) => "it is or may be a disk to which hosts can write".to_owned(),
             (_, Contents::Container(_) | Contents::Other) => "it has no Ashlar superblock".to_owned(),
         };
         Some(format!(
@@ -219,7 +219,7 @@ impl<'a> RecordedDisk<'a> {
 
 /// Returns why `probe`, which has the superblock of `device`, may be a copy of it; `None` if there is
 /// evidence that it is the device.
-fn possible_copy(device: &Device, probe: &Probe, configured: &[String]) -> Option<String> {
+pub(super) fn possible_copy(device: &Device, probe: &Probe, configured: &[String]) -> Option<String> {
     let is_at_recorded_path = probe.path == device.path;
     let is_device = match (device.identity.matches(&probe.disk.identity), probe.disk.is_block) {
         (Some(true), _) => true,
@@ -310,6 +310,11 @@ impl<P: Platform> Locator<P> {
         self.prober.scan(paths.map(|path| (path.to_owned(), 0)).collect()).await
     }
 
+    /// Returns the disks to which hosts can write.
+    pub async fn host_disks<'a>(&self, state: &'a State) -> HostDisks<'a> {
+        HostDisks::find(&self.prober, state).await
+    }
+
     /// Returns the location of each disk of `wanted`, in order. Waits at most 10 s for disks.
     ///
     /// Examines the recorded path first. If that leaves a doubt, examines the other paths of `state` and of
@@ -325,7 +330,8 @@ impl<P: Platform> Locator<P> {
         let mut recorded: Vec<_> =
             probed.clone().map(|disk| (disk.path().to_owned(), read_from_bytes(disk))).collect();
         recorded.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
-        let first = self.prober.scan(recorded.into_iter().collect()).await;
+        let host_disks = self.host_disks(state).await;
+        let first = host_disks.screen(self.prober.scan(recorded.into_iter().collect()).await);
         let disks: Vec<_> = RecordedDisk::all(state).collect();
         let certain = |disk: &RecordedDisk<'_>| {
             first.get(disk.path())?.as_ref().filter(|probe| disk.is_certainly(probe, &disks))
@@ -350,7 +356,7 @@ impl<P: Platform> Locator<P> {
             let named = known.chain(former).filter(|path| !is_pci_path(path));
             paths.extend(named.map(|path| (path.to_owned(), bytes)));
         }
-        let all = self.prober.scan(paths).await;
+        let all = host_disks.screen(self.prober.scan(paths).await);
 
         let mut locations = Vec::with_capacity(wanted.len());
         for disk in wanted {
@@ -368,7 +374,7 @@ impl<P: Platform> Locator<P> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use ashlar_state::{DeviceState, QosLimits, VolumeId, VolumeName};
 
     use super::*;
@@ -377,7 +383,7 @@ mod tests {
     const ID: Uuid = Uuid::from_u128(7);
     const OURS: Contents = Contents::Device(ID);
 
-    fn identity(serial: &str, attachment: &str) -> DiskIdentity {
+    pub fn identity(serial: &str, attachment: &str) -> DiskIdentity {
         let names = (!serial.is_empty()).then(|| format!("serial {serial}")).into_iter().collect();
         DiskIdentity { names, attachment: Some(attachment.into()) }
     }
@@ -391,13 +397,15 @@ mod tests {
                 is_kernel_name: true,
                 size_bytes: 1,
                 identity: identity(serial, path),
+                lower: Vec::new(),
+                is_volume: false,
             };
             (path.to_owned(), Some(Probe { path: path.into(), disk, contents }))
         };
         [("/dev/sda".to_owned(), None)].into_iter().chain(disks.iter().map(probe)).collect()
     }
 
-    fn device(path: &str, serial: &str) -> Device {
+    pub fn device(path: &str, serial: &str) -> Device {
         Device {
             id: ID,
             node: ashlar_state::NodeId::FIRST,
@@ -414,7 +422,7 @@ mod tests {
         }
     }
 
-    fn volume(name: &str, path: &str, identity: DiskIdentity) -> Volume {
+    pub fn volume(name: &str, path: &str, identity: DiskIdentity) -> Volume {
         Volume {
             id: VolumeId(Uuid::new_v5(&Uuid::nil(), name.as_bytes())),
             name: VolumeName::parse(name).unwrap(),
@@ -472,6 +480,8 @@ mod tests {
         assert_eq!(locate("", &[("/dev/sda", "", Contents::Other), ("/dev/sdb", "", OURS)]), "at /dev/sdb");
         assert!(locate("A", &[("/dev/sda", "B", Contents::Other)]).contains("displaced: true"));
         assert_eq!(locate("A", &[("/dev/sda", "A", Contents::Unread)]), "Unverified");
+        assert!(locate("A", &[("/dev/sda", "B", Contents::UnusableSuperblock)]).contains("different disk"));
+        assert!(locate("", &[("/dev/sda", "", Contents::HostData)]).contains("hosts can write"));
         assert_eq!(locate("A", &[("/dev/sdb", "B", Contents::Other)]), "Absent");
     }
 

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `probe` | reading a disk's identity and superblocks without locking it |
 //! | `locate` | deciding which disk belongs to a device or volume |
+//! | `host_disks` | recognising the disks that hosts can write to |
 //! | `admit` | checks on a disk that an operator names |
 //! | `configured` | the `[[device]]` entries of the configuration |
 //! | `monitor` | the task that brings missing disks online when they appear |
@@ -15,6 +16,7 @@
 mod admit;
 mod backoff;
 mod configured;
+mod host_disks;
 mod locate;
 pub(super) mod monitor;
 mod probe;
@@ -32,8 +34,9 @@ use ashlar_env::{Clock, Instant};
 use ashlar_state::{ApiErrorKind, Device, NewDevice, Reason, State, Volume, is_same_disk};
 use uuid::Uuid;
 
-use super::disks::locate::{RecordedDisk, image_hint, image_mismatch};
-use super::disks::probe::{Contents, Probe};
+use super::disks::host_disks::{Exposure, HostDisks};
+use super::disks::locate::{RecordedDisk, image_hint, image_mismatch, possible_copy};
+use super::disks::probe::{Contents, Probe, Prober};
 pub(crate) use crate::control::disks::admit::admit;
 pub(crate) use crate::control::disks::backoff::{Backoff, POLL_INTERVAL};
 use crate::data::engine::drivers::check_not_member;
@@ -62,6 +65,15 @@ pub(crate) enum Wait {
     /// At startup. The kernel releases the disks of a killed process only when its last I/O has completed,
     /// which may be after the process has exited.
     ForPredecessor,
+}
+
+/// A disk that may be a device.
+pub(crate) struct FoundDisk {
+    pub path: String,
+    /// True if the node's configuration lists it.
+    pub is_configured: bool,
+    /// The device of the control state whose recorded identity it has.
+    pub recorded: Option<Uuid>,
 }
 
 /// Opens disks with timeouts, and tracks which are open.
@@ -192,32 +204,77 @@ impl<P: Platform> Disks<P> {
 
     /// Classifies the file or block device at the normalized `path`. Returns `None` if its contents are
     /// unknown.
-    pub async fn contents_of(&self, path: &str) -> Option<DiskContents> {
-        let Probe { path, disk, contents } = self.examine(path).await?;
+    pub async fn contents_of(&self, state: &State, path: &str) -> Option<DiskContents> {
+        let probe = self.examine(path).await?;
+        if self.certain_exposure(state, &probe).await.is_some() {
+            return Some(DiskContents::Other);
+        }
+        let Probe { path, disk, contents } = probe;
         match contents {
             Contents::Device(device) => Some(DiskContents::Device { device, path, identity: disk.identity }),
-            Contents::Container(_) | Contents::Other => Some(DiskContents::Other),
+            Contents::Container(_) | Contents::HostData | Contents::Other => Some(DiskContents::Other),
             Contents::Unread | Contents::UnusableSuperblock => None,
         }
     }
 
-    /// Returns one path to each disk that may be a device: among the `named` ones, and among the machine's unused block
-    /// devices. Waits at most 5 s for disks.
-    pub async fn find_devices<'a>(&self, named: impl Iterator<Item = &'a String>) -> Vec<String> {
-        let named: BTreeSet<_> = named.filter_map(|path| self.normalize_path(path).ok()).collect();
+    /// Returns why not even an operator can make the disk of `probe` a device, if hosts can write to it.
+    async fn certain_exposure(&self, state: &State, probe: &Probe) -> Option<String> {
+        match HostDisks::find(&self.prober(), state).await.exposure(probe)? {
+            Exposure::Certain(cause) => Some(cause),
+            Exposure::Possible(_) => None,
+        }
+    }
+
+    fn prober(&self) -> Rc<Prober<P>> {
+        Prober::new(self.platform.env().clone(), Rc::clone(&self.platform))
+    }
+
+    /// Returns each disk that may be a device: among the `configured` paths, those of the devices in `state`, and the
+    /// machine's unused block devices. Also returns why configured disks were passed over. Waits at most 10 s for disks.
+    pub async fn find_devices(&self, state: &State, configured: &[String]) -> (Vec<FoundDisk>, Vec<String>) {
+        let configured: Vec<_> =
+            configured.iter().filter_map(|path| self.normalize_path(path).ok()).collect();
+        let devices = || state.local_devices().filter(|device| device.is_open());
+        let named: BTreeSet<_> =
+            configured.iter().chain(devices().map(|device| &device.path)).cloned().collect();
         let (controllers, named): (Vec<_>, Vec<_>) = named.into_iter().partition(|path| is_pci_path(path));
         let paths =
             named.into_iter().chain(self.platform.unclaimed_block_devices().await).map(|path| (path, 0));
-        let prober = probe::Prober::new(self.platform.env().clone(), Rc::clone(&self.platform));
-        let mut targets = BTreeSet::new();
-        let probes = prober.scan(paths.collect()).await.into_values().flatten();
-        let devices =
-            probes.filter(|it| matches!(it.contents, Contents::Device(_) | Contents::UnusableSuperblock));
-        devices
-            .filter(|it| targets.insert(it.disk.target.clone()))
-            .map(|it| it.path)
-            .chain(controllers)
-            .collect()
+        let prober = self.prober();
+        let host_disks = HostDisks::find(&prober, state).await;
+        let mut probes: Vec<_> = prober.scan(paths.collect()).await.into_values().flatten().collect();
+        // Of several paths to one disk, the one that is evidence of its identity is preferred.
+        probes.sort_by_key(|it| {
+            (!configured.contains(&it.path), devices().all(|device| device.path != it.path))
+        });
+        let (mut found, mut problems, mut targets) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for probe in probes.into_iter().filter(|it| targets.insert(it.disk.target.clone())) {
+            let is_configured = configured.contains(&probe.path);
+            let is_vouched_for = |it: &Exposure| {
+                matches!(it, Exposure::Possible(_)) && is_configured && probe.has_stable_path()
+            };
+            if let Some(exposure) = host_disks.exposure(&probe).filter(|it| !is_vouched_for(it)) {
+                problems.extend(
+                    is_configured.then(|| format!("a disk was passed over: {}", exposure.into_cause())),
+                );
+                continue;
+            }
+            let recorded = match probe.contents {
+                Contents::Device(id) => {
+                    state.devices().get(&id).filter(|it| possible_copy(it, &probe, &configured).is_none())
+                }
+                Contents::UnusableSuperblock => None,
+                _ => continue,
+            };
+            found.push(FoundDisk { path: probe.path, is_configured, recorded: recorded.map(|it| it.id) });
+        }
+        for path in
+            controllers.into_iter().filter(|it| state.catalog().image_on(state.local_node(), it).is_none())
+        {
+            let recorded = devices().find(|device| device.path == path).map(|device| device.id);
+            found.push(FoundDisk { is_configured: configured.contains(&path), path, recorded });
+        }
+        (found, problems)
     }
 
     /// Records that `disk` is open for the device or volume `id`.

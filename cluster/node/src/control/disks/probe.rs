@@ -13,6 +13,9 @@ use uuid::Uuid;
 
 use crate::platform::{DiskAccess, DiskMetadata};
 
+/// A size threshold in bytes with which a scan reads no disk.
+pub(super) const NEVER_READ: u64 = u64::MAX;
+
 /// The timeout of one [`Prober::scan`].
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,6 +54,8 @@ pub(super) enum Contents {
     UnusableSuperblock,
     /// An image or archive of the named format.
     Container(&'static str),
+    /// Whatever a host has written; see [`super::host_disks`].
+    HostData,
     /// Anything else, or nothing.
     Other,
 }
@@ -96,6 +101,12 @@ impl Probe {
             return Err(io::Error::new(ErrorKind::NotFound, "the device has no medium"));
         }
         Ok(Self { path: path.to_owned(), disk, contents: Contents::Unread })
+    }
+
+    /// Returns true if the path tells the disk from others with the same names. The links in `by-id` are made from the
+    /// serial number, so they add no evidence to it.
+    pub fn has_stable_path(&self) -> bool {
+        !self.disk.is_kernel_name && !self.path.starts_with("/dev/disk/by-id/")
     }
 
     /// Reads the disk's contents, if they are readable.
@@ -169,7 +180,8 @@ impl<A: DiskAccess + 'static> Prober<A> {
             return None;
         }
         let entry = match Probe::at(&*self.access, path).await {
-            Ok(probe) if probe.disk.size_bytes >= read_from_bytes => {
+            // The read of a volume could wait for this very node, and the path would then seem unexamined.
+            Ok(probe) if probe.disk.size_bytes >= read_from_bytes && !probe.disk.is_volume => {
                 Some(Some(self.read_cached(probe).await))
             }
             Ok(probe) => Some(Some(probe)),

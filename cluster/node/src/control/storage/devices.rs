@@ -22,7 +22,7 @@ use super::inventory::PoolInventory;
 use super::lanes::GroupLanes;
 use super::placement::DevicePlacement;
 use super::recorder::Recorder;
-use crate::control::disks::{Disks, POLL_INTERVAL, Wait};
+use crate::control::disks::{Disks, FoundDisk, POLL_INTERVAL, Wait};
 use crate::data::Stopped;
 use crate::data::engine::DeviceDisk;
 use crate::data::engine::drivers::DrivenDevices;
@@ -433,7 +433,7 @@ impl<P: Platform> Devices<P> {
     pub async fn inspect(&self, path: &str) -> Option<DiskContents> {
         let path = self.disks.normalize_path(path).ok()?;
         if !is_pci_path(&path) {
-            return self.disks.contents_of(&path).await;
+            return self.disks.contents_of(&self.control.state(), &path).await;
         }
         // An NVMe controller can be read only by attaching it to a reactor.
         let disk = self.disks.open_device(&path, Wait::ForClose).await.ok()?;
@@ -526,15 +526,9 @@ impl<P: Platform> Devices<P> {
         state: &State,
         configured: &[String],
     ) -> (Vec<FoundCopy>, Vec<String>) {
-        let recorded = ownership::devices(state).filter(|device| device.is_open()).map(|device| &device.path);
-        let (mut copies, mut problems) = (Vec::new(), Vec::new());
-        for path in self.disks.find_devices(configured.iter().chain(recorded)).await {
-            // Hosts can write anything to the image of a pass-through volume.
-            if state.catalog().image_on(state.local_node(), &path).is_some() {
-                continue;
-            }
-            let is_configured =
-                configured.iter().any(|it| self.disks.normalize_path(it).is_ok_and(|it| it == path));
+        let (disks, mut problems) = self.disks.find_devices(state, configured).await;
+        let mut copies = Vec::new();
+        for FoundDisk { path, is_configured, recorded } in disks {
             let read = async {
                 let disk =
                     self.disks.open_device(&path, Wait::ForPredecessor).await.map_err(|it| it.to_string())?;
@@ -545,7 +539,8 @@ impl<P: Platform> Devices<P> {
             };
             match read.await {
                 Ok(ashlar_engine::store::StoredState { device, payloads, is_cut_short }) => {
-                    copies.push(FoundCopy { path, is_configured, device, payloads, is_cut_short })
+                    let is_identified = is_configured || recorded == Some(device);
+                    copies.push(FoundCopy { path, is_identified, device, payloads, is_cut_short })
                 }
                 Err(cause) => problems.push(format!("{path} cannot be read: {cause}")),
             }

@@ -30,6 +30,8 @@ pub fn power_off(bed: &Testbed, machine: &Machine) {
 pub fn wipe(machine: &Machine) {
     machine.log("the data directory is lost");
     machine.replace_control_store(MemoryDisk::default());
+    // A node without a control state trusts only the disks that the operator lists.
+    machine.lists_disks.set(true);
 }
 
 /// Returns true if the node has got as far as it can by itself.
@@ -126,7 +128,10 @@ pub async fn finish_move(bed: &Testbed, from: &mut DiskAdmin, to: &mut DiskAdmin
 /// Waits until `machines` are ready, and expects them to run from then on.
 pub async fn await_ready(bed: &Testbed, machines: &[Rc<Machine>]) {
     bed.wait_until(|| machines.iter().all(|machine| machine.is_ready())).await;
-    machines.iter().for_each(|machine| machine.set_member(true));
+    for machine in machines {
+        machine.set_member(true);
+        machine.lists_disks.set(false);
+    }
 }
 
 /// Waits until the devices were compared with the state, and deletes what commands that the disaster has interrupted

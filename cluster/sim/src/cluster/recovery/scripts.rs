@@ -101,6 +101,32 @@ pub fn stale_survivor(test: &str, seed: u64, planted: Planted) -> Result<Report,
     measured.map(|(report, _)| report)
 }
 
+/// Begins a recovery on a node that lists no disk. It must take no state from the disks that it finds, because a host
+/// could have written those. It recovers once they are listed.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn unlisted_disks(test: &str, seed: u64) -> Result<Report, Failure> {
+    let measured = run(test, seed, 3, Planted::default(), async |script| {
+        let (bed, first) = (&script.bed, &script.bed.machines[0]);
+        script.fill(&script.owner(), 5).await;
+        let _disruption = bed.disrupt();
+        script.lose_data_directories();
+        first.lists_disks.set(false);
+        bed.in_time("starting", begin(bed, first, Startup::Recover, 0)).await;
+        let state = first.call_early(async |control| control.state()).await.expect("the node is up");
+        let warnings = state.recovery_warnings().join("; ");
+        let is_refused =
+            state.history().cluster().is_none() && warnings.contains("a host may have written it");
+        script.ensure("unlisted disk", is_refused, warnings).await;
+        script.lose_data_directories();
+        script.recover_on(&bed.machines, Startup::Recover).await;
+        script.audit().await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
 /// Makes the copies of the control state on all disks unreadable.
 fn break_state_areas(script: &Script) {
     for disk in script.bed.machines.iter().flat_map(|machine| machine.bays.disks()) {
