@@ -114,6 +114,13 @@ pub enum OpenError {
         /// The unknown feature flags.
         bits: u64,
     },
+    /// Only the last page holds a superblock, and that page may not have belonged to the device.
+    #[error(
+        "the first superblock is damaged, and the one in the last 4096 bytes is not known to be the device's, because the \
+         disk may have been resized. Nothing was changed; restore its previous size, or copy those bytes to its start if \
+         no host has ever written there"
+    )]
+    UnprovenSuperblock,
     /// The device is smaller than when it was formatted or last grown.
     #[error(
         "the device has shrunk from {formatted_bytes} to {size_bytes} bytes since it was last used. Nothing \

@@ -58,6 +58,9 @@ pub struct OpenOptions {
     pub reserve_slots: u32,
     /// Overrides the default response timeout of 30 s.
     pub response_timeout: Option<Duration>,
+    /// True if the size of the disk differs from that with which it was last used. Its last page may then hold bytes
+    /// that a host has written, so only the first superblock counts.
+    pub is_resized: bool,
 }
 
 /// The defects found when a store was opened. Each is either repaired by the next update of the affected
@@ -206,6 +209,12 @@ pub(crate) async fn superblock<D: Disk>(disk: &D) -> Result<(Superblock, Option<
     choose(first, second)
 }
 
+/// Returns true if the first page of `disk` holds `superblock`.
+pub(super) async fn is_first_superblock<D: Disk>(disk: &D, superblock: Superblock) -> bool {
+    let (pool, completions) = (BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }), &Cell::new(0));
+    Reader { disk, pool, completions }.superblock(Some(0)).await == SuperblockRead::Superblock(superblock)
+}
+
 fn choose(first: SuperblockRead, second: SuperblockRead) -> Result<(Superblock, Option<String>), OpenError> {
     use SuperblockRead::{Invalid as Bad, Superblock as Good, Unreadable};
     match (&first, &second) {
@@ -275,6 +284,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         completions: &Cell<u64>,
     ) -> Result<Self, OpenError> {
         let (superblock, defect) = superblock(&disk).await?;
+        if options.is_resized && defect.is_some() && !is_first_superblock(&disk, superblock).await {
+            return Err(OpenError::UnprovenSuperblock);
+        }
         check(&superblock, &disk.info(), &options)?;
         let device = Device::new(&env, disk);
         device.flush().await;

@@ -10,7 +10,7 @@ use ashlar_env::join::join;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::open::superblock;
+use super::open::{is_first_superblock, superblock};
 use super::{ChunkStore, OpenError};
 use crate::chunks::StoreError;
 use crate::format::store::{PAGE_BYTES, STATE_HEADER_BYTES, StateFrame, Superblock};
@@ -100,6 +100,8 @@ pub struct StoredState {
     pub payloads: Vec<Vec<u8>>,
     /// True if another follows that one, which a crash cannot cause.
     pub is_cut_short: bool,
+    /// True if only the second superblock is valid. See [`OpenOptions::is_resized`](super::OpenOptions::is_resized).
+    pub lacks_first_superblock: bool,
 }
 
 /// Returns true if a header above `sequence` closely follows the first invalid frame of `half`, at byte `end`.
@@ -128,7 +130,8 @@ async fn has_later_frame<D: Disk>(
 /// # Errors
 /// If the disk has no usable superblock. An unreadable area is an empty one.
 pub async fn read_state_area<D: Disk>(disk: &D) -> Result<StoredState, OpenError> {
-    let (superblock, _) = superblock(disk).await?;
+    let (superblock, defect) = superblock(disk).await?;
+    let lacks_first_superblock = defect.is_some() && !is_first_superblock(disk, superblock).await;
     let (mut halves, newer) = read_halves(disk, &superblock).await;
     let (sequence, mut is_cut_short) = (halves[newer].sequence.unwrap_or(0), false);
     for (number, half) in halves.iter().enumerate() {
@@ -138,6 +141,7 @@ pub async fn read_state_area<D: Disk>(disk: &D) -> Result<StoredState, OpenError
         device: superblock.device,
         payloads: std::mem::take(&mut halves[newer].payloads),
         is_cut_short,
+        lacks_first_superblock,
     })
 }
 

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::format::store::{Content, Geometry, Label, SlotHeader};
+use ashlar_engine::format::store::{Content, Geometry, Label, SlotHeader, Superblock};
 use ashlar_engine::ids::{Epoch, SegmentSecret};
-use ashlar_engine::store::{ChunkStore, OpenError};
+use ashlar_engine::store::{ChunkStore, OpenError, OpenOptions, read_state_area};
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env};
@@ -146,5 +146,26 @@ fn shrunk_device_is_rejected_and_not_extended() {
         assert!(store.failure().unwrap().contains("shrunk"));
         let rejected = Store::open(env, disk).await.err();
         assert_eq!(rejected, Some(OpenError::Truncated { size_bytes, formatted_bytes: GROWN_BYTES }));
+    });
+}
+
+#[test]
+fn a_superblock_in_the_new_area_does_not_replace_a_damaged_first_one() {
+    fault_free(|env, id| async move {
+        let disk = env.open_disk(id);
+        prepare(env.clone(), disk.clone()).await;
+        let geometry = Geometry::plan(GROWN_BYTES, SLOT_BYTES, 512, 1, 0).unwrap();
+        let forged =
+            Superblock { device: options().device, cluster: options().cluster, compatible: 0, geometry };
+        disk.write(GROWN_BYTES - 4096, page(&forged.encode()), Durability::Fua).await.unwrap();
+        let open = |is_resized| {
+            Store::open_with(env.clone(), disk.clone(), OpenOptions { is_resized, ..OpenOptions::default() })
+        };
+        assert_eq!(check(&env, &open(true).await.unwrap()).await, SLOTS as u32);
+        disk.write(0, page(b"corrupt"), Durability::Fua).await.unwrap();
+        assert_eq!(open(true).await.err(), Some(OpenError::UnprovenSuperblock));
+        assert!(read_state_area(&disk).await.unwrap().lacks_first_superblock);
+        // A caller that did not know of the growth would get the forged chunks.
+        assert!(open(false).await.unwrap().list(None).len() > 1);
     });
 }

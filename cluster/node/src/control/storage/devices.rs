@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, DiskContents, FoundCopy};
+use ashlar_engine::format::store::Geometry;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::store::{Attachment, OpenError};
@@ -233,10 +234,11 @@ impl<P: Platform> Devices<P> {
         drop_newer: Option<bool>,
     ) -> Result<(Attachment, Option<Position>), String> {
         let (id, is_returning) = (device.id, drop_newer.is_none());
+        let is_resized = is_resized(device, disk);
         self.disks.register(id, disk);
         let open = async |history: Option<History>| {
             let opened = self.on_driver(id, disk, async move |devices, disk| {
-                devices.open(disk, id, is_returning, history.as_ref()).await
+                devices.open(disk, id, is_returning, is_resized, history.as_ref()).await
             });
             opened.await?
         };
@@ -533,12 +535,20 @@ impl<P: Platform> Devices<P> {
                 let disk =
                     self.disks.open_device(&path, Wait::ForPredecessor).await.map_err(|it| it.to_string())?;
                 let reactor = self.dispatcher.device_reactor();
-                self.dispatcher
-                    .on_engine(reactor, async move |it| it.devices().read_state_area(disk).await)
-                    .await?
+                let device = recorded.and_then(|id| state.devices().get(&id));
+                let may_be_resized = device.is_none_or(|device| is_resized(device, &disk));
+                let read = self
+                    .dispatcher
+                    .on_engine(reactor, async move |it| it.devices().read_state_area(disk).await);
+                match read.await?? {
+                    stored if stored.lacks_first_superblock && may_be_resized => {
+                        Err(OpenError::UnprovenSuperblock.to_string())
+                    }
+                    stored => Ok(stored),
+                }
             };
             match read.await {
-                Ok(ashlar_engine::store::StoredState { device, payloads, is_cut_short }) => {
+                Ok(ashlar_engine::store::StoredState { device, payloads, is_cut_short, .. }) => {
                     let is_identified = is_configured || recorded == Some(device);
                     copies.push(FoundCopy { path, is_identified, device, payloads, is_cut_short })
                 }
@@ -547,4 +557,9 @@ impl<P: Platform> Devices<P> {
         }
         (copies, problems)
     }
+}
+
+/// Returns true if `disk` does not end where `device` is recorded to have its second superblock.
+fn is_resized(device: &Device, disk: &impl OpenDisk) -> bool {
+    Geometry::second_superblock(device.size_bytes) != Geometry::second_superblock(disk.info().size_bytes)
 }

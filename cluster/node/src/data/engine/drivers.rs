@@ -205,10 +205,12 @@ impl<P: Platform> DrivenDevices<P> {
         disk: DeviceDisk<P>,
         id: Uuid,
         is_returning: bool,
+        is_resized: bool,
         history: Option<&History>,
     ) -> Result<Option<(Attachment, Option<Position>)>, String> {
         let options = OpenOptions {
             response_timeout: is_returning.then_some(REOPEN_TIMEOUT),
+            is_resized,
             ..OpenOptions::default()
         };
         let store = ChunkStore::open_with(self.env.clone(), disk, options).await;
