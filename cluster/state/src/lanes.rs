@@ -256,6 +256,10 @@ impl Lanes {
             }
             LaneUpdate::Seal { seal, .. } if seal.epoch < newest => return fenced(seal.epoch),
             LaneUpdate::Checkpoint { epoch, .. } if *epoch < newest => return fenced(*epoch),
+            // A request that has timed out may arrive after the log has continued. It must not end the log again.
+            LaneUpdate::Seal { segment, seal }
+                if seal.next_replicas == 0
+                    && record.seals.get(segment).is_some_and(|known| known.epoch == seal.epoch) => {}
             LaneUpdate::Seal { segment, seal } => {
                 if record.seals.len() >= LANE_SEALS_MAX && !record.seals.contains_key(segment) {
                     let cause = format!(
@@ -351,6 +355,20 @@ mod tests {
         let group = state.groups()[&name("new")].lanes().last().unwrap();
         run(&mut state, [Action::UpdateLane { group, lane: 0, update: LaneUpdate::Written }]);
         assert_eq!(unwritten(&State::decode(&state.encode()).unwrap(), "new"), [0]);
+    }
+
+    #[test]
+    fn a_late_provisional_end_does_not_replace_the_continuation_of_the_log() {
+        let mut state = State::default();
+        run(&mut state, [Action::AddDevice(new_device("/d")), Action::CreateVolume(log_volume("db"))]);
+        let end = |epoch| LaneUpdate::Seal {
+            segment: 5,
+            seal: LaneSeal { next: 5, next_replicas: 0, ..seal(epoch) },
+        };
+        assert_eq!(update(&mut state, end(3)), Ok(1));
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(1));
+        assert_eq!(update(&mut state, end(3)), Ok(0));
+        assert_eq!(update(&mut state, end(4)), Ok(1));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The part of a lane that its log updates as operations complete.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_env::sync::WaitList;
@@ -8,9 +9,9 @@ use ashlar_env::sync::WaitList;
 use crate::format::control::Control;
 use crate::format::delta::DeltaBuilder;
 use crate::format::record::stored_bytes;
-use crate::ids::SegmentId;
+use crate::ids::{BLOCK_SHIFT, SegmentId};
 use crate::lane::LaneError;
-use crate::lane::state::LaneState;
+use crate::lane::state::{LaneState, VolumeNumber};
 use crate::log::{Applied, AppliedOp, Event, LogError, Op, Sink};
 use crate::map::Entry;
 
@@ -31,6 +32,9 @@ pub(crate) struct Shared {
     pub changes: Cell<u64>,
     /// The first unrecoverable error. Once it is set, the lane rejects writes.
     pub failed: RefCell<Option<LaneError>>,
+    /// The blocks that failed operations would change if the next recovery replayed them. A volume of `None` stands for
+    /// all volumes. Empty until the log has failed.
+    in_doubt: RefCell<Vec<(Option<VolumeNumber>, Range<u64>)>>,
     /// Wakes the checkpoint timer after each applied operation.
     pub log_advanced: WaitList,
     /// Wakes the background task.
@@ -77,13 +81,62 @@ impl Sink for Rc<Shared> {
         self.state.borrow_mut().table.seal(segment, length);
     }
 
+    fn in_doubt(&self, op: &Op) {
+        self.in_doubt.borrow_mut().extend(changed_blocks(op));
+    }
+
     fn fenced(&self, fence: u64) {
         self.latch(&LogError::Fenced { fence }.into());
         self.work.notify();
     }
 }
 
+/// Returns the blocks whose contents `op` changes, with their volume, or with `None` for those of all volumes.
+fn changed_blocks(op: &Op) -> Option<(Option<VolumeNumber>, Range<u64>)> {
+    let blocks = |volume, first: u64, count: usize| Some((Some(volume), first..first + count as u64));
+    match op {
+        Op::Data { volume, first, checksums, .. } => blocks(*volume, *first, checksums.len()),
+        &Op::Zero { volume, first, count } | &Op::Unmap { volume, first, count } => {
+            blocks(volume, first, count as usize)
+        }
+        Op::Control(bytes) => match Control::decode(bytes)? {
+            Control::Reflink { volume, first, entries } => blocks(volume, first, entries.len()),
+            Control::Resize { volume, size_bytes } => {
+                Some((Some(volume), size_bytes >> BLOCK_SHIFT..u64::MAX))
+            }
+            Control::RestoreVolume { volume, .. } | Control::RestoreVolumeIntent { volume, .. } => {
+                Some((Some(volume), 0..u64::MAX))
+            }
+            Control::Restore { .. } | Control::RestoreIntent | Control::RestoreIntentFor { .. } => {
+                Some((None, 0..u64::MAX))
+            }
+            // Without data, a deduplication only replaces blocks by references to the same contents.
+            Control::Deduplicate { .. }
+            | Control::Create { .. }
+            | Control::CreateInherited { .. }
+            | Control::Clone { .. }
+            | Control::Detach { .. }
+            | Control::Delete { .. }
+            | Control::Snapshot { .. }
+            | Control::DeleteSnapshot { .. }
+            | Control::RetireSnapshot { .. }
+            | Control::Compress { .. }
+            | Control::Noop => None,
+        },
+    }
+}
+
 impl Shared {
+    /// Returns true if an operation on one of the blocks `first..end` of `volume` has failed, but the next recovery may
+    /// replay it. A host that read the block now could see it change without a write.
+    #[inline]
+    pub fn is_in_doubt(&self, volume: VolumeNumber, (first, end): (u64, u64)) -> bool {
+        self.in_doubt
+            .borrow()
+            .iter()
+            .any(|(of, blocks)| of.is_none_or(|of| of == volume) && blocks.start < end && first < blocks.end)
+    }
+
     /// Records the lane's failure. A takeover replaces an earlier error, because it also stops reads.
     pub fn latch(&self, error: &LaneError) {
         let mut failed = self.failed.borrow_mut();
@@ -100,6 +153,7 @@ impl Shared {
             logged_bytes: Cell::new(0),
             changes: Cell::new(0),
             failed: RefCell::default(),
+            in_doubt: RefCell::default(),
             log_advanced: WaitList::default(),
             work: WaitList::default(),
         }

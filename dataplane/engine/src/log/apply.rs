@@ -18,7 +18,7 @@ use crate::timeout::pause_tolerant_sleep;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Handles the completion of an append to one replica.
-    pub fn on_completion(&self, done: Completion) {
+    pub fn on_completion(self: &Rc<Self>, done: Completion) {
         let mut state = self.state.borrow_mut();
         let id = (done.segment, done.sequence);
         let is_same = |record: &InFlight| (record.segment, record.sequence) == id;
@@ -111,7 +111,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Seals the replicas of `segment` and returns the failures, or `None` if the log has ended. Retries
     /// while no replica is reachable, and for a limited time while no device can replace a failed one.
-    async fn seal_replicas(&self, segment: SegmentId, seal: Seal) -> Option<Vec<ReplicaError>> {
+    async fn seal_replicas(self: &Rc<Self>, segment: SegmentId, seal: Seal) -> Option<Vec<ReplicaError>> {
         let given_up_at = self.env.now().plus(self.config.replica_wait_max);
         let mut timeout_at = given_up_at;
         loop {
@@ -160,7 +160,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         seal_waiters.notify();
     }
 
-    async fn seal(&self, segment: SegmentId, seal: Seal) {
+    async fn seal(self: &Rc<Self>, segment: SegmentId, seal: Seal) {
         let replica_set = self.segments.replica_set(segment);
         let Some(mut failures) = self.seal_replicas(segment, seal).await else { return };
         if failures.len() == replica_set.len() {

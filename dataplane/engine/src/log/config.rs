@@ -78,6 +78,8 @@ ashlar_env::planted_bugs! {
         acknowledge_unordered,
         /// A replica is dropped without a commit by the coordinator.
         drop_uncommitted,
+        /// Operations fail although a recovery may still replay their records, and their blocks stay readable.
+        fail_uncommitted,
         /// Recovery does not check that a record chains to its predecessor.
         skip_chain,
         /// Recovery does not verify payloads.

@@ -35,6 +35,13 @@ pub struct Decision {
     pub next_replica_set: ReplicaSet,
 }
 
+impl Decision {
+    /// Returns true if the log ends here until another decision continues it.
+    const fn is_provisional(&self) -> bool {
+        self.next_replica_set.is_empty()
+    }
+}
+
 /// The answer of the coordinator to a lane that has fewer stores than its minimum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
@@ -93,7 +100,8 @@ pub struct CommitError(pub String);
 pub type Commit<T> = Pin<Box<dyn Future<Output = Result<T, CommitError>>>>;
 
 /// A durable register of decisions, one for each segment that ended with a failure. The last decision for a
-/// segment is authoritative.
+/// segment is authoritative, except that an end without a successor never replaces another decision of the same epoch:
+/// a repeated request may arrive after the log has continued.
 ///
 /// Once an epoch has been issued or has committed, commits of older epochs are refused, and no earlier commit
 /// becomes visible later. Otherwise a writer that was superseded during its recovery could refer to a segment
@@ -355,7 +363,9 @@ impl Coordinator for LocalCoordinator {
 
     fn commit_seal(&self, decision: Decision) -> Commit<()> {
         let admitted = self.admit(decision.lane, decision.epoch);
-        if admitted.is_ok() {
+        let known = self.decision(decision.lane, decision.segment);
+        let is_late = decision.is_provisional() && known.is_some_and(|known| known.epoch == decision.epoch);
+        if admitted.is_ok() && !is_late {
             self.decisions.borrow_mut().push(decision);
         }
         Box::pin(ready(admitted))

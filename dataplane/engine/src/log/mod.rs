@@ -29,7 +29,8 @@
 //! resent, because they are durable on all valid replicas.
 //!
 //! If fewer than [`LogConfig::min_replicas`] remain, the log instead waits until enough stores are available,
-//! and sends the records in flight again (`reconfigure.rs`).
+//! and sends the records in flight again (`reconfigure.rs`). An operation that fails instead does not take effect
+//! later (`failure.rs`).
 //!
 //! Replicas are added back in the same way ([`Log::add_replicas`]): a new segment is created on more stores,
 //! and nothing in it is acknowledged until the coordinator has committed that the log continues there.
@@ -45,6 +46,7 @@ mod apply;
 mod assemble;
 mod config;
 mod coordinator;
+mod failure;
 mod latency;
 mod op;
 mod preallocate;

@@ -121,6 +121,12 @@ pub trait Sink: 'static {
     /// last operation was applied.
     fn segment_sealed(&self, segment: SegmentId, length: u32);
 
+    /// Reports that `op` is about to fail, although the next recovery may replay it. Whatever `op` would change must not
+    /// be read until then. The log has failed.
+    fn in_doubt(&self, op: &Op) {
+        let _ = op;
+    }
+
     /// Reports that the writer with epoch `fence` has taken over. The log has failed.
     fn fenced(&self, fence: u64) {
         let _ = fence;

@@ -84,9 +84,9 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         self.shared().state.borrow().healthy()
     }
 
-    /// Returns true if an operation has not been sent yet.
+    /// Returns true if an operation waits to be sent, or to be sent again.
     pub(crate) fn has_queued_operations(&self) -> bool {
-        !self.shared().state.borrow().queue.is_empty()
+        self.shared().state.borrow().waiting().next().is_some()
     }
 }
 

@@ -14,9 +14,9 @@
 //!
 //! # Too few replicas
 //!
-//! If fewer than the minimum remain, the records in flight cannot be acknowledged. Their operations return to
-//! the queue, and the log waits until it can create a segment on enough stores. The coordinator then commits
-//! that the old segment ends after its last *acknowledged* record. Every replica has that record, so none is
+//! If fewer than the minimum remain, the records in flight cannot be acknowledged. The log withdraws them, and waits
+//! until it can create a segment on enough stores. The coordinator then commits that the old segment ends after
+//! its last *acknowledged* record, and the operations are sent again. Every replica has that record, so none is
 //! excluded, and the log can even continue after all of them were unreachable.
 
 use std::future::{Future, poll_fn};
@@ -96,24 +96,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Ends the log after its last acknowledged record, and continues it once enough stores are available.
     async fn resume_on_enough_stores(self: &Rc<Self>) {
-        let abandoned = self.requeue_in_flight();
+        let abandoned = self.rewind();
         let Some(next) = self.wait_for_segment().await else { return };
-        let ended = self.state.borrow().applied;
-        let decision = Decision {
-            lane: self.segments.lane(),
-            epoch: self.epoch,
-            segment: ended.segment,
-            length: ended.offset,
-            without: ReplicaSet::EMPTY,
-            next: next.segment,
-            next_replica_set: next.replica_set(),
-        };
-        if let Err(error) = self.commit_decision(decision).await {
-            return self.fail(error);
-        }
-        if self.state.borrow().failed.is_some() {
+        let decision =
+            Decision { next: next.segment, next_replica_set: next.replica_set(), ..self.provisional_end() };
+        if !self.commit(&[decision]).await {
             return;
         }
+        self.state.borrow_mut().requeue_in_doubt();
         self.state.borrow_mut().broken = ReplicaSet::EMPTY;
         self.switch_to(next, ReplicaSet::EMPTY);
         // Before the commit, a recovery could have followed a *next* record to these.
@@ -123,15 +113,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// Returns the operations in flight to the queue, and rewinds the log to its last applied record. Returns
-    /// the segments that the log had entered since.
-    fn requeue_in_flight(self: &Rc<Self>) -> Vec<SegmentId> {
+    /// Withdraws the records in flight, and rewinds the log to its last applied record. Returns the segments that the
+    /// log had entered since.
+    fn rewind(self: &Rc<Self>) -> Vec<SegmentId> {
         let mut state = self.state.borrow_mut();
-        let mut entered = Vec::new();
-        while let Some(record) = state.in_flight.pop_back() {
-            entered.extend(record.next);
-            record.ops.into_iter().rev().for_each(|queued| state.queue.push_front(queued));
-        }
+        let entered = state.in_flight.iter().rev().filter_map(|record| record.next).collect();
+        state.withdraw_in_flight();
         let Position { segment, offset, sequence, previous, .. } = state.applied;
         state.current = OpenSegment { segment, replicas: self.segments.replicas(segment), end: offset };
         (state.sequence, state.previous) = (sequence, previous);
@@ -144,7 +131,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Waits until a segment can be created on enough stores, and fails the operations that wait too long.
     /// Returns `None` if the log has failed.
-    async fn wait_for_segment(&self) -> Option<OpenSegment<C::Chunk>> {
+    async fn wait_for_segment(self: &Rc<Self>) -> Option<OpenSegment<C::Chunk>> {
         let mut waiting_since = self.env.now();
         loop {
             let (healthy, is_closed) = {
@@ -168,20 +155,16 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                     },
                 }
             }
-            let now = self.env.now();
-            let mut rejected = Vec::new();
-            {
-                let mut state = self.state.borrow_mut();
-                if state.failed.is_some() {
-                    return None;
-                }
-                if state.queue.is_empty() || now.since(waiting_since) >= self.config.replica_wait_max {
-                    rejected.extend(state.queue.drain(..));
-                    waiting_since = now;
-                }
+            if self.state.borrow().waiting().next().is_none() {
+                waiting_since = self.env.now();
+            } else if self.env.now().since(waiting_since) >= self.config.replica_wait_max {
+                self.reject_waiting().await;
+                waiting_since = self.env.now();
             }
-            self.complete_all(&mut rejected, &Err(LogError::TooFewReplicas));
-            let retry = self.env.sleep_until(now.plus(self.config.create_retry_interval));
+            if self.state.borrow().failed.is_some() {
+                return None;
+            }
+            let retry = self.env.sleep_until(self.env.now().plus(self.config.create_retry_interval));
             with_deadline(retry, self.segments.wait_until(|| was_lacking && !self.segments.lacks_stores()))
                 .await;
         }
@@ -189,12 +172,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Commits the exclusion of `broken`, and continues in `next`.
     async fn continue_without(self: &Rc<Self>, next: OpenSegment<C::Chunk>, broken: ReplicaSet) {
-        if !self.config.planted.drop_uncommitted()
-            && let Err(error) = self.commit(&next, broken).await
-        {
-            return self.fail(error);
-        }
-        if self.state.borrow().failed.is_none() {
+        let decisions =
+            if self.config.planted.drop_uncommitted() { Vec::new() } else { self.exclusions(&next, broken) };
+        if self.commit(&decisions).await {
             self.switch_to(next, broken);
         }
     }
@@ -255,37 +235,48 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// Commits the ends of the current segment and of all segments with records in flight.
-    async fn commit(&self, next: &OpenSegment<C::Chunk>, broken: ReplicaSet) -> Result<(), LogError> {
-        let decisions = {
-            let state = self.state.borrow();
-            let decide = |segment, length, next, next_replica_set: ReplicaSet| Decision {
-                lane: self.segments.lane(),
-                epoch: self.epoch,
-                segment,
-                length,
-                without: self.segments.replica_set(segment).and(broken),
-                next,
-                next_replica_set: next_replica_set.without(broken),
-            };
-            let mut decisions = Vec::new();
-            for record in &state.in_flight {
-                if let Some(next) = record.next {
-                    let next_replica_set = self.segments.replica_set(next);
-                    decisions.push(decide(record.segment, record.end, next, next_replica_set));
-                }
-            }
-            let current = &state.current;
-            decisions.push(decide(current.segment, current.end, next.segment, next.replica_set()));
-            decisions
+    /// Returns the decisions that end the current segment and all segments with records in flight without the `broken`
+    /// replicas, oldest first.
+    fn exclusions(&self, next: &OpenSegment<C::Chunk>, broken: ReplicaSet) -> Vec<Decision> {
+        let state = self.state.borrow();
+        let decide = |segment, length, next, next_replica_set: ReplicaSet| Decision {
+            lane: self.segments.lane(),
+            epoch: self.epoch,
+            segment,
+            length,
+            without: self.segments.replica_set(segment).and(broken),
+            next,
+            next_replica_set: next_replica_set.without(broken),
         };
-        for decision in decisions {
-            self.commit_decision(decision).await?;
+        let mut decisions = Vec::new();
+        for record in &state.in_flight {
+            if let Some(next) = record.next {
+                let next_replica_set = self.segments.replica_set(next);
+                decisions.push(decide(record.segment, record.end, next, next_replica_set));
+            }
         }
-        Ok(())
+        let current = &state.current;
+        decisions.push(decide(current.segment, current.end, next.segment, next.replica_set()));
+        decisions
     }
 
-    async fn commit_decision(&self, decision: Decision) -> Result<(), LogError> {
+    /// Commits `decisions` in order, for the driver. Returns false if the log has failed, before or meanwhile.
+    pub async fn commit(self: &Rc<Self>, decisions: &[Decision]) -> bool {
+        self.state.borrow_mut().is_committing = true;
+        for decision in decisions {
+            // A log that has failed may have committed an earlier end, and must not overrule that end.
+            if self.state.borrow().failed.is_none()
+                && let Err(error) = self.commit_decision(*decision).await
+            {
+                self.fail(error);
+            }
+        }
+        let mut state = self.state.borrow_mut();
+        state.is_committing = false;
+        state.failed.is_none()
+    }
+
+    pub async fn commit_decision(&self, decision: Decision) -> Result<(), LogError> {
         let Err(error) = self.coordinator.commit_seal(decision).await else { return Ok(()) };
         match self.coordinator.newest_epoch(decision.lane) {
             Some(newer) if newer > self.epoch => Err(LogError::Fenced { fence: newer.0 }),

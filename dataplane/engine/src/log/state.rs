@@ -86,6 +86,11 @@ pub(super) enum Spare<K> {
 pub(super) struct State<K> {
     pub queue: VecDeque<Queued>,
     pub in_flight: VecDeque<InFlight>,
+    /// The operations of the records that were withdrawn from `in_flight`, in log order, while a recovery could still
+    /// replay those records. See `failure.rs`.
+    pub in_doubt: Vec<Queued>,
+    /// True while the driver waits for the coordinator to commit a decision.
+    pub is_committing: bool,
     pub current: OpenSegment<K>,
     pub spare: Spare<K>,
     /// A segment on more stores than the current one, which the log is to switch to.
@@ -156,6 +161,24 @@ impl<K> State<K> {
             self.broken = self.broken.with(ReplicaSet::single(failed.replica_index));
             self.last_error = Some(failed);
         }
+    }
+
+    /// Gives up the records in flight, and moves their operations to [`Self::in_doubt`].
+    pub fn withdraw_in_flight(&mut self) {
+        self.in_doubt.extend(self.in_flight.drain(..).flat_map(|record| record.ops));
+    }
+
+    /// Returns the operations in doubt to the front of the queue. An end of the log before their records must have
+    /// been committed.
+    pub fn requeue_in_doubt(&mut self) {
+        while let Some(queued) = self.in_doubt.pop() {
+            self.queue.push_front(queued);
+        }
+    }
+
+    /// Returns the operations that are not in flight: those in doubt, and those in the queue.
+    pub fn waiting(&self) -> impl Iterator<Item = &Queued> {
+        self.in_doubt.iter().chain(&self.queue)
     }
 
     pub fn batch(&mut self) -> Vec<Queued> {

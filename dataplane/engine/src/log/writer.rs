@@ -155,6 +155,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         let state = State {
             queue: Default::default(),
             in_flight: Default::default(),
+            in_doubt: Vec::new(),
+            is_committing: false,
             is_narrow: !segments.follow_log(open.replica_set()),
             current: open,
             spare: Spare::Missing,
@@ -209,7 +211,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// cancel the operation.
     ///
     /// [`LogError::Invalid`] and [`LogError::Full`] affect only this operation, as does
-    /// [`LogError::TooFewReplicas`]. After any other error the log rejects all appends.
+    /// [`LogError::TooFewReplicas`]. After any other error the log rejects all appends. No recovery replays an operation
+    /// that has failed, unless it was reported to [`Sink::in_doubt`].
     pub fn append(&self, op: Op) -> Append {
         let shared = &self.handle.0;
         let rejected = (!shared.fits(&op)).then_some(LogError::Invalid);
@@ -291,7 +294,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// Returns true if a control operation is queued or in flight.
     pub(crate) fn has_pending_control(&self) -> bool {
         let state = self.handle.0.state.borrow();
-        let mut pending = state.queue.iter().chain(state.in_flight.iter().flat_map(|record| &record.ops));
+        let mut pending = state.waiting().chain(state.in_flight.iter().flat_map(|record| &record.ops));
         pending.any(|queued| matches!(queued.item, Item::Op(Op::Control(_))))
     }
 
@@ -299,7 +302,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     #[must_use]
     pub fn backlog(&self) -> usize {
         let state = self.handle.0.state.borrow();
-        state.queue.len() + state.in_flight.iter().map(|record| record.ops.len()).sum::<usize>()
+        let in_flight: usize = state.in_flight.iter().map(|record| record.ops.len()).sum();
+        state.queue.len() + state.in_doubt.len() + in_flight
     }
 
     pub(super) fn shared(&self) -> &Rc<Shared<E, C, S>> {
@@ -352,25 +356,6 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// Latches `error`, failing all queued, in-flight and future operations.
-    pub fn fail(&self, error: LogError) {
-        if let LogError::Fenced { fence } = error {
-            self.sink.fenced(fence);
-        }
-        let mut state = self.state.borrow_mut();
-        let error = state.failed.get_or_insert(error).clone();
-        let records = std::mem::take(&mut state.in_flight);
-        let queue = std::mem::take(&mut state.queue);
-        let seal_waiters = std::mem::take(&mut state.seal_waiters);
-        drop(state);
-        for mut record in records {
-            self.complete_all(&mut record.ops, &Err(error.clone()));
-        }
-        self.complete_all(&mut queue.into(), &Err(error));
-        seal_waiters.notify();
-        self.wake();
-    }
-
     /// Polls the driver: reaps completions, applies durable records and sends new ones until it makes no more
     /// progress.
     fn poll_driver<F: Future<Output = Completion>, T: Future<Output = ()> + Unpin>(
@@ -401,7 +386,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Reaps completed appends. Returns true if there were any.
     pub fn reap_completions<F: Future<Output = Completion>>(
-        &self,
+        self: &Rc<Self>,
         slots: &mut Slots<F>,
         cx: &mut Context<'_>,
     ) -> bool {

@@ -384,6 +384,52 @@ fn wait_for_a_seal_ends_while_all_replicas_are_unreachable() {
     });
 }
 
+/// Lets the only store fail a seal, which fails the log, and an append that it persists nevertheless. Returns the
+/// operations that recovery finds.
+async fn fail_during_an_append(env: SimEnv, planted: Planted) -> Vec<String> {
+    let media = media(1, 16);
+    let coordinator = LocalCoordinator::default();
+    let config = LogConfig { planted, ..LogConfig::default() };
+    let segments = segments(&env, &media, &coordinator, 1).await;
+    let created =
+        Log::create(env.clone(), segments, Rc::new(coordinator.clone()), Epoch(1), config, Seen::default());
+    let log = created.await.unwrap();
+    let start = log.position();
+    log.append(control("acknowledged")).await.unwrap();
+    delay(&media[0], 10_000..10_000);
+    drop(log.roll());
+    while log.position().segment == start.segment {
+        env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+    }
+    let failed = log.append(control("failed"));
+    env.sleep_until(env.now().plus(Duration::from_millis(2))).await;
+    media[0].set_faults(|faults| faults.failed = true);
+    assert!(matches!(failed.await, Err(LogError::Failed(_))));
+    // The draw 0 persists the append.
+    media[0].crash(|_| 0);
+    env.sleep_until(env.now().plus(Duration::from_millis(20))).await;
+    media[0].set_faults(|faults| faults.failed = false);
+
+    let found = Seen::default();
+    let each = |event: Event<'_>| {
+        if let Event::Applied(op) = event {
+            found.note(&op);
+        }
+    };
+    let segments = self::segments(&env, &media, &coordinator, 2).await;
+    recover(&segments, &coordinator, start, &config, each).await.unwrap();
+    found.0.take()
+}
+
+#[test]
+fn operation_that_fails_with_the_log_is_not_replayed() {
+    run(|env| async move {
+        assert_eq!(fail_during_an_append(env.clone(), Planted::default()).await, ["acknowledged"]);
+        let planted = Planted { fail_uncommitted: true, ..Planted::default() };
+        assert_eq!(fail_during_an_append(env, planted).await, ["acknowledged", "failed"]);
+    });
+}
+
 #[test]
 fn write_that_waits_for_pinned_devices_ends_while_they_are_unreachable() {
     run(|env| async move {

@@ -6,6 +6,8 @@
 //! write, any write completed since, or any write in flight. Without a volatile cache that leaves the last
 //! acknowledged write and the unacknowledged ones. The first observation fixes the unit's value permanently.
 //!
+//! A write that has failed is among those values only until a later read returns another, durable value.
+//!
 //! A process crash alone loses nothing. Completed writes remain in the device's cache, although a later power
 //! failure may still lose them.
 
@@ -166,6 +168,18 @@ impl Oracle {
         // Zeros that were written again since the crash do not identify the survivor.
         if of_value.peek().is_some() && of_value.all(|write| write.survivor) {
             writes.retain(|write| !write.survivor || write.value == value);
+        }
+    }
+
+    /// Records that a read of `unit`, submitted at `began` and after the last crash, returned `value`. If `value` is
+    /// durable, each other write that had failed before the read was overwritten or never took effect. No crash
+    /// may bring such a write back.
+    pub fn rule_out_failed(&mut self, unit: u64, value: Value, began: Time) {
+        let writes = self.unit(unit);
+        if writes.iter().filter(|write| write.value == value).all(|write| write.covered || write.survivor) {
+            let had_failed =
+                |write: &Write| write.completion.is_none() && !write.survivor && write.ended < began;
+            writes.retain(|write| !had_failed(write));
         }
     }
 

@@ -48,6 +48,7 @@ pub struct WriteTicket {
 #[must_use = "report the read's outcome to the checker"]
 pub struct ReadTicket {
     lba: u64,
+    began: Time,
     power_failures: u64,
     ids: Vec<OperationId>,
 }
@@ -77,6 +78,8 @@ pub enum WriteEnd {
     Done,
     /// Failed, aborted, or its controller is known to be gone: it has taken effect by now or never will.
     Fenced,
+    /// Like [`Self::Fenced`], for a write that must still be atomic if the volume's writes are.
+    Failed,
     /// Rejected before anything was written, such as for a conflict, a miscompare or an invalid range.
     Rejected,
     /// Unanswered, and never to be fenced. If a fence will follow, keep the ticket until then instead.
@@ -238,7 +241,7 @@ impl VolumeChecker {
     pub fn end_write(&mut self, ticket: WriteTicket, end: WriteEnd) -> Result<(), Violation> {
         let at = self.tick();
         if let (Some(atomic_writes), Some(atomic)) = (&mut self.atomic_writes, ticket.atomic)
-            && end != WriteEnd::Unknown
+            && !matches!(end, WriteEnd::Unknown | WriteEnd::Failed)
         {
             atomic_writes.end(atomic);
         }
@@ -249,7 +252,7 @@ impl VolumeChecker {
                     self.checker.end_write(write, at);
                     self.oracle.end_write(oracle, ticket.fua, at);
                 }
-                WriteEnd::Fenced => {
+                WriteEnd::Fenced | WriteEnd::Failed => {
                     self.checker.fence_write(write, at);
                     self.oracle.fence_write(oracle, at);
                 }
@@ -267,7 +270,7 @@ impl VolumeChecker {
     pub fn begin_read(&mut self, lba: u64, blocks: u64) -> ReadTicket {
         let at = self.tick();
         let ids = (lba..lba + blocks).map(|unit| self.checker.begin_read(unit, at)).collect();
-        ReadTicket { lba, power_failures: self.power_failures, ids }
+        ReadTicket { lba, began: at, power_failures: self.power_failures, ids }
     }
 
     /// Checks a read that returned `data`, or a compare that matched `data`. Returns each block's value.
@@ -288,6 +291,7 @@ impl VolumeChecker {
                 let value = self.value_of(lba, block).map_err(|corruption| error(corruption.into()))?;
                 if self.power_failures == ticket.power_failures {
                     self.oracle.settle(lba, value);
+                    self.oracle.rule_out_failed(lba, value, ticket.began);
                 }
                 self.checker.end_read(id, value, at).map_err(|violation| error(violation.into()))?;
                 if let Some(torn) =
@@ -496,6 +500,19 @@ mod tests {
         write(&mut parts, 0, 4, WriteEnd::Unknown);
         parts.power_failed();
         assert!(read(&mut parts, 0, &half).is_ok(), "without an atomicity guarantee");
+    }
+
+    #[test]
+    fn a_failed_write_does_not_appear_after_a_read_has_missed_it() {
+        let mut checker = VolumeChecker::new(7, 4096, false);
+        let old = write(&mut checker, 0, 2, WriteEnd::Done);
+        let failed = write(&mut checker, 0, 2, WriteEnd::Failed);
+        assert!(read(&mut checker, 0, &old[..4096]).is_ok());
+        assert!(read(&mut checker.clone(), 0, &failed[..4096]).is_err());
+        checker.power_failed();
+        assert!(read(&mut checker.clone(), 0, &failed[..4096]).is_err(), "not even after a crash");
+        assert!(read(&mut checker, 0, &old[..4096]).is_ok());
+        assert!(read(&mut checker, 1, &failed[4096..]).is_ok(), "no read has missed it in this block");
     }
 
     #[test]

@@ -76,6 +76,14 @@ impl<E: Env, C: Chunks> VolumeDisk<E, C> {
         let inside = start.checked_add(len).is_some_and(|end| end <= self.size_bytes());
         if aligned && inside { Ok(()) } else { Err(LaneError::OutOfRange) }
     }
+
+    /// Checks a range that is to be read. Blocks in doubt get a path error, because the lane's next opening can serve
+    /// them.
+    fn check_readable(&self, start: u64, len: u64) -> Result<(), DiskError> {
+        self.check(start, len).map_err(disk_error)?;
+        let is_in_doubt = self.lane.0.base.shared.is_in_doubt(self.volume, blocks(start, start + len));
+        if is_in_doubt { Err(DiskError::Gone) } else { Ok(()) }
+    }
 }
 
 impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
@@ -90,8 +98,8 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
 
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
         let (lane, volume, len) = (&self.lane.0, self.volume, buf.len());
-        if let Err(error) = self.check(start, len as u64) {
-            return MaybeReady::Ready(Some(Err(disk_error(error))));
+        if let Err(error) = self.check_readable(start, len as u64) {
+            return MaybeReady::Ready(Some(Err(error)));
         }
         let found = if is_block_aligned(start, len) {
             lane.fetcher.try_fast_read(volume, start, &mut buf)
@@ -178,7 +186,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
     ) -> impl Future<Output = Result<Box<[DiskExtent]>, DiskError>> + 'static {
         let this = self.clone();
         async move {
-            this.check(range.start, range.len).map_err(disk_error)?;
+            this.check_readable(range.start, range.len)?;
             this.lane
                 .0
                 .reader

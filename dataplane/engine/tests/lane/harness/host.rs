@@ -239,15 +239,15 @@ impl Host {
                 WriteEnd::Unknown
             }
             Some(Ok(())) => WriteEnd::Done,
-            // A large write may be partly applied, and a device may persist a write that it reported as
-            // failed.
+            // A failed write may have taken effect, but must not do so later. A large one that runs out of space may be
+            // partly applied.
             Some(Err(error)) => {
                 self.record_error("write", &error);
                 if error == DiskError::NoSpace {
                     self.world.control.marks().hit("a write ran out of space");
                     WriteEnd::Fenced
                 } else {
-                    WriteEnd::Unknown
+                    WriteEnd::Failed
                 }
             }
         };

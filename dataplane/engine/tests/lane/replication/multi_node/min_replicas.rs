@@ -45,6 +45,52 @@ fn writes_wait_for_a_second_store() {
     });
 }
 
+impl Cluster {
+    /// Lets a write reach only the owner's replica and fail, reads its block, and recovers the lane with both replicas.
+    async fn fail_a_write_and_recover(self, can_commit: bool) {
+        let lane = self.create_on(2).await;
+        let host = &self.hosts[1];
+        host.write(&lane, 0, 0, 2, 0..0).await;
+        self.tolerate(true);
+        self.crash(1);
+        if !can_commit {
+            self.control_state.cut_off.borrow_mut().insert(self.owner);
+        }
+        host.write(&lane, 0, 0, 1, 0..0).await;
+        host.read(&lane, 1, 1).await;
+        assert_eq!(host.errors.take(), 1, "the write fails, and another block stays readable");
+        host.read(&lane, 0, 1).await;
+        let is_readable = host.errors.take() == 0;
+
+        drop(lane);
+        self.crash(0);
+        self.reset_ledgers();
+        self.tolerate(false);
+        self.control_state.cut_off.take();
+        [0, 1].into_iter().for_each(|at| self.restart(at));
+        self.audit(&self.open_on(2, None).await.unwrap()).await;
+        assert_eq!(is_readable, can_commit, "the block is readable once the end of the log is committed");
+    }
+}
+
+#[test]
+fn failed_write_does_not_reappear_in_a_recovery() {
+    for can_commit in [true, false] {
+        let run = |planted| {
+            let configure = |config: &mut LaneConfig| {
+                as_on_a_node(config);
+                config.log.replica_wait_max = SHORT;
+                config.log.planted = planted;
+            };
+            let body = |cluster: Cluster| cluster.fail_a_write_and_recover(can_commit);
+            simulate(1, Profile::fault_free(), &mut Marks::default(), configure, body)
+        };
+        run(Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
+        let failure = run(Planted { fail_uncommitted: true, ..Planted::default() }).unwrap_err();
+        assert_eq!(failure.check, "lane", "the host's checker finds the planted bug: {failure}");
+    }
+}
+
 #[test]
 fn minimum_changes_on_an_open_lane_and_applies_to_recovery() {
     script(2, as_on_a_node, |mut cluster| async move {
