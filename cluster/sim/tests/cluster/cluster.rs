@@ -192,6 +192,7 @@ fn planted_read_without_the_lease_check_is_found() {
 fn planted_acknowledgement_before_the_last_replica_is_found() {
     assert_race_detects("planted_ack", races::write_at_isolated_owner, &["register"], |planted| {
         planted.log.acknowledge_first = true;
+        planted.log.skip_assertions = true;
     });
 }
 
@@ -200,6 +201,7 @@ fn planted_listing_before_fencing_is_found() {
     // Recovery cannot follow the log with a stale listing. Its next attempt succeeds.
     assert_race_detects("planted_listing", races::takeover_from_active_owner, &["integrity"], |planted| {
         planted.log.list_before_fence = true;
+        planted.log.skip_assertions = true;
     });
 }
 

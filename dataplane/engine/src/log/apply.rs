@@ -26,7 +26,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Ok(()) => {
                 // The stall that excluded a store must not lengthen its timeout when it returns.
                 if let Some(record) = state.in_flight.iter_mut().find(|record| is_same(record)) {
-                    record.pending = record.pending.without(ReplicaSet::single(done.replica_index));
+                    let replica = ReplicaSet::single(done.replica_index);
+                    record.pending = record.pending.without(replica);
+                    record.durable = record.durable.with(replica);
                     let took = self.env.now().since(done.started);
                     state.latency[usize::from(done.replica_index)].add(took);
                 }
@@ -50,6 +52,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let mut any = false;
         while let Some(mut record) = self.pop_durable() {
             any = true;
+            self.assert_may_acknowledge(&record);
             self.notify_sink(&record);
             let mut state = self.state.borrow_mut();
             let (sequence, previous) = (record.sequence + 1, record.link);
@@ -77,7 +80,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let planted = self.config.planted;
         let at = match state.in_flight.front() {
             Some(first) if first.pending.is_empty() => 0,
-            Some(first) if planted.acknowledge_first() && first.pending != first.replica_set => 0,
+            Some(first) if planted.acknowledge_first() && !first.durable.is_empty() => 0,
             Some(_) if planted.acknowledge_unordered() => {
                 state.in_flight.iter().position(|record| record.pending.is_empty())?
             }
@@ -105,6 +108,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Seals a finished segment in the background.
     pub fn seal_in_background(self: &Rc<Self>, segment: SegmentId, seal: Seal) {
+        self.assert_may_seal(segment, seal);
         let shared = Rc::clone(self);
         self.env.spawn(async move { shared.seal(segment, seal).await });
     }

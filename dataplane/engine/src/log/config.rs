@@ -76,6 +76,8 @@ ashlar_env::planted_bugs! {
         acknowledge_first,
         /// Records are acknowledged as they complete, not in order.
         acknowledge_unordered,
+        /// The log continues on fewer replicas than its minimum.
+        continue_below_minimum,
         /// A replica is dropped without a commit by the coordinator.
         drop_uncommitted,
         /// Operations fail although a recovery may still replay their records, and their blocks stay readable.
@@ -90,5 +92,7 @@ ashlar_env::planted_bugs! {
         list_before_fence,
         /// Recovery excludes absent replicas from a segment even if too few remain, and copies nothing.
         exclude_below_minimum,
+        /// The assertions that the other bugs trip are skipped, so that a test can show that its own checks find them.
+        skip_assertions,
     }
 }

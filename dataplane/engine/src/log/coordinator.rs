@@ -37,7 +37,7 @@ pub struct Decision {
 
 impl Decision {
     /// Returns true if the log ends here until another decision continues it.
-    const fn is_provisional(&self) -> bool {
+    pub(super) const fn is_provisional(&self) -> bool {
         self.next_replica_set.is_empty()
     }
 }
@@ -243,7 +243,8 @@ pub fn fencing(coordinator: &Rc<dyn Coordinator>, lane: LaneId, epoch: Epoch, pl
         })
     };
     let bug = planted.list_before_fence().then_some(FenceBug::ListsFirst);
-    Fencing::new(epoch, Box::new(reserve), bug.or(planted.skip_fence().then_some(FenceBug::OnlyLists)))
+    let bug = bug.or(planted.skip_fence().then_some(FenceBug::OnlyLists));
+    Fencing::new(epoch, Box::new(reserve), bug, planted.skip_assertions())
 }
 
 /// The oldest valid checkpoint of a lane.

@@ -77,9 +77,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Fails all operations of a log that waits for stores with [`LogError::TooFewReplicas`]. The log stays usable,
     /// unless the coordinator does not commit.
     pub async fn reject_waiting(self: &Rc<Self>) {
-        let needs_end = !self.state.borrow().in_doubt.is_empty() && !self.config.planted.fail_uncommitted();
-        if needs_end && !self.commit(&[self.provisional_end()]).await {
-            return;
+        if !self.state.borrow().in_doubt.is_empty() {
+            let end = self.provisional_end();
+            if !self.config.planted.fail_uncommitted() && !self.commit(&[end]).await {
+                return;
+            }
+            self.assert_end_is_committed(end.next);
         }
         let mut state = self.state.borrow_mut();
         state.requeue_in_doubt();

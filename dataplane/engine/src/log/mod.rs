@@ -47,6 +47,7 @@ mod assemble;
 mod config;
 mod coordinator;
 mod failure;
+mod invariants;
 mod latency;
 mod op;
 mod preallocate;

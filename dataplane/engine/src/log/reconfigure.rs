@@ -81,7 +81,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Returns true if the log must wait for stores, because too few of its replicas are healthy.
     fn lacks_replicas(&self) -> bool {
-        !self.segments.suffices(self.state.borrow().healthy())
+        let healthy = self.state.borrow().healthy();
+        if self.config.planted.continue_below_minimum() {
+            healthy.is_empty()
+        } else {
+            !self.segments.suffices(healthy)
+        }
     }
 
     /// Returns the error of the last replica, if the storage below its device has run out of space. Another segment
@@ -144,6 +149,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let (mut candidates, mut stores) = (self.segments.all(), self.segments.placeable(healthy));
             let was_lacking = !self.segments.suffices(stores);
             while self.segments.suffices(stores) && self.state.borrow().failed.is_none() {
+                self.state.borrow_mut().min_replicas = self.segments.min_replicas();
                 match self.create_segment(stores, true).await {
                     Ok((segment, replicas)) => return Some(OpenSegment { segment, replicas, end: 0 }),
                     Err(failed) => match failed.error {
@@ -198,6 +204,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 if state.failed.is_some() {
                     return None;
                 }
+                state.min_replicas = self.segments.min_replicas();
                 // Do not wait for a segment that is being created: the broken replica may never respond.
                 let spare = std::mem::replace(&mut state.spare, Spare::Missing);
                 (state.current.segment, state.healthy(), state.broken, spare, state.wider.take())
@@ -277,7 +284,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     pub async fn commit_decision(&self, decision: Decision) -> Result<(), LogError> {
-        let Err(error) = self.coordinator.commit_seal(decision).await else { return Ok(()) };
+        self.assert_may_commit(&decision);
+        let Err(error) = self.coordinator.commit_seal(decision).await else {
+            self.state.borrow_mut().committed.push(decision);
+            return Ok(());
+        };
         match self.coordinator.newest_epoch(decision.lane) {
             Some(newer) if newer > self.epoch => Err(LogError::Fenced { fence: newer.0 }),
             _ => Err(LogError::Commit(error.to_string())),
@@ -297,11 +308,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             (state.current.segment, state.current.end)
         };
         self.apply();
+        self.assert_end_is_committed(next.segment);
         let (segment, replica_set) = (next.segment, next.replica_set());
         {
             let mut state = self.state.borrow_mut();
             state.current = next;
             state.is_narrow = !self.segments.follow_log(replica_set);
+            state.min_replicas = self.segments.min_replicas();
+            state.committed.clear();
             for replica_index in broken.iter() {
                 state.latency[usize::from(replica_index)] = Default::default();
             }

@@ -9,6 +9,7 @@ use ashlar_env::slots::{SlotId, Slots};
 use smallvec::SmallVec;
 
 use crate::chunks::Chunks;
+use crate::ids::ReplicaSet;
 
 use super::assemble::RecordBuffers;
 use super::op::{LogError, Op, Sink, runs};
@@ -216,7 +217,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             link,
             ops,
             next: None,
-            replica_set,
+            durable: ReplicaSet::EMPTY,
             pending: replica_set,
             started: self.env.now(),
             restarts: 0,
@@ -257,7 +258,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             link,
             ops,
             next: Some(next.segment),
-            replica_set,
+            durable: ReplicaSet::EMPTY,
             pending: replica_set,
             started: self.env.now(),
             restarts: 0,

@@ -10,6 +10,7 @@ use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId, TagKey};
 use crate::segment::{ReplicaError, Replicas};
 
 use super::assemble::Assembler;
+use super::coordinator::Decision;
 use super::latency::Latency;
 use super::op::{LogError, Op};
 use crate::format::applied::Position;
@@ -38,9 +39,8 @@ pub(super) struct InFlight {
     pub ops: Vec<Queued>,
     /// The next segment, if this is a *next* record.
     pub next: Option<SegmentId>,
-    /// The replicas that the record was sent to (`replica_set`), and those that have not completed it
-    /// (`pending`).
-    pub replica_set: ReplicaSet,
+    /// The replicas that have confirmed the record (`durable`), and those that the log still waits for (`pending`).
+    pub durable: ReplicaSet,
     pub pending: ReplicaSet,
     /// The start of the record's timeout.
     pub started: Instant,
@@ -91,6 +91,10 @@ pub(super) struct State<K> {
     pub in_doubt: Vec<Queued>,
     /// True while the driver waits for the coordinator to commit a decision.
     pub is_committing: bool,
+    /// The decisions that have been committed since the log last switched to another segment.
+    pub committed: Vec<Decision>,
+    /// The minimum of replicas that applied when the log last chose its stores.
+    pub min_replicas: usize,
     pub current: OpenSegment<K>,
     pub spare: Spare<K>,
     /// A segment on more stores than the current one, which the log is to switch to.

@@ -158,6 +158,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             in_doubt: Vec::new(),
             is_committing: false,
             is_narrow: !segments.follow_log(open.replica_set()),
+            committed: Vec::new(),
+            min_replicas: segments.min_replicas(),
             current: open,
             spare: Spare::Missing,
             wider: None,

@@ -115,6 +115,7 @@ impl<C: Chunks> Segments<C> {
         epoch: Epoch,
         replica_set: ReplicaSet,
     ) -> Result<Replicas<C::Chunk>, ReplicaError> {
+        self.assert_fenced(epoch, replica_set);
         let secret = self.inner.secrets.secret_of(segment);
         let create = |replica_index: u8| {
             let (store, id) = (self.store(replica_index), self.chunk_id(segment, kind, replica_index));

@@ -6,7 +6,7 @@ use ashlar_env::join::join_until;
 
 use super::{ReplicaError, Segments, Timer};
 use crate::chunks::{ChunkStat, Chunks, StoreError, timeout_error};
-use crate::ids::{ChunkId, Epoch, SegmentId};
+use crate::ids::{ChunkId, Epoch, ReplicaSet, SegmentId};
 use crate::stripe::is_outage;
 
 /// Maximum number of deletions that [`Segments::delete_chunks`] has in flight.
@@ -35,6 +35,7 @@ impl<C: Chunks> Segments<C> {
         for batch in chunks.chunks(CONCURRENT_DELETES) {
             let batch = batch.iter().filter(|(replica_index, _)| !self.absent().contains(*replica_index));
             let deletes = batch.map(|(index, stat)| {
+                self.assert_fenced(epoch, ReplicaSet::single(*index));
                 let deleted = self.store(*index).delete(stat.id, epoch);
                 // A failed device keeps its chunks until it is drained. Its store may have other devices.
                 let is_harmless = |error: &StoreError| error.is_device_error() && !is_outage(error);
@@ -105,6 +106,7 @@ impl<C: Chunks> Segments<C> {
                 !self.is_replicated() || self.store(*replica_index).stat(*id).is_some()
             })
             .collect();
+        self.assert_fenced(epoch, chunk_ids.iter().map(|(replica_index, _)| *replica_index).collect());
         let deletes =
             chunk_ids.iter().map(|(replica_index, id)| self.store(*replica_index).delete(*id, epoch));
         let deletes = join_until(deadline, deletes).await;

@@ -19,7 +19,7 @@ use ashlar_env::timeout::with_deadline;
 use super::Segments;
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer, timeout_error};
 use crate::chunks::{ChunkStat, Numbers, select_chunks_from};
-use crate::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
+use crate::ids::{Epoch, LaneId, REPLICAS_MAX, ReplicaSet, SegmentId};
 use crate::slices::SLICE_ITEMS;
 use crate::stripe::is_outage;
 
@@ -58,6 +58,8 @@ pub struct Listings {
 /// A writer's epoch, its source of segment numbers, and the stores that it has fenced.
 pub struct Fencing {
     epoch: Epoch,
+    /// The stores that have ever confirmed the fence of `epoch`. Only [`Segments::assert_fenced`] uses this.
+    confirmed: Cell<ReplicaSet>,
     /// The stores that have been fenced and then listed.
     fenced: Cell<ReplicaSet>,
     /// See [`Segments::with_all_devices`].
@@ -82,9 +84,15 @@ pub(crate) enum FenceBug {
 
 impl Fencing {
     /// Creates the state of the writer with the issued `epoch`, which has fenced no store yet.
-    pub(crate) fn new(epoch: Epoch, reserve: ReserveNumbers, bug: Option<FenceBug>) -> Self {
+    pub(crate) fn new(
+        epoch: Epoch,
+        reserve: ReserveNumbers,
+        bug: Option<FenceBug>,
+        skips_assertions: bool,
+    ) -> Self {
         Self {
             epoch,
+            confirmed: Cell::new(ReplicaSet::first(if skips_assertions { REPLICAS_MAX } else { 0 })),
             fenced: Cell::default(),
             with_all_devices: Cell::default(),
             horizon: Cell::new(0),
@@ -102,6 +110,16 @@ impl<C: Chunks> Segments<C> {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.inner.fencing.epoch
+    }
+
+    /// Asserts that `epoch` is this writer's, and that `stores` have confirmed its fence. An older writer could
+    /// otherwise still change the chunks that this writer lists, acknowledges, seals or deletes.
+    #[track_caller]
+    pub(crate) fn assert_fenced(&self, epoch: Epoch, stores: ReplicaSet) {
+        let fencing = &self.inner.fencing;
+        assert_eq!(epoch, fencing.epoch, "a store is used under the epoch of another writer");
+        let unfenced = stores.without(fencing.confirmed.get());
+        assert!(unfenced.is_empty(), "a store is used before it is fenced: {unfenced:?}");
     }
 
     /// Returns the stores whose chunks may be relied on.
@@ -225,15 +243,20 @@ impl<C: Chunks> Segments<C> {
         let (fencing, key) = (&self.inner.fencing, self.lane().key);
         let fence = |replica_index| async move {
             let store = self.store(replica_index);
+            let list = || {
+                self.assert_fenced(fencing.epoch, ReplicaSet::single(replica_index));
+                store.refresh_range(key, self.horizon()..=u64::MAX)
+            };
             if let Some(bug) = fencing.bug.filter(|_| cfg!(feature = "testing")) {
-                let inventory = store.refresh_range(key, self.horizon()..=u64::MAX).await?;
+                let inventory = list().await?;
                 if bug == FenceBug::OnlyLists {
                     return Ok(inventory);
                 }
                 return store.fence(key, fencing.epoch).await.map(|()| inventory);
             }
             store.fence(key, fencing.epoch).await?;
-            let inventory = store.refresh_range(key, self.horizon()..=u64::MAX).await?;
+            fencing.confirmed.update(|others| others.with(ReplicaSet::single(replica_index)));
+            let inventory = list().await?;
             if mode == FenceMode::Probe && !self.inner.colocated.contains(replica_index) {
                 probe(store, self.lane(), self.horizon()).await?;
             }

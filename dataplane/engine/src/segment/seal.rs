@@ -25,6 +25,7 @@ impl<C: Chunks> Segments<C> {
     ) -> Vec<(u8, Result<(), StoreError>)> {
         let mut replicas = self.replicas(segment);
         replicas.retain(|replica| stores.contains(replica.replica_index));
+        self.assert_fenced(self.epoch(), replicas.iter().map(|replica| replica.replica_index).collect());
         let seals = replicas.iter().map(|it| (it.replica_index, it.chunk.seal(self.epoch(), seal)));
         let mut results = self.join_stores(deadline, seals).await;
         for (at, replica) in replicas.iter().enumerate() {

@@ -1,7 +1,13 @@
-//! Seed selection for simulation tests, and the command that reproduces a failed seed.
+//! Seed selection for simulation tests, the command that reproduces a failed seed, and the cause of its failure.
 
-use ashlar_sim::Sim;
 pub use ashlar_sim::selection::seeds;
+use ashlar_sim::{Failure, Sim};
+
+/// Asserts that the engine's `assertion` has ended a simulation, and no checker before it.
+#[track_caller]
+pub fn assert_trips(failure: &Failure, assertion: &str) {
+    assert!(failure.check == "panic" && failure.message.contains(assertion), "{failure}");
+}
 
 /// Makes a failure of `sim` print the command that reruns the current test with only the failed seed.
 pub fn reproducible(sim: Sim) -> Sim {

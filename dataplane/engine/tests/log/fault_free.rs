@@ -22,11 +22,11 @@ use ashlar_engine::testing::{Medium, MemoryStore};
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::timeout::within;
 use ashlar_env::{Buf, BufMut, BufPool, Clock, Spawn};
-use ashlar_sim::{Profile, Sim, SimEnv};
+use ashlar_sim::{Failure, Profile, Sim, SimEnv};
 use smallvec::SmallVec;
 
 use super::support::{LANE, take_over};
-use crate::seeds::reproducible;
+use crate::seeds::{assert_trips, reproducible};
 
 /// The applied operations and the opened segments, in order.
 #[derive(Clone, Default)]
@@ -87,10 +87,14 @@ async fn segments(
 
 /// Runs `body` on one simulated node, without disk faults.
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(SimEnv) -> F) {
+    simulate(body).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+fn simulate<F: Future<Output = ()> + 'static>(body: impl FnOnce(SimEnv) -> F) -> Result<(), Failure> {
     let sim = reproducible(Sim::new(1, Profile::swarm(1)));
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, body);
-    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+    sim.run().map(drop)
 }
 
 fn media(count: u128, slots: u32) -> Vec<Medium> {
@@ -277,14 +281,16 @@ async fn misdirected(env: SimEnv, is_retagged: bool, planted: Planted) -> Vec<St
 
 #[test]
 fn misdirected_record_is_not_replayed() {
+    let planted = Planted { skip_chain: true, ..Planted::default() };
+    let failure = simulate(|env| async move { drop(misdirected(env, true, planted).await) }).unwrap_err();
+    assert_trips(&failure, "replayed out of sequence");
     run(|env| async move {
-        let skip_chain = Planted { skip_chain: true, ..Planted::default() };
         // The tag and the chain link each suffice.
-        for (is_retagged, planted) in [(false, skip_chain), (true, Planted::default())] {
+        for (is_retagged, planted) in [(false, planted), (true, Planted::default())] {
             let found = misdirected(env.clone(), is_retagged, planted).await;
             assert_eq!(found, ["record 0", "record 1", "record 2"]);
         }
-        let fooled = misdirected(env, true, skip_chain).await;
+        let fooled = misdirected(env, true, Planted { skip_assertions: true, ..planted }).await;
         assert_eq!(
             fooled,
             ["record 0", "record 1", "record 2", "record 1"],

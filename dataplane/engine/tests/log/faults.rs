@@ -24,7 +24,7 @@ use super::support::{
     LANE, Model, ROTTEN_BIT, Recording, RecordingSink, SlowCoordinator, Store, check_data, check_replicas,
     expect, operation, take_over,
 };
-use crate::seeds::{reproducible, seeds};
+use crate::seeds::{assert_trips, reproducible, seeds};
 
 const WRITERS: u64 = 5;
 const SEGMENT_BYTES: u32 = 64 << 10;
@@ -450,20 +450,25 @@ fn run_seeds(usual: std::ops::Range<u64>, replicas: usize, wanted: &[&str]) {
     assert!(seeds != usual || marks.missing(wanted).is_empty(), "{:?}", marks.all());
 }
 
-/// Asserts that one of `seeds` detects the planted bug.
-fn assert_detected(seeds: std::ops::Range<u64>, replicas: usize, planted: Planted) {
-    let is_found = seeds.clone().any(|seed| run(seed, replicas, planted).is_err());
-    assert!(is_found, "{planted:?} was not found by {seeds:?}");
+/// Asserts that the planted bug trips the `assertion`, before the model notices anything, and that the model finds the
+/// bug without the assertions. Each takes one of `seeds`.
+fn assert_detected(seeds: std::ops::Range<u64>, replicas: usize, planted: Planted, assertion: &str) {
+    let first_failure = |planted| {
+        let failure = seeds.clone().find_map(|seed| run(seed, replicas, planted).err());
+        failure.unwrap_or_else(|| panic!("{planted:?} was not found by {seeds:?}"))
+    };
+    assert_trips(&first_failure(planted), assertion);
+    first_failure(Planted { skip_assertions: true, ..planted });
 }
 
 #[test]
 fn planted_bugs_are_detected() {
     let none = Planted::default();
-    assert_detected(0..20, 1, Planted { acknowledge_unordered: true, ..none });
-    assert_detected(0..20, 1, Planted { skip_payload: true, ..none });
-    assert_detected(0..20, 1, Planted { skip_fence: true, ..none });
-    assert_detected(2000..2030, 3, Planted { acknowledge_first: true, ..none });
-    assert_detected(1000..1060, 2, Planted { drop_uncommitted: true, ..none });
+    assert_detected(0..20, 1, Planted { acknowledge_unordered: true, ..none }, "out of sequence");
+    assert_detected(0..20, 1, Planted { skip_payload: true, ..none }, "a torn record is replayed");
+    assert_detected(0..20, 1, Planted { skip_fence: true, ..none }, "before it is fenced");
+    assert_detected(2000..2030, 3, Planted { acknowledge_first: true, ..none }, "before all valid replicas");
+    assert_detected(1000..1060, 2, Planted { drop_uncommitted: true, ..none }, "before all valid replicas");
 }
 
 #[test]

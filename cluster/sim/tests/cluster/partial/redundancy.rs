@@ -17,6 +17,7 @@ fn a_pause_and_the_loss_of_another_node_lose_nothing() {
 fn planted_exclusion_below_the_minimum_is_found() {
     assert_race_detects("planted_exclusion", scripts::pause_then_loss, &["liveness"], |planted| {
         planted.log.exclude_below_minimum = true;
+        planted.log.skip_assertions = true;
     });
 }
 

@@ -108,6 +108,10 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     pub(super) async fn commit_and_free_segments(&self, replay_start: SegmentId) -> Result<(), LaneError> {
         // A running checkpoint may refer to segments that are dead by now.
         assert!(!self.base.state().is_checkpoint_running(), "segments are freed during a full checkpoint");
+        assert!(
+            (self.committer.replay_start()..=self.base.log().position().segment).contains(&replay_start),
+            "a checkpoint starts the replay in {replay_start:?}: before its predecessor, or beyond the log"
+        );
         if !self.committer.commit_checkpoint(self.sequence(), replay_start).await? {
             // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());
@@ -118,6 +122,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let frees_log = !self.base.state().is_reclaiming_snapshots();
         let dead = self.take_dead_segments();
         let reclaimed_bytes = dead.len() as i64 * i64::from(self.base.segments.segment_bytes());
+        let is_replayed =
+            |id: &SegmentId| *id >= replay_start && self.base.segments.kind(*id) == Some(SegmentKind::Log);
+        assert!(!dead.iter().any(is_replayed), "a segment is deleted that a recovery would replay");
         unneeded.extend(&dead);
         // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
         self.base.segments.delete_all(unneeded, self.base.epoch).await?;

@@ -281,6 +281,13 @@ impl<C: Chunks> Recovery<'_, C> {
         // An invisible draining holder may have a copy that an earlier recovery has sealed without a commit.
         let has_draining_holders = !self.segments.with_draining_holders().is_empty();
         for visited in walked {
+            let excluded = visited.lost.without(visited.spared);
+            assert!(
+                excluded.is_empty()
+                    || visited.members.without(excluded).len() >= self.segments.min_replicas()
+                    || self.planted.skip_assertions(),
+                "absent replicas are excluded below the minimum: {visited:?}"
+            );
             let next_replica_set = visited.next.map(|(_, replica_set)| replica_set);
             if !visited.lost.with(visited.spared).is_empty()
                 || has_draining_holders
@@ -304,6 +311,7 @@ impl<C: Chunks> Recovery<'_, C> {
             next,
             next_replica_set,
         };
+        self.segments.assert_fenced(decision.epoch, visited.members.without(visited.lost));
         let committed = self.coordinator.commit_seal(decision).await;
         committed.map_err(|error| RecoverError::Commit(error.to_string()))
     }

@@ -238,6 +238,7 @@ impl<C: Chunks> Recovery<'_, C> {
 
     /// Deletes a chunk if it exists.
     pub async fn delete(&self, replica_index: u8, id: ChunkId) -> Result<(), RecoverError> {
+        self.segments.assert_fenced(self.epoch, ReplicaSet::single(replica_index));
         match self.segments.with_timeout(self.segments.store(replica_index).delete(id, self.epoch)).await {
             Ok(()) | Err(StoreError::NotFound) => Ok(()),
             Err(error) => Err(ReplicaError { replica_index, error }.into()),

@@ -8,6 +8,7 @@ use super::scan::{Chain, Scan, replay};
 use super::{RecoverError, Recovery};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
 use crate::format::applied::{Event, Position};
+use crate::format::record::verify_payload;
 use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
 use crate::segment::Replica;
 
@@ -107,7 +108,15 @@ impl<C: Chunks> Recovery<'_, C> {
         let (mut recent, mut before) = (VecDeque::new(), chain);
         let mut checksums = Vec::new();
         let mut offset = at.offset;
+        let is_asserted = !self.planted.skip_assertions();
+        let mut has_replayed_damage = false;
         let scanned = scan.run(&mut chain, |record, bytes| {
+            assert!(
+                record.header.sequence == before.sequence || !is_asserted,
+                "a record is replayed out of sequence"
+            );
+            // Only a segment without a seal can have a torn record.
+            has_replayed_damage |= seal.is_none() && verify_payload(record, bytes).is_err();
             replay(record, bytes, segment, offset, &mut checksums, |op| each(Event::Applied(op)));
             offset += record.total_bytes() as u32;
             next = record.next();
@@ -121,6 +130,7 @@ impl<C: Chunks> Recovery<'_, C> {
         } else {
             drop(scanned);
         }
+        assert!(!has_replayed_damage || scan.has_damage() || !is_asserted, "a torn record is replayed");
         if present > 0 && scan.is_interrupted() {
             return Err(RecoverError::Interrupted { segment });
         }

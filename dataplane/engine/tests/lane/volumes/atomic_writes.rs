@@ -86,6 +86,6 @@ fn maximum_size_atomic_writes_are_never_torn() {
 
 #[test]
 fn skipped_payload_verification_is_detected() {
-    let planted = Planted { skip_payload: true, ..Planted::default() };
+    let planted = Planted { skip_payload: true, skip_assertions: true, ..Planted::default() };
     assert!((0..32).any(|seed| run(seed, planted).is_err()), "the planted bug was not detected");
 }

@@ -245,6 +245,8 @@ fn deposed_owners_change_nothing() {
 #[test]
 fn takeover_finds_late_segments_unless_it_lists_before_fencing() {
     let planted = Planted { list_before_fence: true, ..Planted::default() };
+    assert_trips(&run_late_fences(0, planted).unwrap_err(), "before it is fenced");
+    let planted = Planted { skip_assertions: true, ..planted };
     for seed in 0..4 {
         run_late_fences(seed, Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
         let failure = run_late_fences(seed, planted).expect_err("the planted bug is detected");
@@ -255,7 +257,7 @@ fn takeover_finds_late_segments_unless_it_lists_before_fencing() {
 
 #[test]
 fn acknowledging_after_one_replica_is_detected() {
-    let planted = Planted { acknowledge_first: true, ..Planted::default() };
+    let planted = Planted { acknowledge_first: true, skip_assertions: true, ..Planted::default() };
     let found = (0..30).find_map(|seed| Some((seed, run(seed, planted, &mut Marks::default()).err()?)));
     let (seed, failure) = found.expect("the planted bug is detected");
     println!("seed {seed} detects {planted:?}: {failure}");

@@ -86,9 +86,48 @@ fn failed_write_does_not_reappear_in_a_recovery() {
             simulate(1, Profile::fault_free(), &mut Marks::default(), configure, body)
         };
         run(Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
-        let failure = run(Planted { fail_uncommitted: true, ..Planted::default() }).unwrap_err();
+        let planted = Planted { fail_uncommitted: true, ..Planted::default() };
+        assert_trips(&run(planted).unwrap_err(), "an end that is not committed");
+        let failure = run(Planted { skip_assertions: true, ..planted }).unwrap_err();
         assert_eq!(failure.check, "lane", "the host's checker finds the planted bug: {failure}");
     }
+}
+
+/// Returns the failure of `body` on a lane that has the `planted` bug.
+fn failure_with(planted: Planted, body: impl AsyncFnOnce(Cluster) + 'static) -> Failure {
+    let configure = |config: &mut LaneConfig| {
+        as_on_a_node(config);
+        config.log.planted = planted;
+    };
+    simulate(1, Profile::fault_free(), &mut Marks::default(), configure, |cluster| body(cluster)).unwrap_err()
+}
+
+#[test]
+fn continuing_on_too_few_replicas_trips_an_assertion() {
+    let planted = Planted { continue_below_minimum: true, ..Planted::default() };
+    let failure = failure_with(planted, async |cluster| {
+        let lane = cluster.create_on(2).await;
+        cluster.crash(1);
+        let _ = write(&lane, 0, 1).await;
+    });
+    assert_trips(&failure, "below the minimum");
+}
+
+#[test]
+fn recovery_that_leaves_a_segment_too_few_replicas_trips_an_assertion() {
+    let planted = Planted { exclude_below_minimum: true, ..Planted::default() };
+    let failure = failure_with(planted, async |cluster| {
+        let lane = cluster.create().await;
+        cluster.crash(2);
+        write(&lane, 0, 1).await.unwrap();
+        lane.abandon().await;
+        // The log's last segment is on nodes 0 and 1.
+        cluster.restart(2);
+        cluster.crash(1);
+        cluster.notice_crashes().await;
+        cluster.open(Some(1)).await.unwrap();
+    });
+    assert_trips(&failure, "excluded below the minimum");
 }
 
 #[test]

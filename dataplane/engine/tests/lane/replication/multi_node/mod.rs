@@ -43,7 +43,7 @@ use crate::harness::helpers::filled;
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::scenario;
 use crate::harness::world::{LANE, World, tiny_defragmenting};
-use crate::seeds::reproducible;
+use crate::seeds::{assert_trips, reproducible};
 
 type RemoteLane = Lane<SimEnv, RemoteStore>;
 
@@ -637,7 +637,7 @@ fn three_nodes_lose_nothing() {
 
 #[test]
 fn acknowledging_after_one_node_is_detected() {
-    let planted = Planted { acknowledge_first: true, ..Planted::default() };
+    let planted = Planted { acknowledge_first: true, skip_assertions: true, ..Planted::default() };
     let found = (25..50).find(|seed| run(*seed, planted, &mut Marks::default()).is_err());
     assert!(found.is_some(), "the planted bug was not detected");
 }
