@@ -6,7 +6,7 @@ use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
 use super::op::{LogError, Op, Sink, runs};
-use super::state::{InFlight, Item, Spare, State};
+use super::state::{InFlight, Item, Proof, Spare, State};
 use super::writer::{Completion, Shared};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
@@ -40,7 +40,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             // Ignore errors for records no longer in flight: a dropped replica may fail late, and its store
             // may hold a new replica by now.
             Err(error) if state.in_flight.iter().any(is_same) => {
-                state.mark_broken(ReplicaError { replica_index: done.replica_index, error });
+                let failed = ReplicaError { replica_index: done.replica_index, error };
+                match &mut state.proof {
+                    Proof::InFlight { failures } => failures.push(failed),
+                    _ => state.mark_broken(failed),
+                }
             }
             Err(_) => {}
         }
@@ -58,6 +62,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let (sequence, previous) = (record.sequence + 1, record.link);
             let position = Position { offset: record.end, sequence, previous, ..state.applied };
             state.applied = position;
+            // The seal that follows a *next* record covers all earlier records.
+            let needs_proof = record.next.is_none() && !record.ops.is_empty();
+            state.proof =
+                if needs_proof { Proof::Missing { since: self.env.now() } } else { Proof::Complete };
             if let Some(next) = record.next {
                 let replica_set = self.segments.replica_set(next);
                 state.applied = Position { segment: next, offset: 0, replica_set, ..position };

@@ -42,6 +42,9 @@ pub struct LogConfig {
     /// Retry interval for creating a segment that the log needs in order to continue, and for fencing a store
     /// that was unreachable.
     pub create_retry_interval: Duration,
+    /// Time without an operation after which the log appends an empty record. Until then, recovery takes damage to the
+    /// last records for a torn write.
+    pub idle_delay: Duration,
     /// Bugs for the tests to find.
     #[doc(hidden)]
     pub planted: Planted,
@@ -64,6 +67,7 @@ impl Default for LogConfig {
             replica_wait_max: Duration::from_secs(10),
             fence_timeout: Duration::from_millis(500),
             create_retry_interval: Duration::from_millis(100),
+            idle_delay: Duration::from_millis(100),
             planted: Planted::default(),
         }
     }

@@ -8,7 +8,8 @@
 //! replica as soon as fewer than [`LogConfig::window`] records are in flight. At queue depth 1 there is no
 //! batching delay; at depth 128 one record carries dozens of operations. A record is *applied* once it and
 //! all earlier records are durable on every replica: the [`Sink`] is notified of each operation and its
-//! location, and then the waiting callers are woken, both in log order.
+//! location, and then the waiting callers are woken, both in log order. A log that falls idle appends one empty
+//! record (`idle.rs`).
 //!
 //! # Rolling
 //!
@@ -47,6 +48,7 @@ mod assemble;
 mod config;
 mod coordinator;
 mod failure;
+mod idle;
 mod invariants;
 mod latency;
 mod op;

@@ -30,7 +30,7 @@ use ashlar_env::{DiskError, Env, Instant};
 
 use super::coordinator::Decision;
 use super::op::{LogError, Sink};
-use super::state::{OpenSegment, Spare};
+use super::state::{OpenSegment, Proof, Spare};
 use super::writer::{Completion, Shared};
 use crate::chunks::{Chunks, Seal, StoreError};
 use crate::format::applied::Position;
@@ -316,6 +316,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             state.is_narrow = !self.segments.follow_log(replica_set);
             state.min_replicas = self.segments.min_replicas();
             state.committed.clear();
+            state.proof = Proof::Complete;
             for replica_index in broken.iter() {
                 state.latency[usize::from(replica_index)] = Default::default();
             }

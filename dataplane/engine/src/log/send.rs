@@ -13,7 +13,7 @@ use crate::ids::ReplicaSet;
 
 use super::assemble::RecordBuffers;
 use super::op::{LogError, Op, Sink, runs};
-use super::state::{InFlight, Item, Queued, Spare, State};
+use super::state::{InFlight, Item, Proof, Queued, Spare, State};
 use super::writer::{Completion, ReplicaAppend, Shared};
 use crate::format::record::{
     BlockChecksum, CHECKSUM_BYTES, EXTENT_BYTES, Extent, FIXED_BYTES, HEADER_BYTES_MAX, Header,
@@ -129,6 +129,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let mut state = self.state.borrow_mut();
         if state.failed.is_some() || state.must_reconfigure() || state.in_flight.len() >= self.config.window {
             return Step::Wait;
+        }
+        if matches!(state.proof, Proof::Due) {
+            state.proof = Proof::InFlight { failures: Vec::new() };
+            return Step::Record(state.batch());
         }
         let Some(front) = state.queue.front() else { return Step::Wait };
         let rolls = match &front.item {

@@ -61,7 +61,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     fn earliest_deadline(&self) -> Option<Instant> {
         let state = self.state.borrow();
         let healthy = state.healthy();
-        if healthy.len() < 2 && self.config.last_store_timeout.is_none() {
+        if state.is_proving() || (healthy.len() < 2 && self.config.last_store_timeout.is_none()) {
             return None;
         }
         let pending = state.in_flight.iter().flat_map(|record| {
@@ -77,6 +77,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     fn mark_timed_out(&self) {
         let now = self.env.now();
         let mut state = self.state.borrow_mut();
+        if state.is_proving() {
+            return;
+        }
         let healthy = state.healthy();
         let mut timed_out = ReplicaSet::EMPTY;
         for record in &state.in_flight {

@@ -83,6 +83,18 @@ pub(super) enum Spare<K> {
     Ready(OpenSegment<K>),
 }
 
+/// Whether a recovery could tell that the last applied operation was acknowledged. See `idle.rs`.
+pub(super) enum Proof {
+    /// A later record, a seal or a decision shows that, or is on its way.
+    Complete,
+    /// Nothing follows the last record, which was applied at this time.
+    Missing { since: Instant },
+    /// The empty record is to be sent now.
+    Due,
+    /// The empty record is the only one in flight, and no operation waits. Holds the errors of its appends.
+    InFlight { failures: Vec<ReplicaError> },
+}
+
 pub(super) struct State<K> {
     pub queue: VecDeque<Queued>,
     pub in_flight: VecDeque<InFlight>,
@@ -114,6 +126,7 @@ pub(super) struct State<K> {
     pub previous: u32,
     /// The position of the first unapplied record.
     pub applied: Position,
+    pub proof: Proof,
     /// The latched error. Once it is set, every operation fails.
     pub failed: Option<LogError>,
     /// The failed or slow replicas (`broken`), and the error of the most recent one (`last_error`).
@@ -144,6 +157,11 @@ impl<K> State<K> {
     /// Returns true while a segment before the current one has records in flight or is not sealed yet.
     pub fn is_rolling(&self) -> bool {
         self.unsealed > 0 || self.applied.segment != self.current.segment
+    }
+
+    /// Returns true if only the empty record of an idle log is in flight.
+    pub fn is_proving(&self) -> bool {
+        matches!(self.proof, Proof::InFlight { .. })
     }
 
     /// Returns true if the log must switch to a segment on other stores, to drop a broken replica or to add a

@@ -18,7 +18,7 @@ use super::config::LogConfig;
 use super::coordinator::Coordinator;
 use super::op::{LogError, Op, Sink};
 use super::recover::Recovered;
-use super::state::{Item, OpenSegment, Queued, Spare, State};
+use super::state::{Item, OpenSegment, Proof, Queued, Spare, State};
 use crate::format::applied::Position;
 
 /// The future of a log operation. Completes when the operation is durable on every replica and applied.
@@ -42,8 +42,8 @@ pub(super) struct Shared<E: Env, C: Chunks, S: Sink> {
     pub epoch: Epoch,
     pub config: LogConfig,
     pub align: u32,
-    /// End of the space for ordinary records in a segment, in bytes. The rest is reserved for the *next*
-    /// record.
+    /// End of the space for ordinary records in a segment, in bytes. The rest is reserved for the empty record of an
+    /// idle log, and for the *next* record.
     pub limit: u32,
     pub sink: S,
     pub state: RefCell<State<C::Chunk>>,
@@ -151,7 +151,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         assert!((1..=1024).contains(&config.window), "invalid window of {} records", config.window);
         let align = segments.align_bytes();
         let bytes = segments.segment_bytes().min(config.segment_bytes_max);
-        let limit = bytes - bytes % align - align;
+        let limit = bytes - bytes % align - 2 * align;
         let state = State {
             queue: Default::default(),
             in_flight: Default::default(),
@@ -170,6 +170,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             sequence: position.sequence,
             previous: position.previous,
             applied: position,
+            proof: Proof::Complete,
             failed: None,
             broken: segments.all().without(position.replica_set),
             last_error: None,
@@ -365,24 +366,27 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         slots: &mut Slots<F>,
         attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
         timer: &mut Option<T>,
+        idle_timer: &mut Option<(Instant, T)>,
         sleep: &impl Fn(Instant) -> T,
         cx: &mut Context<'_>,
     ) -> Poll<Stop> {
         self.register(cx);
         loop {
             let mut progressed = self.reap_completions(slots, cx);
+            self.end_idleness();
             self.detect_slow_replicas(timer, sleep, cx);
             if self.state.borrow().must_reconfigure() {
                 return Poll::Ready(Stop::Reconfigure);
             }
             progressed |= self.apply();
+            progressed |= self.detect_idleness(idle_timer, sleep, cx);
             progressed |= self.send(slots, attempt, cx);
             if !progressed {
                 break;
             }
         }
         let state = self.state.borrow();
-        let idle = state.queue.is_empty() && state.in_flight.is_empty();
+        let idle = state.queue.is_empty() && (state.in_flight.is_empty() || state.is_proving());
         if state.closed && idle { Poll::Ready(Stop::Closed) } else { Poll::Pending }
     }
 
@@ -420,9 +424,12 @@ async fn drive<E: Env, C: Chunks, S: Sink>(shared: Rc<Shared<E, C, S>>) {
         }
     };
     let (clock, mut timer) = (shared.env.clone(), None);
+    let mut idle_timer = None;
     let sleep = |until| clock.sleep_until(until);
     loop {
-        match poll_fn(|cx| shared.poll_driver(&mut slots, &attempt, &mut timer, &sleep, cx)).await {
+        match poll_fn(|cx| shared.poll_driver(&mut slots, &attempt, &mut timer, &mut idle_timer, &sleep, cx))
+            .await
+        {
             Stop::Closed => return,
             Stop::Reconfigure => shared.reconfigure(&mut slots, &mut timer, &sleep).await,
         }

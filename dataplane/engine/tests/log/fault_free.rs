@@ -324,6 +324,60 @@ fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
 }
 
 #[test]
+fn idle_log_proves_its_last_record_even_in_a_full_segment_of_a_full_store() {
+    run(|env| async move {
+        // Three records fill a segment, and there is no slot for another segment.
+        let config = LogConfig { segment_bytes_max: 4096, ..LogConfig::default() };
+        for count in 1..=3 {
+            let media = media(1, 1);
+            let coordinator = LocalCoordinator::default();
+            let segments = segments(&env, &media, &coordinator, 1).await;
+            let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
+            let seen = Seen::default();
+            let created =
+                Log::create(env.clone(), segments, Rc::new(coordinator.clone()), Epoch(1), config, seen);
+            let log = created.await.unwrap();
+            let start = log.position();
+            for _ in 0..count {
+                log.append(control("acknowledged")).await.unwrap();
+                env.sleep_until(env.now().plus(config.idle_delay / 2)).await;
+            }
+            env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
+            assert_eq!(media[0].appends(), count + 1, "one empty record follows the last write");
+            drop(log);
+
+            let at = (count as u32 - 1) * 1024;
+            media[0].corrupt(id, at + 30, 1);
+            media[0].set_slots(4);
+            let segments = self::segments(&env, &media, &coordinator, 2).await;
+            let found = recover(&segments, &coordinator, start, &config, |_| {}).await;
+            assert_eq!(found.err(), Some(RecoverError::Corrupt { segment: SegmentId(1), at, length: at }));
+        }
+    });
+}
+
+#[test]
+fn empty_record_excludes_no_replica_until_an_operation_follows() {
+    for hangs in [false, true] {
+        run(|env| async move {
+            let media = media(2, 16);
+            let coordinator = LocalCoordinator::default();
+            let segments = segments(&env, &media, &coordinator, 1).await;
+            let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+            log.append(control("on both")).await.unwrap();
+            env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+            media[1].set_faults(|faults| (faults.hangs, faults.failed) = (hangs, !hangs));
+            env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
+            assert_eq!((media[0].appends(), media[1].appends()), (2, 1));
+            assert_eq!((coordinator.decisions(), log.replica_set().len()), (Vec::new(), 2));
+
+            log.append(control("on one")).await.unwrap();
+            assert_eq!(log.replica_set(), ReplicaSet::single(0));
+        });
+    }
+}
+
+#[test]
 fn full_store_rejects_only_data_and_resumes_when_space_is_freed() {
     run(|env| async move {
         let media = media(2, 4);

@@ -6,6 +6,7 @@ use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_engine::log::{Doubt, Inventory};
+use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env};
 use ashlar_sim::Crash;
 
@@ -86,6 +87,41 @@ fn replay_loses_only_the_blocks_that_no_replica_has() {
 /// Returns the disks that have the written `block`.
 fn disks_with(world: &World, block: u8) -> Vec<usize> {
     (0..2).filter(|disk| find_block(world, *disk, block).is_some()).collect()
+}
+
+#[test]
+fn damage_to_the_last_write_of_an_idle_lane_does_not_bring_back_the_former_data() {
+    for (replicas, is_idle) in [(1, true), (2, true), (1, false)] {
+        run(2, move |mut world, env| async move {
+            world.replicas = replicas;
+            let lane = world.create(&world.format().await).await;
+            let volume = lane.create_volume(id(1), 4096).await.unwrap();
+            for with in [0x11, 0xA7] {
+                write(&lane, volume, 0, 4096, with).await;
+            }
+            if is_idle {
+                env.sleep_until(env.now().plus(2 * world.config.log.idle_delay)).await;
+            }
+            drop(lane);
+            world.restart(Crash::Power);
+            for at in disks_with(&world, 0xA7) {
+                let start = find_block(&world, at, 0xA7).expect("the disk has the block");
+                let disk = world.env().open_disk(world.disks[at]);
+                disk.write(start, filled(512, 0xEE), Durability::Fua).await.unwrap();
+            }
+            if replicas > 1 {
+                assert!(
+                    open_without(&world, &[1], Inventory::Partial).await.is_none(),
+                    "device 1 may be intact"
+                );
+            }
+            let lane = open_without(&world, &[], Inventory::Complete).await.unwrap();
+            let buf = world.env().buffers().alloc(4096).await;
+            let found = lane.disk(volume, 512).read(0, buf).await.ok().map(|data| data[0]);
+            // Directly after the write, nothing tells the damage from a torn record.
+            assert_eq!(found, (!is_idle).then_some(0x11));
+        });
+    }
 }
 
 #[test]
