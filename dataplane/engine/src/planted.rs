@@ -23,6 +23,9 @@ ashlar_env::planted_bugs! {
         position_ahead,
         /// Reports a replica as complete without its draining holders before it has been rebuilt.
         release_early,
+        /// Lets a large lane continue its log before it has checked that its data is reachable, although every store
+        /// lacks a device.
+        defer_despite_missing_devices,
         /// Deletes the replicas of encoded segments although their parity shards are not sealed.
         free_before_parity,
         /// Repairs a replica from another whose data does not match its checksums.

@@ -20,7 +20,7 @@
 //! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
 //!
 //! A lane whose segment table has parts lists and loads only its recent segments before it serves hosts. The rest of
-//! steps 2 and 5 is `deferred`, and precedes all background work.
+//! steps 2 and 5 is `deferred`, and precedes all background work. Nothing is deferred if every store lacks a device.
 
 mod contents;
 mod deferred;
@@ -403,8 +403,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let sequence = record.sequence.max(epoch.0 << 32);
         let base = Base::new(env.clone(), config, segments.clone(), state);
         let is_large = !record.table_parts.is_empty();
+        // Recovering the log excludes its absent replicas for good, which must not happen for a lane that then stays
+        // closed. Suppose that only device A is present, and has the log but not all data. The log would continue on A
+        // alone, and the lane could no longer be opened without A, although it has never served a host.
+        let may_lack_data =
+            segments.with_all_devices().is_empty() && !config.planted.defer_despite_missing_devices();
         // Its recovery ends with a checkpoint. If the last one has not, it may have found data unreachable.
         let is_deferred = is_large
+            && !may_lack_data
             && known.is_some_and(|known| known.sequence > 0 && known.epoch == record.epoch)
             && !may_fall_back;
         base.set_loaded(!is_deferred);

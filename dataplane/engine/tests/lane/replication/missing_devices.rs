@@ -3,8 +3,9 @@
 //! A lane may refuse to open or to load while devices are missing. If it loads, all of its data is readable. Once all
 //! devices are back, it opens and has every acknowledged write.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
@@ -245,6 +246,34 @@ fn relocated_blocks_survive(inventory: Inventory) {
             verify(&lane, volume, &patterns).await;
         }
     });
+}
+
+/// A large lane used to continue its log on the only present device before it found that its data was unreachable.
+#[test]
+fn a_startup_that_lacks_data_does_not_make_the_lane_depend_on_the_present_device() {
+    for is_planted in [false, true] {
+        let refusals = Rc::new(Cell::new(0));
+        for (blocks, present) in [60, 75].into_iter().flat_map(|it| (0..3).map(move |at| (it, at))) {
+            let refusals = Rc::clone(&refusals);
+            device_loss::run(3, move |mut world, _| async move {
+                // The segment table has parts.
+                world.config.table_bytes_max = 100;
+                world.config.planted.defer_despite_missing_devices = is_planted;
+                let lane = world.create(&world.format().await).await;
+                let (volume, patterns) = fill(&lane, blocks).await;
+                lane.close().await.unwrap();
+                drop(lane);
+                if let Ok(lane) = restart(&world, &subset(0b111 ^ 1 << present)).await {
+                    lane.loaded().await.expect_err("no device has all segments");
+                }
+                match restart(&world, &BTreeSet::from([present])).await {
+                    Ok(lane) => verify(&lane, volume, &patterns).await,
+                    Err(_) => refusals.update(|count| count + 1),
+                }
+            });
+        }
+        assert_eq!(refusals.get() > 0, is_planted, "{refusals:?} refusals with 1 of 2 replicas missing");
+    }
 }
 
 /// A lost write exposes the previous contents of a slot, which may end with the index of another segment.

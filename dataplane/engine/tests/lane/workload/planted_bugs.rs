@@ -22,6 +22,7 @@ const NONE: Planted = Planted {
     ignore_grants: false,
     ignore_pending_grants: false,
     replace_blindly: false,
+    defer_despite_missing_devices: false,
     free_before_parity: false,
     delete_early: false,
     ignore_snapshots: false,
