@@ -152,7 +152,8 @@ impl Link<'_> {
         let answer = send(&Request::Write(lba, data)).await;
         let end = match answer {
             Answer::Done => WriteEnd::Done,
-            _ => WriteEnd::Unknown,
+            Answer::Lost => WriteEnd::Unknown,
+            _ => WriteEnd::Failed,
         };
         self.host.end_write(ticket, end);
         if answer == Answer::Done { Ok(()) } else { Err(answer) }

@@ -504,7 +504,9 @@ impl Host {
                     self.env.marks().hit("host: abandoned write replaced");
                 }
             }
-            WriteEnd::Unknown if self.volume.export.is_forwarded() => updates.abandon(began),
+            WriteEnd::Unknown | WriteEnd::Failed if self.volume.export.is_forwarded() => {
+                updates.abandon(began)
+            }
             _ => drop(updates.end(began)),
         }
         if let Err(violation) = self.volume.checker().end_write(ticket, end) {

@@ -260,8 +260,7 @@ impl<'a> IscsiInitiator<'a> {
         let end = match reply {
             Some(reply) if reply.is_good() => WriteEnd::Done,
             Some(reply) if self.check_failure(what, reply) => WriteEnd::Rejected,
-            // Recovery may still find a failed write on a disk.
-            Some(_) => WriteEnd::Unknown,
+            Some(_) => WriteEnd::Failed,
             None => {
                 self.env.marks().hit("host: unknown write");
                 self.unknown.borrow_mut().push(ticket);
@@ -269,7 +268,7 @@ impl<'a> IscsiInitiator<'a> {
             }
         };
         self.host.end_write(ticket, end);
-        end != WriteEnd::Unknown
+        end != WriteEnd::Failed
     }
 
     async fn write(&self, session: &Session, lba: u64, blocks: u64) -> bool {

@@ -468,8 +468,7 @@ impl<'a> NvmeInitiator<'a> {
         } else if self.check_write_failure(what, status, association) {
             WriteEnd::Fenced
         } else {
-            // Recovery may still find a failed write on a disk.
-            WriteEnd::Unknown
+            WriteEnd::Failed
         };
         self.host.end_write(ticket, end);
         status.is_success()
