@@ -378,6 +378,33 @@ fn empty_record_excludes_no_replica_until_an_operation_follows() {
 }
 
 #[test]
+fn committed_end_does_not_depend_on_an_empty_record_that_the_absent_replica_may_lack() {
+    run(|env| async move {
+        let media = media(2, 16);
+        let coordinator = LocalCoordinator::default();
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+        let start = log.position();
+        log.append(control("on both")).await.unwrap();
+        let written = log.position();
+        media[1].set_faults(|faults| faults.gone = true);
+        env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
+        assert_eq!(media[0].appends(), 2);
+        drop(log);
+
+        for epoch in [2, 3] {
+            let segments = self::segments(&env, &media, &coordinator, epoch).await;
+            let found = recover(&segments, &coordinator, start, &LogConfig::default(), |_| {}).await.unwrap();
+            assert_eq!(
+                (found.position.sequence, found.position.previous),
+                (written.sequence, written.previous)
+            );
+            assert_eq!(coordinator.decision(LANE, start.segment).unwrap().length, written.offset);
+        }
+    });
+}
+
+#[test]
 fn full_store_rejects_only_data_and_resumes_when_space_is_freed() {
     run(|env| async move {
         let media = media(2, 4);

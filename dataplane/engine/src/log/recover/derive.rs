@@ -268,6 +268,7 @@ impl<C: Chunks> Derivation<'_, C> {
             is_provisional_end: false,
             entered: *end,
             unacknowledged: *end,
+            ends_with_empty_record: false,
             end: decision.length,
             is_sealed: false,
             epoch: None,

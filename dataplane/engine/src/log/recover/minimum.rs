@@ -20,6 +20,22 @@ impl<C: Chunks> Recovery<'_, C> {
         created
     }
 
+    /// Ends the log before a final empty record if a replica is absent, and returns the new `end`. Suppose that node B
+    /// fails just after the last write, so that only node A gets the empty record. If the committed end included that
+    /// record, B could not recover the log after the loss of A, although B has every write.
+    pub fn omit_empty_record(&self, walked: &mut [WalkedSegment], end: Position) -> Position {
+        let last = walked.last_mut().expect("the walk has at least one segment");
+        let has_all_replicas = self.segments.replica_set(last.segment) == last.members;
+        if last.is_sealed || has_all_replicas || !last.ends_with_empty_record {
+            return end;
+        }
+        // The empty record shows that all others were acknowledged.
+        let before = last.unacknowledged;
+        last.end = before.offset;
+        let previous = before.previous.expect("the walk knows the link of each record");
+        Position { offset: before.offset, sequence: before.sequence, previous, ..end }
+    }
+
     /// If `visited` would have too few replicas without the lost ones, leaves those valid. In that case, or if a single
     /// copy would remain, copies it to the `working` stores that lack it. The copy must precede the commit of the end:
     /// the absent replicas may lack the unacknowledged records before that end.

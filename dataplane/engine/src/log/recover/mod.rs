@@ -183,11 +183,12 @@ pub(crate) async fn read_log<'a, C: Chunks>(
 
 /// Performs the rest of [`recover`], which reports the seal of each segment.
 pub(crate) async fn end_log<C: Chunks>(
-    ReadLog { recovery, walked, end }: ReadLog<'_, C>,
+    ReadLog { recovery, mut walked, end }: ReadLog<'_, C>,
     mut each: impl FnMut(Event<'_>),
 ) -> Result<Recovered<C::Chunk>, RecoverError> {
     let segments = recovery.segments;
     recovery.commit_cut(&walked, &end).await?;
+    let end = recovery.omit_empty_record(&mut walked, end);
     recovery.delete_unused(&walked).await?;
     // A chunk on a device that hangs or was removed cannot be deleted, which suspends its store in every recovery. The
     // store may have other devices. Only the open lane readmits it for good.

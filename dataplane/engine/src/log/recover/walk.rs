@@ -30,6 +30,8 @@ pub(super) struct WalkedSegment {
     pub entered: Chain,
     /// The chain state before the first record that is not known to have been acknowledged.
     pub unacknowledged: Chain,
+    /// True if the last record is the empty one of an idle log.
+    pub ends_with_empty_record: bool,
     /// The agreed end, in bytes.
     pub end: u32,
     /// True if `end` comes from a decision or a seal.
@@ -104,6 +106,7 @@ impl<C: Chunks> Recovery<'_, C> {
         let mut chain = self.chain(at, seal);
         let entered = chain;
         let mut next = None;
+        let mut ends_with_empty_record = false;
         let mut scan = self.scan(segment, members, seal.map_or(0, |seal| seal.length));
         let (mut recent, mut before) = (VecDeque::new(), chain);
         let mut checksums = Vec::new();
@@ -120,6 +123,7 @@ impl<C: Chunks> Recovery<'_, C> {
             replay(record, bytes, segment, offset, &mut checksums, |op| each(Event::Applied(op)));
             offset += record.total_bytes() as u32;
             next = record.next();
+            ends_with_empty_record = record.extents_bytes() == 0 && record.header.in_flight == 0;
             recent.push_back(before);
             before.advance(record);
             while recent.pop_front_if(|chain| chain.sequence < record.acknowledged_below()).is_some() {}
@@ -162,6 +166,7 @@ impl<C: Chunks> Recovery<'_, C> {
             is_provisional_end: decided.is_some_and(|seal| seal.next.is_none()),
             entered,
             unacknowledged: recent.front().copied().unwrap_or(entered),
+            ends_with_empty_record,
             end: chain.offset,
             is_sealed: seal.is_some(),
             epoch: chain.epoch,
