@@ -130,11 +130,14 @@ pub fn exhausted_reserve(test: &str, seed: u64) -> Measured {
 }
 
 /// Lets the lane fail while a device without any of its chunks is missing. It could not be opened again, so it must
-/// keep serving reads. Writes must resume when that device returns.
+/// keep serving reads, except of the block whose failed write the next recovery may replay. Writes must resume when that
+/// device returns.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn failed_lane(test: &str, seed: u64) -> Measured {
+    // With either block size, this is outside the 4 KiB that contain blocks 0 and 1.
+    const FAILED_LBA: u64 = 8;
     run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
         let (machine, host) = (script.owner(), script.host().await);
         script.write(&script.link(&host, &machine).await, 1).await;
@@ -155,7 +158,7 @@ pub fn failed_lane(test: &str, seed: u64) -> Measured {
         machine.set_control_store_full(true);
         let faults = DiskFaults { write_error: Rate::percent(100), ..Profile::fault_free().disk };
         bed.control.set_disk_faults(used, Some(faults));
-        let written = link.write(0).await;
+        let written = link.write(FAILED_LBA).await;
         drop(link);
         script.ensure("status", written.is_err(), "a write has succeeded without a commit").await;
         await_local_warning(script, "rejects writes").await;
@@ -163,6 +166,8 @@ pub fn failed_lane(test: &str, seed: u64) -> Measured {
         bed.sleep(RETRY_TIME).await;
         let read = script.link(&host, &machine).await.read(1).await;
         script.ensure("status", read.is_ok(), format!("a read of the failed lane: {read:?}")).await;
+        let read = script.link(&host, &machine).await.read(FAILED_LBA).await;
+        script.ensure("status", read.is_err(), "a block was read that a recovery may still change").await;
 
         machine.bays.plug(&path, missing);
         bed.in_time("writing after the return of the disk", script.write_eventually(&machine)).await;
