@@ -549,7 +549,7 @@ fn steered() -> impl Strategy<Value = Vec<(Action, usize)>> {
 fn generated_sequences_cover_every_action() {
     let mut runner = TestRunner::deterministic();
     let mut successes = BTreeMap::<&str, u32>::new();
-    for _ in 0..560 {
+    for _ in 0..900 {
         let mut state = State::default();
         for (mut action, pick) in steered().new_tree(&mut runner).unwrap().current() {
             steer(&state, &mut action, pick);
