@@ -16,8 +16,7 @@ pub fn id(key: u64, segment: u64) -> ChunkId {
 
 /// Returns the test pattern byte at offset `at` of a chunk. The pattern differs per chunk and granule.
 fn byte(id: ChunkId, incarnation: u64, at: u32) -> u8 {
-    let seed =
-        id.lane.key.0 * 31 + id.segment.0 * 7 + incarnation * 131 + u64::from(at / 512) * 17;
+    let seed = id.lane.key.0 * 31 + id.segment.0 * 7 + incarnation * 131 + u64::from(at / 512) * 17;
     (seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8
 }
 

@@ -2,7 +2,7 @@
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal};
 use ashlar_engine::format::store::{Geometry, Superblock};
-use ashlar_engine::ids::Epoch;
+use ashlar_engine::ids::{Epoch, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, OpenError};
 use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env, Spawn};
@@ -61,7 +61,7 @@ fn the_headers_of_all_open_chunks_are_repaired_in_turn() {
         let disk = env.open_disk(disk);
         let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
         for segment in 1..=3 {
-            store.create(id(1, segment), Epoch(1)).await.unwrap();
+            store.create(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
         wipe(&disk, (0..3).flat_map(|slot| [0, 4096].map(|side| layout().slot_start(slot) + side))).await;
         assert_eq!(Store::open(env.clone(), disk.clone()).await.unwrap().lost().len(), 3);
@@ -83,7 +83,7 @@ fn the_repair_of_a_header_undoes_no_seal_and_no_deletion() {
         // A patrol with a repair takes about 3 times as long. The chunk changes at each moment of one.
         let duration = env.now().since(start) * 4;
         for round in 0..100 {
-            let chunk = store.create(chunk_id, Epoch(1)).await.unwrap();
+            let chunk = store.create(chunk_id, Epoch(1), SegmentSecret::NONE).await.unwrap();
             let (_, slot) = chunk.device_slot().await.unwrap();
             wipe(&disk, [layout().slot_start(slot) + 4096]).await;
             env.spawn(store.probe());

@@ -428,7 +428,7 @@ fn no_output_contains_a_secret() {
     let chunks = chunks_on(device);
     assert!(!chunks.is_empty());
     chunks.iter().for_each(|(_, label)| audit.secret("the secret of a segment", &label.secret.0[..]));
-    let mut dump = std::process::Command::new(env!("CARGO_BIN_EXE_ashlar"));
+    let mut dump = Command::new(env!("CARGO_BIN_EXE_ashlar"));
     let slots = dump.args(["debug", "dump", "--device"]).arg(device).arg("slots").output().unwrap();
     assert!(slots.status.success(), "{slots:?}");
     audit.output("the dump of the slots", slots.stdout);

@@ -1,7 +1,7 @@
 //! A lane that lacks a volume or snapshot which its coordinator requires stays closed, and changes no chunk.
 
 use ashlar_engine::chunks::{ChunkStat, Chunks};
-use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind, SnapshotNumber};
+use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind, SegmentSecret, SnapshotNumber};
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::log::{Coordinator, Objects};
 use ashlar_sim::Crash;
@@ -42,7 +42,7 @@ fn a_lane_without_a_required_object_deletes_nothing() {
         let epoch = world.decisions.newest_epoch(LANE).unwrap();
         let unknown =
             ChunkId { lane: LANE, segment: SegmentId(500), kind: SegmentKind::Map, replica_index: 0 };
-        world.open_pool().await.stores()[0].create(unknown, epoch).await.unwrap();
+        world.open_pool().await.stores()[0].create(unknown, epoch, SegmentSecret::NONE).await.unwrap();
 
         let committed = world.decisions.checkpoint(LANE);
         world.decisions.require(LANE, objects(&[1, 2], &[snapshot]));
