@@ -80,7 +80,8 @@ impl Incoming {
         if !in_order || end > u64::from(self.burst_end) || !ends_right {
             return Err(DataOutError::Sequence);
         }
-        self.data_sn += 1;
+        // Empty PDUs do not advance the offset, so the length of the sequence does not bound their number.
+        self.data_sn = self.data_sn.checked_add(1).ok_or(DataOutError::Sequence)?;
         Ok(is_final)
     }
 
@@ -142,4 +143,21 @@ pub(super) struct Solicitation {
 /// Builds the target transfer tag of an R2T. It encodes the task's slot, so that Data-Out needs no search.
 fn tag(slot: u16, number: u32) -> u32 {
     u32::from(slot) << 16 | number & 0xFFFF
+}
+
+#[cfg(test)]
+mod tests {
+    use zerocopy::FromZeros;
+
+    use super::*;
+
+    #[test]
+    fn empty_pdus_that_use_up_the_data_sn_fail_their_command() {
+        let mut incoming = Incoming::new(DataOutBuffer::None, 512, 0, true, 512);
+        incoming.data_sn = u32::MAX - 1;
+        let results = [u32::MAX - 1, u32::MAX].map(|data_sn| {
+            incoming.check(&DataOut { ttt: NO_TAG.into(), data_sn: data_sn.into(), ..DataOut::new_zeroed() })
+        });
+        assert_eq!(results, [Ok(false), Err(DataOutError::Sequence)]);
+    }
 }
