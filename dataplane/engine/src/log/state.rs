@@ -122,7 +122,7 @@ pub(super) struct State<K> {
     pub exhausted: bool,
     /// The sequence number of the next record.
     pub sequence: u64,
-    /// The last record's header CRC.
+    /// The link of the last record.
     pub previous: u32,
     /// The position of the first unapplied record.
     pub applied: Position,

@@ -9,7 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_codec::data_checksum;
-use ashlar_engine::chunks::StoreError;
+use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::format::record::{Extent, control_checksum, decode_header, encode_header};
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
 use ashlar_engine::ids::{ReplicaSet, SegmentSecret};
@@ -577,6 +577,34 @@ fn end_is_committed_only_once_the_shorter_replica_has_reached_it() {
         };
         recover(&segments, &coordinator, start, &config, each).await.unwrap();
         assert_eq!(*seen.0.borrow(), ["acknowledged", "on one"]);
+    });
+}
+
+#[test]
+fn replica_that_replaces_a_leftover_with_the_same_number_gets_the_secret_of_the_records() {
+    run(|env| async move {
+        let media = media(2, 16);
+        let (coordinator, config) = (LocalCoordinator::default(), LogConfig::default());
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+        let start = log.position();
+        log.append(control("acknowledged")).await.unwrap();
+        log.stop();
+        media[0].erase();
+        let id = segments.chunk_id(start.segment, SegmentKind::Log, 0);
+        segments.stores()[0].create(id, Epoch(0), SegmentSecret([9; 16])).await.unwrap();
+        let segments = self::segments(&env, &media, &coordinator, 2).await;
+        recover(&segments, &coordinator, start, &config, |_| {}).await.unwrap();
+
+        media[1].erase();
+        let (segments, seen) = (self::segments(&env, &media, &coordinator, 3).await, Seen::default());
+        let each = |event: Event<'_>| {
+            if let Event::Applied(op) = event {
+                seen.note(&op);
+            }
+        };
+        recover(&segments, &coordinator, start, &config, each).await.unwrap();
+        assert_eq!(*seen.0.borrow(), ["acknowledged"]);
     });
 }
 

@@ -9,7 +9,8 @@ use super::table::{Action, Content, EpochState, ReplicaState, SealState, action}
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
-use crate::ids::{ChunkId, ReplicaSet, SegmentKind, SegmentSecret};
+use crate::format::record::decode_header;
+use crate::ids::{ChunkId, ReplicaSet, SegmentId, SegmentKind, SegmentSecret};
 use crate::segment::{Replica, ReplicaError, Replicas};
 
 /// The repair actions for the replicas of a segment. Replicas in neither set are left unchanged.
@@ -201,13 +202,7 @@ impl<C: Chunks> Recovery<'_, C> {
         let store = self.segments.store(replica_index);
         let id = self.segments.alternate_id(visited.segment, SegmentKind::Log, replica_index);
         let old = self.segments.chunk_id(visited.segment, SegmentKind::Log, replica_index);
-        // Only a segment that was decided to be empty can lack all replicas, and it has nothing to verify.
-        let secret = self.segments.secret(visited.segment);
-        assert!(
-            secret.is_some() || bytes.is_empty(),
-            "the bytes of a segment were read from one of its replicas"
-        );
-        let secret = secret.unwrap_or(SegmentSecret::NONE);
+        let secret = self.secret_of(visited.segment, bytes)?;
         self.delete(replica_index, id).await?;
         // Use the reserve: a full lane can free space only after it has been opened.
         let target =
@@ -234,6 +229,16 @@ impl<C: Chunks> Recovery<'_, C> {
         }
         self.segments.with_timeout(target.seal(self.epoch, visited.seal())).await.map_err(fail)?;
         self.delete(replica_index, old).await
+    }
+
+    /// Returns the secret that verifies `bytes`, the records of `segment`. Not every replica has that secret: one may be
+    /// left over from an unused segment with the same number.
+    fn secret_of(&self, segment: SegmentId, bytes: &[u8]) -> Result<SegmentSecret, RecoverError> {
+        let replicas = self.segments.replicas(segment);
+        let mut secrets = replicas.iter().map(|replica| replica.chunk.secret());
+        secrets
+            .find(|secret| bytes.is_empty() || decode_header(bytes, secret.at(0)).is_ok())
+            .ok_or(RecoverError::Interrupted { segment })
     }
 
     /// Deletes a chunk if it exists.
