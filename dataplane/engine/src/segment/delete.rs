@@ -22,6 +22,12 @@ impl<C: Chunks> Segments<C> {
         self.delete_all([segment], epoch).await
     }
 
+    /// Deletes chunk `id` from the store `replica_index`. Fails if that does not respond in time.
+    pub(crate) async fn delete_chunk(&self, replica_index: u8, id: ChunkId) -> Result<(), StoreError> {
+        self.assert_fenced(self.epoch(), ReplicaSet::single(replica_index));
+        self.with_timeout(self.store(replica_index).delete(id, self.epoch())).await
+    }
+
     /// Deletes unreferenced `chunks`, several at a time. Skips the stores that are absent,
     /// unreachable or lag; their chunks are found again when they return.
     ///

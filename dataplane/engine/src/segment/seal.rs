@@ -40,6 +40,18 @@ impl<C: Chunks> Segments<C> {
         results
     }
 
+    /// Seals `chunk`, which is on the store `replica_index` and need not be registered. Fails if that store does not
+    /// respond in time.
+    pub(crate) async fn seal_chunk(
+        &self,
+        replica_index: u8,
+        chunk: &C::Chunk,
+        seal: Seal,
+    ) -> Result<(), StoreError> {
+        self.assert_fenced(self.epoch(), ReplicaSet::single(replica_index));
+        self.with_timeout(chunk.seal(self.epoch(), seal)).await
+    }
+
     /// Replaces `replica` with a sealed copy. The old chunk is garbage from then on.
     async fn seal_copy(
         &self,
@@ -53,7 +65,7 @@ impl<C: Chunks> Segments<C> {
         let _creation = self.begin_creation(segment);
         if store.stat(id).is_some() {
             // Left by an earlier attempt. On a failed device it causes no conflict.
-            let _ = self.with_timeout(store.delete(id, epoch)).await;
+            let _ = self.delete_chunk(replica_index, id).await;
         }
         // Use the reserve: a lane frees no space until it can write a checkpoint.
         let chunk = self.with_timeout(store.create_reserved(id, epoch, replica.chunk.secret())).await?;
@@ -63,8 +75,45 @@ impl<C: Chunks> Segments<C> {
             let piece = self.with_timeout(replica.chunk.read(offset, buf)).await?;
             self.with_timeout(chunk.append(epoch, offset, &[piece.freeze()])).await?;
         }
-        self.with_timeout(chunk.seal(epoch, seal)).await?;
+        self.seal_chunk(replica_index, &chunk, seal).await?;
         self.replace(segment, Replica { replica_index, chunk });
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+    use crate::ids::{SecretGenerator, SegmentKind, SegmentSecret};
+    use crate::segment::{FenceMode, Fencing};
+    use crate::store::testing::{EPOCH, LANE, assert_trips, with_store};
+
+    #[test]
+    fn a_single_chunk_is_changed_only_under_the_fence_of_its_store() {
+        for change in ["seal", "delete"] {
+            let run = |is_fenced| {
+                with_store(async move |store| {
+                    let fencing = Fencing::new(EPOCH, Box::new(|_| Box::pin(pending())), None, false);
+                    let segments =
+                        Segments::new(LANE, vec![store], fencing, SecretGenerator::predictable(LANE.key));
+                    let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
+                    let chunk =
+                        Chunks::create(segments.store(0), id, EPOCH, SegmentSecret::NONE).await.unwrap();
+                    if is_fenced {
+                        segments.fence(segments.all(), FenceMode::List, pending(), pending()).await.unwrap();
+                    }
+                    match change {
+                        "seal" => {
+                            segments.seal_chunk(0, &chunk, Seal { length: 0, next: None }).await.unwrap()
+                        }
+                        _ => segments.delete_chunk(0, id).await.unwrap(),
+                    }
+                })
+            };
+            run(true).unwrap_or_else(|failure| panic!("{change}: {failure}"));
+            assert_trips(run(false), "before it is fenced");
+        }
     }
 }

@@ -61,6 +61,8 @@ mod reserve;
 mod state_area;
 mod status;
 mod table;
+#[cfg(test)]
+pub(crate) mod testing;
 mod trim;
 
 use std::cell::{Cell, RefCell};

@@ -28,6 +28,8 @@ pub(super) struct TrackedStore<C> {
     pub store: C,
     pub indexes: Indexes,
     pub has_replica: bool,
+    /// The epoch whose fence it has ever confirmed. Only [`Self::assert_fenced`] uses this.
+    confirmed: Cell<Option<Epoch>>,
     /// How complete its listing was. `None` until it has been fenced and listed; its chunks are invisible then.
     inventory: Cell<Option<Inventory>>,
     /// True if it is invisible, but has been listed without a fence.
@@ -38,8 +40,17 @@ pub(super) struct TrackedStore<C> {
 
 impl<C: Chunks> TrackedStore<C> {
     pub fn new(ShardStore { store, indexes, has_replica }: ShardStore<C>) -> Self {
-        let (inventory, is_read_only, may_have_garbage) = Default::default();
-        Self { store, indexes, has_replica, inventory, is_read_only, may_have_garbage }
+        let (confirmed, inventory, is_read_only, may_have_garbage) = Default::default();
+        Self { store, indexes, has_replica, confirmed, inventory, is_read_only, may_have_garbage }
+    }
+
+    /// Asserts that the store has confirmed the fence of `epoch`, which must precede every change of a shard.
+    ///
+    /// It does not assert that the store is still visible, or that no newer writer has fenced it since. A failed listing or a
+    /// takeover can end either at any time.
+    #[track_caller]
+    pub fn assert_fenced(&self, epoch: Epoch) {
+        assert_eq!(self.confirmed.get(), Some(epoch), "a store of shards is used before it is fenced");
     }
 
     /// Returns true if new shards with `index` go to this store.
@@ -77,14 +88,15 @@ impl<C: Chunks> TrackedStore<C> {
 
     /// Lists the store from stripe `first` on, after fencing it unless it is visible already.
     pub async fn refresh(&self, lane: LaneId, epoch: Epoch, first: u64) -> Result<(), StoreError> {
-        if !self.is_visible()
-            && let Err(error) = self.store.fence(lane.key, epoch).await
-        {
-            // A node refuses all changes until it has compared its replica with a cut, which a missing device prevents.
-            if is_outage(&error) && !self.is_read_only.get() && !self.store.info().failed {
-                self.is_read_only.set(self.store.refresh_listing(lane.key).await.is_ok());
+        if !self.is_visible() {
+            if let Err(error) = self.store.fence(lane.key, epoch).await {
+                // A node refuses all changes until it has compared its replica with a cut, which a missing device prevents.
+                if is_outage(&error) && !self.is_read_only.get() && !self.store.info().failed {
+                    self.is_read_only.set(self.store.refresh_listing(lane.key).await.is_ok());
+                }
+                return Err(error);
             }
-            return Err(error);
+            self.confirmed.set(Some(epoch));
         }
         self.note_listing(lane, self.store.refresh_range(lane.key, first..=u64::MAX).await?);
         Ok(())

@@ -9,7 +9,7 @@ use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
 use super::{Shard, Stripe, Stripes, TrackedStore, is_outage};
-use crate::chunks::{ChunkStat, Chunks, StoreError, timeout_error};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, timeout_error};
 use crate::format::stripe::StripeRecord;
 use crate::ids::{ChunkId, Epoch, SegmentId, SegmentSecret};
 
@@ -37,7 +37,8 @@ impl<C: Chunks> Drop for Claim<'_, C> {
 impl<C: Chunks> Claim<'_, C> {
     /// Durably creates the shard's chunk. With `is_urgent`, it may use the GC reserve of a store with a replica.
     pub async fn create(&self, epoch: Epoch, is_urgent: bool) -> Result<C::Chunk, StoreError> {
-        let TrackedStore { store, has_replica, .. } = &self.stripes.stores[self.store];
+        let tracked @ TrackedStore { store, has_replica, .. } = &self.stripes.stores[self.store];
+        tracked.assert_fenced(epoch);
         if store.stat(self.id).is_some() {
             // Left by an earlier attempt. On a failed device it causes no conflict.
             match store.delete(self.id, epoch).await {
@@ -49,6 +50,16 @@ impl<C: Chunks> Claim<'_, C> {
             true => store.create_reserved(self.id, epoch, SegmentSecret::NONE).await,
             false => store.create(self.id, epoch, SegmentSecret::NONE).await,
         }
+    }
+
+    /// Seals `chunk`, which [`Self::create`] has returned, at `length` bytes.
+    pub fn seal(
+        &self,
+        chunk: &C::Chunk,
+        epoch: Epoch,
+        length: u32,
+    ) -> impl Future<Output = Result<(), StoreError>> {
+        self.stripes.seal_on(self.store, chunk, epoch, length)
     }
 
     /// Makes the sealed `chunk` the shard of `stripe`, in place of any other. Returns its ID.
@@ -75,6 +86,27 @@ impl<C: Chunks> Stripes<C> {
         let id = ChunkId::shard(self.lane, number, index, is_alternate);
         let is_free = self.claimed.borrow_mut().insert((number, index));
         is_free.then(|| Claim { stripes: self, id, store, leaves_garbage: true })
+    }
+
+    /// Repeats the seal of shard `index` of `stripe`, which has its store verify and repair the slot header. Skips a shard
+    /// on a failed device, or on a store that is only read.
+    pub async fn reseal(&self, stripe: &Stripe<C::Chunk>, index: u8, epoch: Epoch) -> Result<(), StoreError> {
+        match stripe.shard(index).filter(|shard| shard.is_fenced && !shard.chunk.is_failing()) {
+            Some(shard) => self.seal_on(shard.store, &shard.chunk, epoch, stripe.record.length).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Seals `chunk`, which is on the store at position `store`.
+    fn seal_on(
+        &self,
+        store: usize,
+        chunk: &C::Chunk,
+        epoch: Epoch,
+        length: u32,
+    ) -> impl Future<Output = Result<(), StoreError>> {
+        self.stores[store].assert_fenced(epoch);
+        chunk.seal(epoch, Seal { length, next: None })
     }
 
     /// Registers a new stripe with at least k `shards`, which are all sealed. `sources` are its segments that
@@ -199,6 +231,7 @@ impl<C: Chunks> Stripes<C> {
         for batch in chunks.chunks(CONCURRENT_DELETES) {
             let batch = batch.iter().filter(|(store, _)| !unresponsive.contains(store));
             let deletes = batch.map(|&(store, id)| {
+                self.stores[store].assert_fenced(epoch);
                 let deleted = with_deadline(timer(), self.stores[store].store.delete(id, epoch));
                 async move { (store, deleted.await.unwrap_or_else(|| Err(timeout_error()))) }
             });
@@ -215,5 +248,65 @@ impl<C: Chunks> Stripes<C> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+    use crate::chunks::Indexes;
+    use crate::store::testing::{EPOCH, LANE, TestStore, assert_trips, with_store};
+    use crate::stripe::{Code, ShardStore};
+
+    const NUMBER: SegmentId = SegmentId(1);
+
+    /// Returns stripes whose only store has been listed without a fence, and the sealed shard 0 on that store.
+    async fn read_only(store: TestStore) -> (Stripes<TestStore>, Shard<<TestStore as Chunks>::Chunk>) {
+        let id = ChunkId::shard(LANE.shards(), NUMBER, 0, false);
+        let chunk = Chunks::create(&store, id, EPOCH, SegmentSecret::NONE).await.unwrap();
+        chunk.seal(EPOCH, Seal { length: 0, next: None }).await.unwrap();
+        let indexes = Indexes { active: 1, draining: 0 };
+        let stripes = Stripes::new(LANE, vec![ShardStore { store, indexes, has_replica: false }]);
+        (stripes, Shard { is_fenced: false, ..Shard::new(chunk, 0, id) })
+    }
+
+    #[test]
+    fn a_shard_is_changed_only_under_the_fence_of_its_store() {
+        for change in ["create", "seal", "delete"] {
+            let run = |fence: Option<Epoch>| {
+                with_store(async move |store| {
+                    let (stripes, Shard { chunk, id, .. }) = read_only(store).await;
+                    if let Some(fence) = fence {
+                        stripes.refresh_stores(fence, 0, true, pending(), pending()).await.unwrap();
+                    }
+                    let claim = Claim { stripes: &stripes, id, store: 0, leaves_garbage: false };
+                    match change {
+                        "create" => drop(claim.create(EPOCH, false).await.unwrap()),
+                        "seal" => claim.seal(&chunk, EPOCH, 0).await.unwrap(),
+                        _ => stripes.delete(&[(0, id)], EPOCH, pending).await.unwrap(),
+                    }
+                })
+            };
+            run(Some(EPOCH)).unwrap_or_else(|failure| panic!("{change}: {failure}"));
+            assert_trips(run(None), "before it is fenced");
+            assert_trips(run(Some(Epoch(EPOCH.0 + 1))), "before it is fenced");
+        }
+    }
+
+    #[test]
+    fn a_scrub_seals_no_shard_on_a_store_that_is_only_read() {
+        let run = |is_fenced| {
+            with_store(async move |store| {
+                let (stripes, shard) = read_only(store).await;
+                let code = Code::new(2, 1).unwrap();
+                let record = StripeRecord { number: NUMBER, code, length: 0, checksums: vec![0; 3] };
+                let shards = vec![Some(Shard { is_fenced, ..shard }), None, None];
+                stripes.reseal(&stripes.new_stripe(Arc::new(record), shards, false), 0, EPOCH).await.unwrap();
+            })
+        };
+        run(false).unwrap_or_else(|failure| panic!("{failure}"));
+        assert_trips(run(true), "before it is fenced");
     }
 }

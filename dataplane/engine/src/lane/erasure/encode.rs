@@ -15,7 +15,7 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
 
 use super::Encoder;
-use crate::chunks::{Chunk, Chunks, Seal, StoreError, heap_buffer};
+use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::format::stripe::StripeRecord;
 use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::LaneError;
@@ -206,7 +206,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             if self.base.config.planted.free_before_parity() { &chunks[..code.data()] } else { &chunks[..] };
         self.on_shards(
             attempt,
-            sealed.iter().map(|chunk| chunk.seal(self.base.epoch, Seal { length, next: None })),
+            claims.iter().zip(sealed).map(|(claim, chunk)| claim.seal(chunk, self.base.epoch, length)),
         )
         .await?;
         // Compaction may have freed some sources meanwhile.

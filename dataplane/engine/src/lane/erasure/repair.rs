@@ -14,7 +14,7 @@ use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
 
-use crate::chunks::{Chunk, Chunks, Seal, StoreError, heap_buffer};
+use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::ids::{ChunkId, REPLICAS_MAX, SegmentId};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
@@ -147,8 +147,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
                     segments.append_all(self.pools.device(), &chunk, self.base.epoch, None, offset, piece);
                 budget.paced(&self.base.env, (chunk.device(), Direction::Write), piece.len(), append).await?;
             }
-            let seal = Seal { length: stripe.record().length, next: None };
-            segments.with_timeout(chunk.seal(self.base.epoch, seal)).await.map(|()| chunk)
+            segments.with_timeout(claim.seal(&chunk, self.base.epoch, stripe.record().length)).await?;
+            Ok(chunk)
         };
         let chunk = match written.await {
             Err(StoreError::NoDevice | StoreError::Exists | StoreError::NotFound) => return Ok(false),
@@ -266,15 +266,12 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         stripe.indexes().filter(|index| is_corrupt(index) && !stripe.sources().is_empty()).collect()
     }
 
-    /// Has the stores verify and repair the slot headers of the shards of `stripe`, which repeating a seal does.
+    /// Has the stores verify and repair the slot headers of the shards of `stripe`.
     pub(crate) async fn restore_headers(&self, stripe: &Stripe<C::Chunk>) {
-        let seal = Seal { length: stripe.record().length, next: None };
-        for index in stripe.indexes() {
-            let shard = stripe.shard(index).filter(|it| !it.chunk.is_failing() && self.base.check().is_ok());
-            if let Some(shard) = shard {
-                // After a failure, the next pass retries.
-                let _ = self.base.segments.with_timeout(shard.chunk.seal(self.base.epoch, seal)).await;
-            }
+        let segments = &self.base.segments;
+        for index in stripe.indexes().take_while(|_| self.base.check().is_ok()) {
+            // After a failure, the next pass retries.
+            let _ = segments.with_timeout(segments.stripes().reseal(stripe, index, self.base.epoch)).await;
         }
     }
 

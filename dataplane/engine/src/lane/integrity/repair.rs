@@ -215,7 +215,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
                 // A draining holder may have returned with a valid chunk of that name, which would be deleted
                 // too.
                 if seal_under(name).is_none() {
-                    let _ = segments.with_timeout(store.delete(name, self.base.epoch)).await;
+                    let _ = segments.delete_chunk(replica_index, name).await;
                 }
                 return Ok(false);
             }
@@ -235,7 +235,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         };
         // Compaction or encoding may have freed the segment during the copy.
         if self.base.sealed_at(segment).is_none() || !segments.contains(segment) {
-            let _ = segments.with_timeout(store.delete(name, self.base.epoch)).await;
+            let _ = segments.delete_chunk(replica_index, name).await;
             return Ok(false);
         }
         segments.replace(segment, Replica { replica_index, chunk });
@@ -244,7 +244,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         self.findings.count_repaired();
         if old != name && !keeps_old {
             // On a failed device the old chunk remains, and is recognised as stale when the device returns.
-            let _ = segments.with_timeout(store.delete(old, self.base.epoch)).await;
+            let _ = segments.delete_chunk(replica_index, old).await;
         }
         Ok(true)
     }
@@ -273,7 +273,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         if store.stat(name).is_some() && !segments.is_replica(replica_index, name) {
             // Left by an earlier attempt, or on a failed device, where it can remain without causing a
             // conflict.
-            match segments.with_timeout(store.delete(name, self.base.epoch)).await {
+            match segments.delete_chunk(replica_index, name).await {
                 Err(error) if error.is_device_error() => {}
                 deleted => deleted?,
             }
@@ -289,7 +289,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             Source::Nearest(budget) if self.stream_replica(what, &chunk, budget).await? => {}
             Source::Nearest(_) => return Ok(None),
         }
-        segments.with_timeout(chunk.seal(self.base.epoch, seal)).await?;
+        segments.seal_chunk(replica_index, &chunk, seal).await?;
         Ok(Some(chunk))
     }
 
@@ -380,7 +380,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         let (store, id) = (segments.store(replica_index), segments.find(segment, kind, replica_index));
         let Some((stat, chunk)) = store.stat(id).zip(store.open(id)) else { return false };
         match stat.sealed {
-            Some(seal) => segments.with_timeout(chunk.seal(self.base.epoch, seal)).await.is_ok(),
+            Some(seal) => segments.seal_chunk(replica_index, &chunk, seal).await.is_ok(),
             None => true,
         }
     }

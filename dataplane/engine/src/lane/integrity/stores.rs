@@ -201,9 +201,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                 let Some(chunk) = retained.filter(|chunk| !chunk.is_failing()) else { continue };
                 segments.replace(segment, Replica { replica_index, chunk });
             }
-            segments.assert_fenced(self.base.epoch, ReplicaSet::single(replica_index));
-            let deleted = store.delete(stat.id, self.base.epoch);
-            match segments.with_timeout(deleted).await {
+            match segments.delete_chunk(replica_index, stat.id).await {
                 Ok(()) | Err(StoreError::NotFound) => {}
                 Err(fenced @ StoreError::Fenced { .. }) => return drop(self.base.fail(fenced.into())),
                 // A drain of a failed device waits for an attempt to delete each of its stale chunks.

@@ -227,7 +227,7 @@ impl<C: Chunks> Recovery<'_, C> {
             }
             offset += part.len() as u32;
         }
-        self.segments.with_timeout(target.seal(self.epoch, visited.seal())).await.map_err(fail)?;
+        self.segments.seal_chunk(replica_index, &target, visited.seal()).await.map_err(fail)?;
         self.delete(replica_index, old).await
     }
 
@@ -243,8 +243,7 @@ impl<C: Chunks> Recovery<'_, C> {
 
     /// Deletes a chunk if it exists.
     pub async fn delete(&self, replica_index: u8, id: ChunkId) -> Result<(), RecoverError> {
-        self.segments.assert_fenced(self.epoch, ReplicaSet::single(replica_index));
-        match self.segments.with_timeout(self.segments.store(replica_index).delete(id, self.epoch)).await {
+        match self.segments.delete_chunk(replica_index, id).await {
             Ok(()) | Err(StoreError::NotFound) => Ok(()),
             Err(error) => Err(ReplicaError { replica_index, error }.into()),
         }
