@@ -501,9 +501,19 @@ fn a_control_state_that_lacks_a_device_serves_nothing() {
     assert_eq!(node.client.volume("db").unwrap().fault, None);
 }
 
-/// The device loses the log record that has created a volume. No later record or checkpoint shows that.
 #[test]
 fn a_group_that_lacks_a_listed_volume_stays_closed_until_it_is_salvaged() {
+    lose_a_listed_volume(&[]);
+}
+
+#[test]
+fn a_group_that_lacks_a_listed_volume_stays_closed_after_a_recovery_too() {
+    lose_a_listed_volume(&["--rebuild-quorum", "--yes"]);
+}
+
+/// The device loses the log record that has created a volume. No later record or checkpoint shows that. The node then
+/// starts with `options`.
+fn lose_a_listed_volume(options: &[&str]) {
     let dir = NodeDir::new();
     // A scrub pass ends with a checkpoint.
     let config = fs::read_to_string(dir.config()).unwrap();
@@ -519,7 +529,9 @@ fn a_group_that_lacks_a_listed_volume_stays_closed_until_it_is_salvaged() {
     node.crash();
     fs::rename(&copy, &disk).unwrap();
 
-    let node = dir.start();
+    let mut command = dir.command();
+    command.args(options);
+    let node = dir.start_with(command);
     wait_until("the status does not name the loss and its remedy", || {
         let status = cli_ok(&node, &["status"]);
         status.contains("include vm/b") && status.contains("`ashlar group salvage vm`")

@@ -113,6 +113,7 @@ impl Catalog {
             unwritten_lanes: BTreeSet::new(),
             is_unconfirmed: false,
             is_salvaged: false,
+            is_rolled_back: false,
             revision: 0,
         }
     }

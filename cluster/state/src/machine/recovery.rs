@@ -114,10 +114,12 @@ impl State {
     /// Returns the volumes and the snapshots that `lane` must have. A lane creates an object before the state lists it,
     /// and deletes it only after the state has dropped it, so the lack of one is a loss.
     pub fn required_in_lane(&self, lane: GroupId) -> (Vec<VolumeId>, Vec<u64>) {
-        // A recovered state may predate a deletion, and a salvage has accepted the loss. The owner then reports what the
-        // lanes lack. A lane that was never written has its volumes only in memory.
+        // A salvage has accepted the loss, and a state that was rolled back is expected to predate deletions. The owner
+        // then reports what the lanes lack. A recovered state is no exception, because the devices record a deletion
+        // before a lane performs it. A lane that was never written has its volumes only in memory.
         let is_binding = |group: &Group| {
-            !group.is_unconfirmed
+            !group.is_salvaged
+                && !group.is_rolled_back
                 && !group.unwritten_lanes.iter().any(|it| group.id.0 + u64::from(*it) == lane.0)
         };
         let Some((name, group)) = self.group_of_lane(lane).filter(|(_, group)| is_binding(group)) else {
@@ -353,7 +355,10 @@ impl State {
         }
         ahead.into_iter().for_each(|id| self.devices.mark(id, |it| it.is_ahead = false));
         self.history.revise();
-        let groups = self.stored_groups().map(|(name, _)| name.clone()).collect();
+        let groups: Vec<_> = self.stored_groups().map(|(name, _)| name.clone()).collect();
+        for name in &groups {
+            self.catalog.update_group(name, |group| group.is_rolled_back = true);
+        }
         [self.doubt_groups(groups, time_ms), self.suspend_imports()].concat()
     }
 
@@ -405,7 +410,11 @@ impl State {
             let message = format!("the lanes of group {name} may end at different times; {remedy}");
             self.log(Severity::Warning, "salvage_unordered", message, time_ms);
         }
-        self.catalog.update_group(&name, |group| (group.is_unconfirmed, group.is_salvaged) = (false, false));
+        self.catalog.update_group(&name, |group| {
+            group.is_unconfirmed = false;
+            group.is_salvaged = false;
+            group.is_rolled_back = false;
+        });
         events.push(Event::LaneUpdated { group: id, lane: 0 });
         Ok(events)
     }

@@ -330,6 +330,26 @@ fn salvage_of_several_lanes_names_the_newest_snapshot_that_all_have() {
 }
 
 #[test]
+fn a_recovered_state_binds_the_lanes_unless_the_operator_drops_a_newer_one() {
+    let mut state = cluster_with_db();
+    perform(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot_name("db@s"), id: None });
+    let lane = db(&state).id;
+    let listed = state.required_in_lane(lane);
+    assert_eq!((listed.0.len(), listed.1.len()), (1, 1));
+    recover_alone(&mut state, N1);
+    assert!(db(&state).is_unconfirmed);
+    assert_eq!(state.required_in_lane(lane), listed);
+
+    let device = state.devices_of(N1).next().unwrap().id;
+    step(&mut state, N1, RecoveryAction::ReportDevice { device, finding: DeviceFinding::Ahead }).unwrap();
+    step(&mut state, N1, RecoveryAction::DropNewer).unwrap();
+    assert_eq!(state.required_in_lane(lane), (vec![], vec![]));
+    step(&mut state, N1, RecoveryAction::ConfirmGroup { group: lane, unlisted: Unlisted::default() })
+        .unwrap();
+    assert_eq!(state.required_in_lane(lane), listed);
+}
+
+#[test]
 fn cut_spares_only_the_writable_nodes_that_the_writer_has_compared() {
     const N4: NodeId = NodeId(4);
     let mut before = storage_cluster_of(4);

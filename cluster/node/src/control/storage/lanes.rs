@@ -438,9 +438,13 @@ fn explain_open_error(state: &State, id: GroupId, error: &LaneError) -> String {
     let snapshots = lacking.snapshots.iter().filter_map(|number| group.snapshots.get(&u64::from(*number)));
     let names =
         volumes.map(|it| it.name.to_string()).chain(snapshots.map(|it| format!("{name}@{}", it.name)));
+    let after_recovery = match group.is_unconfirmed {
+        true => "If they were deleted and the recovered control state predates that, delete them again. ",
+        false => "",
+    };
     format!(
-        "{error}. They include {}. If a disk was replaced by an older copy, bring back the original; to accept the \
-         loss, run `ashlar group salvage {name}`",
+        "{error}. They include {}. {after_recovery}If a disk was replaced by an older copy, bring back the original; to \
+         accept the loss, run `ashlar group salvage {name}`",
         names.take(NAMES_MAX).collect::<Vec<_>>().join(", ")
     )
 }

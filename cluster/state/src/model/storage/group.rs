@@ -232,6 +232,9 @@ pub struct Group {
     /// True from a salvage until the group is confirmed.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_salvaged: bool,
+    /// True until the group is confirmed, if the operator has chosen this state although a device had a newer one.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_rolled_back: bool,
     /// The last [revision](crate::Position::revision) that has changed its placement or added to its contents. Hosts
     /// must not write to it before the devices have a copy of that state.
     #[serde(default, skip_serializing_if = "is_default")]
