@@ -150,6 +150,7 @@ fn requests() -> Seeds {
             size_bytes,
             force: false,
             identity: Default::default(),
+            secret_hash: None,
         })
     };
     let commands = [

@@ -156,6 +156,7 @@ impl Devices {
         }
         let device = Device {
             id: new.id,
+            secret_hash: new.secret_hash,
             node,
             path: new.path.clone(),
             size_bytes,

@@ -64,6 +64,7 @@ pub fn new_device(path: &str) -> NewDevice {
         size_bytes: Some(1 << 40),
         force: false,
         identity: Default::default(),
+        secret_hash: None,
     }
 }
 

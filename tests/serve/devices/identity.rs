@@ -9,10 +9,12 @@ use std::process::Command;
 use ashlar_api::{Backing, Phase};
 use ashlar_client::Client;
 use ashlar_client::credentials::Credentials;
+use ashlar_engine::format::store::{DeviceSecret, Superblock};
 use ashlar_nvmeof::wire::Status;
 
 use super::faults::LoopDevice;
 use crate::harness::node::{Node, NodeDir, cli_ok, overwrite, volume};
+use crate::harness::slots::superblock_of;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -329,4 +331,47 @@ fn a_disk_that_hosts_can_write_to_is_never_taken_for_a_device() {
     assert!(node.client.volume("db").unwrap().fault.is_some());
     cli_ok(&node, &["device", "add", text(&away)]);
     assert_filled(&node, 1);
+}
+
+/// Makes `forged` all that a host could make of it: a copy of `device`, except for the secret.
+fn imitate(device: &Path, forged: &Path) {
+    copy(device, forged);
+    let superblock = Superblock { secret: DeviceSecret([0; 16]), ..superblock_of(device) };
+    let file = fs::File::options().write(true).open(forged).unwrap();
+    for offset in [0, superblock.geometry.size_bytes - 4096] {
+        file.write_all_at(&superblock.encode(), offset).unwrap();
+    }
+}
+
+/// No volume records that a host has written to the forged disk.
+#[test]
+fn a_former_pass_through_disk_never_replaces_the_device_that_it_imitates() {
+    let dir = NodeDir::new();
+    let [device, away, forged] = ["device", "away", "forged"].map(|name| dir.path(name));
+    configure(&dir, &[&device]);
+    let node = dir.start();
+    create_and_fill(&node);
+    node.stop();
+    fs::rename(&device, &away).unwrap();
+    imitate(&away, &device);
+    imitate(&away, &forged);
+
+    // The search finds the imitation at the recorded path.
+    let node = dir.start();
+    assert!(warnings(&node).contains("lacks its secret"), "{}", warnings(&node));
+    assert_rejected(&node, &["device", "add", text(&forged)], "lacks its secret");
+    assert!(node.client.volume("db").unwrap().fault.is_some());
+    node.stop();
+
+    let mut command = dir.command();
+    command.args(["--rebuild-quorum", "--yes"]);
+    let node = dir.start_recovering(command);
+    node.wait_until("the imitation is passed over", || node.cli(&["status"]).1.contains("lacks its secret"));
+    node.crash();
+
+    fs::rename(&away, &device).unwrap();
+    let node = dir.start();
+    assert_filled(&node, 1);
+    cli_ok(&node, &["device", "add", text(&forged), "--force", "--yes"]);
+    assert_ne!(superblock_of(&forged).device, superblock_of(&device).device);
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use ashlar_codec::crc32c;
 use ashlar_control::store::FILE_NAME;
-use ashlar_engine::format::store::{Geometry, Superblock};
+use ashlar_engine::format::store::{DeviceSecret, Geometry, Superblock};
 use ashlar_state::DEVICE_BYTES_MIN;
 use uuid::Uuid;
 
@@ -62,8 +62,14 @@ fn checksums(device: &Path) -> Vec<u32> {
 #[test]
 fn an_older_device_is_refused_unchanged() {
     let geometry = Geometry::plan(DEVICE_BYTES_MIN, 1 << 20, 4096, 16, 0).unwrap();
-    let mut superblock =
-        Superblock { device: Uuid::max(), cluster: Uuid::nil(), compatible: 0, geometry }.encode();
+    let mut superblock = Superblock {
+        device: Uuid::max(),
+        secret: DeviceSecret([0; 16]),
+        cluster: Uuid::nil(),
+        compatible: 0,
+        geometry,
+    }
+    .encode();
     // Version 1 has the same fields.
     superblock[12] = 1;
     let crc = crc32c(&[&superblock[..8], &superblock[12..]].concat());

@@ -65,7 +65,7 @@ pub(super) async fn add(
         Some(device) => (device.id, Action::ReopenDevice { device: device.id, clear_failure: true }),
         None => {
             let (id, identity) = (moved.map_or(new_id, |device| device.id), DiskIdentity::default());
-            (id, Action::AddDevice(NewDevice { id, path, size_bytes, force, identity }))
+            (id, Action::AddDevice(NewDevice { id, path, size_bytes, force, identity, secret_hash: None }))
         }
     };
     control.submit(action).await.map(|_| id)

@@ -108,7 +108,7 @@ pub struct Diff {
 pub enum DiskContents {
     /// The disk is absent or unreadable, or its superblocks are corrupt.
     Unknown,
-    /// The disk has no superblock.
+    /// The disk has no superblock, or one that a host may have written.
     Other,
     /// The disk is a device of this node or of another, or a copy of one.
     Device {

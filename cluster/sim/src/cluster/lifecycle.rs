@@ -232,8 +232,14 @@ pub fn busy_successors(test: &str, seed: u64) -> Measured {
             bed.control.set_disk_faults(disk, Some(slow));
             machine.bays.plug(&path, disk);
             let id = script.tenant.operator().new_id();
-            let new =
-                NewDevice { id, path, size_bytes: None, force: false, identity: DiskIdentity::default() };
+            let new = NewDevice {
+                id,
+                path,
+                size_bytes: None,
+                force: false,
+                identity: DiskIdentity::default(),
+                secret_hash: None,
+            };
             machine.call(async |control| control.submit(Action::AddDevice(new)).await.map(drop)).await
         }));
         let takeover = async {

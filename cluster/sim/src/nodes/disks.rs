@@ -139,7 +139,14 @@ impl DiskAdmin {
         let disk = self.control.disk(&format!("{} {path}", self.machine.name), self.machine.plan.disk);
         self.control.record_writes(disk);
         self.machine.bays.plug(&path, disk);
-        let new = NewDevice { id, path, size_bytes: None, force: false, identity: DiskIdentity::default() };
+        let new = NewDevice {
+            id,
+            path,
+            size_bytes: None,
+            force: false,
+            identity: DiskIdentity::default(),
+            secret_hash: None,
+        };
         self.operator.create(Object::Device(id), Action::AddDevice(new)).await;
         self.devices.insert(id, disk);
     }

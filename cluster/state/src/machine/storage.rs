@@ -50,8 +50,9 @@ impl State {
                 .hint("first cancel that; `ashlar operation list` shows it"));
         }
         self.rerank(from);
-        let mut events =
-            self.add_device(&NewDevice { size_bytes: Some(device.size_bytes), ..new.clone() }, time_ms)?;
+        let moved =
+            NewDevice { size_bytes: Some(device.size_bytes), secret_hash: device.secret_hash, ..new.clone() };
+        let mut events = self.add_device(&moved, time_ms)?;
         events.push(Event::DeviceMoved { device: new.id, from });
         let is_last = !self.devices.of_node(from).any(Device::is_open);
         self.history.share_doubt(from, to);

@@ -156,6 +156,9 @@ pub struct NewDevice {
     /// Distinguishes the disk from a block-level copy of it. Filled in by the node.
     #[serde(default, skip_serializing_if = "DiskIdentity::is_unknown")]
     pub identity: DiskIdentity,
+    /// The hash of the secret in its superblock. Filled in by the node that formats it; a moved disk keeps its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_hash: Option<SecretHash>,
 }
 
 /// A target to be created.

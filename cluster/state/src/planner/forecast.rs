@@ -231,6 +231,7 @@ impl State {
             size_bytes: Some(capacity_bytes.max(DEVICE_BYTES_MIN)),
             force: false,
             identity: Default::default(),
+            secret_hash: None,
         };
         self.set_local_node(node_id);
         self.add_device(&device, 0)?;

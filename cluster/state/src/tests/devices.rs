@@ -39,6 +39,7 @@ fn add_sets_every_field() {
     assert_eq!(run(&mut state, [add("/dev/x")]), [Event::DeviceAdded { device: id_of("/dev/x") }]);
     let expected = Device {
         id: id_of("/dev/x"),
+        secret_hash: None,
         node: N1,
         path: "/dev/x".into(),
         size_bytes: 1 << 40,

@@ -99,6 +99,7 @@ fn new_devices() -> impl Strategy<Value = Action> {
             size_bytes,
             force: false,
             identity: Default::default(),
+            secret_hash: None,
         })
     })
 }

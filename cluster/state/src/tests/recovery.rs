@@ -198,6 +198,16 @@ fn recovery_without_a_state_does_not_replace_that_of_a_joiner() {
 }
 
 #[test]
+fn moved_disk_keeps_its_secret() {
+    let mut state = storage_cluster_of(2);
+    let new = NewDevice { secret_hash: Some(SecretHash::of(b"formatted")), ..device_on(N1, "/e") };
+    perform(&mut state, N1, Action::AddDevice(new.clone()));
+    perform(&mut state, N2, Action::AddDevice(NewDevice { secret_hash: None, ..new.clone() }));
+    let device = &state.devices()[&new.id];
+    assert_eq!((device.node, device.secret_hash), (N2, new.secret_hash));
+}
+
+#[test]
 fn moved_disk_makes_its_new_node_a_holder() {
     const N4: NodeId = NodeId(4);
     let mut state = storage_cluster_of(4);

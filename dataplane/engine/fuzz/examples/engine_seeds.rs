@@ -5,7 +5,8 @@ use std::path::Path;
 
 use ashlar_engine::chunks::Seal;
 use ashlar_engine::format::store::{
-    Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, PAGE_BYTES, SlotHeader, Superblock,
+    Content, DeviceSecret, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, PAGE_BYTES,
+    SlotHeader, Superblock,
 };
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine_fuzz::{Patch, segment_format, store_format, store_open};
@@ -39,7 +40,8 @@ fn formats() {
     let (device, cluster) = (Uuid::from_u128(1), Uuid::from_u128(2));
     for (name, slot_bytes) in [("large", 16 << 20), ("tiny", 16 << 10)] {
         let geometry = Geometry::plan(1 << 30, slot_bytes, 4096, 2, 0).expect("it fits");
-        let superblock = Superblock { device, cluster, compatible: 0, geometry };
+        let superblock =
+            Superblock { device, secret: DeviceSecret([3; 16]), cluster, compatible: 0, geometry };
         structure("store_format", &format!("superblock-{name}"), (0, 3), &superblock.encode());
     }
     let lane = LaneId { key: LaneKey(0x1234), index: 5 };

@@ -18,8 +18,8 @@ use super::ChunkStore;
 use super::error::{FormatError, OpenError};
 use super::open::{RESPONSE_TIMEOUT, superblock};
 use crate::format::store::{
-    Content, FENCE_PAGE_ENTRIES, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SLOT_HEADERS_BYTES,
-    SUPERBLOCK_BYTES, SlotHeader, Superblock,
+    Content, DeviceSecret, FENCE_PAGE_ENTRIES, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES,
+    SLOT_HEADERS_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
 use crate::slices::{SLICE_ITEMS, pace};
 use crate::timeout::with_progress_timeout;
@@ -70,7 +70,7 @@ impl FormatOptions {
     }
 }
 
-fn plan<D: Disk>(disk: &D, options: &FormatOptions) -> Result<Superblock, FormatError> {
+fn plan<D: Disk>(disk: &D, options: &FormatOptions, secret: DeviceSecret) -> Result<Superblock, FormatError> {
     let info = disk.info();
     let &FormatOptions { device, cluster, slot_bytes, align_bytes_min, .. } = options;
     let align_bytes =
@@ -86,7 +86,7 @@ fn plan<D: Disk>(disk: &D, options: &FormatOptions) -> Result<Superblock, Format
             FormatError::Sizes { slot_bytes, align_bytes }
         });
     };
-    Ok(Superblock { device, cluster, compatible: 0, geometry })
+    Ok(Superblock { device, secret, cluster, compatible: 0, geometry })
 }
 
 /// Fails if the disk holds data that formatting would destroy.
@@ -233,7 +233,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// # Errors
     /// [`FormatError`]
     pub async fn format(env: E, disk: D, options: FormatOptions) -> Result<Self, FormatError> {
-        let superblock = plan(&disk, &options)?;
+        let superblock = plan(&disk, &options, DeviceSecret::random(&env))?;
         let completions = &Cell::new(0);
         let writer = Writer::new(&disk, completions);
         let started = async {

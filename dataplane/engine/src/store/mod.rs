@@ -90,7 +90,7 @@ pub use driver::{Attachment, Driver, MessageCounters, StoreMessage, Superseded};
 pub use error::{FormatError, OpenError};
 use fences::Fences;
 pub use mkfs::FormatOptions;
-pub use open::{OpenOptions, OpenReport};
+pub use open::{OpenOptions, OpenReport, read_superblock};
 pub use pool::Pool;
 pub use state_area::{StateArea, StateError, StoredState, read_state_area};
 pub use status::StoreStatus;
@@ -197,6 +197,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     #[must_use]
     pub fn device(&self) -> Uuid {
         self.inner.superblock.get().device
+    }
+
+    /// Returns the device's superblock.
+    #[must_use]
+    pub fn superblock(&self) -> Superblock {
+        self.inner.superblock.get()
     }
 
     /// Returns the UUID of the cluster that the device belongs to.

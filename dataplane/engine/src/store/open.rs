@@ -209,6 +209,15 @@ pub(crate) async fn superblock<D: Disk>(disk: &D) -> Result<(Superblock, Option<
     choose(first, second)
 }
 
+/// Reads the superblock of `disk`, and nothing else.
+///
+/// # Errors
+/// If the disk has no usable superblock, or does not respond.
+pub async fn read_superblock<E: Env, D: Disk>(env: E, disk: &D) -> Result<Superblock, OpenError> {
+    let read = with_progress_timeout(env, RESPONSE_TIMEOUT, &Cell::new(0), superblock(disk)).await;
+    Ok(read.ok_or(OpenError::Unresponsive)??.0)
+}
+
 /// Returns true if the first page of `disk` holds `superblock`.
 pub(super) async fn is_first_superblock<D: Disk>(disk: &D, superblock: Superblock) -> bool {
     let (pool, completions) = (BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }), &Cell::new(0));
@@ -504,7 +513,9 @@ mod tests {
     #[test]
     fn choose_handles_every_combination_of_superblocks() {
         let geometry = Geometry::plan(10 << 20, 64 << 10, 512, 1, 0).unwrap();
-        let superblock = Superblock { device: Uuid::nil(), cluster: Uuid::nil(), compatible: 0, geometry };
+        let secret = crate::format::store::DeviceSecret([1; 16]);
+        let superblock =
+            Superblock { device: Uuid::nil(), secret, cluster: Uuid::nil(), compatible: 0, geometry };
         let bad = SuperblockRead::Invalid;
         let good = || SuperblockRead::Superblock(superblock);
         assert_eq!(choose(good(), good()), Ok((superblock, None)));

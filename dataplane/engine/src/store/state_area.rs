@@ -8,7 +8,6 @@ use ashlar_codec::crc32c;
 use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
 use ashlar_env::join::join;
 use ashlar_env::{Disk, Env};
-use uuid::Uuid;
 
 use super::open::{is_first_superblock, superblock};
 use super::{ChunkStore, OpenError};
@@ -94,8 +93,8 @@ async fn read_halves<D: Disk>(disk: &D, superblock: &Superblock) -> ([Half; 2], 
 /// The contents of the state area of a disk.
 #[derive(Clone, Debug)]
 pub struct StoredState {
-    /// The device that the disk is.
-    pub device: Uuid,
+    /// The superblock of the disk.
+    pub superblock: Superblock,
     /// The payloads up to the first that is damaged in both halves.
     pub payloads: Vec<Vec<u8>>,
     /// True if another follows that one, which a crash cannot cause.
@@ -138,7 +137,7 @@ pub async fn read_state_area<D: Disk>(disk: &D) -> Result<StoredState, OpenError
         is_cut_short |= has_later_frame(disk, &superblock, number, half.intact_bytes, sequence).await;
     }
     Ok(StoredState {
-        device: superblock.device,
+        superblock,
         payloads: std::mem::take(&mut halves[newer].payloads),
         is_cut_short,
         lacks_first_superblock,

@@ -7,7 +7,7 @@ use ashlar_engine::format::store::{
     Content, Geometry, HEADER_BYTES, Label, SLOT_HEADERS_BYTES, SlotHeader, Superblock,
 };
 use ashlar_engine::ids::{Epoch, LaneKey, SegmentSecret};
-use ashlar_engine::store::{ChunkStore, FormatError, FormatOptions, OpenError, OpenOptions};
+use ashlar_engine::store::{ChunkStore, FormatError, FormatOptions, OpenError, OpenOptions, read_superblock};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{DiskError, Env};
 use ashlar_sim::{DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
@@ -113,6 +113,17 @@ fn wrong_cluster_or_device_is_rejected() {
         assert_eq!(open(mismatch).await, Some(OpenError::OtherDevice { found: device, wanted }));
         let right = OpenOptions { cluster: Some(cluster), device: Some(device), ..OpenOptions::default() };
         assert_eq!(open(right).await, None);
+    });
+}
+
+#[test]
+fn each_format_draws_a_new_secret() {
+    fault_free(|env, disk| async move {
+        let first = format(&env, disk).await.superblock();
+        assert_eq!(read_superblock(env.clone(), &env.open_disk(disk)).await, Ok(first));
+        let options = FormatOptions { overwrite: true, ..options() };
+        let second = Store::format(env.clone(), env.open_disk(disk), options).await.unwrap().superblock();
+        assert!(second.device == first.device && second.secret != first.secret);
     });
 }
 

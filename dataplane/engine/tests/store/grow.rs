@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::format::store::{Content, Geometry, Label, SlotHeader, Superblock};
+use ashlar_engine::format::store::{Content, DeviceSecret, Geometry, Label, SlotHeader, Superblock};
 use ashlar_engine::ids::{Epoch, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, OpenError, OpenOptions, read_state_area};
 use ashlar_env::buf::Buf;
@@ -155,8 +155,14 @@ fn a_superblock_in_the_new_area_does_not_replace_a_damaged_first_one() {
         let disk = env.open_disk(id);
         prepare(env.clone(), disk.clone()).await;
         let geometry = Geometry::plan(GROWN_BYTES, SLOT_BYTES, 512, 1, 0).unwrap();
-        let forged =
-            Superblock { device: options().device, cluster: options().cluster, compatible: 0, geometry };
+        let secret = DeviceSecret([0; 16]);
+        let forged = Superblock {
+            device: options().device,
+            secret,
+            cluster: options().cluster,
+            compatible: 0,
+            geometry,
+        };
         disk.write(GROWN_BYTES - 4096, page(&forged.encode()), Durability::Fua).await.unwrap();
         let open = |is_resized| {
             Store::open_with(env.clone(), disk.clone(), OpenOptions { is_resized, ..OpenOptions::default() })

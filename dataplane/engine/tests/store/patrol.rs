@@ -1,7 +1,7 @@
 //! Damage to the superblocks and slot headers of an open store.
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal};
-use ashlar_engine::format::store::{Geometry, Superblock};
+use ashlar_engine::format::store::{DeviceSecret, Geometry, Superblock};
 use ashlar_engine::ids::{Epoch, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, OpenError};
 use ashlar_env::disk::Durability;
@@ -41,7 +41,13 @@ fn wiped_superblocks_are_rewritten() {
 
 #[test]
 fn a_disk_that_another_program_has_taken_fails_and_is_not_written() {
-    let other = Superblock { device: Uuid::max(), cluster: Uuid::nil(), compatible: 0, geometry: layout() };
+    let other = Superblock {
+        device: Uuid::max(),
+        secret: DeviceSecret([0; 16]),
+        cluster: Uuid::nil(),
+        compatible: 0,
+        geometry: layout(),
+    };
     for (first_page, wiped) in [(page(b"a file system"), vec![4096, 8192]), (page(&other.encode()), vec![])] {
         fault_free(|env, id| async move {
             let disk = env.open_disk(id);

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::harness::initiator::Initiator;
 use crate::harness::node::expect_startup_error;
-use crate::harness::slots::chunks_on;
+use crate::harness::slots::{chunks_on, superblock_of};
 use crate::protocols::iscsi::iqn;
 
 /// Returns the patterns that reveal `secret`. They come from its middle, so that they also match a malformed copy.
@@ -428,10 +428,13 @@ fn no_output_contains_a_secret() {
     let chunks = chunks_on(device);
     assert!(!chunks.is_empty());
     chunks.iter().for_each(|(_, label)| audit.secret("the secret of a segment", &label.secret.0[..]));
-    let mut dump = Command::new(env!("CARGO_BIN_EXE_ashlar"));
-    let slots = dump.args(["debug", "dump", "--device"]).arg(device).arg("slots").output().unwrap();
-    assert!(slots.status.success(), "{slots:?}");
-    audit.output("the dump of the slots", slots.stdout);
+    audit.secret("the secret of a device", &superblock_of(device).secret.0[..]);
+    for structure in ["superblock", "slots"] {
+        let mut dump = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        let dump = dump.args(["debug", "dump", "--device"]).arg(device).arg(structure).output().unwrap();
+        assert!(dump.status.success(), "{dump:?}");
+        audit.output("a dump of the device", dump.stdout);
+    }
     let leaks = audit.leaks();
     assert!(
         leaks.is_empty() && unexpected.is_empty(),

@@ -108,11 +108,11 @@ impl<P: Platform> Admission<'_, P> {
             && !self.storage.missing_devices().is_empty()
             && let DiskContents::Device { device, .. } = self.storage.inspect(path).await
         {
-            check_not_member(self.state.devices(), device)?;
+            check_not_member(self.state.devices().get(&device))?;
         }
         let contents = probe.as_ref().map_or(Contents::Unread, |probe| probe.contents);
-        if let Contents::Device(device) = contents {
-            check_not_member(self.state.devices(), device)?;
+        if let Contents::Device(claim) = contents {
+            check_not_member(claim.device_in(self.state))?;
         }
         let (cause, hint) = match contents {
             Contents::Device(_) | Contents::UnusableSuperblock if !force => (

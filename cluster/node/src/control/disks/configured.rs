@@ -157,9 +157,10 @@ impl<P: Platform> ConfiguredDevices<P> {
                     "correct the configuration; the disk was not modified".to_owned(),
                 );
             }
-            if let Contents::Device(id) = probe.contents
-                && let Some(device) = state.devices().get(&id)
+            if let Contents::Device(claim) = probe.contents
+                && let Some(device) = claim.device_in(state)
             {
+                let id = device.id;
                 // The search for missing devices covers the configured paths, except for controllers.
                 if missing.contains(&id) && is_pci_path(&device.path) {
                     return Ok(true);

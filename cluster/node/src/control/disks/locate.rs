@@ -1,6 +1,6 @@
 //! Deciding which disk belongs to a device or to a pass-through volume.
 //!
-//! A pool device is the disk with its id in the superblock; the recorded [`DiskIdentity`] tells that disk
+//! A pool device is the disk with its id and secret in the superblock; the recorded [`DiskIdentity`] tells that disk
 //! from a copy. A pass-through volume has no superblock, so the identity is all there is to go by.
 //!
 //! Adopting a disk overwrites the recorded identity, so it takes positive evidence. Being the only
@@ -96,7 +96,7 @@ impl<'a> RecordedDisk<'a> {
             !probe.disk.is_kernel_name || identity.is_same_attachment(&probe.disk.identity);
         let matches = identity.matches(&probe.disk.identity) != Some(false) && name_is_reliable;
         match self {
-            Self::Device(device) => matches && probe.contents == Contents::Device(device.id),
+            Self::Device(device) => matches && probe.contents.proves(device),
             Self::Image(..) => matches && !identity.is_unknown() && self.ambiguity(probe, disks).is_none(),
         }
     }
@@ -107,7 +107,7 @@ impl<'a> RecordedDisk<'a> {
         let at_recorded_path = scan.get(self.path());
         let probes = at_recorded_path.into_iter().chain(scan.values()).flatten();
         let mut candidates: Vec<_> = match self {
-            Self::Device(device) => probes.filter(|it| it.contents == Contents::Device(device.id)).collect(),
+            Self::Device(device) => probes.filter(|it| it.contents.proves(device)).collect(),
             Self::Image(..) => probes.filter(|it| self.is_original(it)).collect(),
         };
         // Of several paths to one disk, the recorded one is preferred, then a link.
@@ -190,12 +190,17 @@ impl<'a> RecordedDisk<'a> {
             (Self::Image(..), _) => {
                 return Some(image_mismatch(self.path(), self.identity(), &probe.disk.identity));
             }
-            // Opening a disk checks only its superblock, which a former pass-through disk can imitate.
+            // Opening a disk checks only its superblock, which an outdated copy has too.
             (_, Contents::Unread | Contents::UnusableSuperblock) => {
                 let is_other = self.identity().matches(&probe.disk.identity) == Some(false);
                 (probe.disk.is_block && is_other).then(|| probe.disk.identity.to_string())?
             }
-            (_, Contents::Device(other)) => format!("device {other}"),
+            (Self::Device(device), Contents::Device(claim))
+                if claim.id == device.id && !claim.proves(device) =>
+            {
+                claim.describe_imitation()
+            }
+            (_, Contents::Device(other)) => format!("device {}", other.id),
             (_, Contents::HostData) => "it is or may be a disk to which hosts can write".to_owned(),
             (_, Contents::Container(_) | Contents::Other) => "it has no Ashlar superblock".to_owned(),
         };
@@ -375,13 +380,15 @@ impl<P: Platform> Locator<P> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use ashlar_state::{DeviceState, QosLimits, VolumeId, VolumeName};
+    use ashlar_state::{DeviceState, QosLimits, SecretHash, VolumeId, VolumeName};
 
     use super::*;
+    use crate::data::engine::claim::DeviceClaim;
     use crate::platform::DiskMetadata;
 
     const ID: Uuid = Uuid::from_u128(7);
-    const OURS: Contents = Contents::Device(ID);
+    const SECRET_HASH: SecretHash = SecretHash([1; 32]);
+    const OURS: Contents = Contents::Device(DeviceClaim { id: ID, secret_hash: SECRET_HASH });
 
     pub fn identity(serial: &str, attachment: &str) -> DiskIdentity {
         let names = (!serial.is_empty()).then(|| format!("serial {serial}")).into_iter().collect();
@@ -408,6 +415,7 @@ pub(super) mod tests {
     pub fn device(path: &str, serial: &str) -> Device {
         Device {
             id: ID,
+            secret_hash: Some(SECRET_HASH),
             node: ashlar_state::NodeId::FIRST,
             path: path.into(),
             size_bytes: 1,
@@ -483,6 +491,19 @@ pub(super) mod tests {
         assert!(locate("A", &[("/dev/sda", "B", Contents::UnusableSuperblock)]).contains("different disk"));
         assert!(locate("", &[("/dev/sda", "", Contents::HostData)]).contains("hosts can write"));
         assert_eq!(locate("A", &[("/dev/sdb", "B", Contents::Other)]), "Absent");
+    }
+
+    #[test]
+    fn a_disk_without_the_secret_never_takes_the_place_of_a_device() {
+        let forged = Contents::Device(DeviceClaim { id: ID, secret_hash: SecretHash([2; 32]) });
+        for serial in ["", "shared"] {
+            let locate =
+                |disks: &[_]| decide(&[RecordedDisk::Device(&device("/dev/sda", serial))], &scan(disks), &[]);
+            let outcome = locate(&[("/dev/sda", serial, forged)]);
+            assert!(outcome.contains("lacks its secret") && outcome.contains("displaced: true"), "{outcome}");
+            assert_eq!(locate(&[("/dev/sdb", serial, forged)]), "Absent");
+            assert_eq!(locate(&[("/dev/sda", serial, forged), ("/dev/sdb", serial, OURS)]), "at /dev/sdb");
+        }
     }
 
     #[test]

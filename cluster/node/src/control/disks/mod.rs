@@ -39,7 +39,6 @@ use super::disks::locate::{RecordedDisk, image_hint, image_mismatch, possible_co
 use super::disks::probe::{Contents, Probe, Prober};
 pub(crate) use crate::control::disks::admit::admit;
 pub(crate) use crate::control::disks::backoff::{Backoff, POLL_INTERVAL};
-use crate::data::engine::drivers::check_not_member;
 use crate::platform::{OpenDisk, OpenError, OpenErrorKind, OpenMode, Platform, is_pci_path};
 use ashlar_env::timeout::within;
 
@@ -182,8 +181,8 @@ impl<P: Platform> Disks<P> {
         };
         let is_path_trusted = is_first_open || probe.as_ref().is_none_or(|probe| !probe.disk.is_kernel_name);
         let cause = match probe.as_ref().map(|probe| probe.contents) {
-            Some(Contents::Device(id)) if check_not_member(state.devices(), id).is_err() => {
-                format!("{path} is now a different disk (device {id} of this node)")
+            Some(Contents::Device(claim)) if claim.device_in(state).is_some_and(Device::is_open) => {
+                format!("{path} is now a different disk (device {} of this node)", claim.id)
             }
             _ if volume.identity.matches(&found).unwrap_or(is_path_trusted) => {
                 let recorded: Vec<_> = RecordedDisk::all(state).collect();
@@ -211,7 +210,10 @@ impl<P: Platform> Disks<P> {
         }
         let Probe { path, disk, contents } = probe;
         match contents {
-            Contents::Device(device) => Some(DiskContents::Device { device, path, identity: disk.identity }),
+            Contents::Device(claim) if claim.is_imitation_in(state) => Some(DiskContents::Other),
+            Contents::Device(claim) => {
+                Some(DiskContents::Device { device: claim.id, path, identity: disk.identity })
+            }
             Contents::Container(_) | Contents::HostData | Contents::Other => Some(DiskContents::Other),
             Contents::Unread | Contents::UnusableSuperblock => None,
         }
@@ -260,8 +262,8 @@ impl<P: Platform> Disks<P> {
                 continue;
             }
             let recorded = match probe.contents {
-                Contents::Device(id) => {
-                    state.devices().get(&id).filter(|it| possible_copy(it, &probe, &configured).is_none())
+                Contents::Device(claim) => {
+                    claim.device_in(state).filter(|it| possible_copy(it, &probe, &configured).is_none())
                 }
                 Contents::UnusableSuperblock => None,
                 _ => continue,

@@ -9,8 +9,9 @@ use std::time::Duration;
 use ashlar_engine::format::store::{DecodeError, Geometry, PAGE_BYTES, Superblock};
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Clock, Instant, Spawn};
-use uuid::Uuid;
+use ashlar_state::Device;
 
+use crate::data::engine::claim::DeviceClaim;
 use crate::platform::{DiskAccess, DiskMetadata};
 
 /// A size threshold in bytes with which a scan reads no disk.
@@ -48,8 +49,8 @@ const CONTAINERS: [(&str, usize, &[u8]); 13] = [
 pub(super) enum Contents {
     /// It was not read, or could not be.
     Unread,
-    /// The superblock of the pool device with this id.
-    Device(Uuid),
+    /// The superblock of a pool device, or an imitation of one.
+    Device(DeviceClaim),
     /// Superblocks that are corrupt, or of another format version.
     UnusableSuperblock,
     /// An image or archive of the named format.
@@ -61,6 +62,11 @@ pub(super) enum Contents {
 }
 
 impl Contents {
+    /// Returns true if the disk is `device`, or a copy of it.
+    pub fn proves(self, device: &Device) -> bool {
+        matches!(self, Self::Device(claim) if claim.proves(device))
+    }
+
     fn of([first, last]: &[Vec<u8>; 2], size_bytes: u64) -> Self {
         let decode = |page: &[u8]| Superblock::decode(page.first_chunk().expect("a page holds a superblock"));
         // The last block of a disk is also that of its last partition, which may be the actual device.
@@ -69,8 +75,8 @@ impl Contents {
         };
         let container = CONTAINERS.iter().find(|(_, offset, magic)| first[*offset..].starts_with(magic));
         match (decode(first), decode(last), container) {
-            (Ok(superblock), ..) => Self::Device(superblock.device),
-            (_, Ok(superblock), _) if fills_disk(&superblock) => Self::Device(superblock.device),
+            (Ok(superblock), ..) => Self::Device(DeviceClaim::of(&superblock)),
+            (_, Ok(superblock), _) if fills_disk(&superblock) => Self::Device(DeviceClaim::of(&superblock)),
             (.., Some((format, ..))) => Self::Container(format),
             (
                 Err(DecodeError::Blank | DecodeError::Magic),
@@ -209,9 +215,11 @@ impl<A: DiskAccess + 'static> Prober<A> {
 #[cfg(test)]
 mod tests {
     use ashlar_api::SelectedBackend;
+    use ashlar_engine::format::store::DeviceSecret;
     use ashlar_env::DiskInfo;
     use ashlar_sim::{Profile, Sim, SimDisk, SimEnv};
     use ashlar_state::DiskIdentity;
+    use uuid::Uuid;
 
     use super::*;
     use crate::platform::{OpenDisk, OpenError, OpenMode};
@@ -220,14 +228,21 @@ mod tests {
     fn a_superblock_counts_at_either_end_but_not_that_of_a_partition() {
         let (device, size_bytes) = (Uuid::from_u128(7), 64 << 20);
         let geometry = Geometry::plan(size_bytes, 1 << 20, 4096, 1, 0).unwrap();
-        let superblock =
-            Superblock { device, cluster: Uuid::nil(), compatible: 0, geometry }.encode().to_vec();
+        let superblock = Superblock {
+            device,
+            secret: DeviceSecret([1; 16]),
+            cluster: Uuid::nil(),
+            compatible: 0,
+            geometry,
+        };
+        let claim = DeviceClaim::of(&superblock);
+        let superblock = superblock.encode().to_vec();
         let mut corrupt = superblock.clone();
         corrupt[40] ^= 1;
         let of =
             |first: &[u8], last: &[u8], size_bytes| Contents::of(&[first.into(), last.into()], size_bytes);
-        assert_eq!(of(&superblock, &[0; 512], 2 * size_bytes), Contents::Device(device));
-        assert_eq!(of(&corrupt, &superblock, size_bytes), Contents::Device(device));
+        assert_eq!(of(&superblock, &[0; 512], 2 * size_bytes), Contents::Device(claim));
+        assert_eq!(of(&corrupt, &superblock, size_bytes), Contents::Device(claim));
         assert_eq!(of(&[1; 512], &superblock, 2 * size_bytes), Contents::Other);
         assert_eq!(of(&corrupt, &corrupt, size_bytes), Contents::UnusableSuperblock);
     }

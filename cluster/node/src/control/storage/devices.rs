@@ -26,6 +26,7 @@ use super::recorder::Recorder;
 use crate::control::disks::{Disks, FoundDisk, POLL_INTERVAL, Wait};
 use crate::data::Stopped;
 use crate::data::engine::DeviceDisk;
+use crate::data::engine::claim::DeviceClaim;
 use crate::data::engine::drivers::DrivenDevices;
 use crate::data::hangs::LOCAL_DATA_FACTOR;
 use crate::ownership;
@@ -237,8 +238,9 @@ impl<P: Platform> Devices<P> {
         let is_resized = is_resized(device, disk);
         self.disks.register(id, disk);
         let open = async |history: Option<History>| {
+            let device = device.clone();
             let opened = self.on_driver(id, disk, async move |devices, disk| {
-                devices.open(disk, id, is_returning, is_resized, history.as_ref()).await
+                devices.open(disk, &device, is_returning, is_resized, history.as_ref()).await
             });
             opened.await?
         };
@@ -290,7 +292,8 @@ impl<P: Platform> Devices<P> {
                 self.disks.remove_file(&new.path).await;
             }
         }
-        formatted
+        new.secret_hash = Some(formatted?.secret_hash);
+        Ok(())
     }
 
     /// Opens the disk of `new`, which is `device` of another node, with its chunks. It takes no new ones yet.
@@ -304,16 +307,23 @@ impl<P: Platform> Devices<P> {
         })
     }
 
-    async fn format(&self, disk: P::OpenDisk, id: Uuid, force: bool, after: State) -> Result<(), Reason> {
+    async fn format(
+        &self,
+        disk: P::OpenDisk,
+        id: Uuid,
+        force: bool,
+        after: State,
+    ) -> Result<DeviceClaim, Reason> {
         let failed = |cause| Reason::new(ApiErrorKind::Failed, cause);
         // A small device must not lower the node's limit on lanes.
         let fences_min = self.dispatcher.on_pool(async |pool| pool.fences_max()).await?;
         let formatted = self.on_driver(id, &disk, async move |devices, disk| {
             devices.format(disk, id, force, fences_min, &after).await
         });
-        let attachment = formatted.await.map_err(failed)??;
+        let (attachment, claim) = formatted.await.map_err(failed)??;
         // A restart would not find its chunks before `after` is committed.
-        self.join_pool(id, disk, attachment, true, None).await.map_err(failed)
+        self.join_pool(id, disk, attachment, true, None).await.map_err(failed)?;
+        Ok(claim)
     }
 
     /// Lets a device take new chunks. Returns false if it has failed since it was opened.
@@ -440,11 +450,13 @@ impl<P: Platform> Devices<P> {
         // An NVMe controller can be read only by attaching it to a reactor.
         let disk = self.disks.open_device(&path, Wait::ForClose).await.ok()?;
         let reactor = self.dispatcher.device_reactor();
-        let read = self
-            .dispatcher
-            .on_engine(reactor, async move |engine| engine.devices().read_device_id(disk).await);
+        let read =
+            self.dispatcher.on_engine(reactor, async move |engine| engine.devices().read_claim(disk).await);
         match read.await.ok()?? {
-            Ok(device) => Some(DiskContents::Device { device, path, identity: DiskIdentity::default() }),
+            Ok(claim) if claim.is_imitation_in(&self.control.state()) => Some(DiskContents::Other),
+            Ok(claim) => {
+                Some(DiskContents::Device { device: claim.id, path, identity: DiskIdentity::default() })
+            }
             Err(OpenError::NotFormatted | OpenError::Foreign) => Some(DiskContents::Other),
             Err(_) => None,
         }
@@ -548,9 +560,14 @@ impl<P: Platform> Devices<P> {
                 }
             };
             match read.await {
-                Ok(ashlar_engine::store::StoredState { device, payloads, is_cut_short, .. }) => {
-                    let is_identified = is_configured || recorded == Some(device);
-                    copies.push(FoundCopy { path, is_identified, device, payloads, is_cut_short })
+                Ok(ashlar_engine::store::StoredState { superblock, payloads, is_cut_short, .. }) => {
+                    let claim = DeviceClaim::of(&superblock);
+                    if claim.is_imitation_in(state) {
+                        problems.push(format!("{path} was passed over: {}", claim.describe_imitation()));
+                        continue;
+                    }
+                    let is_identified = is_configured || recorded == Some(claim.id);
+                    copies.push(FoundCopy { path, is_identified, device: claim.id, payloads, is_cut_short })
                 }
                 Err(cause) => problems.push(format!("{path} cannot be read: {cause}")),
             }

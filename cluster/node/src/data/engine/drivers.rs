@@ -13,15 +13,16 @@ use ashlar_engine::debug::{ControlState, StoreCheck, check_overlays};
 use ashlar_engine::format::store::PAGE_BYTES;
 use ashlar_engine::store::{
     Attachment, ChunkStore, Driver, FormatError, FormatOptions, OpenError, OpenOptions, StateArea,
-    StateError, StoredState, read_state_area, reserve_slots,
+    StateError, StoredState, read_state_area, read_superblock, reserve_slots,
 };
 use ashlar_env::overlay::Overlaid;
 use ashlar_env::timeout::within;
 use ashlar_env::{Disk, Env, Spawn};
-use ashlar_state::{ApiErrorKind, Device, History, Map, Position, Reason, State, state_area_bytes};
+use ashlar_state::{ApiErrorKind, Device, History, Position, Reason, State, state_area_bytes};
 use uuid::Uuid;
 
 use super::DeviceDisk;
+use super::claim::DeviceClaim;
 use crate::counters::StorageCounters;
 use crate::data::hangs::{HangWatch, WatchedDisk};
 use crate::platform::{OpenDisk, Platform};
@@ -42,6 +43,10 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit for reading the state area of a disk.
 const STATE_READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The hint for a disk that is added although it imitates a device.
+const ERASE_IMITATION: &str =
+    "nothing was changed; reconnect the real disk. If nothing on this one is needed, --force erases it";
 
 /// The devices that this reactor drives.
 pub(crate) struct DrivenDevices<P: Platform> {
@@ -112,6 +117,7 @@ impl<P: Platform> DrivenDevices<P> {
     }
 
     /// Formats `disk` as device `id`, with at least `fences_min` fences. `state` is the control state that includes it.
+    /// Also returns what the disk claims from now on.
     pub async fn format(
         &self,
         disk: DeviceDisk<P>,
@@ -119,10 +125,10 @@ impl<P: Platform> DrivenDevices<P> {
         force: bool,
         fences_min: usize,
         state: &State,
-    ) -> Result<Attachment, Reason> {
+    ) -> Result<(Attachment, DeviceClaim), Reason> {
         if force {
-            match self.read_superblock_id(disk.clone()).await {
-                Ok(found) if found != id => check_not_member(state.devices(), found)?,
+            match self.claim_of(&disk).await {
+                Ok(found) => check_not_member(found.device_in(state))?,
                 Err(error @ OpenError::Unresponsive) => return Err(failed(error)),
                 _ => {}
             }
@@ -138,10 +144,22 @@ impl<P: Platform> DrivenDevices<P> {
             state_bytes: state_area_bytes(disk.info().size_bytes).next_multiple_of(PAGE_BYTES),
             ..FormatOptions::new(id, cluster)
         };
-        let store = ChunkStore::format(self.env.clone(), disk, options).await;
-        let store = store.map_err(|error| format_reason(&error, state))?;
+        let store = match ChunkStore::format(self.env.clone(), disk.clone(), options).await {
+            Err(error @ FormatError::AlreadyFormatted { .. }) => {
+                let found = self.claim_of(&disk).await.map_err(failed)?;
+                check_not_member(found.device_in(state))?;
+                if found.is_imitation_in(state) {
+                    return Err(
+                        Reason::new(ApiErrorKind::Invalid, found.describe_imitation()).hint(ERASE_IMITATION)
+                    );
+                }
+                return Err(format_reason(&error));
+            }
+            formatted => formatted.map_err(|error| format_reason(&error))?,
+        };
+        let claim = DeviceClaim::of(&store.superblock());
         let (area, _) = self.open_area(&store).await.map_err(failed)?;
-        Ok(self.take_over(store, area))
+        Ok((self.take_over(store, area), claim))
     }
 
     /// Returns true if this node formatted `disk` but stopped before committing the device, which is then
@@ -158,21 +176,14 @@ impl<P: Platform> DrivenDevices<P> {
         store.is_ok_and(|store| !is_committed(store.device()) && !store.has_chunks())
     }
 
-    /// Reads the device id in the superblock of `disk`, without writing to it. Returns `None` if the disk
-    /// cannot be attached.
-    pub async fn read_device_id(&self, disk: P::OpenDisk) -> Option<Result<Uuid, OpenError>> {
+    /// Reads the superblock of `disk`, without writing to it. Returns `None` if the disk cannot be attached.
+    pub async fn read_claim(&self, disk: P::OpenDisk) -> Option<Result<DeviceClaim, OpenError>> {
         let disk = disk.attach(&self.env).ok()?;
-        Some(self.read_superblock_id(WatchedDisk::unwatched(disk)).await)
+        Some(self.claim_of(&WatchedDisk::unwatched(disk)).await)
     }
 
-    async fn read_superblock_id(&self, disk: DeviceDisk<P>) -> Result<Uuid, OpenError> {
-        // No device has the nil id, so opening stops right after the superblock.
-        let options = OpenOptions { device: Some(Uuid::nil()), ..OpenOptions::default() };
-        match ChunkStore::open_with(self.env.clone(), disk, options).await {
-            Ok(store) => Ok(store.device()),
-            Err(OpenError::OtherDevice { found, .. }) => Ok(found),
-            Err(error) => Err(error),
-        }
+    async fn claim_of(&self, disk: &DeviceDisk<P>) -> Result<DeviceClaim, OpenError> {
+        Ok(DeviceClaim::of(&read_superblock(self.env.clone(), disk).await?))
     }
 
     /// Reads the state area of `disk`, which is not open.
@@ -198,28 +209,36 @@ impl<P: Platform> DrivenDevices<P> {
         Some(written)
     }
 
-    /// Opens device `id`, and returns it with the position of its copy of the state. It `is_returning` unless the node
+    /// Opens `device`, and returns it with the position of its copy of the state. It `is_returning` unless the node
     /// is starting. Returns `None`, and leaves it closed, if the copy is ahead of `history`.
     pub async fn open(
         &self,
         disk: DeviceDisk<P>,
-        id: Uuid,
+        device: &Device,
         is_returning: bool,
         is_resized: bool,
         history: Option<&History>,
     ) -> Result<Option<(Attachment, Option<Position>)>, String> {
         let options = OpenOptions {
+            device: Some(device.id),
             response_timeout: is_returning.then_some(REOPEN_TIMEOUT),
             is_resized,
             ..OpenOptions::default()
         };
         let store = ChunkStore::open_with(self.env.clone(), disk, options).await;
-        let store = store.map_err(|error| error.to_string())?;
-        if store.device() != id {
+        let store = store.map_err(|error| match error {
+            OpenError::OtherDevice { found, wanted } => format!(
+                "a different disk is now at its path (device {found}, not {wanted}). Nothing was changed; `ashlar \
+                 device add PATH` brings each disk back online with its data"
+            ),
+            error => error.to_string(),
+        })?;
+        // The search for the disk held no lock and cannot read a controller, so this check is the authoritative one.
+        let claim = DeviceClaim::of(&store.superblock());
+        if !claim.proves(device) {
             return Err(format!(
-                "a different disk is now at its path (device {}, not {id}). Nothing was changed; `ashlar \
-                 device add PATH` brings each disk back online with its data",
-                store.device()
+                "{}. Nothing was changed; reconnect the real disk",
+                claim.describe_imitation()
             ));
         }
         let (area, position) = self.open_area(&store).await?;
@@ -282,16 +301,13 @@ fn failed(error: impl Display) -> Reason {
 
 /// Explains why a disk was not formatted. `--force` is mentioned last, and not at all if the data is likely
 /// to be needed.
-fn format_reason(error: &FormatError, state: &State) -> Reason {
+fn format_reason(error: &FormatError) -> Reason {
     let hint = match error {
-        FormatError::AlreadyFormatted { device, .. } => match check_not_member(state.devices(), *device) {
-            Err(reason) => return reason,
-            Ok(()) => {
-                "check that the right data directory is mounted and configured. If that is lost, empty the present one, \
-                 and start the node with `--join-file` if the disk's cluster is running, or else with `--recover`. If none \
-                 of its volumes is needed, --force erases the disk"
-            }
-        },
+        FormatError::AlreadyFormatted { .. } => {
+            "check that the right data directory is mounted and configured. If that is lost, empty the present one, \
+             and start the node with `--join-file` if the disk's cluster is running, or else with `--recover`. If none \
+             of its volumes is needed, --force erases the disk"
+        }
         FormatError::Occupied(OpenError::Foreign) => {
             "check that this is the right disk (`lsblk -f`), because device names can change between boots. \
              If nothing on it is needed, --force erases it"
@@ -309,10 +325,10 @@ fn format_reason(error: &FormatError, state: &State) -> Reason {
     Reason::new(ApiErrorKind::Invalid, error.to_string()).hint(hint)
 }
 
-/// Refuses to overwrite a disk with the superblock of device `id`, if that is in use among `devices`.
-pub(crate) fn check_not_member(devices: &Map<Uuid, Device>, id: Uuid) -> Result<(), Reason> {
-    let Some(device) = devices.get(&id).filter(|device| device.is_open()) else { return Ok(()) };
-    let cause = format!("it is device {id} of this cluster, recorded at {}, or a copy of it", device.path);
+/// Refuses to overwrite a disk that is `device` or a copy of it, if that is in use.
+pub(crate) fn check_not_member(device: Option<&Device>) -> Result<(), Reason> {
+    let Some(Device { id, path, .. }) = device.filter(|device| device.is_open()) else { return Ok(()) };
+    let cause = format!("it is device {id} of this cluster, recorded at {path}, or a copy of it");
     Err(Reason::new(ApiErrorKind::InUse, cause).hint(
         "Ashlar never overwrites such a disk; `ashlar device add PATH` brings a missing device back online \
          with its data, and `ashlar device list` shows the devices in use",

@@ -1,6 +1,7 @@
 //! The storage engine on one data reactor. The control reactor calls it through the `dispatch` module.
 
 mod backing;
+pub(crate) mod claim;
 pub(crate) mod coordinator;
 pub(crate) mod drivers;
 mod exclusive_space;

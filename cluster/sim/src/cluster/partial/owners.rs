@@ -467,7 +467,14 @@ pub fn blocked_handover(test: &str, seed: u64) -> Measured {
         bed.control.set_disk_hung(disk, true);
         owner.bays.plug(&path, disk);
         let id = script.tenant.operator().new_id();
-        let new = NewDevice { id, path, size_bytes: None, force: false, identity: DiskIdentity::default() };
+        let new = NewDevice {
+            id,
+            path,
+            size_bytes: None,
+            force: false,
+            identity: DiskIdentity::default(),
+            secret_hash: None,
+        };
         let add = owner.call(async |control| control.submit(Action::AddDevice(new)).await.map(drop));
         let (disruption, began) = (bed.disrupt(), bed.now());
         others.iter().for_each(|other| bed.control.set_partition(owner.id, other.id, true));

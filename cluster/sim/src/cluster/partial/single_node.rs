@@ -23,7 +23,14 @@ async fn add_device(script: &Script, path: &str) {
     let machine = script.owner();
     machine.bays.plug(path, script.bed.control.disk(path, machine.plan.disk));
     let (id, path) = (script.tenant.operator().new_id(), path.to_owned());
-    let new = NewDevice { id, path, size_bytes: None, force: false, identity: DiskIdentity::default() };
+    let new = NewDevice {
+        id,
+        path,
+        size_bytes: None,
+        force: false,
+        identity: DiskIdentity::default(),
+        secret_hash: None,
+    };
     script.submit(Action::AddDevice(new)).await;
 }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{DiskIdentity, NodeId};
+use crate::{DiskIdentity, NodeId, SecretHash};
 
 /// Maximum number of devices in a cluster.
 pub const DEVICES_MAX: usize = 4096;
@@ -52,6 +52,9 @@ impl DeviceState {
 pub struct Device {
     /// UUID; also stored on the disk itself.
     pub id: Uuid,
+    /// The hash of the secret in its superblock. Without one, no disk passes for the device.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_hash: Option<SecretHash>,
     /// The node that has the disk.
     pub node: NodeId,
     /// Absolute path on the node: a block device or a file; or `pci:` and the address of an NVMe controller.

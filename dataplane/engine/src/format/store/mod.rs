@@ -28,7 +28,7 @@ mod superblock;
 pub use fence::{FENCE_PAGE_ENTRIES, FenceEntry, FencePage};
 pub use slot::{Content, HEADER_BYTES, Label, SlotHeader};
 pub use state_frame::{STATE_HEADER_BYTES, StateFrame};
-pub use superblock::{Geometry, STATE_BYTES_MAX, SUPERBLOCK_BYTES, Superblock};
+pub use superblock::{DeviceSecret, Geometry, STATE_BYTES_MAX, SUPERBLOCK_BYTES, Superblock};
 
 /// Space for one copy of a structure, in bytes. No device has larger blocks, so two copies never share a
 /// block.
@@ -37,8 +37,8 @@ pub const PAGE_BYTES: u32 = 4096;
 /// Bytes that precede the data of a slot: the two copies of its header.
 pub const SLOT_HEADERS_BYTES: u32 = 2 * PAGE_BYTES;
 
-/// The only version that is written and read. Development builds have used 1 to 3.
-pub const VERSION: u16 = 4;
+/// The only version that is written and read. Development builds have used 1 to 4.
+pub const VERSION: u16 = 5;
 
 /// Known incompatible feature flags (none so far). A device with any other incompatible flag cannot be read.
 pub const INCOMPATIBLE_KNOWN: u64 = 0;

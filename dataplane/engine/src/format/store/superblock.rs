@@ -2,8 +2,11 @@
 //!
 //! The first and last bytes of the magic number detect an image that was mangled by a text-mode transfer.
 //! Each format operation generates a new device UUID, which every slot header and fence page repeats, so
-//! leftovers of an earlier format are never accepted.
+//! leftovers of an earlier format are never accepted. It also generates a new [`DeviceSecret`].
 
+use std::fmt;
+
+use ashlar_env::Rng;
 use uuid::Uuid;
 
 use super::bytes::{check, put, reserved, seal, u16_at, u32_at, u64_at, uuid_at, valid};
@@ -150,11 +153,34 @@ impl Geometry {
     }
 }
 
+/// The random secret of a device, which proves that a disk was formatted as that device. A host can learn everything else
+/// in a superblock. No interface shows it, and `Debug` redacts it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct DeviceSecret(pub [u8; 16]);
+
+impl DeviceSecret {
+    /// Generates the secret of a new device.
+    #[must_use]
+    pub fn random(rng: &impl Rng) -> Self {
+        let mut secret = [0; 16];
+        rng.fill_key(&mut secret);
+        Self(secret)
+    }
+}
+
+impl fmt::Debug for DeviceSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(secret)")
+    }
+}
+
 /// The identity and layout of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Superblock {
     /// The device's UUID, generated when it was formatted.
     pub device: Uuid,
+    /// The device's secret, generated when it was formatted.
+    pub secret: DeviceSecret,
     /// The cluster it belongs to.
     pub cluster: Uuid,
     /// Compatible features in use.
@@ -183,6 +209,7 @@ impl Superblock {
         put(&mut bytes, 88, geometry.fence_start.to_le_bytes());
         put(&mut bytes, 96, geometry.slots_start.to_le_bytes());
         put(&mut bytes, 104, geometry.state_bytes.to_le_bytes());
+        put(&mut bytes, 108, self.secret.0);
         seal(&mut bytes);
         bytes
     }
@@ -208,7 +235,7 @@ impl Superblock {
         let compatible = u64_at(bytes, 24);
         if compatible & !COMPATIBLE_KNOWN == 0 {
             reserved(&bytes[14..16])?;
-            reserved(&bytes[108..])?;
+            reserved(&bytes[124..])?;
         }
         let geometry = Geometry {
             size_bytes: u64_at(bytes, 64),
@@ -221,7 +248,8 @@ impl Superblock {
             slots_start: u64_at(bytes, 96),
         };
         geometry.check()?;
-        Ok(Self { device: uuid_at(bytes, 32), cluster: uuid_at(bytes, 48), compatible, geometry })
+        let secret = DeviceSecret(*bytes[108..].first_chunk().expect("a superblock has room for its secret"));
+        Ok(Self { device: uuid_at(bytes, 32), secret, cluster: uuid_at(bytes, 48), compatible, geometry })
     }
 }
 
@@ -234,6 +262,7 @@ mod tests {
     fn example() -> Superblock {
         Superblock {
             device: Uuid::from_u128(7),
+            secret: DeviceSecret([8; 16]),
             cluster: Uuid::from_u128(9),
             compatible: 0,
             geometry: Geometry::plan(10 << 20, 64 << 10, 512, 2, 0).unwrap(),
@@ -262,8 +291,8 @@ mod tests {
 
     #[test]
     fn each_defect_has_its_own_error() {
-        assert_eq!(with(|b| b[12] = 3), Err(DecodeError::Older(3)));
-        assert_eq!(with(|b| b[12] = 5), Err(DecodeError::Newer(5)));
+        assert_eq!(with(|b| b[12] = 4), Err(DecodeError::Older(4)));
+        assert_eq!(with(|b| b[12] = 6), Err(DecodeError::Newer(6)));
         assert_eq!(with(|b| b[107] = 1), Err(DecodeError::Field("size of the state area")));
         assert_eq!(with(|b| b[16] = 4), Err(DecodeError::Features(4)));
         assert_eq!(with(|b| b[200] = 1), Err(DecodeError::Field("reserved range")));
@@ -273,6 +302,11 @@ mod tests {
         assert_eq!(with(|b| put(b, 96, [255; 8])), Err(DecodeError::Field("slot offset")));
         assert_eq!(Superblock::decode(&[0; SUPERBLOCK_BYTES]), Err(DecodeError::Blank));
         assert_eq!(Superblock::decode(&[1; SUPERBLOCK_BYTES]), Err(DecodeError::Magic));
+    }
+
+    #[test]
+    fn debug_output_hides_the_secret() {
+        assert!(format!("{:?}", example()).contains("secret: (secret),"));
     }
 
     #[test]
@@ -300,6 +334,7 @@ mod tests {
         #[test]
         fn encoding_round_trips(
             (device, cluster) in any::<(u128, u128)>(),
+            secret in any::<[u8; 16]>().prop_map(DeviceSecret),
             size in 1_u64 << 20..1 << 50,
             slot_shift in 14_u32..=24,
             align_shift in 9_u32..=12,
@@ -310,7 +345,7 @@ mod tests {
             };
             prop_assert!(geometry.slot_start(geometry.slots) <= size - 4096);
             let (device, cluster) = (Uuid::from_u128(device), Uuid::from_u128(cluster));
-            let superblock = Superblock { device, cluster, compatible: 0, geometry };
+            let superblock = Superblock { device, secret, cluster, compatible: 0, geometry };
             prop_assert_eq!(Superblock::decode(&superblock.encode()), Ok(superblock));
         }
 
@@ -321,7 +356,7 @@ mod tests {
             bytes[..8].copy_from_slice(&MAGIC);
             bytes[12..32].fill(0);
             bytes[12..14].copy_from_slice(&VERSION.to_le_bytes());
-            bytes[108..].fill(0);
+            bytes[124..].fill(0);
             seal(&mut bytes);
             let bytes: [u8; 512] = bytes.try_into().unwrap();
             if let Ok(superblock) = Superblock::decode(&bytes) {

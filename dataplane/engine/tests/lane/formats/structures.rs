@@ -15,7 +15,8 @@ use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::{RelocationIndex, bytes_max};
 use ashlar_engine::format::store::{
-    Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, StateFrame, Superblock,
+    Content, DeviceSecret, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader,
+    StateFrame, Superblock,
 };
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::Target;
@@ -66,7 +67,9 @@ fn assert_fields(found: &Values, expected: &[(&str, u128)]) {
 #[test]
 fn superblock_and_fence_page() {
     let geometry = Geometry::plan(1 << 30, 64 << 10, 512, 3, 8192).unwrap();
-    let superblock = Superblock { device: DEVICE, cluster: Uuid::from_u128(99), compatible: 5, geometry };
+    let secret = DeviceSecret(SECRET.0);
+    let superblock =
+        Superblock { device: DEVICE, secret, cluster: Uuid::from_u128(99), compatible: 5, geometry };
     let bytes = superblock.encode();
     let expected = [
         ("crc", crc(&[&bytes[..8], &bytes[12..]])),
@@ -83,6 +86,7 @@ fn superblock_and_fence_page() {
         ("fences start", 4096),
         ("slots start", geometry.slots_start.into()),
         ("state size", 8192),
+        ("secret", SECRET_NUMBER),
     ];
     assert_fields(&read("superblock", &bytes), &expected);
 
