@@ -13,7 +13,7 @@ pub struct Limits {
     pub unauthenticated_per_address_max: u32,
     /// Maximum sessions per node; below 65535, because each needs a TSIH.
     pub sessions_max: u32,
-    /// Maximum sessions per initiator name, across all targets.
+    /// Maximum sessions per initiator name, across all targets. Discovery sessions do not count.
     pub sessions_per_initiator_max: u32,
     /// Maximum outstanding commands per session: 1 to [`QUEUE_DEPTH_MAX`].
     pub queue_depth: u16,

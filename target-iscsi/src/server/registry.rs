@@ -273,7 +273,9 @@ impl Registry {
         for entry in others {
             all += 1;
             of_project += usize::from(entry.project == project);
-            own += u32::from(entry.report.initiator == established.initiator);
+            // Discovery needs no secret, so a stranger could use it to reach the limit of the name that it claims.
+            own +=
+                u32::from(entry.report.target.is_some() && entry.report.initiator == established.initiator);
             discovery += u32::from(entry.report.target.is_none());
         }
         let full = all >= self.sessions_max

@@ -158,6 +158,20 @@ fn discovery_sessions_cannot_use_all_sessions() {
     assert_eq!([5, 6, 7].map(|number| registration(number, Some("iqn.t"))), [true, true, false]);
 }
 
+#[test]
+fn discovery_under_the_name_of_a_host_does_not_lock_it_out() {
+    let targets = targets(Access::any_host());
+    let mut registry = registry(100, &targets);
+    let mut registration = |number: u8, target: Option<&str>| {
+        let established = established(&targets, "iqn.victim", number);
+        let established = Established { target: target.map(str::to_owned), ..*established };
+        registry.request(connection(number.into()), Request::Register(Box::new(established)), Instant(1));
+        matches!(effects(&mut registry)[..], [(_, Reply::Registered(Ok(_)))])
+    };
+    assert_eq!([1, 2, 3, 4].map(|number| registration(number, None)), [true; 4]);
+    assert_eq!([5, 6, 7, 8].map(|number| registration(number, Some("iqn.t"))), [true, true, true, false]);
+}
+
 proptest::proptest! {
     /// Every login gets one reply, session names and TSIHs are unique, and every function completes.
     #[test]
