@@ -20,6 +20,7 @@ mod systemd;
 
 use std::io::{ErrorKind, Write};
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -184,7 +185,9 @@ fn create_data_directory(data: &Path) -> Result<(), ApiError> {
         return Err(ApiError::new(ApiErrorKind::Unavailable, request, cause)
             .hint("mount it and start again; in a systemd unit, RequiresMountsFor= waits for it"));
     }
-    std::fs::create_dir_all(data).map_err(|error| failed(&request, &error))
+    // Whatever the umask is, no other user may replace the control state or the admin token.
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(data);
+    created.map_err(|error| failed(&request, &error))
 }
 
 /// Returns the part of `config` that the control plane needs.

@@ -1,6 +1,7 @@
 //! A node's lifecycle: from an empty directory to volumes with data, and restarts after a clean shutdown and
 //! after a crash.
 
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use ashlar_api::{HostList, TargetView, UpdateTargetRequest, VolumeView};
@@ -279,5 +280,20 @@ fn non_persistent_reservation_is_lost_on_restart() {
     let node = dir.start();
     let mut second = Host::connect(&HostOptions { host_id: [7; 16], ..node.host("vm") }).unwrap();
     assert_eq!(second.write(1, 0, &vec![1; block]), Status::SUCCESS);
+    node.stop();
+}
+
+#[test]
+fn the_data_directory_is_closed_to_other_users_under_any_umask() {
+    let dir = NodeDir::new();
+    let plain = dir.command();
+    let mut command = Command::new("sh");
+    command.args(["-c", "umask 0 && exec \"$@\"", "sh"]).arg(plain.get_program()).args(plain.get_args());
+    command.env_remove("ASHLAR_LOG");
+    let node = dir.start_with(command);
+    assert_eq!(dir.data().metadata().unwrap().permissions().mode() & 0o022, 0);
+    for name in ["admin.token", "control.lock", "control.redb"] {
+        assert_eq!(dir.data().join(name).metadata().unwrap().permissions().mode() & 0o077, 0, "{name}");
+    }
     node.stop();
 }

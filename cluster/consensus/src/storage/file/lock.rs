@@ -2,9 +2,10 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use super::{StorageError, StorageErrorKind, io_error};
+use super::{MODE, StorageError, StorageErrorKind, io_error};
 
 /// Maximum length of the process id read from a lock file, in bytes.
 const HOLDER_BYTES_MAX: u64 = 16;
@@ -19,7 +20,8 @@ pub struct Lock {
 impl Lock {
     /// Takes the lock that guards `path`.
     pub fn acquire(path: &Path) -> Result<Self, StorageError> {
-        let mut file = (OpenOptions::new().read(true).write(true).create(true).truncate(false))
+        // Any user who can read the file can lock it, and thereby keep the node from starting.
+        let mut file = (OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(MODE))
             .open(path.with_extension("lock"))
             .map_err(|error| io_error(path, "create the lock file for", &error))?;
         match file.try_lock() {

@@ -107,6 +107,7 @@ fn the_file_is_private_and_locked() {
     put(&mut storage, 1).unwrap();
     drop(storage);
     assert_eq!(mode(), 0o600);
+    assert_eq!(fs::metadata(path.with_extension("lock")).unwrap().permissions().mode() & 0o777, 0o600);
     fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
     assert_eq!(numbers(&RedbStorage::open(&path).unwrap()), Ok(vec![1]));
     assert_eq!(mode(), 0o600);
