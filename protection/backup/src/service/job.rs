@@ -13,7 +13,7 @@ use ashlar_state::{
 use futures_util::FutureExt;
 use uuid::Uuid;
 
-use super::Slots;
+use super::slots::Slots;
 use super::volumes::{ImportSink, SnapshotSource};
 use crate::prune::{Pruned, Selection};
 use crate::{Error, Progress, Repository, Result};
@@ -135,14 +135,12 @@ impl Job {
 
     /// Repeats attempts until one succeeds or fails permanently. Returns a remark for the operator.
     async fn retry(&self, slots: &Slots) -> Result<Option<String>> {
-        let slots = match self.record.task {
-            BackupTask::Restore { .. } => &slots.restores,
-            BackupTask::VerifyOldest { .. } => &slots.verifications,
-            _ => &slots.others,
-        };
+        let queue = slots.queue_of(&self.record.task);
+        let group = self.record.task.group().as_str();
+        let project = self.control.state().tenancy().project_of(group).map(|(name, _)| name.clone());
         let (mut attempts, mut failures) = (0, 0);
         loop {
-            let slot = slots.acquire().await;
+            let slot = queue.acquire(project.as_ref()).await;
             let result = tokio::select! {
                 result = Box::pin(self.attempt()) => result,
                 never = self.report_progress() => match never {},

@@ -2,6 +2,7 @@
 
 mod job;
 pub(crate) mod policy;
+mod slots;
 pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
@@ -12,10 +13,11 @@ use ashlar_control::service::ControlHandle;
 use ashlar_state::{
     Action, ApiErrorKind, BackupAction, BackupRepository, BackupTask, Command, Name, SnapshotName, State,
 };
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, LocalSet};
 use uuid::Uuid;
 
+use self::slots::Slots;
 use crate::{default_name, now_ms};
 
 /// The thread's nice value. The helper threads that compress and encrypt inherit it.
@@ -60,14 +62,6 @@ impl Service {
     }
 }
 
-/// Bounds the jobs that transfer data at a time, and thereby their memory. Restores wait for no other kind.
-struct Slots {
-    restores: Semaphore,
-    /// For the scheduled ones.
-    verifications: Semaphore,
-    others: Semaphore,
-}
-
 /// Waits until the node is ready and has a repository.
 async fn wait_until_needed(control: &ControlHandle) {
     let is_ready = || control.phase() == ashlar_api::Phase::Ready;
@@ -78,11 +72,7 @@ async fn wait_until_needed(control: &ControlHandle) {
 
 /// Maintains one task for each job of this node.
 async fn run_jobs(control: &ControlHandle) {
-    let slots = Rc::new(Slots {
-        restores: Semaphore::new(2),
-        verifications: Semaphore::new(1),
-        others: Semaphore::new(3),
-    });
+    let slots = Rc::new(Slots::new());
     // By number, epoch and whether the operation has an outcome, so that a cancellation replaces its task.
     let mut tasks: BTreeMap<(u64, u64, bool), JoinHandle<()>> = BTreeMap::new();
     loop {
