@@ -295,8 +295,15 @@ impl Index {
 
 /// Returns what `group` adds to [`ProjectUsage::state_bytes`], with its snapshots but without its volumes.
 pub(crate) fn state_bytes(group: &Group) -> usize {
+    let store_bytes = match group.dedup {
+        // Its participants count for it.
+        Some(DedupRole::Store(_)) => return 0,
+        Some(DedupRole::Participant(_)) => record_bytes::DEDUP_PARTICIPANT,
+        None => 0,
+    };
     let snapshot_volumes: usize = group.snapshots.values().map(|snapshot| snapshot.volumes.len()).sum();
     usize::from(group.policy.lanes) * record_bytes::LANE
+        + store_bytes
         + group.labels.text_bytes()
         + group.snapshots.len() * record_bytes::SNAPSHOT
         + snapshot_volumes * record_bytes::SNAPSHOT_VOLUME

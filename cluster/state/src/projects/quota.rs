@@ -60,7 +60,7 @@ impl<'a> Tenancy<'a> {
             Action::CreateTarget(new) => new.name.clone(),
             Action::CreateHost(new) => new.name.clone(),
             Action::AllowHost { target, .. } | Action::AttachVolume { target, .. } => target.clone(),
-            Action::SetGroupLabels { group, .. } => group.clone(),
+            Action::JoinDedupDomain { group, .. } | Action::SetGroupLabels { group, .. } => group.clone(),
             Action::RenameGroup { group, to } => return self.check_transfer(group, to),
             Action::RenameVolume { volume, to } => return self.check_transfer(&volume.group(), &to.group()),
             _ => return Ok(()),
@@ -199,7 +199,14 @@ impl<'a> Tenancy<'a> {
     fn detail_bytes(self, action: &Action) -> usize {
         let (catalog, targets) = (self.catalog, self.exports.targets());
         match action {
-            Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => new.labels.text_bytes(),
+            Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => {
+                let joins = new.dedup.is_some() && !catalog.groups().contains_key(&new.name.group());
+                new.labels.text_bytes() + usize::from(joins) * record_bytes::DEDUP_PARTICIPANT
+            }
+            Action::JoinDedupDomain { group, .. } => {
+                let joins = catalog.groups().get(group).is_some_and(|group| group.dedup.is_none());
+                usize::from(joins) * record_bytes::DEDUP_PARTICIPANT
+            }
             Action::SetGroupLabels { group, labels } => catalog.groups().get(group).map_or(0, |group| {
                 let changed =
                     group.labels.changed(labels.iter().map(|(key, value)| (key.as_str(), value.as_deref())));

@@ -309,6 +309,7 @@ fn a_project_at_its_share_of_the_state_can_still_repeat_shrink_and_fence() {
         attach("acme.b"),
         allow("acme.1"),
         label(Some("longer")),
+        Action::JoinDedupDomain { group: name("acme.a"), domain: name("acme.d") },
         reserve(RESERVATION_BYTES_MAX),
     ] {
         let cause = state.tenancy().admit(&action).unwrap_err().cause;
@@ -321,6 +322,20 @@ fn a_project_at_its_share_of_the_state_can_still_repeat_shrink_and_fence() {
     perform_all(state, [label(None), reserve(1000)]);
     assert_eq!(state.tenancy().usage(&acme()).state_bytes, before - 4 + 1000);
     perform_all(state, [Action::DeleteTarget { target: name("acme.t"), force: true }]);
+    state.check().unwrap();
+}
+
+#[test]
+fn a_block_store_counts_for_the_share_before_it_is_created() {
+    let state = &mut with_quota(0);
+    let state_bytes = |state: &State| state.tenancy().usage(&acme()).state_bytes;
+    perform(state, N1, create("acme.a", 1));
+    let group_bytes = state_bytes(state);
+    perform(state, N1, Action::JoinDedupDomain { group: name("acme.a"), domain: name("acme.d") });
+    assert_eq!(state_bytes(state), 2 * group_bytes);
+    let (store, _) = state.block_store_changes(|| VolumeId(id_of("store"))).remove(0);
+    perform(state, N1, store);
+    assert_eq!(state_bytes(state), 2 * group_bytes);
     state.check().unwrap();
 }
 

@@ -27,6 +27,9 @@ pub(crate) mod record_bytes {
     pub const VOLUME: usize = 320;
     /// A lane, with its part of its group.
     pub const LANE: usize = 384;
+    /// Each group in a dedup domain, for the block store that the cluster may create for it. Nothing can refuse that store
+    /// later, so it counts from the request that joins the domain.
+    pub const DEDUP_PARTICIPANT: usize = VOLUME + LANE;
     /// A snapshot without its volumes.
     pub const SNAPSHOT: usize = 160;
     /// Each volume in each snapshot.
