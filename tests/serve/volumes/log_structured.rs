@@ -563,3 +563,33 @@ fn a_deleted_device_file_fails_and_its_data_can_be_moved() {
     node.stop();
     dir.start().connect("t").assert_has(1, 0, 0xA0);
 }
+
+#[test]
+fn a_copy_that_replaced_the_file_of_a_running_node_is_used_only_when_accepted() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
+    create(&node, "db");
+    node.target("t", &["db"]);
+    node.connect("t").put(1, 0, 0xA0);
+    let disk = dir.path("disk0");
+    let copy = dir.path("copy");
+    assert!(Command::new("cp").arg("--sparse=always").args([&disk, &copy]).status().unwrap().success());
+    // Only the original has this write.
+    node.connect("t").put(1, 0, 0xB0);
+    fs::rename(&copy, &disk).unwrap();
+    let path = disk.to_str().unwrap();
+    let state = |node: &Node| node.client.device(path).unwrap().state;
+    wait_until("the device does not fail", || state(&node) == DeviceState::Failed);
+    node.crash();
+
+    let node = dir.start();
+    wait_until("the status does not name the loss and its remedy", || {
+        let status = node.client.status().unwrap().warnings.join("\n");
+        status.contains("lacks the later writes") && status.contains("`ashlar device add PATH`")
+    });
+    assert_eq!(state(&node), DeviceState::Failed);
+    assert!(node.client.volume("db").unwrap().fault.is_some());
+    cli_ok(&node, &["device", "add", path]);
+    assert_eq!(state(&node), DeviceState::Active);
+    wait_until("the copy is not used", || node.client.device(path).unwrap().fault.is_none());
+}

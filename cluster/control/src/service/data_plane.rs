@@ -284,7 +284,7 @@ impl Live {
     /// Returns the reason why `device` is not usable, or is not known to be.
     pub(super) fn device_fault<'a>(&'a self, device: &'a Device) -> Option<&'a String> {
         let unknown = self.unknown.get(&device.node).filter(|_| device.is_open());
-        device.failure.as_ref().or_else(|| self.storage.faults.get(&device.id)).or(unknown)
+        self.storage.faults.get(&device.id).or(device.failure.as_ref()).or(unknown)
     }
 }
 

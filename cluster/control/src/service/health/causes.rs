@@ -251,7 +251,8 @@ impl<'a> Faults<'a> {
     fn add_devices(&mut self) {
         let (state, live, mut seen) = (self.state, self.live, BTreeSet::new());
         for device in state.devices().values().filter(|device| device.is_open()) {
-            let Some(fault) = device.failure.as_ref().or_else(|| live.storage.faults.get(&device.id)) else {
+            // If a failed device has gone missing since, the current fault has the remedy that still applies.
+            let Some(fault) = live.storage.faults.get(&device.id).or(device.failure.as_ref()) else {
                 continue;
             };
             let node = match state.nodes().len() {

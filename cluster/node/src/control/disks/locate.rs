@@ -193,7 +193,8 @@ impl<'a> RecordedDisk<'a> {
             // Opening a disk checks only its superblock, which an outdated copy has too.
             (_, Contents::Unread | Contents::UnusableSuperblock) => {
                 let is_other = self.identity().matches(&probe.disk.identity) == Some(false);
-                (probe.disk.is_block && is_other).then(|| probe.disk.identity.to_string())?
+                let has_failed = matches!(self, Self::Device(device) if device.failure.is_some());
+                ((probe.disk.is_block || has_failed) && is_other).then(|| probe.disk.identity.to_string())?
             }
             (Self::Device(device), Contents::Device(claim))
                 if claim.id == device.id && !claim.proves(device) =>
@@ -229,6 +230,15 @@ pub(super) fn possible_copy(device: &Device, probe: &Probe, configured: &[String
     let is_device = match (device.identity.matches(&probe.disk.identity), probe.disk.is_block) {
         (Some(true), _) => true,
         (Some(false), true) => false,
+        // Replacing the file of a running node fails the device, but only after hosts have written to the deleted file.
+        // Nothing in the copy shows that those writes are missing, so only an operator may accept the copy.
+        (Some(false), false) if device.failure.is_some() => {
+            return Some(format!(
+                "the device has failed, and {} is a copy of its file. A copy that was made while the node was running \
+                 lacks the later writes; if you accept it, those without another replica are lost",
+                probe.path
+            ));
+        }
         (None, true) => is_at_recorded_path || is_renamed(device, probe),
         // A restore or migration changes a file's identity, so the operator's choice of path counts.
         (_, false) => {
