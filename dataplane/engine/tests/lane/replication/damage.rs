@@ -125,6 +125,29 @@ fn damage_to_the_last_write_of_an_idle_lane_does_not_bring_back_the_former_data(
 }
 
 #[test]
+fn timed_checkpoint_reveals_the_loss_of_the_whole_end_of_the_log() {
+    run(2, |mut world, env| async move {
+        world.replicas = 1;
+        let lane = world.create(&world.format().await).await;
+        let volume = lane.create_volume(id(1), 4096).await.unwrap();
+        write(&lane, volume, 0, 4096, 0x11).await;
+        write(&lane, volume, 0, 4096, 0xA7).await;
+        env.sleep_until(env.now().plus(Duration::from_secs(11))).await;
+        drop(lane);
+        world.restart(Crash::Power);
+        // The damage covers the last write and the empty record behind it.
+        let holder = disks_with(&world, 0xA7)[0];
+        let start = find_block(&world, holder, 0xA7).expect("the disk has the block");
+        let disk = world.env().open_disk(world.disks[holder]);
+        disk.write(start, filled(8192, 0xEE), Durability::Fua).await.unwrap();
+        if let Some(lane) = open_without(&world, &[], Inventory::Complete).await {
+            let buf = world.env().buffers().alloc(4096).await;
+            assert!(lane.disk(volume, 512).read(0, buf).await.is_err(), "the read returns former data");
+        }
+    });
+}
+
+#[test]
 fn salvage_ends_the_log_before_a_header_that_no_replica_has() {
     // These blocks cover each position in a sealed segment, and one in the open segment.
     for (replicas, first_lost) in
