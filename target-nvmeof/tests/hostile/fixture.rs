@@ -14,6 +14,7 @@ use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::rdma::Rdma;
 use ashlar_env::rejection::Rejection;
 use ashlar_env::reservation::{HostId, Notice};
+use ashlar_env::share::ProjectNumber;
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation};
 use ashlar_env::{Clock, Env, Volume};
@@ -39,6 +40,8 @@ use crate::raw::Raw;
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:hostile";
 /// A second subsystem with the same volumes. It exists only if [`Fixture::tls_policy`] is set.
 pub const TLS_SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:tls";
+/// Further subsystems with the same volumes, each in its own project. They exist only if [`Fixture::has_projects`] is set.
+pub const PROJECT_SUBSYSTEMS: [&str; 2] = ["nqn.2026-11.io.ashlar:acme.t", "nqn.2026-11.io.ashlar:shop.t"];
 /// Cases use this many blocks from LBA 0; the witnesses' blocks follow.
 pub const CASE_BLOCKS: u64 = 1024;
 const VOLUME_BYTES: u64 = 4 << 20;
@@ -112,6 +115,8 @@ pub struct Fixture {
     pub address: SocketAddr,
     /// The policy of [`TLS_SUBSYSTEM`] from the next change of the configuration.
     pub tls_policy: Rc<Cell<Option<TlsPolicy>>>,
+    /// Whether [`PROJECT_SUBSYSTEMS`] exist from the next change of the configuration.
+    pub has_projects: Rc<Cell<bool>>,
     target: NodeId,
     servers: Rc<Vec<TestServer>>,
     volumes: Rc<Vec<TestVolume>>,
@@ -196,6 +201,7 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
         current_case: Rc::default(),
         credentials: Rc::default(),
         tls_policy: Rc::default(),
+        has_projects: Rc::default(),
         baseline: None,
         store: Store { env: sim.env(target, 0), records: Rc::default() },
         disks: [VOLUME_BYTES, LARGE_VOLUME_BYTES].map(|bytes| {
@@ -431,8 +437,16 @@ impl Fixture {
             .tls_policy
             .get()
             .map(|tls| (TLS_SUBSYSTEM.to_owned(), Subsystem { tls, ..subsystem.clone() }));
+        let of_projects = PROJECT_SUBSYSTEMS.into_iter().zip(1..).filter(|_| self.has_projects.get()).map(
+            |(nqn, number)| {
+                (nqn.to_owned(), Subsystem { project: ProjectNumber::new(number), ..subsystem.clone() })
+            },
+        );
         let targets = Arc::new(Targets {
-            subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into_iter().chain(second).collect(),
+            subsystems: of_projects
+                .chain(second)
+                .chain([(SUBSYSTEM.to_owned(), subsystem.clone())])
+                .collect(),
             ports: [(1, Fabric::Tcp), (2, Fabric::Rdma)]
                 .map(|(id, fabric)| Port { id, fabric, listen: self.address, advertise: None })
                 .into(),

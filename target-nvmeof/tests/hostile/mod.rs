@@ -123,6 +123,11 @@ fn rdma_strangers() {
 }
 
 #[test]
+fn a_project_that_takes_all_rdma_connections_leaves_another_working() {
+    fixture::run(65, rdma::projects);
+}
+
+#[test]
 fn floods() {
     fixture::run(9, scenarios::floods);
 }

@@ -18,7 +18,9 @@ use ashlar_target_common::admission::EVICTION_AGE;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::authentication::{HOST, SUCCESS2, command, configure, keys, negotiate, reply_to, settings};
-use super::fixture::{ATTACKER, Fixture, Host, TLS_SUBSYSTEM, identity, limits};
+use super::fixture::{
+    ATTACHED, ATTACKER, Fixture, Host, PROJECT_SUBSYSTEMS, TLS_SUBSYSTEM, identity, limits,
+};
 use super::scenarios::{Outcome, expect_status};
 use crate::bytes::{self, Digests, Identity};
 use crate::raw::{Done, RESPONSE_TIMEOUT};
@@ -193,6 +195,51 @@ pub async fn strangers(fixture: Fixture) -> Outcome {
         io.read().await
     };
     fixture.case("connections without credentials", body).await
+}
+
+/// One project takes all the connections that it can. Another then connects, gets a new namespace, and does I/O.
+pub async fn projects(fixture: Fixture) -> Outcome {
+    let fixture = &fixture.with_rdma().await;
+    fixture.has_projects.set(true);
+    fixture.attach(None);
+    let names = |project: usize, host: u8| Identity {
+        subsystem: PROJECT_SUBSYSTEMS[project].to_owned(),
+        ..identity(host)
+    };
+    let body = async {
+        let mut held = Vec::new();
+        let mut refusal = None;
+        'hosts: for host in 0xD0..0xE0 {
+            let mut cntlid = ANY_CONTROLLER;
+            for qid in 0..=limits().io_queues_max {
+                let queue = Queue::open(fixture, &fixture.attackers, qid).await?;
+                let done = queue.connect(qid, &names(0, host), cntlid).await?;
+                if !done.status().is_success() {
+                    refusal = Some(done.status());
+                    break 'hosts;
+                }
+                if qid == 0 {
+                    cntlid = done.cqe.dw0.get() as u16;
+                    queue.command(enable(), &[]).await?.ok()?;
+                }
+                held.push(queue);
+            }
+        }
+        // The witnesses have 6 connections.
+        let share = (limits().connections_max as usize - 6) / 2;
+        assert_eq!((held.len(), refusal), (share, Some(Status::CONNECT_BUSY)));
+
+        let (_admin, io) = Queue::pair(fixture, &fixture.env, &names(1, 0xC2)).await?;
+        fixture.attach(Some(1));
+        // These blocks are beyond those of the witnesses.
+        let transfer = |direction| Sqe { nsid: ATTACHED.into(), ..bytes::io(direction, 1, 1 << 20, 8) };
+        io.command(transfer(opcode::WRITE), &[7; 4096]).await?.ok()?;
+        assert!(io.command(transfer(opcode::READ), &[]).await?.ok()?.data == [7; 4096]);
+        assert!(held.iter().all(|queue| !queue.host.is_down()));
+        fixture.attach(None);
+        Ok(())
+    };
+    fixture.case("a project with many queues", body).await
 }
 
 pub async fn capsules(fixture: Fixture) -> Outcome {

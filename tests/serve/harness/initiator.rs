@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 use ashlar_iscsi::wire::bhs::FINAL;
 use ashlar_iscsi::wire::request::{ScsiCommand, function};
 use ashlar_iscsi::wire::response::{DataIn, LoginResponse, NopIn};
 use ashlar_iscsi::wire::{NO_TAG, opcode};
 use md5::{Digest, Md5};
+use rustix::net::{self, AddressFamily, SocketType};
 
 use super::bytes::{self, Received};
 use super::node::TIMEOUT;
@@ -40,6 +41,15 @@ pub struct Response {
     pub data: Vec<u8>,
 }
 
+/// What the target has sent for writes whose data is withheld.
+#[derive(Default)]
+pub struct Withheld {
+    /// The number of writes for whose data it has asked.
+    pub solicited: usize,
+    /// The number of writes that it has ended.
+    pub ended: usize,
+}
+
 pub const GOOD: u8 = 0x00;
 pub const CHECK_CONDITION: u8 = 0x02;
 pub const RESERVATION_CONFLICT: u8 = 0x18;
@@ -65,7 +75,10 @@ fn respond(id: u8, secret: &str, challenge: &[u8]) -> Vec<u8> {
 
 impl Initiator {
     fn connect(address: &str) -> Self {
-        let stream = TcpStream::connect(address).unwrap();
+        Self::over(TcpStream::connect(address).unwrap())
+    }
+
+    fn over(stream: TcpStream) -> Self {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         // ISID of type Random, with its own qualifier.
         Self { stream, unread: Vec::new(), ctx: Ctx { isid: [0x80, 0, 0, 1, 0, 1], ..Ctx::default() } }
@@ -116,14 +129,32 @@ impl Initiator {
 
     /// Logs in as `initiator` to `target`, or opens a discovery session if `target` is `None`.
     pub fn login(address: &str, initiator: &str, target: Option<&str>) -> Result<Self, LoginStatus> {
-        let mut this = Self::connect(address);
+        Self::connect(address).log_in(initiator, target)
+    }
+
+    /// Logs in to `target` from the local address `source`.
+    pub fn login_from(
+        source: Ipv4Addr,
+        address: &str,
+        initiator: &str,
+        target: &str,
+    ) -> Result<Self, LoginStatus> {
+        let socket =
+            net::socket_with(AddressFamily::INET, SocketType::STREAM, net::SocketFlags::CLOEXEC, None)
+                .unwrap();
+        net::bind(&socket, &SocketAddr::from((source, 0))).unwrap();
+        net::connect(&socket, &address.parse::<SocketAddr>().unwrap()).unwrap();
+        Self::over(socket.into()).log_in(initiator, Some(target))
+    }
+
+    fn log_in(mut self, initiator: &str, target: Option<&str>) -> Result<Self, LoginStatus> {
         let kind = match target {
             Some(target) => format!("SessionType=Normal\0TargetName={target}\0"),
             None => "SessionType=Discovery\0".to_owned(),
         };
         let keys = "HeaderDigest=None\0DataDigest=None\0InitialR2T=Yes\0ImmediateData=Yes\0";
-        this.login_step(1, 3, &format!("InitiatorName={initiator}\0{kind}{keys}"))?;
-        Ok(this)
+        self.login_step(1, 3, &format!("InitiatorName={initiator}\0{kind}{keys}"))?;
+        Ok(self)
     }
 
     /// Logs in to `target` with CHAP. With `target_secret`, the login fails unless the target also
@@ -210,6 +241,36 @@ impl Initiator {
                 other => panic!("a PDU of opcode {other:#x} for a command"),
             }
         }
+    }
+
+    /// Starts `count` writes of 1 KiB, and never sends their data. Returns what the target has sent, also for
+    /// the writes of earlier calls, until it has processed them all.
+    pub fn withhold_writes(&mut self, count: usize) -> Withheld {
+        let mut pdus = Vec::new();
+        for _ in 0..count {
+            self.ctx.tag += 1;
+            pdus.extend(requests::write(&self.ctx, 2, &[]));
+            self.ctx.cmd_sn += 1;
+        }
+        self.stream.write_all(&pdus).unwrap();
+        let mut withheld = Withheld::default();
+        // The response to a ping can overtake other PDUs, so this pings until nothing else arrives.
+        let mut quiet_pings = 0;
+        while quiet_pings < 2 {
+            self.ctx.tag += 1;
+            self.stream.write_all(&bytes::pdu(self.ctx.digests, &requests::ping(&self.ctx), &[])).unwrap();
+            loop {
+                match self.recv().bhs.kind() {
+                    opcode::R2T => withheld.solicited += 1,
+                    opcode::SCSI_RESPONSE => withheld.ended += 1,
+                    opcode::NOP_IN => break,
+                    other => panic!("a PDU of opcode {other:#x} for a write"),
+                }
+                quiet_pings = 0;
+            }
+            quiet_pings += 1;
+        }
+        withheld
     }
 
     /// Sends LOGICAL UNIT RESET.

@@ -1,8 +1,10 @@
 //! Projects: the confinement of tokens, and quotas.
 
+mod control_shares;
 mod quota;
 mod routes;
 mod shares;
+mod tenants;
 mod walk;
 
 use std::io::{Read, Write};

@@ -1,75 +1,202 @@
-//! One project takes all that it can of a node, and another still works.
+//! One project takes all that it can of a resource of the data path, and another still works.
 
-use ashlar_api::CreateHostRequest;
-use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Controller, HostOptions};
+use std::net::{Ipv4Addr, TcpStream};
 
-use crate::harness::initiator::{GOOD, Initiator, LoginStatus};
-use crate::harness::node::{Host, Node, NodeDir, cli_ok};
+use ashlar_api::{QosChange, UpdateVolumeRequest};
+use ashlar_env::buf::PoolPlan;
+use ashlar_iscsi::scsi::copy::registry::RUNNING_MAX;
+use ashlar_iscsi::scsi::token::rod::{TOKEN_BYTES, TOKENS_MAX, TOKENS_PER_NEXUS_MAX};
+use ashlar_iscsi::scsi::token::{POPULATE_TOKEN, RECEIVE_INFORMATION, WRITE_USING_TOKEN};
+use ashlar_perf::client::Controller;
+
+use super::tenants::{MIB, Tenants, configured, export, initiator_name};
+use crate::harness::initiator::{GOOD, Initiator, LoginStatus, Response};
 use crate::protocols::iscsi::iqn;
 
-const LIMITS: &str = "[nvmeof.limits]\nmax_connections = 32\nmax_connections_per_host = 32\nmax_controllers = 8\n\
-                      io_queues = 8\n[iscsi.limits]\nmax_connections = 16\nmax_sessions = 8\n\
-                      max_sessions_per_host = 8\n";
 const OUT_OF_RESOURCES: LoginStatus = (3, 2);
+const TASK_SET_FULL: u8 = 0x28;
+/// ILLEGAL REQUEST, INSUFFICIENT RESOURCES TO CREATE ROD TOKEN.
+const NO_TOKEN_RESOURCES: (u8, u16) = (5, 0x550D);
 
-fn run(node: &Node, line: &str) {
-    cli_ok(node, &line.split(' ').collect::<Vec<_>>());
+const FEW_CONTROLLERS_AND_SESSIONS: &str = "[nvmeof.limits]\nmax_connections = 32\nmax_connections_per_host = 32\n\
+    max_controllers = 8\nio_queues = 8\n[iscsi.limits]\nmax_sessions = 8\nmax_sessions_per_host = 8\n";
+
+/// Logs `hosts` in to `acme.db` until one is refused for lack of resources.
+fn take_sessions(tenants: &Tenants, hosts: &[String]) -> Vec<Initiator> {
+    let sessions: Vec<_> = hosts.iter().map_while(|host| tenants.log_in(host, "acme.db").ok()).collect();
+    let refused = hosts.get(sessions.len()).expect("the project has a limit");
+    assert_eq!(tenants.log_in(refused, "acme.db").err(), Some(OUT_OF_RESOURCES));
+    sessions
 }
 
-fn host_request(name: &str) -> CreateHostRequest {
-    let nqn = Some(format!("nqn.2000-01.com.example:{name}"));
-    let iqn = Some(format!("iqn.2000-01.com.example:{name}"));
-    CreateHostRequest { name: name.into(), nqn, iqn, ..CreateHostRequest::default() }
-}
-
-/// Creates the host `name` with access to `target`. Returns its options for NVMe, and its iSCSI name.
-fn allow_new_host(node: &Node, target: &str, name: &str) -> (HostOptions, String) {
-    let request = host_request(name);
-    node.client.create_host(&request).unwrap();
-    node.client.allow_host(target, name).unwrap();
-    (HostOptions { hostnqn: request.nqn.unwrap(), ..node.host(target) }, request.iqn.unwrap())
+/// Connects `hosts` to `acme.db` until one is refused.
+fn take_controllers(tenants: &Tenants, hosts: &[String]) -> Vec<Controller> {
+    hosts.iter().map_while(|host| Controller::connect(&tenants.nvme_options(host, "acme.db")).ok()).collect()
 }
 
 #[test]
-fn a_project_that_takes_all_it_can_leaves_another_working() {
-    let dir = NodeDir::new();
-    std::fs::write(dir.config(), std::fs::read_to_string(dir.config()).unwrap() + LIMITS).unwrap();
+fn a_project_that_takes_all_controllers_connections_and_sessions_leaves_another_working() {
+    let dir = configured(FEW_CONTROLLERS_AND_SESSIONS, "1GiB");
     let node = dir.start();
-    run(&node, &format!("device add {} --size 1GiB", dir.path("disk").display()));
-    run(&node, "target create acme.t");
-    let hosts: Vec<_> =
-        (0..8).map(|number| allow_new_host(&node, "acme.t", &format!("acme.{number}"))).collect();
     // The share also applies to a target that is older than its project.
-    run(&node, "project create acme --yes");
-    run(&node, "project create shop");
+    let hosts = export(&node.client, "acme.db", 9);
+    let tenants = Tenants::on(node, dir);
 
-    let log_in = |initiator: &str, target: &str| Initiator::login(&node.iscsi, initiator, Some(&iqn(target)));
-    let sessions: Vec<_> = hosts.iter().map_while(|(_, name)| log_in(name, "acme.t").ok()).collect();
-    assert_eq!(sessions.len(), 4);
-    assert_eq!(log_in(&hosts[7].1, "acme.t").err(), Some(OUT_OF_RESOURCES));
-
-    let controllers: Vec<_> =
-        hosts.iter().map_while(|(options, _)| Controller::connect(options).ok()).collect();
-    assert_eq!(controllers.len(), 4);
+    let sessions = take_sessions(&tenants, &hosts);
+    let controllers = take_controllers(&tenants, &hosts);
+    assert_eq!((sessions.len(), controllers.len()), (4, 4));
     let all_queues =
         controllers.iter().flat_map(|controller| (1..=8).map(|qid| controller.io_queue(qid, 16, 4096, true)));
     let queues: Vec<_> = all_queues.map_while(Result::ok).collect();
     // Half of the connections. The node may not have closed that of the refused controller yet.
     assert!((15..=16).contains(&(controllers.len() + queues.len())), "{} I/O queues", queues.len());
+    let node = &tenants.node;
     node.wait_until("the log names the cause", || node.log().contains("its share of the node's connections"));
 
-    let create = |number| node.client.create_host(&host_request(&format!("acme.more{number}"))).err();
-    let error = (0..900).find_map(create).expect("the control state has a limit").to_string();
-    assert!(error.contains("share of the control state"), "{error}");
+    tenants.assert_shop_works("shop.db");
+}
 
-    run(&node, "volume create shop.db --size 1MiB --block-size 512");
-    run(&node, "target create shop.t");
-    run(&node, "target attach shop.t shop.db");
-    let (options, initiator) = allow_new_host(&node, "shop.t", "shop.server");
-    let mut host = Host::connect(&options).unwrap();
-    let mut session = log_in(&initiator, "shop.t").unwrap();
+#[test]
+fn a_project_that_takes_all_iscsi_connections_leaves_another_working() {
+    let limits = "[iscsi.limits]\nmax_connections = 16\nmax_sessions = 16\nmax_sessions_per_host = 16\nlogin_timeout = \"5min\"\n";
+    let tenants = Tenants::start(limits, "1GiB");
+    // These have no session, so fewer connections than sessions are free.
+    let _strangers = [(); 4].map(|()| TcpStream::connect(&tenants.node.iscsi).unwrap());
+    let sessions = take_sessions(&tenants, &export(&tenants.acme, "acme.db", 10));
+    assert_eq!(sessions.len(), (16 - 4) / 2);
+    tenants.assert_shop_works("shop.db");
+}
+
+#[test]
+fn a_project_that_takes_all_buffers_leaves_another_working() {
+    const HOSTS: u8 = 8;
+    let sections =
+        "[reactors]\ncores = 1\n[memory]\nbuffers = \"16MiB\"\n[iscsi.limits]\nqueue_depth = 1024\n";
+    let tenants = Tenants::start(sections, "1GiB");
+    let buffer_count: usize = PoolPlan::for_bytes(16 * MIB).limits.iter().sum();
+
+    // Each host has its own address, and thus its own quota of buffers.
+    let hosts = export(&tenants.acme, "acme.db", HOSTS.into());
+    let log_in = |(host, number): (&String, u8)| {
+        let source = Ipv4Addr::new(127, 0, 1, number);
+        let mut session =
+            Initiator::login_from(source, &tenants.node.iscsi, &initiator_name(host), &iqn("acme.db"))
+                .unwrap();
+        session.clear_attention(1);
+        session
+    };
+    let mut sessions: Vec<_> = hosts.iter().zip(1..).map(log_in).collect();
+
+    // The node asks for the data of a write once it has a buffer. When the small ones run out, it uses larger ones.
+    let solicited = sessions.iter_mut().map(|session| session.withhold_writes(buffer_count).solicited);
+    let solicited: Vec<_> = solicited.collect();
+    let held: usize = solicited.iter().sum();
+    assert!(held > solicited[0] && held <= buffer_count * 8 / 9, "{solicited:?} of {buffer_count}");
+    assert_eq!(solicited.last(), Some(&0), "the project gains nothing by a further address");
+
+    tenants.assert_shop_works("shop.db");
+    // The node has not made room by closing a session, or by ending a write that had a buffer.
+    for (session, solicited) in sessions.iter_mut().zip(solicited) {
+        assert!(session.withhold_writes(0).ended <= buffer_count - solicited);
+    }
+}
+
+/// Builds the CDB of a command for copies with tokens. `list` identifies the copy.
+fn token_cdb(opcode: u8, action: u8, list: u32, length_bytes: usize) -> [u8; 16] {
+    let mut cdb = [0; 16];
+    let list_offset = if action == RECEIVE_INFORMATION { 2 } else { 6 };
+    cdb[..2].copy_from_slice(&[opcode, action]);
+    cdb[list_offset..list_offset + 4].copy_from_slice(&list.to_be_bytes());
+    cdb[10..14].copy_from_slice(&(length_bytes as u32).to_be_bytes());
+    cdb
+}
+
+/// Sends a command whose parameters are `header`, and one range of 1 MiB that starts at `first_mib`.
+fn send_with_range(
+    session: &mut Initiator,
+    action: u8,
+    list: u32,
+    header: &[u8],
+    first_mib: u64,
+) -> Response {
+    let blocks = (MIB / 512) as u32;
+    let first = first_mib * u64::from(blocks);
+    let mut parameters = [header, &[0, 16], &first.to_be_bytes(), &blocks.to_be_bytes(), &[0; 4]].concat();
+    let length_bytes = parameters.len();
+    parameters[..2].copy_from_slice(&(length_bytes as u16 - 2).to_be_bytes());
+    session.command(1, &token_cdb(0x83, action, list, length_bytes), &parameters, 0)
+}
+
+/// Returns the response to RECEIVE ROD TOKEN INFORMATION.
+fn copy_information(session: &mut Initiator, list: u32) -> Vec<u8> {
+    session.command(1, &token_cdb(0x84, RECEIVE_INFORMATION, list, 1024), &[], 1024).data
+}
+
+/// Asks for a token for the first MiB, which lasts for 10 minutes.
+fn create_token(session: &mut Initiator) -> Result<Vec<u8>, Response> {
+    let mut header = [0; 14];
+    header[4..8].copy_from_slice(&600_u32.to_be_bytes());
+    let response = send_with_range(session, POPULATE_TOKEN, 0, &header, 0);
+    if response.status != GOOD {
+        return Err(response);
+    }
+    let information = copy_information(session, 0);
+    Ok(information[information.len() - TOKEN_BYTES..].to_vec())
+}
+
+/// Copies the data of `token` to the second MiB, and returns the status.
+fn copy(session: &mut Initiator, list: u32, token: &[u8], is_background: bool) -> u8 {
+    let mut header = [&[0; 16][..], token, &[0; 6]].concat();
+    header[2] = is_background.into();
+    send_with_range(session, WRITE_USING_TOKEN, list, &header, 1).status
+}
+
+fn assert_shop_works_and_copies(tenants: &Tenants) {
+    let mut session = tenants.assert_shop_works("shop.db");
+    let token = create_token(&mut session).unwrap();
+    assert_eq!(copy(&mut session, 1, &token, false), GOOD);
+    assert_eq!(session.read(1, (MIB / 512) as u32), session.read(1, 0));
+}
+
+#[test]
+fn a_project_that_takes_all_copy_tokens_leaves_another_working() {
+    let tenants = Tenants::start("", "1GiB");
+    let log_in = |host: &String| {
+        let mut session = tenants.log_in(host, "acme.db").unwrap();
+        session.clear_attention(1);
+        session
+    };
+    let hosts = export(&tenants.acme, "acme.db", TOKENS_MAX / 2 / TOKENS_PER_NEXUS_MAX + 1);
+    let mut sessions: Vec<_> = hosts.iter().map(log_in).collect();
+    let mut last = sessions.pop().unwrap();
+    for session in &mut sessions {
+        for _ in 0..TOKENS_PER_NEXUS_MAX {
+            create_token(session).unwrap();
+        }
+    }
+    let mut refusal = || create_token(&mut last).err().and_then(|response| response.sense);
+    assert_eq!(refusal(), Some(NO_TOKEN_RESOURCES));
+    assert_shop_works_and_copies(&tenants);
+    assert_eq!(refusal(), Some(NO_TOKEN_RESOURCES));
+}
+
+#[test]
+fn a_project_that_takes_all_copies_leaves_another_working() {
+    const IN_BACKGROUND: u8 = 0x12;
+    let tenants = Tenants::start("", "1GiB");
+    let mut session = tenants.log_in(&export(&tenants.acme, "acme.db", 1)[0], "acme.db").unwrap();
     session.clear_attention(1);
-    assert_eq!((host.write(1, 0, &[1; 512]), session.write(1, 1, &[2; 512]).status), (Status::SUCCESS, GOOD));
-    assert_eq!((session.read(1, 0), host.read(1, 1, 512)), (vec![1; 512], vec![2; 512]));
+    let token = create_token(&mut session).unwrap();
+    // At this rate a copy takes minutes. Only the first one passes at once, and leaves the volume in debt.
+    let limits = Some(QosChange { bandwidth_max_bytes: Some(4096), ..QosChange::default() });
+    tenants.acme.update_volume("acme.db", &UpdateVolumeRequest { limits, ..Default::default() }).unwrap();
+    assert_eq!(copy(&mut session, 1, &token, false), GOOD);
+
+    let share = RUNNING_MAX as u32 / 2;
+    for list in 0..share {
+        assert_eq!(copy(&mut session, list, &token, true), GOOD);
+    }
+    assert_eq!(copy(&mut session, share, &token, true), TASK_SET_FULL);
+    assert_shop_works_and_copies(&tenants);
+    assert!((0..share).all(|list| copy_information(&mut session, list)[5] == IN_BACKGROUND));
 }

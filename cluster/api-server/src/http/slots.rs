@@ -315,21 +315,4 @@ mod tests {
             () = flood[0].evicted() => {}
         }
     }
-
-    #[test]
-    fn a_project_leaves_requests_for_others() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        // A request for the status is exempt only from the limit for all clients.
-        for path in ["/v1/volumes", "/v1/status"] {
-            let slots = Slots::new(16);
-            let begin = |project: &str| {
-                let slot = runtime.block_on(acquire(&slots, CLIENT));
-                slot.set_project(ProjectName::parse(project).ok());
-                slot.begin_work("test", path, Sender::Authenticated).ok().map(|()| slot)
-            };
-            let held = ["acme", "shop"]
-                .map(|project| std::iter::from_fn(|| begin(project)).take(12).collect::<Vec<_>>());
-            assert_eq!(held.each_ref().map(Vec::len), [6, 3]);
-        }
-    }
 }

@@ -327,18 +327,4 @@ mod tests {
             ApiErrorKind::Limit
         );
     }
-
-    #[test]
-    fn a_project_leaves_targets_for_others() {
-        let mut state = State::default();
-        for project in ["acme", "shop"] {
-            let step = ProjectAction::Create { limits: ProjectLimits::default(), adopt: false };
-            run(&mut state, [Action::Project { project: ProjectName::parse(project).unwrap(), step }]);
-        }
-        run(&mut state, ["acme.a", "acme.b"].map(|target| Action::CreateTarget(new_target(target))));
-        // These allow four targets.
-        state.exports.portals = (1..=u16::MAX / 4).map(|tag| (tag, ([127, 0, 0, 1], tag).into())).collect();
-        let admits = |target| state.tenancy().admit(&Action::CreateTarget(new_target(target))).is_ok();
-        assert_eq!(["acme.c", "shop.a"].map(admits), [false, true]);
-    }
 }

@@ -270,15 +270,6 @@ fn the_numbers_of_objects_are_limited() {
 }
 
 #[test]
-fn a_project_leaves_pending_requests_for_others() {
-    let state = &mut with_quota(0);
-    let is_queued = |number: &usize| submit(state, N1, create(&format!("acme.{number}"), 1)).is_ok();
-    assert_eq!((0..INTENTS_PER_NODE_MAX).take_while(is_queued).count(), INTENTS_PER_NODE_MAX / 2);
-    assert!(refused(state, create("acme.x", 1), ApiErrorKind::Limit).cause.contains("pending requests"));
-    perform_all(state, [create("other", 1), create("acme.x", 1)]);
-}
-
-#[test]
 fn a_project_at_its_share_of_the_state_can_still_repeat_shrink_and_fence() {
     let state = &mut with_quota(0);
     let attach =

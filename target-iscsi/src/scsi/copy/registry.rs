@@ -394,14 +394,4 @@ mod tests {
         registry.end_session(1);
         assert_eq!(registry.counts(), (0, 0));
     }
-
-    #[test]
-    fn a_project_leaves_copies_for_others() {
-        let registry = Arc::new(Registry::default());
-        let held = [1, 2, 0].map(|project| {
-            let owner = Owner { project: ProjectNumber::new(project), ..owner(1, 1) };
-            std::iter::from_fn(|| registry.begin(None, owner, 0, true).ok()).collect::<Vec<_>>()
-        });
-        assert_eq!(held.each_ref().map(Vec::len), [RUNNING_MAX / 2, RUNNING_MAX / 4, RUNNING_MAX / 4]);
-    }
 }

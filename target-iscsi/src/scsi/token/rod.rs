@@ -380,22 +380,4 @@ mod tests {
         tokens.revoke(info().id);
         assert_eq!(tokens.count(), 0);
     }
-
-    #[test]
-    fn a_project_leaves_copy_tokens_for_others() {
-        let (copy_env, _) = copy_env();
-        let tokens = Tokens::default();
-        let make = |session, project| {
-            tokens.make(
-                &copy_env,
-                session,
-                ProjectNumber::new(project),
-                &info(),
-                ranges(),
-                Duration::from_secs(10),
-            )
-        };
-        assert_eq!((0..).take_while(|session| make(*session, 1).is_ok()).count(), TOKENS_MAX / 2);
-        make(u64::MAX, 2).unwrap();
-    }
 }

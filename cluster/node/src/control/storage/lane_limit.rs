@@ -128,27 +128,4 @@ mod tests {
             state.apply(&Command { time_ms: 0, action: Action::CreateVolume(new) }).unwrap();
         }
     }
-
-    #[test]
-    fn a_project_leaves_lanes_for_others() {
-        use ashlar_state::testing::{log_volume, name, new_device, run};
-        use ashlar_state::{ProjectAction, ProjectLimits, ProjectName};
-
-        let mut state = State::default();
-        run(&mut state, [Action::AddDevice(new_device("/d"))]);
-        for project in ["acme", "shop"] {
-            let step = ProjectAction::Create { limits: ProjectLimits::default(), adopt: false };
-            run(&mut state, [Action::Project { project: ProjectName::parse(project).unwrap(), step }]);
-        }
-        run(
-            &mut state,
-            [Action::CreateVolume(NewVolume {
-                lanes: Some(16),
-                size_bytes: Some(1 << 40),
-                ..log_volume("acme.a")
-            })],
-        );
-        let fits = |group, free| check_share(&state, &name(group), 1, free).is_ok();
-        assert_eq!([fits("acme.b", 17), fits("acme.b", 16), fits("shop.a", 16)], [true, false, true]);
-    }
 }
