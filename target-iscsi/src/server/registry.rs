@@ -276,14 +276,15 @@ impl Registry {
             // Discovery needs no secret, so a stranger could use it to reach the limit of the name that it claims.
             own +=
                 u32::from(entry.report.target.is_some() && entry.report.initiator == established.initiator);
-            discovery += u32::from(entry.report.target.is_none());
+            discovery += usize::from(entry.report.target.is_none());
         }
         let full = all >= self.sessions_max
             || own >= self.per_initiator_max
             // A project can register any number of initiator names.
             || project.is_some() && !share::fits(of_project, 1, (self.sessions_max - all) as usize)
-            // Any peer can open discovery sessions under any name. They must not crowd out normal sessions.
-            || established.target.is_none() && discovery >= self.sessions_max.div_ceil(2);
+            // Any peer can open discovery sessions under any name. They get a share like a project: with a fixed half,
+            // the hosts of a project that holds the other half could take all sessions.
+            || established.target.is_none() && !share::fits(discovery, 1, (self.sessions_max - all) as usize);
         if full { Err(LoginStatus::OutOfResources) } else { Ok(()) }
     }
 

@@ -302,8 +302,9 @@ impl ControllerManager {
         if self.controllers.len() >= capacity
             || in_subsystem >= cntlids.into()
             || same_host.count() >= CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX
-            // Discovery is open to any host NQN, so it must not be able to use up all controllers.
-            || request.subsystem == DISCOVERY_NQN && in_subsystem >= capacity.div_ceil(2)
+            // Discovery is open to any host NQN, so it gets a share like a project. With a fixed half, the hosts of a
+            // project that holds the other half could take all controllers.
+            || request.subsystem == DISCOVERY_NQN && !share::fits(in_subsystem, 1, capacity - self.controllers.len())
         {
             return Err(Status::CONNECT_BUSY.into());
         }

@@ -20,8 +20,8 @@ const CONTROLLERS: u8 = 2;
 const HOLD_TIME: Duration = Duration::from_secs(35);
 /// The first attacking host.
 const FIRST_HOST: u8 = 0xD0;
-/// Number of discovery queues whose hosts never read, and of commands on each.
-const LOG_READERS: u8 = 8;
+/// Number of discovery queues whose hosts never read, which is the share of discovery, and of commands on each.
+const LOG_READERS: u8 = 7;
 const LOG_READS: u16 = 127;
 
 /// Sends writes whose data never follows, or reads whose data is never received, in several sizes. Runs with

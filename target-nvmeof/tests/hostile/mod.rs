@@ -172,7 +172,7 @@ fn exhaustion_by_unread_reads() {
     fixture::run(17, |fixture| exhaustion::exhaust_buffers(fixture, opcode::READ));
 }
 
-/// The hosts request 127 MiB, of which the target may buffer almost nothing. The simulator itself uses about
+/// The hosts request 111 MiB, of which the target may buffer almost nothing. The simulator itself uses about
 /// 7 MiB.
 #[test]
 fn exhaustion_by_unread_log_pages() {

@@ -7,7 +7,8 @@ use ashlar_env::buf::PoolPlan;
 use ashlar_iscsi::scsi::copy::registry::RUNNING_MAX;
 use ashlar_iscsi::scsi::token::rod::{TOKEN_BYTES, TOKENS_MAX, TOKENS_PER_NEXUS_MAX};
 use ashlar_iscsi::scsi::token::{POPULATE_TOKEN, RECEIVE_INFORMATION, WRITE_USING_TOKEN};
-use ashlar_perf::client::Controller;
+use ashlar_nvmeof::view::DISCOVERY_NQN;
+use ashlar_perf::client::{Controller, HostOptions};
 
 use super::tenants::{MIB, Tenants, configured, export, initiator_name};
 use crate::harness::initiator::{GOOD, Initiator, LoginStatus, Response};
@@ -64,6 +65,24 @@ fn a_project_that_takes_all_iscsi_connections_leaves_another_working() {
     let _strangers = [(); 4].map(|()| TcpStream::connect(&tenants.node.iscsi).unwrap());
     let sessions = take_sessions(&tenants, &export(&tenants.acme, "acme.db", 10));
     assert_eq!(sessions.len(), (16 - 4) / 2);
+    tenants.assert_shop_works("shop.db");
+}
+
+#[test]
+fn a_project_that_also_floods_discovery_leaves_another_working() {
+    let tenants = Tenants::start(FEW_CONTROLLERS_AND_SESSIONS, "1GiB");
+    let hosts = export(&tenants.acme, "acme.db", 9);
+    let _share = (take_sessions(&tenants, &hosts), take_controllers(&tenants, &hosts));
+
+    // Discovery counts for no project. It gets half of the 4 controllers and sessions that are left.
+    let discover = |host: &String| {
+        let options = HostOptions { subnqn: DISCOVERY_NQN.into(), ..tenants.nvme_options(host, "acme.db") };
+        Controller::connect(&options).ok()
+    };
+    let controllers: Vec<_> = hosts.iter().map_while(discover).collect();
+    let log_in = |host: &String| Initiator::login(&tenants.node.iscsi, &initiator_name(host), None).ok();
+    let sessions: Vec<_> = hosts.iter().map_while(log_in).collect();
+    assert_eq!((controllers.len(), sessions.len()), (2, 2));
     tenants.assert_shop_works("shop.db");
 }
 
