@@ -13,6 +13,9 @@ use crate::{
     OperationReport, OperationState, Reason, VolumeId,
 };
 
+/// The number of running operations at which no further flattening starts. A failover visits all of them.
+pub(crate) const RUNNING_MAX: usize = 4096;
+
 /// An object that has at most one running operation, which must be found without a scan.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {

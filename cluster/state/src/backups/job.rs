@@ -1,12 +1,14 @@
 //! Rules for the jobs on repositories, which are operations. The machine begins and ends the import of a restore.
 
+use ashlar_env::share;
+
 use super::Backups;
 use crate::catalog::Catalog;
 use crate::imports::Imports;
 use crate::operations::Operations;
 use crate::{
-    ApiErrorKind, BackupJob, BackupTask, GroupId, Name, Operation, OperationState, Reason, ScheduleId,
-    Snapshot, SnapshotName,
+    ApiErrorKind, BackupJob, BackupTask, GroupId, Name, Operation, OperationState, ProjectName, Reason,
+    ScheduleId, Snapshot, SnapshotName,
 };
 
 /// Maximum number of jobs that have not ended. Schedules may use half of them.
@@ -24,6 +26,33 @@ impl Backups {
                 && job.snapshot.as_ref() == Some(&snapshot.name)
         })?;
         Some(format!("the backup of operation {}", operation.id))
+    }
+
+    /// Checks that `project` may start `task`, if that is a scheduled backup or verification. A project decides by its
+    /// labels how many of those are due, and a group without a backup goes first. Without a share, a project that keeps
+    /// creating groups would get all the jobs.
+    pub(crate) fn check_scheduled_share(
+        operations: &Operations,
+        project: &ProjectName,
+        task: &BackupTask,
+    ) -> Result<(), Reason> {
+        let check = |what: &str, limit: usize, counts: fn(&BackupTask) -> bool| {
+            let running = || operations.backups().map(|(_, job)| &job.task).filter(|task| counts(task));
+            let held = running().filter(|task| project.contains(task.group().as_str())).count();
+            if share::fits(held, 1, limit.saturating_sub(running().count())) {
+                return Ok(());
+            }
+            let cause = format!("project {project} has {held} running {what}, which is its share");
+            Err(Reason::new(ApiErrorKind::Limit, cause))
+        };
+        let is_verification = |task: &BackupTask| matches!(task, BackupTask::VerifyOldest { .. });
+        if is_verification(task) {
+            check("verifications", VERIFICATIONS_MAX, is_verification)?;
+        }
+        if is_verification(task) || matches!(task, BackupTask::Create { scheduled: true, .. }) {
+            check("backup jobs", JOBS_RUNNING_MAX / 2, |_| true)?;
+        }
+        Ok(())
     }
 
     /// Checks that `task` can start as the next operation, and returns the snapshot that it reads and the schedules that it serves.

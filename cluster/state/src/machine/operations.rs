@@ -3,14 +3,11 @@
 use super::State;
 use crate::error::ensure;
 use crate::model::event::Outcome;
-use crate::operations::Subject;
+use crate::operations::{RUNNING_MAX, Subject};
 use crate::{
     ApiErrorKind, BackupTask, Event, Group, MirrorRole, Name, NodeId, Operation, OperationKind,
     OperationProgress, OperationReport, OperationState, Reason, VolumeId, VolumeName,
 };
-
-/// The number of running operations at which no further flattening starts. A failover visits all of them.
-const RUNNING_MAX: usize = 4096;
 
 impl State {
     /// Returns running and recently ended operations by number.

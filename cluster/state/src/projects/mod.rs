@@ -197,7 +197,7 @@ impl<'a> Tenancy<'a> {
                 self.projects.check_consent(self.mirrors, &new.remote, group)
             }
             Action::SetReservation { volume, blob, .. } => self.check_reservation_share(*volume, blob.len()),
-            action => self.check_quotas(action),
+            action => self.check_quotas(action).and_then(|()| self.check_operation_share(action)),
         }
     }
 

@@ -1,13 +1,15 @@
-//! The [shares](ashlar_env::share) of a project in the limits of the cluster: the size of the control state, the targets, and
-//! each node's queue of intents. Unlike a quota, a share depends on what the others hold.
+//! The [shares](ashlar_env::share) of a project in the limits of the cluster: the size of the control state, the targets, the
+//! operations, and each node's queue of intents. Unlike a quota, a share depends on what the others hold.
 
 use ashlar_env::share;
 
 use super::Tenancy;
 use super::quota::size_text;
+use crate::backups::Backups;
+use crate::operations::{RUNNING_MAX, Subject};
 use crate::{
-    ApiErrorKind, DeviceState, INTENTS_PER_NODE_MAX, Name, NodeId, ProjectName, Reason, VolumeId,
-    state_area_bytes,
+    Action, ApiErrorKind, BackupAction, DeviceState, INTENTS_PER_NODE_MAX, Name, NodeId, ProjectName, Reason,
+    VolumeId, VolumeName, state_area_bytes,
 };
 
 /// For reservations, a project may hold this many times what remains free. A project that has used up its share with other
@@ -62,6 +64,35 @@ impl Tenancy<'_> {
             format!("project {project} has {held} targets, which is its share of the cluster's limit");
         Err(Reason::new(ApiErrorKind::Limit, cause)
             .hint("attach the volumes to an existing target, or delete one"))
+    }
+
+    /// Checks that the project of `action` may have the operation that the action starts, if there is one.
+    pub(super) fn check_operation_share(self, action: &Action) -> Result<(), Reason> {
+        match action {
+            Action::FlattenVolume { volume } => self.check_flattening_share(volume),
+            Action::Backup(BackupAction::Start { task, .. }) => {
+                let Some((project, _)) = self.project_of(task.group().as_str()) else { return Ok(()) };
+                Backups::check_scheduled_share(self.operations, project, task)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A flattening runs until the earlier snapshots of its volume are deleted, so a project can keep one for ever.
+    fn check_flattening_share(self, name: &VolumeName) -> Result<(), Reason> {
+        let Some((project, _)) = self.project_of(name.as_str()) else { return Ok(()) };
+        let starts_operation = self.catalog.volume(name).is_some_and(|volume| {
+            let is_clone = volume.origin.is_some() || volume.parent.is_some();
+            is_clone && self.operations.of(&Subject::Clone(volume.id)).is_none()
+        });
+        let held = self.operations.running().filter(|it| project.contains_operation(it)).count();
+        let free = RUNNING_MAX.saturating_sub(self.operations.running().count());
+        if share::fits(held, starts_operation.into(), free) {
+            return Ok(());
+        }
+        let cause = format!("project {project} has {held} running operations, which is its share");
+        Err(Reason::new(ApiErrorKind::Limit, cause)
+            .hint("wait for some of those in `ashlar operation list --running`, or cancel them"))
     }
 
     /// Checks that `node` may queue another intent about `group`.

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 
+use crate::operations::RUNNING_MAX;
 use crate::testing::*;
 use crate::*;
 
@@ -267,6 +268,66 @@ fn the_numbers_of_objects_are_limited() {
     state.tenancy().confine(&acme(), &begin(31)).unwrap();
     perform(state, N1, begin(31));
     assert_eq!(state.tenancy().confine(&acme(), &begin(32)).unwrap_err().kind, ApiErrorKind::Limit);
+}
+
+/// Returns a node with the projects `acme` and `shop`.
+fn with_two_projects() -> State {
+    let mut state = with_quota(0);
+    let step = ProjectAction::Create { limits: ProjectLimits::default(), adopt: false };
+    perform(&mut state, N1, Action::Project { project: ProjectName::parse("shop").unwrap(), step });
+    state
+}
+
+#[test]
+fn a_project_leaves_flattenings_for_others() {
+    let state = &mut with_two_projects();
+    for group in ["acme.g", "shop.g"] {
+        let (volume, source) = (format!("{group}/a"), format!("{group}@s/a"));
+        perform_all(state, [create(&volume, 1), snapshot(&format!("{group}@s"))]);
+        perform_all(state, ["b", "c"].map(|to| clone(&source, &format!("{group}/{to}"))));
+    }
+    let flatten = |volume| Action::FlattenVolume { volume: volume_name(volume) };
+    perform(state, N1, flatten("acme.g/b"));
+    // Only the number of these operations matters, so their volumes do not exist.
+    for number in 1..RUNNING_MAX / 2 {
+        let volume = format!("acme.{number}");
+        let kind =
+            OperationKind::FlattenVolume { volume: volume_name(&volume), id: VolumeId(id_of(&volume)) };
+        state.operations.start(kind, [N1].into(), TIME_MS);
+    }
+    // The second and the third start nothing.
+    let volumes = ["acme.g/c", "acme.g/a", "acme.g/b", "shop.g/b"];
+    assert_eq!(
+        volumes.map(|volume| state.tenancy().admit(&flatten(volume)).is_ok()),
+        [false, true, true, true]
+    );
+}
+
+#[test]
+fn a_project_leaves_scheduled_backups_for_others() {
+    let state = &mut with_two_projects();
+    let location = Box::new(BackupLocation { url: "file:///backups".into(), ..BackupLocation::default() });
+    let schedule = BackupSchedule {
+        interval_seconds: 3600,
+        retention: Retention::default(),
+        verify_interval_seconds: None,
+    };
+    let (repository, selector) = (name("r"), "!excluded".parse().unwrap());
+    let steps = [
+        BackupAction::SetRepository { repository: repository.clone(), id: id_of("r"), location },
+        BackupAction::SetSelectorSchedule { repository, selector, schedule: Some(schedule) },
+    ];
+    perform_all(state, steps.map(Action::Backup));
+    let mut back_up = |group: &str| {
+        perform(state, N1, create(group, 1));
+        let (backup, id) = (snapshot_name(&format!("{group}@b")), state.groups()[&name(group)].id);
+        let task = BackupTask::Create { backup, group: id, snapshot: None, full: false, scheduled: true };
+        let start = BackupAction::Start { id: id_of(group), repository: name("r"), task };
+        submit(state, N1, Action::Backup(start)).map(drop)
+    };
+    (0..128).for_each(|number| back_up(&format!("acme.{number}")).unwrap());
+    assert!(back_up("acme.more").unwrap_err().cause.contains("its share"));
+    back_up("shop.db").unwrap();
 }
 
 #[test]

@@ -5,7 +5,7 @@ pub(crate) mod policy;
 mod slots;
 pub(crate) mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -122,16 +122,28 @@ fn due_tasks(state: &State, repository: &BackupRepository, time_ms: u64) -> [Vec
     })
 }
 
-/// Starts `tasks` until the cluster accepts no more.
+/// Starts `tasks` until the cluster accepts no more. A project that has its share does not hold up the tasks of others.
 async fn start_all(control: &ControlHandle, repository: &Name, tasks: Vec<BackupTask>, time_ms: u64) {
+    let mut projects_at_limit = BTreeSet::new();
     for task in tasks {
+        let project =
+            control.state().tenancy().project_of(task.group().as_str()).map(|(name, _)| name.clone());
+        if project.as_ref().is_some_and(|project| projects_at_limit.contains(project)) {
+            continue;
+        }
         let action =
             Action::Backup(BackupAction::Start { id: Uuid::new_v4(), repository: repository.clone(), task });
         // The preview keeps refusals out of the log. A group that gets no backups is reported as overdue.
         let (command, mut preview) = (Command { time_ms, action }, (*control.state()).clone());
         let is_over = match preview.apply(&command) {
             Ok(_) => control.submit(command.action).await.is_err(),
-            Err(error) => error.kind == ApiErrorKind::Limit,
+            Err(error) if error.kind != ApiErrorKind::Limit => false,
+            // The limit may be only the share of the project.
+            Err(_) => {
+                let is_cluster_limit = project.is_none();
+                projects_at_limit.extend(project);
+                is_cluster_limit
+            }
         };
         if is_over {
             return;
