@@ -26,7 +26,8 @@ pub(crate) struct Intents {
 /// and otherwise removes them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Index {
-    node_intents: MultiMap<NodeId, u64>,
+    /// The round and the number of each intent of a node.
+    node_intents: MultiMap<NodeId, (u64, u64)>,
     group_intents: MultiMap<Name, u64>,
     /// The intents that create a volume or device, by its UUID.
     creating_intents: MultiMap<Uuid, u64>,
@@ -34,7 +35,7 @@ struct Index {
 
 impl Index {
     fn intent(&mut self, intent: &Intent, present: bool) {
-        self.node_intents.set(intent.node, intent.id, present);
+        self.node_intents.set(intent.node, (intent.round, intent.id), present);
         if let Some(group) = &intent.group {
             self.group_intents.set(group.clone(), intent.id, present);
         }
@@ -68,14 +69,14 @@ impl Intents {
         self.intents.get(&id).ok_or_else(|| Reason::new(ApiErrorKind::NotFound, cause()))
     }
 
-    /// Returns the oldest intent of `node`, which is the only one that it may work on.
+    /// Returns the first intent of `node`, which is the only one that it may work on.
     pub(crate) fn next_of(&self, node: NodeId) -> Option<&Intent> {
-        self.index.node_intents.get(&node).next().map(|id| &self.intents[id])
+        self.of_node(node).next()
     }
 
-    /// Returns the intents of `node`, oldest first.
+    /// Returns the intents of `node`, in the order in which it performs them.
     pub(crate) fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Intent> {
-        self.index.node_intents.get(&node).map(|id| &self.intents[id])
+        self.index.node_intents.get(&node).map(|(_, id)| &self.intents[id])
     }
 
     /// Returns the number of intents of `node`.
@@ -130,20 +131,46 @@ impl Intents {
         Ok(())
     }
 
-    /// Queues an `action` that [`Self::check_queue`] has accepted for `node`.
+    /// Returns the round for a new intent of `node`. An intent outside all projects goes to the end of the queue.
+    fn next_round(&self, node: NodeId, project: Option<&ProjectName>) -> u64 {
+        let Some(project) = project else { return self.of_node(node).last().map_or(0, |last| last.round) };
+        // Nothing may overtake an intent that the node may have started. That is the first one, or all the moves at the
+        // front of the queue, which close their groups ahead of their turn.
+        let is_move = |intent: &&Intent| {
+            matches!(
+                intent.action,
+                Action::MoveGroup { .. } | Action::ReplaceHolder { .. } | Action::ReplaceShard { .. }
+            )
+        };
+        let started = self.of_node(node).take_while(is_move).chain(self.next_of(node));
+        let own = self.of_project(project).filter(|intent| intent.node == node);
+        started.chain(own).map(|intent| intent.round.saturating_add(1)).max().unwrap_or(0)
+    }
+
+    /// Queues an `action` that [`Self::check_queue`] has accepted for `node`. `project` is the one that contains `group`.
     pub(crate) fn enqueue(
         &mut self,
         node: NodeId,
         origin: NodeId,
         group: Option<Name>,
+        project: Option<&ProjectName>,
         action: &Action,
         time_ms: u64,
     ) -> Event {
         assert!(self.count_of(node) < INTENTS_PER_NODE_MAX);
         self.last_intent += 1;
         let id = self.last_intent;
-        let intent =
-            Intent { id, origin, node, group, action: action.clone(), created_ms: time_ms, actor: None };
+        let round = self.next_round(node, project);
+        let intent = Intent {
+            id,
+            round,
+            origin,
+            node,
+            group,
+            action: action.clone(),
+            created_ms: time_ms,
+            actor: None,
+        };
         self.index.intent(&intent, true);
         self.intents.insert(id, intent);
         Event::IntentQueued { intent: id, node }

@@ -231,8 +231,8 @@ pub fn result_of(state: &State, intent: &Intent) -> Change {
 /// Finishes all intents, and returns the events.
 pub fn finish_all(state: &mut State) -> Vec<Event> {
     let mut events = Vec::new();
-    while let Some((_, intent)) = state.intents().first_key_value() {
-        let (node, change) = (intent.node, result_of(state, intent));
+    while let Some((_, &Intent { node, .. })) = state.intents().first_key_value() {
+        let change = result_of(state, state.next_intent(node).unwrap());
         events.extend(propose(state, node, change).unwrap().events);
     }
     events

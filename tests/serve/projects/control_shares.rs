@@ -158,7 +158,6 @@ fn a_project_that_takes_all_pending_requests_leaves_another_working() {
     });
     let refusal = format!("project acme has {} pending requests", INTENTS_PER_NODE_MAX / 2);
     assert!(node.log().contains(&refusal), "the project has filled the whole queue");
-    // The request for the volume is queued behind those of `acme`.
     tenants.assert_shop_works("shop.db");
 }
 

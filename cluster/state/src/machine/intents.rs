@@ -161,10 +161,11 @@ impl State {
         }
         self.intents.check_queue(&self.membership, &self.tombstones, self.local_node(), action)?;
         group.iter().try_for_each(|group| self.tenancy().check_intent_share(node, group))?;
-        Ok(vec![self.intents.enqueue(node, origin, group, action, time_ms)])
+        let project = group.as_ref().and_then(|it| Some(self.tenancy().project_of(it.as_str())?.0.clone()));
+        Ok(vec![self.intents.enqueue(node, origin, group, project.as_ref(), action, time_ms)])
     }
 
-    /// Ends the local node's oldest intent with the `result` that the node reports.
+    /// Ends the local node's first intent with the `result` that the node reports.
     pub(super) fn finish_intent(
         &mut self,
         id: u64,
@@ -243,7 +244,7 @@ impl State {
         events
     }
 
-    /// Fails the intents of a group whose epoch ends. `started` is the oldest intent of its owner, which the owner
+    /// Fails the intents of a group whose epoch ends. `started` is the first intent of its owner, which the owner
     /// may have performed. A group without volumes is deleted.
     pub(super) fn fail_group_intents(
         &mut self,

@@ -248,12 +248,12 @@ impl State {
         self.intents.all()
     }
 
-    /// Returns the intents of `node`, oldest first.
+    /// Returns the intents of `node`, in the order in which it performs them.
     pub fn intents_of(&self, node: NodeId) -> impl Iterator<Item = &Intent> {
         self.intents.of_node(node)
     }
 
-    /// Returns the oldest intent of `node`, which is the only one that it may work on.
+    /// Returns the first intent of `node`, which is the only one that it may work on.
     pub fn next_intent(&self, node: NodeId) -> Option<&Intent> {
         self.intents.next_of(node)
     }

@@ -331,6 +331,20 @@ fn a_project_leaves_scheduled_backups_for_others() {
 }
 
 #[test]
+fn projects_take_turns_in_the_queue_of_a_node() {
+    let state = &mut with_quota(1 << 20);
+    let step = ProjectAction::Create { limits: ProjectLimits::default(), adopt: false };
+    perform(state, N1, Action::Project { project: ProjectName::parse("shop").unwrap(), step });
+    for volume in ["acme.1", "acme.2", "acme.3", "acme.4", "other", "shop.1", "shop.2"] {
+        submit(state, N1, create(volume, 1)).unwrap();
+    }
+    let order: Vec<_> = state.intents_of(N1).map(|intent| intent.group.as_ref().unwrap().as_str()).collect();
+    assert_eq!(order, ["acme.1", "acme.2", "shop.1", "acme.3", "shop.2", "acme.4", "other"]);
+    finish_all(state);
+    assert_eq!((state.volumes().len(), state.check()), (7, Ok(())));
+}
+
+#[test]
 fn a_project_at_its_share_of_the_state_can_still_repeat_shrink_and_fence() {
     let state = &mut with_quota(0);
     let attach =
@@ -563,7 +577,7 @@ fn the_key_of_a_tenant_opens_no_foreign_target() {
     assert_eq!([holders("acme.x"), holders("lab.x")], [None, Some(vec![&state.hosts()[&name("lab.x")]])]);
 }
 
-/// Generates submissions, and `None` for the completion of the oldest intent.
+/// Generates submissions, and `None` for the completion of the first intent.
 fn steps() -> impl Strategy<Value = Option<Action>> {
     let volumes = || prop::sample::select(vec!["acme.a", "acme.a/x", "acme.b", "c"]);
     let groups = || prop::sample::select(vec!["acme.a", "acme.b", "c"]);

@@ -31,7 +31,7 @@ pub enum Change {
         /// Where a new group or device may be placed.
         placement: Placement,
     },
-    /// End the proposer's oldest intent.
+    /// End the proposer's first intent.
     Finish {
         /// The intent.
         intent: u64,

@@ -104,7 +104,7 @@ pub struct LaneRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum LaneUpdate {
-    /// A segment was sealed. The latest record for a segment wins.
+    /// A segment was sealed.
     Seal {
         /// The segment.
         segment: u64,
