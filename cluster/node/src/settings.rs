@@ -6,7 +6,7 @@ use ashlar_config::Config;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::buf::PoolPlan;
 
-/// The descriptors for the connections of vhost-user-blk, which suffice for 9000 disks with 4 queues.
+/// The descriptors for the connections of vhost-user-blk, which suffice for 7000 disks with 4 queues.
 const VHOST_CONNECTION_DESCRIPTORS: u64 = 128 << 10;
 
 /// The configuration of a node, after the platform has fitted it to the machine.
@@ -94,7 +94,7 @@ pub struct TargetLimits {
     pub iscsi: ashlar_iscsi::limits::Limits,
     /// The descriptors that the hosts of vhost-user-blk share, including those of their sockets.
     pub vhost_descriptors: u64,
-    /// The address space that they share for the memory of their guests. `u64::MAX` if the process has no limit.
+    /// The address space that they share for the memory of their guests. It bounds the node's page tables for that memory.
     pub vhost_mapped_bytes: u64,
 }
 

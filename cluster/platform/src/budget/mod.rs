@@ -54,6 +54,9 @@ const UNSOLICITED_BUFFER_BYTES_MIN: u64 = 256 * MIB;
 const BUFFER_BYTES_PER_FIRST_BURST: u64 = 512 << 10;
 /// The lowest limit on first bursts per reactor and size class.
 const FIRST_BURSTS_MIN: u64 = 16;
+/// The guests of vhost-user-blk may map this many times the limit on memory. The node's page tables take 1/512 of what
+/// is mapped, and so at most 1/16 of the limit, which is half of the headroom for the kernel.
+const GUEST_BYTES_PER_MEMORY_BYTE: u64 = 32;
 /// Locked memory for the io_uring queues of one reactor.
 const REACTOR_LOCKED_BYTES: u64 = 512 << 10;
 
@@ -493,22 +496,27 @@ impl Budget {
     }
 }
 
-/// Gives the guests of vhost-user-blk half of a limited address space, and returns what is left for the node.
+/// Limits the address space for the guests of vhost-user-blk by the memory for its page tables, and to half of a limited
+/// address space. Returns what is left for the node.
 fn set_aside_guest_memory(
     config: &Config,
     resources: &Resources,
     targets: &mut TargetLimits,
     reduced: &mut Vec<String>,
 ) -> Resources {
+    let memory_bytes = resources.physical_bytes.into_iter().chain(resources.cgroup_bytes).min();
+    targets.vhost_mapped_bytes = memory_bytes.unwrap_or(u64::MAX).saturating_mul(GUEST_BYTES_PER_MEMORY_BYTE);
     let Some(bytes) = resources.address_space_bytes.filter(|_| config.vhost.directory.is_some()) else {
         return resources.clone();
     };
     let half = bytes / 2;
-    targets.vhost_mapped_bytes = half;
-    reduced.push(format!(
+    if half < targets.vhost_mapped_bytes {
+        targets.vhost_mapped_bytes = half;
+        reduced.push(format!(
         "vhost-user-blk maps at most {} of guest memory: half of the address space limit (`ulimit -v`, `ulimit -d`)",
         size(half)
     ));
+    }
     Resources { address_space_bytes: Some(half), ..resources.clone() }
 }
 

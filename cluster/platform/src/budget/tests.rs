@@ -199,6 +199,15 @@ fn vhost_takes_its_descriptors_from_the_other_targets() {
 }
 
 #[test]
+fn the_page_tables_for_guests_take_a_sixteenth_of_the_memory() {
+    let small_machine = Resources { physical_bytes: Some(4 * GIB), ..server() };
+    for resources in [small_machine, cgroup(4 * GIB)] {
+        let budget = fit("vhost.directory = \"/run/v\"", &resources, 2).unwrap();
+        assert_eq!(budget.targets.vhost_mapped_bytes / 512, 4 * GIB / 16);
+    }
+}
+
+#[test]
 fn guests_and_the_node_together_fit_into_a_limited_address_space() {
     let config = "vhost.directory = \"/run/v\"";
     for bytes in [GIB, 8 * GIB, 256 * GIB] {
