@@ -37,14 +37,17 @@ pub(super) fn systems(target: &TargetView, hosts: &[HostView]) -> Vec<System> {
     let qemu = vec![
         Step::new(
             "share the guest's memory; the size must equal that of -m",
-            ["-m 4G -object memory-backend-memfd,id=ram,size=4G,share=on -machine memory-backend=ram"],
+            [
+                "-m 4G -object memory-backend-memfd,id=ram,size=4G,share=on,prealloc=on -machine memory-backend=ram",
+            ],
         ),
         Step::new("add each volume; before QEMU 9.2, write reconnect=1 for reconnect-ms=200", options),
     ];
     let libvirt = vec![
         Step::new(
             "share the guest's memory, in <domain>",
-            ["<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>"],
+            ["<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n  \
+              <allocation mode='immediate'/>\n</memoryBacking>"],
         ),
         Step::new("add each volume, in <devices>", disks),
     ];
@@ -84,6 +87,8 @@ mod tests {
             format!("  -chardev socket,id=ashlar3,path={path},reconnect-ms=200 -device vhost-user-blk-pci,"),
             format!("    <source type='unix' path='{path}'>\n"),
             "<target dev='vda' bus='virtio'/>".to_owned(),
+            "share=on,prealloc=on".to_owned(),
+            "<allocation mode='immediate'/>".to_owned(),
         ] {
             assert!(text.contains(&part), "{part} in {text}");
         }
