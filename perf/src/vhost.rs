@@ -119,7 +119,8 @@ pub struct Guest {
     pub layout: Layout,
     /// The memory.
     pub memory: SharedMapping,
-    file: OwnedFd,
+    /// The file of the memory.
+    pub file: OwnedFd,
     /// Those of each queue, in the order of [`EventKind`].
     events: Vec<[OwnedFd; 3]>,
 }

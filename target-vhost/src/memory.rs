@@ -54,6 +54,12 @@ impl<M: SharedMemory> GuestMemory<M> {
         self.regions.len() < REGIONS_MAX && region.bytes <= MEMORY_BYTES_MAX - mapped_bytes
     }
 
+    /// Returns true if an access has found a page missing, in a region or in the dirty log.
+    #[inline]
+    pub fn has_failed(&self) -> bool {
+        self.regions.iter().map(|(_, mapping)| mapping).chain(&self.log).any(M::has_failed)
+    }
+
     /// Translates an address of the front end's process, if `bytes` bytes from there lie in one region.
     pub fn guest_address(&self, user_address: u64, bytes: u64) -> Option<u64> {
         self.regions.iter().find_map(|(region, _)| {

@@ -241,7 +241,7 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
             let mut failures: Option<(usize, String)> = None;
             for (count, (path, grant)) in (1_usize..).zip(wanted.iter()) {
                 if !listening.contains_key(path) {
-                    let account = self.accounts.of(&grant.host).in_project(grant.project);
+                    let account = self.accounts.of(&grant.host, path).in_project(grant.project);
                     match self.env.listen_at(path, &account).await {
                         Ok(listener) => {
                             let closing = Rc::<Closing>::default();

@@ -290,11 +290,13 @@ pub struct Vhost {
     /// `max_sockets`: sockets of all hosts and volumes.
     #[serde(deserialize_with = "value::number::<_, _, 1, 262144>")]
     pub max_sockets: u32,
+    /// `require_prealloc`: whether the node refuses to allocate pages of a guest's memory.
+    pub require_prealloc: bool,
 }
 
 impl Default for Vhost {
     fn default() -> Self {
-        Self { directory: None, max_sockets: 16384 }
+        Self { directory: None, max_sockets: 16384, require_prealloc: true }
     }
 }
 

@@ -35,6 +35,9 @@ const BATCH_MAX: usize = 16;
 const BUFFER_COST_BYTES: usize = 256;
 /// The least time between two warnings of one reactor.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+/// Why a connection is closed if its memory has failed.
+const MISSING_PAGE: &str = "a page of the guest's memory is missing, and its requests wait; use no balloon, and with \
+                            hugepages prealloc=on";
 
 /// The state that the devices of one reactor share.
 #[derive(Default)]
@@ -164,6 +167,9 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
             has_progress |= self.poll_completions(cx, slice);
             has_progress |= self.start_requests(cx, slice);
             self.interrupt_guest();
+            if self.connection.memory.borrow().has_failed() {
+                return Err(IpcError(MISSING_PAGE.to_owned()));
+            }
             self.finish_stop(cx)?;
             if slice.is_exhausted() {
                 self.connection.env.yield_task(cx);
@@ -252,8 +258,10 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
     fn complete(&mut self, request: Request, status: Status) {
         self.buffer_bytes -= request.buffer_bytes();
         self.queues[request.queue].in_flight -= 1;
-        if status != Status::Ok && self.connection.has_abandoned(request.queue) {
-            // Its tag stays in the used ring.
+        let is_abandoned = status != Status::Ok && self.connection.has_abandoned(request.queue);
+        // A guest takes any error as final, so a missing page only closes the connection, as if the node had died.
+        if is_abandoned || self.connection.memory.borrow().has_failed() {
+            // The request's tag stays in the used ring.
             return;
         }
         let data_bytes = if status == Status::Ok { request.data_bytes() } else { 0 };
@@ -303,7 +311,10 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
     /// Takes no more requests from a queue until the front end restarts it, as it does when the guest resets the device.
     #[cold]
     fn fail_queue(&mut self, index: usize, Fault(cause): Fault) {
-        if self.queues[index].fail() {
+        if self.connection.memory.borrow().has_failed() {
+            // The guest is not at fault, and the connection is about to close.
+            self.queues[index].has_failed = true;
+        } else if self.queues[index].fail() {
             self.common.report(&self.connection, &format!("stopped queue {index} until it is reset"), cause);
         }
     }

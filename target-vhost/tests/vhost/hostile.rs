@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::ipc::SharedMemory;
+use ashlar_env::share::ProjectNumber;
 use ashlar_sim::{Prng, SimDescriptor, SimEvent, SimMemory};
 use ashlar_target_sim::seeds;
 use ashlar_target_sim::vhost::{Bed, Guest, PATH, fuzz};
@@ -230,13 +231,16 @@ fn a_socket_has_a_limited_number_of_connections() {
     });
 }
 
-/// Gives the host "greedy" 4 sockets. It repeats `request` 64 times on each of their connections, and the node must stop it
-/// after `granted` connections. Another host must then be able to start a disk, also with such requests.
-async fn assert_share(bed: &Bed, request: fn(u32) -> Request, descriptor: &SimDescriptor, granted: usize) {
-    let paths: Vec<_> = (0..4).map(|index| format!("/run/vhost/greedy/{index}.sock")).collect();
-    let greedy = Grant { host: "greedy".to_owned(), ..bed.grant() };
-    let mut sockets: Sockets = paths.iter().map(|path| (path.clone(), greedy.clone())).collect();
-    sockets.insert(PATH.to_owned(), bed.grant());
+/// A request that a greedy front end repeats, given the number of the repetition, and its descriptor.
+type Demand<'a> = (fn(u32) -> Request, &'a SimDescriptor);
+
+/// Creates a socket for each of `greedy`, and repeats `demand` 64 times on each of their connections. The node must grant
+/// that to `granted` connections. A disk with the grant `victim` must then be able to start, and to do I/O.
+async fn assert_share(bed: &Bed, greedy: &[Grant], demand: Demand<'_>, granted: usize, victim: Grant) {
+    const VICTIM: &str = "/run/vhost/victim.sock";
+    let paths: Vec<_> = (0..greedy.len()).map(|index| format!("/run/vhost/greedy/{index}.sock")).collect();
+    let mut sockets: Sockets = paths.iter().cloned().zip(greedy.iter().cloned()).collect();
+    sockets.insert(VICTIM.to_owned(), victim);
     let (sockets, server) = (Arc::new(sockets), bed.server());
     server.restrict(Arc::clone(&sockets));
     server.publish(sockets).await;
@@ -244,19 +248,19 @@ async fn assert_share(bed: &Bed, request: fn(u32) -> Request, descriptor: &SimDe
     for _ in 0..2 {
         let mut guests = Vec::new();
         for path in paths.iter().flat_map(|path| [path; CONNECTIONS_PER_SOCKET_MAX]) {
-            guests.push(take(bed, path, request, descriptor).await);
+            guests.push(take(bed, path, demand).await);
         }
         assert_eq!(guests.iter().filter(|guest| guest.is_connected()).count(), granted);
-        guests.push(take(bed, PATH, request, descriptor).await);
-        assert!(guests.last().unwrap().is_connected());
-        assert_eq!(bed.guest(LAYOUT).await.write((0, 0), 0, &[1; 512]).await, OK);
-        drop(guests);
+        let guest = Guest::new(bed.env.clone(), LAYOUT);
+        guest.connect(bed.node, VICTIM).await.expect("the disk starts");
+        assert_eq!(guest.write((0, 0), 0, &[1; 512]).await, OK);
+        drop((guests, guest));
         bed.sleep_ms(1).await;
     }
 }
 
 /// Connects to `path`, and sends 64 requests with `descriptor`.
-async fn take(bed: &Bed, path: &str, request: fn(u32) -> Request, descriptor: &SimDescriptor) -> Guest {
+async fn take(bed: &Bed, path: &str, (request, descriptor): Demand<'_>) -> Guest {
     let guest = Guest::new(bed.env.clone(), LAYOUT);
     guest.open(bed.node, path).unwrap();
     for index in 0..64 {
@@ -266,17 +270,48 @@ async fn take(bed: &Bed, path: &str, request: fn(u32) -> Request, descriptor: &S
     guest
 }
 
+fn add_region<const BYTES: u64>(_: u32) -> Request {
+    Request::AddRegion(Region { bytes: BYTES, ..LAYOUT.region() })
+}
+
+/// With 64 regions of this size, a connection has its maximum of 4 TiB.
+const LARGE_BYTES: u64 = 64 << 30;
+
 #[test]
 fn a_host_leaves_address_space_and_descriptors_for_others() {
     check(async |bed| {
-        const BYTES: u64 = 64 << 30;
-        let memory = SimDescriptor::Memory(SimMemory::new(BYTES));
-        // 3/4 of 64 TiB, at 4 TiB for each connection.
-        assert_share(bed, |_| Request::AddRegion(Region { bytes: BYTES, ..LAYOUT.region() }), &memory, 12)
-            .await;
-        // 3/4 of the 1299 descriptors that the other socket leaves, less 4 sockets and room for 253, at 65 each.
+        let greedy = vec![Grant { host: "greedy".to_owned(), ..bed.grant() }; 4];
+        let memory = SimDescriptor::Memory(SimMemory::new(LARGE_BYTES));
+        // Nearly half of 64 TiB.
+        assert_share(bed, &greedy, (add_region::<LARGE_BYTES>, &memory), 7, bed.grant()).await;
+        // Each takes 65 descriptors, and its socket needs room for 253.
         let event = SimDescriptor::Event(SimEvent::default());
-        assert_share(bed, |queue| Request::SetEvent(queue, EventKind::Call, true), &event, 11).await;
+        let set_event = |queue| Request::SetEvent(queue, EventKind::Call, true);
+        assert_share(bed, &greedy, (set_event, &event), 9, bed.grant()).await;
+    });
+}
+
+#[test]
+fn a_disk_starts_although_the_others_of_its_host_take_all_they_can() {
+    check(async |bed| {
+        let memory = SimDescriptor::Memory(SimMemory::new(LARGE_BYTES));
+        let greedy = vec![bed.grant(); 3];
+        assert_share(bed, &greedy, (add_region::<LARGE_BYTES>, &memory), 6, bed.grant()).await;
+    });
+}
+
+#[test]
+fn a_project_leaves_mappings_for_the_disks_of_another() {
+    check(async |bed| {
+        let grant = |project, host: u32| Grant {
+            host: host.to_string(),
+            project: ProjectNumber::new(project),
+            ..bed.grant()
+        };
+        let greedy: Vec<_> = (0..36).map(|host| grant(1, host)).collect();
+        let memory = SimDescriptor::Memory(SimMemory::new(4096));
+        // Nearly half of the mappings, at 64 each.
+        assert_share(bed, &greedy, (add_region::<4096>, &memory), 126, grant(2, 0)).await;
     });
 }
 

@@ -1,8 +1,9 @@
 //! vhost-user-blk with real sockets, shared memory and eventfds, and the front end of the load generator.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use ashlar_api::CreateVolumeRequest;
 use ashlar_env::ipc::SharedMemory;
@@ -10,13 +11,14 @@ use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_perf::load::{Options, run};
 use ashlar_perf::vhost::{Device, Guest, Socket};
+use ashlar_runtime::sealed_memory;
 use ashlar_state::Backing;
 use ashlar_vhost::block::kind;
 use ashlar_vhost::driver::{Descriptor, DriverQueue, Layout};
-use ashlar_vhost::wire::{EventKind, Request};
+use ashlar_vhost::wire::{EventKind, Region, Request};
 use clap::Parser;
 use rustix::event::{EventfdFlags, eventfd};
-use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
+use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, fstat, ftruncate, memfd_create};
 
 use super::iscsi::reserve;
 use crate::harness::node::{Node, NodeDir, TIMEOUT, cli_ok, volume};
@@ -35,11 +37,19 @@ fn cli(node: &Node, line: &str) -> String {
     cli_ok(node, &line.split(' ').collect::<Vec<_>>())
 }
 
+fn append_config(dir: &NodeDir, text: &str) {
+    std::fs::write(dir.config(), std::fs::read_to_string(dir.config()).unwrap() + text).unwrap();
+}
+
 /// Starts a node whose target "vm" has the thin volume "db".
 fn serve(dir: &NodeDir) -> Node {
-    let config = std::fs::read_to_string(dir.config()).unwrap();
-    std::fs::write(dir.config(), format!("{config}[vhost]\ndirectory = {:?}\n", dir.path("v"))).unwrap();
-    let node = dir.start();
+    serve_with(dir, dir.command(), "")
+}
+
+/// Like [`serve`], with another `command`, and further `keys` of the table `[vhost]`.
+fn serve_with(dir: &NodeDir, command: Command, keys: &str) -> Node {
+    append_config(dir, &format!("[vhost]\ndirectory = {:?}\n{keys}", dir.path("v")));
+    let node = dir.start_with(command);
     cli(&node, &format!("device add {} --size 1GiB", dir.path("disk0").display()));
     let request = volume("db", Backing::Log { thick: false }, Some(VOLUME_BYTES));
     node.client
@@ -49,9 +59,13 @@ fn serve(dir: &NodeDir) -> Node {
     node
 }
 
-/// Returns the socket of `host`, once it accepts connections.
+/// Returns the socket of `host` for "db", once it accepts connections.
 fn socket_of(dir: &NodeDir, node: &Node, host: &str) -> PathBuf {
-    let path = dir.path(&format!("v/{host}/{}.sock", node.client.volume("db").unwrap().id));
+    socket_for(dir, node, host, "db")
+}
+
+fn socket_for(dir: &NodeDir, node: &Node, host: &str, volume: &str) -> PathBuf {
+    let path = dir.path(&format!("v/{host}/{}.sock", node.client.volume(volume).unwrap().id));
     let answers = || Socket::connect(&path).and_then(|socket| socket.geometry()).is_ok();
     node.wait_until("the socket answers", answers);
     path
@@ -106,6 +120,22 @@ impl Vm {
         let mut data = vec![0; BLOCK];
         self.guest.memory.read(LAYOUT.payload(0, 0), &mut data).unwrap();
         data
+    }
+
+    /// Frees the pages of the first slot's buffer, as a balloon does, and starts a read of `block` into them. The node must
+    /// close the connection, and neither allocate a page nor complete the read.
+    fn read_into_a_hole(&mut self, node: &Node, block: u64) {
+        let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fallocate(&self.guest.file, punch, LAYOUT.payload(0, 0), LAYOUT.payload_bytes.into()).unwrap();
+        let blocks_before = fstat(&self.guest.file).unwrap().st_blocks;
+        let table = self.queue.prepare(&self.guest.memory, 0, (kind::READ, 8 * block, BLOCK as u32));
+        self.submit(0, table);
+        node.wait_until("the connection is closed", || {
+            assert_eq!(self.queue.reap(&self.guest.memory), None);
+            self.device.socket.check_idle().is_err()
+        });
+        assert_eq!(fstat(&self.guest.file).unwrap().st_blocks, blocks_before);
+        assert!(!self.guest.take_event(0, EventKind::Error));
     }
 }
 
@@ -240,5 +270,103 @@ fn a_hostile_front_end_harms_only_itself() {
     // Each read verifies the checksum of a block whose source has changed during its write.
     (0..16 * 50).for_each(|block| drop(bystander.read(block)));
     assert!(cli(&node, "debug check").contains("no corruption found"));
+    node.stop();
+}
+
+#[test]
+fn a_read_into_a_missing_page_waits_until_the_node_may_allocate() {
+    let dir = NodeDir::new();
+    let node = serve(&dir);
+    let path = socket_of(&dir, &node, "host");
+    let mut vm = Vm::start(&path);
+    assert_eq!(vm.write(5, 0xa5), 0);
+    vm.read_into_a_hole(&node, 5);
+    // The node logs one warning a second.
+    node.wait_until("the log says why the guest is refused", || {
+        assert!(vm.guest.connect(&path).is_err());
+        node.log().contains("the memory is not preallocated")
+    });
+    node.stop();
+
+    append_config(&dir, "require_prealloc = false\n");
+    let node = dir.start();
+    vm.device = vm.guest.connect(&socket_of(&dir, &node, "host")).unwrap();
+    assert_eq!(vm.reap(), (0, 0));
+    let mut data = [0; BLOCK];
+    vm.guest.memory.read(LAYOUT.payload(0, 0), &mut data).unwrap();
+    assert!(data == [0xa5; BLOCK]);
+    node.stop();
+}
+
+/// Returns a connection on which the node has granted as many of `requests` as it will, and their number.
+fn take_most(node: &Node, path: &Path, requests: &[Request], descriptor: BorrowedFd<'_>) -> (Socket, usize) {
+    let take = |requests: &[Request]| {
+        let socket = Socket::connect(path).unwrap();
+        let count = requests.iter().take_while(|it| socket.call(it, &[descriptor]).is_ok()).count();
+        (socket, count)
+    };
+    let mut taken = take(requests);
+    let most = taken.1;
+    if most < requests.len() {
+        // The refusal has closed the connection. Its resources return a little later.
+        node.wait_until("the node grants as much again", || {
+            taken = take(&requests[..most]);
+            taken.1 == most
+        });
+    }
+    taken
+}
+
+/// Creates `project` with the volume `PROJECT.v`, and gives the hosts `PROJECT.0` and so on access to it.
+fn create_project(node: &Node, project: &str, hosts: usize) {
+    cli(node, &format!("project create {project}"));
+    cli(node, &format!("volume create {project}.v --size 1MiB --block-size {BLOCK}"));
+    cli(node, &format!("target create {project}.t"));
+    cli(node, &format!("target attach {project}.t {project}.v"));
+    for host in (0..hosts).map(|number| format!("{project}.{number}")) {
+        cli(node, &format!("host add {host} --nqn nqn.2026-11.io.example:{host}"));
+        node.client.allow_host(&format!("{project}.t"), &host).unwrap();
+    }
+}
+
+#[test]
+fn a_project_that_takes_all_it_can_of_vhost_leaves_another_working() {
+    const REGION_BYTES: u64 = 24 << 20;
+    let dir = NodeDir::new();
+    // vhost-user-blk gets 8 GiB of address space, and about 3500 open files.
+    let (plain, mut limited) = (dir.command(), Command::new("prlimit"));
+    limited.arg("--nofile=8192").arg(format!("--as={}", 16_u64 << 30));
+    limited.arg(plain.get_program()).args(plain.get_args()).env_remove("ASHLAR_LOG");
+    let node = serve_with(&dir, limited, "max_sockets = 16\n");
+
+    create_project(&node, "acme", 9);
+    let paths: Vec<_> = (0..8).map(|it| socket_for(&dir, &node, &format!("acme.{it}"), "acme.v")).collect();
+    node.wait_until("the ninth socket is refused", || {
+        node.client.status().unwrap().warnings.iter().any(|it| it.contains("vhost.max_sockets"))
+    });
+
+    Vm::start(&paths[0]).read_into_a_hole(&node, 0);
+
+    let memory = sealed_memory(REGION_BYTES).unwrap();
+    let add_region = |_| Request::AddRegion(Region { bytes: REGION_BYTES, ..LAYOUT.region() });
+    let regions: Vec<_> = (0..64).map(add_region).collect();
+    let mappers: Vec<_> = paths.iter().map(|path| take_most(&node, path, &regions, memory.as_fd())).collect();
+    let mappings: usize = mappers.iter().map(|(_, count)| count).sum();
+    // Half of the address space, at 8 MiB more than the size of each.
+    assert!((100..=128).contains(&mappings), "{mappings} mappings");
+
+    let event = eventfd(0, EventfdFlags::empty()).unwrap();
+    let set_events = |queue| [EventKind::Call, EventKind::Error].map(|it| Request::SetEvent(queue, it, true));
+    let events: Vec<_> = (0..64).flat_map(set_events).collect();
+    let connections = paths.iter().flat_map(|path| [path; 3]);
+    let holders: Vec<_> = connections.map(|path| take_most(&node, path, &events, event.as_fd())).collect();
+    let files: usize = holders.iter().map(|(_, count)| count).sum();
+    // Less than half of the open files, because a socket needs room for 253 to pass one.
+    assert!((400..1750).contains(&files), "{files} open files");
+
+    create_project(&node, "shop", 1);
+    let mut vm = Vm::start(&socket_for(&dir, &node, "shop.0", "shop.v"));
+    assert!(vm.write(3, 0x5a) == 0 && vm.read(3) == [0x5a; BLOCK]);
+    drop((mappers, holders));
     node.stop();
 }

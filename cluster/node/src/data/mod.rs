@@ -25,7 +25,7 @@ use std::sync::{Arc, Weak};
 
 use ashlar_control::service::ControlHandle;
 use ashlar_env::counts::VolumeCounts;
-use ashlar_env::ipc::Accounts;
+use ashlar_env::ipc::{Accounts, MissingPages};
 use ashlar_env::net::NetError;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::time_slice::TimeSlicer;
@@ -121,7 +121,11 @@ impl Common {
             vhost_accounts: Accounts::new(
                 settings.targets.vhost_descriptors,
                 settings.targets.vhost_mapped_bytes,
-            ),
+            )
+            .with_missing_pages(match settings.config.vhost.require_prealloc {
+                true => MissingPages::Fail,
+                false => MissingPages::Allocate,
+            }),
             flow: settings.flow,
             first_session: settings.first_session,
             control,

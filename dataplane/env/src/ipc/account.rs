@@ -1,4 +1,4 @@
-//! Divides the resources that other processes can make this one hold.
+//! Divides the resources that other processes can make this one hold, among projects, their hosts, and their sockets.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,90 +7,160 @@ use crate::share::ProjectNumber;
 
 /// Maximum size of all mappings: half of the address space, so that the process's own allocations never fail.
 const MAPPED_BYTES_MAX: u64 = 64 << 40;
-/// Maximum number of mappings: half of the default of `vm.max_map_count`, for the same reason.
-const MAPPINGS_MAX: u64 = 32 << 10;
-/// An account may grow to this many times what remains free, and so to 3/4 of what the others leave.
-const HELD_PER_FREE_MAX: u64 = 3;
+/// Maximum number of mappings, for the same reason: a quarter of the default of `vm.max_map_count`, because the kernel
+/// counts a mapping that has failed as up to three.
+const MAPPINGS_MAX: u64 = 16 << 10;
 
 /// The names of the elements of [`Amounts`].
 const RESOURCES: [&str; 3] = ["open files", "mappings", "address space"];
 
 type Amounts = [u64; RESOURCES.len()];
 
+/// A host, as far as it uses the volumes of one project, or of none.
+type HostKey = (Option<ProjectNumber>, Arc<str>);
+
 /// An account cannot have more of a resource.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("host {name} has reached its share of the node's {resource}")]
+#[error(
+    "this disk of host {host} has reached its share of the node's {resource}; stop other guests, or raise the \
+     node's limits on open files and memory"
+)]
 pub struct ShareExceeded {
-    name: String,
+    host: String,
     resource: &'static str,
 }
 
+/// Its maps have only the holders that have something. A socket that listens always has a descriptor.
 struct Ledger {
     free: Amounts,
-    /// Only the holders that have something.
-    held: BTreeMap<Holder, Amounts>,
+    projects: BTreeMap<ProjectNumber, Amounts>,
+    hosts: BTreeMap<HostKey, HostLedger>,
 }
 
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Holder {
-    /// A host, as far as it uses the volumes of one project, or of none.
-    Host(Option<ProjectNumber>, Arc<str>),
-    /// All hosts, as far as they use the volumes of this project.
-    Project(ProjectNumber),
+#[derive(Default)]
+struct HostLedger {
+    /// The sum of `sockets`.
+    held: Amounts,
+    sockets: BTreeMap<Arc<str>, Amounts>,
+}
+
+impl Ledger {
+    /// Returns true if `account` may take `amount` more of the resource at `index`.
+    fn admits(&self, account: &Account, index: usize, amount: u64) -> bool {
+        let free = self.free[index];
+        let available = match account.host.0 {
+            // A project may grow until it holds as much as is free.
+            Some(project) => free.saturating_sub(self.projects.get(&project).map_or(0, |it| it[index])) / 2,
+            None => free,
+        };
+        let new_host = HostLedger::default();
+        let host = self.hosts.get(&account.host).unwrap_or(&new_host);
+        amount <= available && host.admits(&account.socket, index, amount, available)
+    }
+}
+
+impl HostLedger {
+    /// Returns true if `socket` may take `amount` of the `available` units of the resource at `index`.
+    fn admits(&self, socket: &str, index: usize, amount: u64, available: u64) -> bool {
+        // Like a project, a host gets half of what the others have left.
+        let share = (self.held[index] + available) / 2;
+        // Half of the share is reserved for the sockets, in equal parts.
+        let reserved = share / 2;
+        let before = self.sockets.get(socket);
+        let part = reserved / (self.sockets.len() as u64 + u64::from(before.is_none()));
+        let of_host = self.held[index] + amount;
+        let of_socket = before.map_or(0, |it| it[index]) + amount;
+        if of_socket <= part {
+            // The other sockets may have filled the share before this one existed, or while the share was larger.
+            return of_host <= share + reserved;
+        }
+        // Beyond its part, a socket may grow until it holds as much as remains unreserved.
+        let Some(spare) = share.checked_sub(of_host + (of_socket - part)) else { return false };
+        let others = self.sockets.iter().filter(|(name, _)| name.as_ref() != socket);
+        // The first condition only saves the sum.
+        spare >= reserved || spare >= others.map(|(_, held)| part.saturating_sub(held[index])).sum::<u64>()
+    }
+}
+
+fn add(to: &mut Amounts, amounts: Amounts) {
+    *to = std::array::from_fn(|index| to[index] + amounts[index]);
+}
+
+/// Returns true if nothing remains.
+fn subtract(from: &mut Amounts, amounts: Amounts) -> bool {
+    *from = std::array::from_fn(|index| from[index] - amounts[index]);
+    *from == Amounts::default()
+}
+
+/// What an access does if its page of shared memory does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissingPages {
+    /// The mapping fails. Memory that lacks a page from the start is refused.
+    Fail,
+    /// This process allocates the page. Nothing limits how many the other process makes it allocate.
+    Allocate,
 }
 
 /// The accounts of a node. Clones share them, also across threads.
 #[derive(Clone)]
-pub struct Accounts(Arc<Mutex<Ledger>>);
+pub struct Accounts {
+    ledger: Arc<Mutex<Ledger>>,
+    missing_pages: MissingPages,
+}
 
 impl Accounts {
     /// Creates accounts that share `descriptors` descriptors, a fixed number of mappings, and `mapped_bytes` of address
-    /// space, but at most 64 TiB.
+    /// space, but at most 64 TiB. They pay for no page of shared memory.
     #[must_use]
     pub fn new(descriptors: u64, mapped_bytes: u64) -> Self {
         let free = [descriptors, MAPPINGS_MAX, mapped_bytes.min(MAPPED_BYTES_MAX)];
-        Self(Arc::new(Mutex::new(Ledger { free, held: BTreeMap::new() })))
+        let ledger = Ledger { free, projects: BTreeMap::new(), hosts: BTreeMap::new() };
+        Self { ledger: Arc::new(Mutex::new(ledger)), missing_pages: MissingPages::Fail }
     }
 
-    /// Returns the account of the host `name`.
+    /// Sets how the mappings of these accounts treat missing pages.
     #[must_use]
-    pub fn of(&self, name: &str) -> Account {
-        Account { accounts: self.clone(), name: name.into(), project: None }
+    pub fn with_missing_pages(self, missing_pages: MissingPages) -> Self {
+        Self { missing_pages, ..self }
+    }
+
+    /// Returns the account of the socket of `host` at the path `socket`.
+    #[must_use]
+    pub fn of(&self, host: &str, socket: &str) -> Account {
+        Account { accounts: self.clone(), host: (None, host.into()), socket: socket.into() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Ledger> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What the processes of one host make the node hold.
+/// What the processes that use one socket make the node hold.
 #[derive(Clone)]
 pub struct Account {
     accounts: Accounts,
-    name: Arc<str>,
-    project: Option<ProjectNumber>,
+    host: HostKey,
+    socket: Arc<str>,
 }
 
 impl Account {
-    /// Returns the account of the same host for the volumes of `project`. All such accounts together get the
+    /// Returns the account of the same socket as one of `project`. All such accounts together get the
     /// [share](crate::share) of that project.
     #[must_use]
     pub fn in_project(self, project: Option<ProjectNumber>) -> Self {
-        Self { project, ..self }
+        Self { host: (project, self.host.1), ..self }
     }
 
-    fn host(&self) -> Holder {
-        Holder::Host(self.project, Arc::clone(&self.name))
-    }
-
-    fn holders(&self) -> impl Iterator<Item = Holder> {
-        std::iter::once(self.host()).chain(self.project.map(Holder::Project))
-    }
-
-    /// Returns the name of the host.
+    /// Returns the path of the socket.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.name
+        &self.socket
+    }
+
+    /// Returns how the mappings of this account treat missing pages.
+    #[must_use]
+    pub fn missing_pages(&self) -> MissingPages {
+        self.accounts.missing_pages
     }
 
     /// Charges for `count` descriptors.
@@ -111,24 +181,19 @@ impl Account {
 
     fn charge(&self, amounts: Amounts) -> Result<Charge, ShareExceeded> {
         let mut ledger = self.accounts.lock();
-        let held_by = |holder: Holder| ledger.held.get(&holder).copied().unwrap_or_default();
-        let of_host = held_by(self.host());
-        let of_project = self.project.map(|project| held_by(Holder::Project(project)));
-        for (index, amount) in amounts.into_iter().enumerate().filter(|(_, amount)| *amount > 0) {
-            let free = ledger.free[index].saturating_sub(amount);
-            // A project may grow until it holds as much as is free. Its host must leave a part of that to the others.
-            let headroom = match of_project {
-                Some(held) => free.saturating_sub(held[index].saturating_add(amount)) / 2,
-                None => free,
-            };
-            if of_host[index].saturating_add(amount) > headroom.saturating_mul(HELD_PER_FREE_MAX) {
-                return Err(ShareExceeded { name: self.name().to_owned(), resource: RESOURCES[index] });
+        for (index, amount) in amounts.into_iter().enumerate() {
+            if amount > 0 && !ledger.admits(self, index, amount) {
+                return Err(ShareExceeded { host: self.host.1.to_string(), resource: RESOURCES[index] });
             }
         }
-        ledger.free = std::array::from_fn(|index| ledger.free[index] - amounts[index]);
-        for holder in self.holders() {
-            let held = ledger.held.entry(holder).or_default();
-            *held = std::array::from_fn(|index| held[index] + amounts[index]);
+        if amounts != Amounts::default() {
+            subtract(&mut ledger.free, amounts);
+            if let Some(project) = self.host.0 {
+                add(ledger.projects.entry(project).or_default(), amounts);
+            }
+            let host = ledger.hosts.entry(self.host.clone()).or_default();
+            add(&mut host.held, amounts);
+            add(host.sockets.entry(Arc::clone(&self.socket)).or_default(), amounts);
         }
         Ok(Charge { account: self.clone(), amounts })
     }
@@ -158,15 +223,24 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let mut ledger = self.account.accounts.lock();
-        ledger.free = std::array::from_fn(|index| ledger.free[index] + self.amounts[index]);
-        for holder in self.account.holders() {
-            // An empty charge can outlast the entries of its account.
-            let Some(held) = ledger.held.get_mut(&holder) else { continue };
-            *held = std::array::from_fn(|index| held[index] - self.amounts[index]);
-            if *held == Amounts::default() {
-                ledger.held.remove(&holder);
-            }
+        const HELD: &str = "a holder has an entry while it has a charge that is not empty";
+        let (Account { accounts, host: key, socket }, amounts) = (&self.account, self.amounts);
+        if amounts == Amounts::default() {
+            return;
+        }
+        let mut ledger = accounts.lock();
+        add(&mut ledger.free, amounts);
+        if let Some(project) = key.0
+            && subtract(ledger.projects.get_mut(&project).expect(HELD), amounts)
+        {
+            ledger.projects.remove(&project);
+        }
+        let host = ledger.hosts.get_mut(key).expect(HELD);
+        if subtract(host.sockets.get_mut(socket).expect(HELD), amounts) {
+            host.sockets.remove(socket);
+        }
+        if subtract(&mut host.held, amounts) {
+            ledger.hosts.remove(key);
         }
     }
 }
@@ -177,35 +251,77 @@ mod tests {
 
     type Take = fn(&Account) -> Result<Charge, ShareExceeded>;
 
+    /// For each resource, how to take one unit, and the number of units that [`accounts`] has.
+    const CASES: [(Take, usize); 3] = [
+        (|it| it.charge_descriptors(1), 1024),
+        (|it| it.charge_mapping(4096), MAPPINGS_MAX as usize),
+        (|it| it.charge_mapping(64 << 30), 1024),
+    ];
+
+    fn accounts() -> Accounts {
+        Accounts::new(1024, u64::MAX)
+    }
+
+    fn fill(account: &Account, take: Take) -> Vec<Charge> {
+        std::iter::from_fn(|| take(account).ok()).collect()
+    }
+
+    /// Returns the accounts of `count` sockets of `host`, each with the charge for its listener.
+    fn listen(accounts: &Accounts, host: &str, count: usize) -> Vec<Charge> {
+        (0..count).map(|index| accounts.of(host, &index.to_string()).charge_descriptors(1).unwrap()).collect()
+    }
+
     #[test]
-    fn a_host_gets_three_quarters_of_what_the_others_leave() {
-        let cases: [(Take, usize); 3] = [
-            (|it| it.charge_descriptors(1), 1024),
-            (|it| it.charge_mapping(4096), MAPPINGS_MAX as usize),
-            (|it| it.charge_mapping(4 << 40), 16),
-        ];
-        for (take, total) in cases {
-            let accounts = Accounts::new(1024, u64::MAX);
-            let fill = |name: &str| std::iter::from_fn(|| take(&accounts.of(name)).ok()).collect::<Vec<_>>();
-            let (first, second) = (fill("first"), fill("second"));
-            assert_eq!((first.len(), second.len()), (total * 3 / 4, total * 3 / 16));
+    fn a_host_gets_half_of_what_the_others_leave() {
+        for (take, total) in CASES {
+            let accounts = accounts();
+            let fill_host = |host: &str| {
+                let listeners = listen(&accounts, host, 16);
+                listeners.iter().flat_map(|it| fill(it.account(), take)).collect::<Vec<_>>()
+            };
+            let first = fill_host("first");
+            let second = fill_host("second");
+            assert!((total * 15 / 32..=total / 2).contains(&first.len()), "{}", first.len());
+            assert!((total * 7 / 32..=(total - first.len()) / 2).contains(&second.len()), "{}", second.len());
+            let count = first.len();
             drop((first, second));
-            assert!(accounts.lock().held.is_empty());
-            assert_eq!(fill("second").len(), total * 3 / 4);
+            assert!(accounts.lock().hosts.is_empty());
+            assert_eq!(fill_host("second").len(), count);
         }
     }
 
     #[test]
-    fn a_host_cannot_map_more_than_its_share_of_a_small_address_space() {
-        let account = Accounts::new(0, 4 << 30).of("host");
+    fn a_socket_gets_its_part_whatever_the_others_of_its_host_take() {
+        for (take, total) in CASES {
+            let accounts = accounts();
+            let listeners = listen(&accounts, "host", 16);
+            let taken: Vec<_> = listeners.iter().map(|it| fill(it.account(), take)).collect();
+            // The listener of a socket has one unit of its part of the descriptors.
+            assert!(taken.iter().all(|it| it.len() + 1 >= total / 4 / 16));
+            let added_later = fill(&accounts.of("host", "new"), take);
+            assert_eq!(added_later.len(), total / 4 / 17);
+        }
+    }
+
+    #[test]
+    fn one_socket_leaves_much_more_than_their_parts_to_the_others() {
+        let accounts = accounts();
+        let listeners = listen(&accounts, "host", 16);
+        let taken: Vec<_> = listeners[..2].iter().map(|it| fill(it.account(), CASES[0].0)).collect();
+        assert_eq!((taken[0].len(), taken[1].len()), (143, 79));
+    }
+
+    #[test]
+    fn a_socket_cannot_map_more_than_its_share_of_a_small_address_space() {
+        let account = Accounts::new(0, 8 << 30).of("host", "socket");
         let _held = account.charge_mapping(3 << 30).unwrap();
-        assert!(account.charge_mapping(4096).is_err());
+        assert!(account.charge_mapping(4096).is_err() && account.charge_mapping(u64::MAX).is_err());
     }
 
     #[test]
     fn the_parts_of_a_charge_end_separately() {
         let accounts = Accounts::new(100, u64::MAX);
-        let mut charge = accounts.of("host").charge_descriptors(10).unwrap();
+        let mut charge = accounts.of("host", "socket").charge_descriptors(10).unwrap();
         let part = charge.split_descriptor();
         drop(charge);
         assert_eq!(accounts.lock().free[0], 99);
@@ -217,30 +333,32 @@ mod tests {
     fn a_thousand_small_guests_leave_room_for_a_huge_one() {
         let (accounts, mut charges) = (Accounts::new(128 << 10, u64::MAX), Vec::new());
         let mut start = |name: &str, disks: usize, queues: usize, bytes: u64| {
-            let account = accounts.of(name);
-            for _ in 0..disks {
-                charges.push(account.charge_descriptors(3 + 3 * queues).unwrap());
+            for listener in &listen(&accounts, name, disks) {
+                let account = listener.account();
+                charges.push(account.charge_descriptors(8 + 3 * queues).unwrap());
                 // The memory has a few small regions, and a dirty log.
                 let sizes = [640 << 10, 256 << 10, 2 << 30, bytes, bytes >> 15];
                 charges.extend(sizes.map(|size| account.charge_mapping(size).unwrap()));
             }
         };
         (0..1000).for_each(|index| start(&format!("small{index}"), 2, 4, 6 << 30));
-        start("huge", 16, 64, 2 << 40);
+        start("huge", 16, 64, 1400 << 30);
     }
 
     #[test]
     fn a_project_with_many_hosts_leaves_half_of_each_account_total() {
-        let accounts = Accounts::new(1024, u64::MAX);
-        let fill = |project: u16, host: usize| {
-            let account = accounts.of(&host.to_string()).in_project(ProjectNumber::new(project));
-            std::iter::from_fn(|| account.charge_descriptors(1).ok()).collect::<Vec<_>>()
-        };
-        let greedy: Vec<_> = (0..100).map(|host| fill(1, host)).collect();
-        assert_eq!((greedy[0].len(), greedy[1].len()), (384, 96));
-        assert_eq!(accounts.lock().free[0], 513);
-        assert_eq!(fill(2, 0).len(), 192);
-        drop(greedy);
-        assert!(accounts.lock().held.is_empty());
+        for (take, total) in CASES {
+            let accounts = accounts();
+            let fill_host = |project: u16, host: usize| {
+                fill(&accounts.of(&host.to_string(), "socket").in_project(ProjectNumber::new(project)), take)
+            };
+            let greedy: Vec<_> = (0..100).map(|host| fill_host(1, host)).collect();
+            assert_eq!(greedy[0].len(), total * 3 / 16);
+            assert!((total / 2 - 4..=total / 2).contains(&greedy.iter().map(Vec::len).sum::<usize>()));
+            assert!(fill_host(2, 0).len() >= total * 3 / 32);
+            drop(greedy);
+            let ledger = accounts.lock();
+            assert!(ledger.hosts.is_empty() && ledger.projects.is_empty());
+        }
     }
 }

@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 
 use vm_memory::{Bytes, VolatileMemory, VolatileMemoryResult, VolatileSlice};
 
-pub use self::account::{Account, Accounts, Charge, ShareExceeded};
+pub use self::account::{Account, Accounts, Charge, MissingPages, ShareExceeded};
 use crate::Env;
 
 /// Maximum number of descriptors that accompany one transfer.
@@ -84,7 +84,7 @@ pub trait Ipc: Env {
     /// Maps `bytes` bytes of the memory of `descriptor`, from `offset`.
     ///
     /// # Errors
-    /// It is not memory, is too small, or is not sealed against shrinking.
+    /// It is not memory, is too small, is not sealed against shrinking, or has [`MissingPages`] that would fail.
     fn map_memory(
         &self,
         descriptor: &Self::Descriptor,
@@ -136,7 +136,7 @@ pub trait SharedMemory: 'static {
     /// Returns the whole memory. An access through it counts only if [`Self::has_failed`] is false afterwards.
     fn slice(&self) -> VolatileSlice<'_>;
 
-    /// Returns true if an access has found a page missing. The memory is no longer shared from then on.
+    /// Returns true if an access has found a page missing. Every later access fails too.
     fn has_failed(&self) -> bool;
 
     /// Copies the bytes at `offset` into `to`.

@@ -1,7 +1,7 @@
 //! Releases the objects of other processes away from the reactors.
 //!
 //! The last reference to the memory of a dead guest takes seconds to release, and a descriptor of unknown kind may take
-//! any time. Each account therefore has its own queue, and a thread while that is not empty.
+//! any time. The account of each socket therefore has its own queue, and a thread while that is not empty.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -122,8 +122,8 @@ mod tests {
 
     #[test]
     fn a_stalled_release_counts_against_its_account_and_delays_no_other() {
-        let accounts = Accounts::new(8, u64::MAX);
-        let (hostile, other) = (accounts.of("hostile"), accounts.of("other"));
+        let accounts = Accounts::new(16, u64::MAX);
+        let (hostile, other) = (accounts.of("host", "hostile"), accounts.of("host", "other"));
         let ((stall, stalled), (last, ended)) = (channel::<()>(), channel::<()>());
         dispose(Lingering(stalled), &hostile);
         (0..4).for_each(|count| dispose(count, &hostile));

@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn every_signal_counts_and_a_full_eventfd_does_not_block() {
         let event = eventfd(0, EventfdFlags::empty()).unwrap();
-        let charge = Accounts::new(8, u64::MAX).of("events").charge_descriptors(1).unwrap();
+        let charge = Accounts::new(8, u64::MAX).of("host", "events").charge_descriptors(1).unwrap();
         let sender = EventFdSender(Descriptor::new(event.try_clone().unwrap(), charge));
         (0..1000).for_each(|_| sender.signal());
         let mut count = [0_u8; 8];

@@ -3,6 +3,7 @@
 mod disposal;
 mod event;
 mod memory;
+mod missing_pages;
 mod socket;
 
 use std::io;

@@ -223,7 +223,8 @@ mod tests {
     fn connection(descriptors: u64) -> (UnixStream, Descriptor) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
-        let charge = Accounts::new(descriptors, u64::MAX).of("sockets").charge_descriptors(1).unwrap();
+        let charge =
+            Accounts::new(descriptors, u64::MAX).of("host", "sockets").charge_descriptors(1).unwrap();
         let listener = Descriptor::new(listen(&path).unwrap(), charge);
         (UnixStream::connect(&path).unwrap(), accept(&listener).unwrap())
     }
@@ -240,7 +241,7 @@ mod tests {
 
     #[test]
     fn no_descriptor_is_left_to_the_kernel_or_exceeds_the_account() {
-        let ((sender, receiver), mut received) = (connection(400), Vec::new());
+        let ((sender, receiver), mut received) = (connection(800), Vec::new());
         // Some kernels have no urgent data.
         flood(&sender, SendFlags::OOB).or_else(|_| flood(&sender, SendFlags::empty())).unwrap();
         assert_eq!(receive(&receiver, &mut [0], &mut received).unwrap(), 1);

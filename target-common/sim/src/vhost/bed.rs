@@ -22,7 +22,7 @@ use super::guest::Guest;
 /// The path of the socket.
 pub const PATH: &str = "/run/vhost/host/volume.sock";
 /// The number of descriptors that the hosts of the node share.
-const DESCRIPTORS: u64 = 1300;
+const DESCRIPTORS: u64 = 2400;
 
 /// The node, and the machine of its guests.
 pub struct Bed {

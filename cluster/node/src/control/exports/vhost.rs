@@ -230,7 +230,7 @@ mod tests {
     }
 
     fn table(state: &State, max_sockets: u32, before: &Table) -> Table {
-        let config = Vhost { directory: Some("/run/v".into()), max_sockets };
+        let config = Vhost { directory: Some("/run/v".into()), max_sockets, ..Vhost::default() };
         let info = |id| (id, ashlar_volume::Null::new(id, BlockSize::B512, 1).unwrap().info());
         let open = state.volumes().keys().map(|id| info(VolumeId(id.0))).collect();
         block_on(derive(&config, state, &open, 1, &before.by_reactor))
