@@ -149,10 +149,16 @@ pub enum LogError {
         fence: u64,
     },
     /// No writable replica is left.
-    #[error("the log no longer accepts writes: {0}; acknowledged data is still readable")]
+    #[error(
+        "the log no longer accepts writes: {0}; reads continue, but the blocks of the failed writes can answer \
+         with a path error until the group has been reopened"
+    )]
     Failed(ReplicaError),
     /// The coordinator did not commit the exclusion of a replica.
-    #[error("the log no longer accepts writes: {0}; acknowledged data is still readable")]
+    #[error(
+        "the log no longer accepts writes: {0}; reads continue, but the blocks of the failed writes can answer \
+         with a path error until the group has been reopened"
+    )]
     Commit(String),
     /// Fewer than the minimum number of replicas were available for too long. The operation can be retried.
     #[error(
