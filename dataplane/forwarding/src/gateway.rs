@@ -24,10 +24,10 @@ use crate::limits::{Limits, OPERATION_BYTES_MIN, Occupied, Window};
 use crate::order::updated_range;
 use crate::route::{Link, Route, Way};
 use crate::wire::{ITEMS_MAX, LIST_REPLY_BYTES_MAX, Reply, Request, Target, Verdict, decode, encode};
-use crate::{BASE_READS, BootId, CONTROL, Hosts, Liveness, OPERATIONS, confirm, revoke_unprovable};
+use crate::{
+    BASE_READS, BootId, CONTROL, Hosts, Liveness, OPERATIONS, RETRY_TIMEOUT, confirm, revoke_unprovable,
+};
 
-/// How long an operation keeps trying after its first failure. Several times the duration of a takeover.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before the second attempt under an epoch. It grows by 25 % with each further one, so that a
 /// planned move is noticed quickly.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
@@ -478,7 +478,7 @@ impl<E: Env, L: Start> Execution<E, L> {
     }
 
     async fn attempt_solely(&self, volume: &L, operation: &Operation) -> Attempt {
-        // Its host may have given up this write while it waited, and nothing orders it before the retry.
+        // Its host may have given up this write while it waited.
         match self.shared.hosts.write_policy(self.issuer) {
             WritePolicy::Pause if operation.is_write() => Err(Failure::Busy),
             WritePolicy::Abort if operation.is_write() => Ok(Err(VolumeError::Aborted)),

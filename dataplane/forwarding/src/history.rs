@@ -1,4 +1,4 @@
-//! The rule against late writes for hosts that answer no probes.
+//! The rule against late writes that needs no probe, as for hosts that answer none.
 //!
 //! Such a host cannot show that it still uses a session. But it sent an update W after W's session began, and any
 //! replacement of W after that. W is therefore not late if no overlapping update of the same host has run in another
@@ -14,7 +14,8 @@ use std::time::Duration;
 use ashlar_env::Instant;
 use ashlar_env::volume::{InitiatorKey, Issuer};
 
-/// The number of sessions that a volume remembers. Forgetting one revokes the unproven sessions that it overlapped in time.
+/// The number of sessions that a volume remembers. Forgetting one revokes the unproven sessions that it overlapped in time,
+/// except the remembered sessions of other hosts.
 const WRITERS_MAX: usize = 256;
 
 /// The part of a volume that an update changes.
@@ -31,26 +32,36 @@ pub(crate) fn earliest_start(asked_at: Instant, age: Duration) -> Instant {
     Instant(asked_at.0.saturating_sub(age_ns.saturating_add(age_ns / 8)))
 }
 
-/// The sessions that have updated one volume under one owner.
-pub(crate) struct History {
+/// The sessions that have updated one volume under one owner. `T` is a time, on any clock that never goes back.
+#[derive(Clone)]
+pub(crate) struct History<T = Instant> {
     /// Ordered by [`Writer::updated_at`].
-    writers: VecDeque<Writer>,
+    writers: VecDeque<Writer<T>>,
     /// `writers` covers all updates after this time. An earlier owner ran the others, or they have been forgotten.
-    complete_after: Instant,
+    complete_after: T,
 }
 
-struct Writer {
+#[derive(Clone)]
+struct Writer<T> {
     initiator: InitiatorKey,
     session: u64,
     /// The best known bound on the start of the session. The margin for clock rates makes later bounds worse.
-    earliest_start: Instant,
-    updated_at: Instant,
+    earliest_start: T,
+    /// Like [`History::complete_after`], for the updates of this session's host.
+    complete_after: T,
+    updated_at: T,
     /// The smallest range that contains all blocks that the session has updated.
     blocks: Option<Range<u64>>,
     has_changed_reservations: bool,
 }
 
-impl Writer {
+impl<T> Writer<T> {
+    #[inline]
+    fn add_blocks(&mut self, new: Range<u64>) {
+        let old = self.blocks.take().unwrap_or(new.clone());
+        self.blocks = Some(old.start.min(new.start)..old.end.max(new.end));
+    }
+
     fn has_updated(&self, subject: &Subject) -> bool {
         match subject {
             Subject::Blocks(new) => {
@@ -61,9 +72,9 @@ impl Writer {
     }
 }
 
-impl History {
+impl<T: Copy + Default + Ord> History<T> {
     /// Creates the history of an owner that starts to serve at `now`.
-    pub fn new(now: Instant) -> Self {
+    pub fn new(now: T) -> Self {
         Self { writers: VecDeque::new(), complete_after: now }
     }
 
@@ -73,25 +84,26 @@ impl History {
 
     /// Returns true if the host may have replaced its update of `subject` in another session. All earlier overlapping
     /// updates must have been recorded or discarded.
-    pub fn may_be_late(&self, issuer: Issuer, subject: &Subject, earliest_start: Instant) -> bool {
-        let known = self.position(issuer).map(|index| self.writers[index].earliest_start);
-        let start = earliest_start.max(known.unwrap_or_default());
-        let is_rival = |other: &Writer| {
+    pub fn may_be_late(&self, issuer: Issuer, subject: &Subject, earliest_start: T) -> bool {
+        let known = self.position(issuer).map(|index| &self.writers[index]);
+        let start = earliest_start.max(known.map(|it| it.earliest_start).unwrap_or_default());
+        let is_rival = |other: &Writer<T>| {
             other.initiator == issuer.initiator
                 && other.session != issuer.session
                 && other.has_updated(subject)
         };
-        start <= self.complete_after
+        start <= known.map_or(self.complete_after, |it| it.complete_after)
             || self.writers.iter().rev().take_while(|other| other.updated_at >= start).any(is_rival)
     }
 
     /// Records an update that runs at `now`, also of a proven session. `earliest_start` is 0 if it is unknown.
-    pub fn record(&mut self, issuer: Issuer, subject: Subject, earliest_start: Instant, now: Instant) {
+    pub fn record(&mut self, issuer: Issuer, subject: Subject, earliest_start: T, now: T) {
         let known = self.position(issuer).and_then(|index| self.writers.remove(index));
         let mut writer = known.unwrap_or(Writer {
             initiator: issuer.initiator,
             session: issuer.session,
             earliest_start,
+            complete_after: self.complete_after,
             updated_at: now,
             blocks: None,
             has_changed_reservations: false,
@@ -99,18 +111,26 @@ impl History {
         writer.earliest_start = writer.earliest_start.max(earliest_start);
         writer.updated_at = now;
         match subject {
-            Subject::Blocks(new) => {
-                let old = writer.blocks.unwrap_or(new.clone());
-                writer.blocks = Some(old.start.min(new.start)..old.end.max(new.end));
-            }
+            Subject::Blocks(new) => writer.add_blocks(new),
             Subject::Reservations => writer.has_changed_reservations = true,
         }
-        if self.writers.len() == WRITERS_MAX
+        self.writers.push_back(writer);
+        if self.writers.len() > WRITERS_MAX
             && let Some(forgotten) = self.writers.pop_front()
         {
             self.complete_after = forgotten.updated_at;
+            for sibling in self.writers.iter_mut().filter(|it| it.initiator == forgotten.initiator) {
+                sibling.complete_after = forgotten.updated_at;
+            }
         }
-        self.writers.push_back(writer);
+    }
+
+    /// Records a further update of the session that was recorded last.
+    #[inline]
+    pub fn extend_latest(&mut self, blocks: Range<u64>, now: T) {
+        let writer = self.writers.back_mut().expect("a session has been recorded");
+        writer.updated_at = now;
+        writer.add_blocks(blocks);
     }
 }
 
@@ -158,6 +178,18 @@ mod tests {
         }
         assert_eq!(history.writers.len(), WRITERS_MAX);
         assert!(may_be_late(&history, 20) && !may_be_late(&history, 21));
+    }
+
+    #[test]
+    fn a_forgotten_session_stays_a_rival_of_the_remembered_sessions_of_its_host_only() {
+        let mut history = History::new(Instant(10));
+        let (sibling, stranger) = (issuer("a", 2), issuer("b", 3));
+        let others = (0..WRITERS_MAX as u64 - 2).map(|number| issuer("c", 100 + number));
+        for writer in [issuer("a", 1), sibling, stranger].into_iter().chain(others) {
+            history.record(writer, Subject::Blocks(0..1), Instant(11), Instant(20));
+        }
+        let may_be_late = |writer| history.may_be_late(writer, &Subject::Blocks(0..1), Instant(11));
+        assert!(may_be_late(sibling) && !may_be_late(stranger));
     }
 
     #[test]

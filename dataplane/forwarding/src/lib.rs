@@ -3,6 +3,7 @@
 //! * [`Forwarded`] is the gateway's volume. It sends every operation along its [`Route`], which may lead to
 //!   the same node.
 //! * [`Owner`] executes forwarded operations, and orders them with those of its own hosts ([`Local`]).
+//! * [`LateWriteFilter`] takes the place of the owner for a volume that no other gateway can reach.
 //! * [`watch_notices`] receives the reservation notices that other nodes' hosts have caused.
 //! * The targets implement [`Hosts`].
 //!
@@ -12,6 +13,7 @@
 //!
 //! **Architecture invariant:** this crate has no `unsafe` and does all I/O through the environment.
 
+mod filter;
 mod gateway;
 mod history;
 mod in_flight;
@@ -33,6 +35,7 @@ use ashlar_env::volume::{Issuer, WritePolicy};
 use ashlar_env::{Env, Instant};
 use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 
+pub use filter::{LateWriteFilter, WriteHistory};
 pub use gateway::Forwarded;
 pub use limits::Limits;
 pub use notices::{NoticeBatch, watch_notices};
@@ -51,6 +54,9 @@ const BASE_READS: ServiceId = ServiceId::new(14).unwrap();
 /// How long a write holds its place in the owner's order while its session is being confirmed. A dead
 /// gateway delays overlapping writes for this long, so it is shorter than a failover.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long an operation keeps trying after its first failure. Several times the duration of a takeover.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the services that the endpoint of an [`Owner`] must offer.
 #[must_use]
@@ -98,6 +104,13 @@ pub trait Hosts: 'static {
     fn revoke(&self, session: u64) {
         self.disconnect(session);
     }
+
+    /// Returns the number of sessions that have begun in this process. A session counts before its host can send a command.
+    fn sessions_begun(&self) -> u64;
+
+    /// Returns the value that [`Self::sessions_begun`] took when `session` began, which is at least 1. Returns `None` if no
+    /// network carries the commands of the session, so that they cannot be late.
+    fn session_ordinal(&self, session: u64) -> Option<u64>;
 
     /// Returns whether the writes of `issuer` may start, as far as the targets know without a round trip.
     fn write_policy(&self, issuer: Issuer) -> WritePolicy;

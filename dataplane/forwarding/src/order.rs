@@ -13,7 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
 use ashlar_env::reservation::{NexusAction, ReservationAction};
-use ashlar_env::sync::{LockGuard, LockMode, RangeLock};
+use ashlar_env::sync::{LockGuard, LockMode, LockRange, RangeLock};
 use ashlar_env::units::{BlockRange, Lba};
 use ashlar_env::volume::{Issuer, Operation};
 use ashlar_env::{Clock, Instant};
@@ -149,25 +149,55 @@ impl Order {
 
     /// Appends `operation` to the order. Returns `None` if it is not an update.
     pub fn enter(&self, key: SessionKey, operation: &Operation) -> Option<Place<'_>> {
-        let range = updated_range(operation)?;
-        let position = self.position.get() + 1;
-        self.position.set(position);
-        let earlier = self.record(key, position, range);
-        let evidence = if is_exempt(operation) { Some(Evidence::Proof) } else { earlier };
-        let lock = self.locks.request(range, LockMode::Exclusive, ());
-        Some(Place { order: self, lock, key, position, range, evidence })
+        let mut place = self.enter_range(key, updated_range(operation)?);
+        if is_exempt(operation) {
+            place.evidence = Some(Evidence::Proof);
+        }
+        Some(place)
     }
 
-    /// Records an update. Returns the evidence of an earlier confirmation that covers it.
-    fn record(&self, key: SessionKey, position: u64, range: BlockRange) -> Option<Evidence> {
-        let mut sessions = self.sessions.borrow_mut();
-        sessions.retain_mut(|other| {
-            if other.key != key {
+    /// Appends an update of `range` to the order.
+    pub fn enter_range(&self, key: SessionKey, range: BlockRange) -> Place<'_> {
+        let position = self.append(Some(key), range);
+        let evidence = self.record(key, position, range);
+        let lock = self.locks.request(range, LockMode::Exclusive, ());
+        Place { order: self, lock, key, position, range, evidence }
+    }
+
+    /// Returns true if an update of `range` may run without a place, because no update that has one overlaps it. No earlier
+    /// confirmation covers `range` afterwards.
+    pub fn try_bypass(&self, range: BlockRange) -> bool {
+        let lock =
+            LockRange { volume: 0, first: range.first().0, end: range.end().0, mode: LockMode::Exclusive };
+        let is_free = self.locks.is_available(lock);
+        if is_free {
+            self.append(None, range);
+        }
+        is_free
+    }
+
+    /// Returns true if no update has a place, and no confirmation is remembered.
+    pub fn is_empty(&self) -> bool {
+        self.sessions.borrow().is_empty() && self.locks.in_flight() == 0
+    }
+
+    /// Makes an update a rival of all sessions but `own`. Returns the position of the update.
+    fn append(&self, own: Option<SessionKey>, range: BlockRange) -> u64 {
+        let position = self.position.get() + 1;
+        self.position.set(position);
+        self.sessions.borrow_mut().retain_mut(|other| {
+            if Some(other.key) != own {
                 other.add_rival(position, range);
             }
             // No confirmation of its past updates can cover a later one any more.
             other.used_at >= other.complete_from
         });
+        position
+    }
+
+    /// Records an update in its own session. Returns the evidence of an earlier confirmation that covers it.
+    fn record(&self, key: SessionKey, position: u64, range: BlockRange) -> Option<Evidence> {
+        let mut sessions = self.sessions.borrow_mut();
         if let Some(session) = sessions.iter_mut().find(|session| session.key == key) {
             session.used_at = position;
             return session.evidence_for(range);
@@ -224,6 +254,11 @@ impl<'a> Place<'a> {
             (session.confirmed_at, session.evidence) = (self.position, Some(evidence));
             session.rivals.retain(|(position, _)| *position > self.position);
         }
+    }
+
+    /// Waits for all earlier overlapping updates, and leaves it to the caller to decide whether the update is late.
+    pub async fn turn(self) -> LockGuard<'a, ()> {
+        self.lock.granted().await
     }
 
     /// Waits for all earlier overlapping updates. The update may run while the guard exists. Returns `None` if the

@@ -25,8 +25,8 @@ pub enum Way<E, L> {
     Peer(Rc<Link<E>>),
     /// The owner is this node. The handle leads to its [`Local`](crate::Local).
     Local(L),
-    /// The owner is this node, which has never had a peer. The handle leads to the volume itself, because without another
-    /// gateway updates need neither an order nor a confirmation. It fails with
+    /// The owner is this node, which has never had a peer. The handle leads to a
+    /// [`LateWriteFilter`](crate::LateWriteFilter), because no other gateway exists. It fails with
     /// [`VolumeError::Aborted`](ashlar_env::VolumeError::Aborted) if it has not executed an operation.
     Sole(L),
     /// No owner can be reached. Operations wait.

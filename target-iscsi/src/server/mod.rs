@@ -15,6 +15,7 @@ use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::net::{Net, NetError};
@@ -120,6 +121,14 @@ where
     /// Makes new connections share time slices with all other connections that use `time_slicer`.
     pub fn set_time_slicer(&self, time_slicer: &TimeSlicer) {
         self.inner.dispatcher.set_time_slicer(time_slicer);
+    }
+
+    /// Counts sessions in `count`, which other targets may share. The number of a session is `first_session` plus the count
+    /// before it. Call this before the first session begins.
+    pub fn share_session_count(&self, count: Arc<AtomicU64>) {
+        if let Some(registry) = &self.inner.registry {
+            registry.borrow_mut().share_session_count(count);
+        }
     }
 
     /// Sets the callback for failed logins on this reactor.

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_env::clock::Instant;
 use ashlar_env::share::{self, ProjectNumber};
@@ -99,7 +100,8 @@ pub struct Registry {
     pending: Vec<(ConnectionId, Box<Established>)>,
     jobs: BTreeMap<u64, Job>,
     next_job: u64,
-    next_session: u64,
+    first_session: u64,
+    sessions_begun: Arc<AtomicU64>,
     confirmations: u64,
     last_tsih: u16,
     effects: VecDeque<(ConnectionId, Reply)>,
@@ -118,11 +120,17 @@ impl Registry {
             pending: Vec::new(),
             jobs: BTreeMap::new(),
             next_job: 1,
-            next_session: first_session.max(1),
+            first_session: first_session.max(1),
+            sessions_begun: Arc::default(),
             confirmations: 0,
             last_tsih: 0,
             effects: VecDeque::new(),
         }
+    }
+
+    /// Counts sessions in `count`, from which their numbers follow.
+    pub fn share_session_count(&mut self, count: Arc<AtomicU64>) {
+        self.sessions_begun = count;
     }
 
     /// Applies a configuration. Ends sessions whose target was removed, whose initiator lost access, or whose
@@ -297,8 +305,7 @@ impl Registry {
         let Some(tsih) = requested_tsih.or_else(|| self.free_tsih()) else {
             return self.refuse(connection, LoginStatus::OutOfResources);
         };
-        let session = self.next_session;
-        self.next_session += 1;
+        let session = self.first_session + self.sessions_begun.fetch_add(1, Ordering::AcqRel);
         let report = SessionReport {
             target: established.target.clone(),
             initiator: established.initiator.clone(),

@@ -44,7 +44,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::{HostId, ReservationAction};
@@ -229,7 +229,8 @@ pub struct ControllerManager {
     timers: KeepAliveTimers,
     effects: VecDeque<Effect>,
     cntlid_next: u16,
-    session_next: u64,
+    /// See [`Self::share_session_count`].
+    sessions_begun: Arc<AtomicU64>,
     discovery_generation: u64,
     identify: Identify,
 }
@@ -256,11 +257,17 @@ impl ControllerManager {
             timers: KeepAliveTimers::default(),
             effects: VecDeque::new(),
             cntlid_next: config.cntlid_min,
-            session_next: config.first_session,
+            sessions_begun: Arc::default(),
             discovery_generation: config.first_session.max(1),
             identify: Identify::default(),
             config,
         }
+    }
+
+    /// Counts sessions in `count`, which other targets may share. The number of a session is
+    /// [`ManagerConfig::first_session`] plus the count before it. Call this before the first session begins.
+    pub fn share_session_count(&mut self, count: Arc<AtomicU64>) {
+        self.sessions_begun = count;
     }
 
     /// Replaces the range from which new controllers get their CNTLID.
@@ -403,9 +410,7 @@ impl ControllerManager {
         }
     }
 
-    fn new_session(&mut self) -> u64 {
-        let session = self.session_next;
-        self.session_next += 1;
-        session
+    fn new_session(&self) -> u64 {
+        self.config.first_session + self.sessions_begun.fetch_add(1, Ordering::AcqRel)
     }
 }

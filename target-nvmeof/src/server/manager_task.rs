@@ -6,6 +6,7 @@ use std::future::{Future, poll_fn};
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::task::{Poll, Waker};
 
 use ashlar_env::Env;
@@ -114,6 +115,13 @@ where
     /// overlap. Does nothing on any reactor but that of the controller manager.
     pub fn set_cntlids(&self, cntlids: RangeInclusive<u16>) {
         self.with_manager(|manager, _| manager.set_cntlids(cntlids));
+    }
+
+    /// See [`ControllerManager::share_session_count`].
+    pub fn share_session_count(&self, count: Arc<AtomicU64>) {
+        if let Some(task) = &self.inner.manager {
+            task.manager.borrow_mut().share_session_count(count);
+        }
     }
 
     /// Sets the worker for Diffie-Hellman computations. The default, [`InlineWorker`], suits only simulations.

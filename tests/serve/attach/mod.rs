@@ -66,6 +66,11 @@ pub fn connect(node: &Node, connection: &Connection, name: &str) -> Option<Host>
 
 /// Fills the first block, and returns true if that was acknowledged.
 pub fn writes(host: &mut Host, fill: u8) -> bool {
-    let reply = host.queue.call(io::write(1, 0, 1, false), Data::ToController(512), &[fill; 512], TIMEOUT);
+    writes_block(host, 0, fill)
+}
+
+/// Fills block `lba`, and returns true if that was acknowledged.
+pub fn writes_block(host: &mut Host, lba: u64, fill: u8) -> bool {
+    let reply = host.queue.call(io::write(1, lba, 1, false), Data::ToController(512), &[fill; 512], TIMEOUT);
     reply.is_ok_and(|reply| reply.completion.status.is_success())
 }

@@ -253,7 +253,8 @@ fn a_persistent_reservation_survives_a_crash() {
     let mut holder = node.connect("vm");
     let mut second = Host::connect(&other(&node)).unwrap();
     assert_eq!(second.write(1, 0, &vec![1; block]), Status::RESERVATION_CONFLICT);
-    assert_eq!(holder.write(1, 0, &vec![2; block]), Status::SUCCESS);
+    // Both hosts have one NQN and answer no probes, so a write to the same block would count as late.
+    assert_eq!(holder.write(1, 1, &vec![2; block]), Status::SUCCESS);
     // Only a registrant may acquire, so both are still registered.
     assert_eq!(acquire(&mut second, 0xB2), Status::RESERVATION_CONFLICT);
     assert_eq!(acquire(&mut holder, 0xA1), Status::SUCCESS);

@@ -2,6 +2,7 @@
 
 mod discovery;
 pub mod iscsi;
+mod late_writes;
 mod namespace_utilization;
 pub mod nvme_keys;
 mod sequences;

@@ -8,7 +8,7 @@ use ashlar_attach::KeyDirectory;
 use ashlar_nvmeof::view::DhchapKeys;
 use ashlar_perf::client::HostOptions;
 
-use crate::attach::writes;
+use crate::attach::{writes, writes_block};
 use crate::harness::initiator::{Initiator, NOT_AUTHORIZED};
 use crate::harness::node::{Host, Node, NodeDir, cli_ok, volume};
 
@@ -70,7 +70,8 @@ pub fn assert_finish_is_refused(node: &Node, cause: &str) {
 
 /// Returns true if a new connection can write.
 pub fn is_admitted(options: &HostOptions) -> bool {
-    Host::connect(options).is_ok_and(|mut host| writes(&mut host, 1))
+    // The host answers no probes, so its older connections could no longer write the block that this one writes.
+    Host::connect(options).is_ok_and(|mut host| writes_block(&mut host, 1, 1))
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_env::ReactorId;
 use ashlar_env::reservation::Notice;
@@ -17,12 +18,21 @@ use super::{ISCSI_SESSION_BIT, MANAGER_REACTOR, Reactors, VHOST_REACTOR_SHIFT, V
 use crate::platform::Platform;
 use crate::settings::{Planted, Protocol};
 
+/// The source of the session numbers of NVMe and iSCSI. Both draw from one count, so that the numbers show in which order
+/// the sessions began.
+#[derive(Clone)]
+pub(super) struct SessionNumbers {
+    pub first: u64,
+    pub count: Arc<AtomicU64>,
+}
+
 /// Reaches every session of the node from any reactor, through the reactor that manages the sessions.
 pub(super) struct NodeHosts<P: Platform> {
     reactors: Reactors<P>,
     scsi: Arc<Shared>,
     /// Has the write policies of the sessions on this reactor.
     throttle: Throttle<P::Env>,
+    sessions: SessionNumbers,
     planted: Planted,
 }
 
@@ -31,9 +41,10 @@ impl<P: Platform> NodeHosts<P> {
         reactors: Reactors<P>,
         scsi: Arc<Shared>,
         throttle: Throttle<P::Env>,
+        sessions: SessionNumbers,
         planted: Planted,
     ) -> Self {
-        Self { reactors, scsi, throttle, planted }
+        Self { reactors, scsi, throttle, sessions, planted }
     }
 }
 
@@ -97,6 +108,19 @@ impl<P: Platform> Hosts for NodeHosts<P> {
         if !is_sent {
             tracing::warn!(session, "cannot end a session: reactor {} does not respond", id.0);
         }
+    }
+
+    fn sessions_begun(&self) -> u64 {
+        self.sessions.count.load(Ordering::Acquire)
+    }
+
+    fn session_ordinal(&self, session: u64) -> Option<u64> {
+        // A new connection of vhost-user-blk waits for the operations of the closed ones.
+        if session & VHOST_SESSION_BIT != 0 {
+            return None;
+        }
+        // The node's own operations have session 0.
+        Some((session & !ISCSI_SESSION_BIT).checked_sub(self.sessions.first)? + 1)
     }
 
     fn write_policy(&self, issuer: Issuer) -> WritePolicy {

@@ -6,6 +6,7 @@ pub(crate) mod disk;
 mod either;
 pub(crate) mod engine;
 pub(crate) mod hangs;
+mod histories;
 mod hosts;
 mod parents;
 mod peers;
@@ -50,6 +51,8 @@ pub(crate) use crate::data::calls::{Inbox, Reactors, Stopped};
 pub(crate) use crate::data::claims::{Claim, Claims, Writer};
 pub(crate) use crate::data::disk::{LogDisk, NodeDisk};
 use crate::data::engine::{Engine, EngineSetup};
+use crate::data::histories::Histories;
+use crate::data::hosts::SessionNumbers;
 pub(crate) use crate::data::peers::{PeerSetup, Peers, open_data_port};
 use crate::data::port_groups::PortGroupChanges;
 use crate::data::rejection_log::RejectionLog;
@@ -93,7 +96,8 @@ pub(crate) struct Common {
     limits: TargetLimits,
     vhost_accounts: Accounts,
     flow: FlowLimits,
-    first_session: u64,
+    sessions: SessionNumbers,
+    histories: Histories,
     control: ControlHandle,
     access_lease: Lease,
     scsi: Arc<Shared>,
@@ -127,7 +131,8 @@ impl Common {
                 false => MissingPages::Allocate,
             }),
             flow: settings.flow,
-            first_session: settings.first_session,
+            sessions: SessionNumbers { first: settings.first_session, count: Arc::default() },
+            histories: Histories::default(),
             control,
             access_lease,
             scsi,
@@ -167,7 +172,8 @@ impl<P: Platform> Reactor<P> {
             limits,
             vhost_accounts,
             flow,
-            first_session,
+            sessions,
+            histories,
             control,
             access_lease,
             scsi,
@@ -176,6 +182,7 @@ impl<P: Platform> Reactor<P> {
             peers,
             planted,
         } = common;
+        let first_session = sessions.first;
         let peers = Peers::new(env, control.clone(), peers);
         let manager = (mesh.local_id() == MANAGER_REACTOR).then(|| ManagerConfig {
             limits: limits.nvmeof.clone(),
@@ -188,6 +195,7 @@ impl<P: Platform> Reactor<P> {
         let time_slicer = TimeSlicer::default();
 
         let nvme = NvmeServer::<P>::new(env.clone(), mesh.clone(), limits.nvmeof, MANAGER_REACTOR, manager);
+        nvme.share_session_count(Arc::clone(&sessions.count));
         nvme.set_dh_worker(dh_worker);
         nvme.set_time_slicer(&time_slicer);
         nvme.on_rejection(rejection_log.callback(env.clone(), Protocol::Nvme));
@@ -202,6 +210,7 @@ impl<P: Platform> Reactor<P> {
             Arc::clone(&scsi),
             first_session | ISCSI_SESSION_BIT,
         );
+        iscsi.share_session_count(Arc::clone(&sessions.count));
         iscsi.set_time_slicer(&time_slicer);
         iscsi.on_rejection(rejection_log.callback(env.clone(), Protocol::Iscsi));
         let changes = Rc::new(PortGroupChanges::new(env.clone(), control.clone()));
@@ -220,8 +229,10 @@ impl<P: Platform> Reactor<P> {
                 reactors.clone(),
                 Arc::clone(&scsi),
                 throttle.clone(),
+                sessions,
                 planted,
             )),
+            histories,
             access_lease,
             peers: Rc::clone(&peers),
             scsi: Arc::clone(&scsi),

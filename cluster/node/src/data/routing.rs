@@ -13,7 +13,9 @@ use ashlar_env::stripes::{PartKey, STRIPE_BYTES, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{BufPool, Clock, ReactorId, Spawn};
-use ashlar_forwarding::{BootId, Forwarded, Hosts, Limits, Link, Local, Owner, Route, Way, watch_notices};
+use ashlar_forwarding::{
+    BootId, Forwarded, Hosts, LateWriteFilter, Limits, Link, Local, Owner, Route, Way, watch_notices,
+};
 use ashlar_iscsi::scsi::Shared;
 use ashlar_peer::Destination;
 use ashlar_state::{self as state, Backing, NodeId, State};
@@ -25,6 +27,7 @@ use ashlar_volume::{
 };
 use futures_lite::future::or;
 
+use super::histories::Histories;
 use super::sweep::Sweep;
 use super::volume_table::{BareVolume, VolumeExchange};
 use super::{Claims, MANAGER_REACTOR, Peers};
@@ -41,9 +44,15 @@ type Guarded<P> = Leased<Env<P>, BareVolume<P>>;
 /// An owned volume below the order of its updates, where the operations of all paths pass.
 type Owned<P> = Watched<Limited<Env<P>, Observed<Gate<P>>>>;
 
-/// A volume as other reactors reach it. A log-structured one is behind its gate, and also behind the order of its
-/// updates once the node has had a peer.
-pub(super) type Published<P> = OneOf<BareVolume<P>, OneOf<Gate<P>, Local<Env<P>, Owned<P>>>>;
+/// A volume that has no gate on this reactor. A pass-through or memory volume is behind a filter on its home reactor.
+pub(super) type Ungated<P> = OneOf<BareVolume<P>, LateWriteFilter<Env<P>, BareVolume<P>>>;
+
+/// A log-structured volume on its home reactor: behind a filter, or behind the order of its updates once the node has had a
+/// peer.
+type AtHome<P> = OneOf<LateWriteFilter<Env<P>, Gate<P>>, Local<Env<P>, Owned<P>>>;
+
+/// A volume as other reactors reach it.
+pub(super) type Published<P> = OneOf<Ungated<P>, AtHome<P>>;
 
 /// A handle that follows the owner of a volume or part.
 type Handle<P> = Forwarded<Env<P>, Published<P>>;
@@ -76,6 +85,7 @@ pub(super) struct Context<P: Platform> {
     pub boot: BootId,
     pub claims: Claims,
     pub control: ControlHandle,
+    pub histories: Histories,
     pub hosts: Rc<dyn Hosts>,
     pub limits: Limits,
     /// Counts the operations that pass this reactor's gates.
@@ -101,6 +111,13 @@ struct Serving<P: Platform> {
 impl<P: Platform> Serving<P> {
     fn gate(&self) -> Option<&Gate<P>> {
         self.home.as_ref().map(|home| home.gate.volume())
+    }
+
+    fn filter(&self) -> Option<&LateWriteFilter<Env<P>, Gate<P>>> {
+        match &self.handle {
+            Some(OneOf::Second(OneOf::First(filter))) => Some(filter),
+            _ => None,
+        }
     }
 }
 
@@ -278,7 +295,12 @@ impl<P: Platform> Routing<P> {
 
     /// Serves `volume` through a new gate. The operations that wait before the previous one never start.
     fn open_gate(&self, key: PartKey, volume: Guarded<P>, watcher: Watcher, epoch: u64) -> Gate<P> {
-        let Context { env, throttle, exchange, control, operations, .. } = &self.context;
+        let Context { env, throttle, exchange, control, operations, histories, hosts, .. } = &self.context;
+        if let Some(filter) = self.serving.borrow().get(&key).and_then(Serving::filter) {
+            histories.keep(key, filter);
+        }
+        // An owner has no use for the history, because it has every session confirmed.
+        let history = histories.take(key);
         let previous = self.serving.borrow().get(&key).and_then(Serving::gate).cloned();
         let gate = match previous {
             Some(previous) => previous.replace(env.clone(), volume),
@@ -294,7 +316,7 @@ impl<P: Platform> Routing<P> {
             OneOf::Second(self.owner.serve_split(key, forwarded, local, epoch))
         } else {
             gate.refuse_as_aborted();
-            OneOf::First(gate.clone())
+            OneOf::First(LateWriteFilter::new(env.clone(), Rc::clone(hosts), gate.clone(), history))
         });
         exchange.publish_as(key.id(), handle.clone());
         gate.admit_writes(false);
@@ -338,7 +360,8 @@ impl<P: Platform> Routing<P> {
             return;
         }
         self.owner.redirect(key, epoch, home.0);
-        let handle = Some(OneOf::First(AnyVolume::Remote(self.context.exchange.remote(home, info))));
+        let remote = AnyVolume::Remote(self.context.exchange.remote(home, info));
+        let handle = Some(OneOf::First(OneOf::First(remote)));
         self.serving.borrow_mut().insert(key, Serving { epoch, handle, home: None });
         self.reroute(key);
     }
@@ -378,6 +401,9 @@ impl<P: Platform> Routing<P> {
         for key in self.keys(id) {
             self.owner.withdraw(key);
             if let Some(serving) = self.serving.borrow_mut().get_mut(&key) {
+                if let Some(filter) = serving.filter() {
+                    self.context.histories.keep(key, filter);
+                }
                 serving.handle = None;
                 serving.gate().into_iter().for_each(Gated::close);
             }
@@ -417,6 +443,10 @@ impl<P: Platform> Routing<P> {
         self.apply_attachments(state, volumes);
         if has_changed {
             self.apply_incarnations(state);
+            if self.context.reactor == MANAGER_REACTOR {
+                // `state` may predate a volume that another reactor has closed meanwhile.
+                self.context.histories.forget_deleted(&self.context.control.state());
+            }
         }
     }
 

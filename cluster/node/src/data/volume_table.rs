@@ -13,7 +13,7 @@ use ashlar_env::stripes::{PartKey, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Rank, VolumeInfo};
 use ashlar_env::{BufPool, Mesh, ReactorId, Spawn, Volume};
-use ashlar_forwarding::{BootId, Hosts};
+use ashlar_forwarding::{BootId, Hosts, LateWriteFilter};
 use ashlar_iscsi::scsi::Shared;
 use ashlar_nvmeof::view::{Subsystem, Targets};
 use ashlar_state::State;
@@ -27,8 +27,9 @@ use ashlar_volume::{
 
 use super::disk::NodeDisk;
 use super::hangs::WatchedDisk;
+use super::histories::Histories;
 use super::reservations::{ControlReservationStore, ReservationStores, restore};
-use super::routing::{Context, Published, Routed, Routing};
+use super::routing::{Context, Published, Routed, Routing, Ungated};
 use super::{Claim, Claims, Peers, Writer};
 use crate::platform::{DiskAccess, MeshMessage, OpenDisk, Platform};
 use crate::settings::{FlowLimits, Planted};
@@ -53,9 +54,12 @@ pub(super) type ExportedVolume<P> =
     Watched<Limited<<P as DiskAccess>::Env, Observed<OneOf<Direct<P>, Routed<P>>>>>;
 
 /// A pass-through, memory or null volume, which hosts use without a route.
-type Direct<P> = WriteGated<<P as DiskAccess>::Env, Switch<BareVolume<P>>>;
+type Direct<P> = WriteGated<<P as DiskAccess>::Env, Switch<Ungated<P>>>;
 
 pub(super) type VolumeExchange<P> = Exchange<<P as Platform>::Mesh, MeshMessage<P>, Published<P>>;
+
+/// A pass-through or memory volume behind its filter.
+type Filtered<P> = LateWriteFilter<<P as DiskAccess>::Env, BareVolume<P>>;
 
 /// The home reactor and the geometry of a volume, or of one lane's part of a striped volume.
 pub(crate) type Part = (ReactorId, VolumeInfo);
@@ -108,6 +112,7 @@ pub(super) struct TableSetup<P: Platform> {
     pub boot: BootId,
     pub claims: Claims,
     pub control: ControlHandle,
+    pub histories: Histories,
     pub hosts: Rc<dyn Hosts>,
     pub access_lease: Lease,
     pub peers: Rc<Peers<P::Env>>,
@@ -128,6 +133,10 @@ pub(crate) struct VolumeTable<P: Platform> {
     control: ControlHandle,
     /// The open volumes and parts whose home is this reactor, and the direct volumes of the other reactors.
     volumes: RefCell<BTreeMap<VolumeId, BareVolume<P>>>,
+    /// The filters of the pass-through and memory volumes whose home is this reactor.
+    filters: RefCell<BTreeMap<VolumeId, Filtered<P>>>,
+    histories: Histories,
+    hosts: Rc<dyn Hosts>,
     /// The layout of each open log-structured volume, and its homes.
     homes: RefCell<BTreeMap<VolumeId, (Stripes, Homes)>>,
     /// The handles that targets hold.
@@ -165,6 +174,7 @@ impl<P: Platform> VolumeTable<P> {
             boot,
             claims,
             control,
+            histories,
             hosts,
             access_lease,
             peers,
@@ -185,7 +195,8 @@ impl<P: Platform> VolumeTable<P> {
             boot,
             claims: claims.clone(),
             control: control.clone(),
-            hosts,
+            histories: histories.clone(),
+            hosts: Rc::clone(&hosts),
             limits: flow.forwarding,
             access_lease,
             peers,
@@ -202,6 +213,9 @@ impl<P: Platform> VolumeTable<P> {
             exchange,
             control: control.clone(),
             volumes: RefCell::default(),
+            filters: RefCell::default(),
+            histories,
+            hosts,
             homes: RefCell::default(),
             exported: RefCell::default(),
             direct: RefCell::default(),
@@ -296,15 +310,36 @@ impl<P: Platform> VolumeTable<P> {
 
     /// Makes a direct volume reachable from this reactor and from the others.
     fn publish(&self, volume: BareVolume<P>) -> VolumeInfo {
-        self.exchange.publish(OneOf::First(volume.clone()));
+        let id = volume.info().id;
+        self.remove_filter(id);
+        // A null volume has no data that a late write could overwrite.
+        if let AnyVolume::Block(_) = volume {
+            let history = self.histories.take(PartKey::whole(id));
+            let filter =
+                LateWriteFilter::new(self.env.clone(), Rc::clone(&self.hosts), volume.clone(), history);
+            self.filters.borrow_mut().insert(id, filter);
+        }
+        self.exchange.publish(OneOf::First(self.for_hosts(volume.clone())));
         self.insert(volume)
+    }
+
+    fn remove_filter(&self, id: VolumeId) {
+        if let Some(filter) = self.filters.borrow_mut().remove(&id) {
+            self.histories.keep(PartKey::whole(id), &filter);
+        }
+    }
+
+    /// Returns a direct volume behind its filter, if it has one on this reactor.
+    fn for_hosts(&self, volume: BareVolume<P>) -> Ungated<P> {
+        let filter = self.filters.borrow().get(&volume.info().id).cloned();
+        filter.map_or(OneOf::First(volume), OneOf::Second)
     }
 
     /// Adds a volume or replaces it. Operations that wait for a QoS limit go to the replacement.
     fn insert(&self, volume: BareVolume<P>) -> VolumeInfo {
         let info = volume.info();
         if let Some((WriteGated(gate), _)) = self.direct.borrow().get(&info.id) {
-            gate.volume().set(volume.clone());
+            gate.volume().set(self.for_hosts(volume.clone()));
         }
         self.volumes.borrow_mut().insert(info.id, volume);
         info
@@ -376,7 +411,7 @@ impl<P: Platform> VolumeTable<P> {
 
     /// Creates the direct handle of an open volume. Its operations wait for the volume's former writers.
     fn add_direct(&self, id: VolumeId) -> Option<Direct<P>> {
-        let gate = Gated::new(self.env.clone(), Switch::new(self.bare(id)?));
+        let gate = Gated::new(self.env.clone(), Switch::new(self.for_hosts(self.bare(id)?)));
         let claim = self.claims.add(id, Writer::Hosts);
         self.claims.hold(&self.env, id, &gate);
         self.direct.borrow_mut().insert(id, (WriteGated(gate.clone()), claim));
@@ -423,6 +458,7 @@ impl<P: Platform> VolumeTable<P> {
         self.routing.close(id);
         let _ = self.exchange.withdraw(id);
         self.volumes.borrow_mut().remove(&id);
+        self.remove_filter(id);
         self.homes.borrow_mut().remove(&id);
         self.images.borrow_mut().remove(&id);
         self.reservations.close(id);

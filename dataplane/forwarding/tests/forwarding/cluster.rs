@@ -67,6 +67,8 @@ pub struct Sessions {
     env: SimEnv,
     /// The sessions that their hosts have given up. The node learns that only by a round trip.
     pub abandoned: Rc<RefCell<BTreeSet<u64>>>,
+    /// The sessions on which a probe gets no answer until they are disconnected.
+    pub silent: RefCell<BTreeSet<u64>>,
     pub disconnected: RefCell<BTreeSet<u64>>,
     pub notices: RefCell<Vec<Notice>>,
     pub confirmations: Cell<u64>,
@@ -77,9 +79,17 @@ pub struct Sessions {
     without_probes: RefCell<BTreeMap<u64, Instant>>,
     /// A planted bug: those sessions are confirmed for as long as they are open.
     pub trusts_open_sessions: Cell<bool>,
+    /// The number of sessions that [`Self::begin`] has returned.
+    begun: Cell<u64>,
 }
 
 impl Sessions {
+    /// Returns the number of a new session, for the tests that depend on the order in which sessions begin.
+    pub fn begin(&self) -> u64 {
+        self.begun.update(|count| count + 1);
+        self.begun.get()
+    }
+
     pub fn open_without_probes(&self, session: u64) {
         self.without_probes.borrow_mut().insert(session, self.env.now_uncached());
     }
@@ -88,6 +98,9 @@ impl Sessions {
 impl Hosts for Sessions {
     fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = Liveness>>> {
         self.confirmations.update(|count| count + 1);
+        if self.silent.borrow().contains(&session) && !self.disconnected.borrow().contains(&session) {
+            return Box::pin(std::future::pending());
+        }
         let began = self.without_probes.borrow().get(&session).copied();
         let began = began.filter(|_| !self.disconnected.borrow().contains(&session));
         let trusts = self.trusts_open_sessions.get();
@@ -109,6 +122,14 @@ impl Hosts for Sessions {
     fn disconnect(&self, session: u64) {
         self.disconnected.borrow_mut().insert(session);
         self.abandoned.borrow_mut().insert(session);
+    }
+
+    fn sessions_begun(&self) -> u64 {
+        self.begun.get()
+    }
+
+    fn session_ordinal(&self, session: u64) -> Option<u64> {
+        Some(session)
     }
 
     fn write_policy(&self, _: Issuer) -> WritePolicy {
@@ -185,6 +206,8 @@ pub fn start_with<V: Volume>(control: &Control, limits: Limits) -> [Node<V>; NOD
             skips_round_trip,
             without_probes: RefCell::default(),
             trusts_open_sessions: Cell::new(false),
+            begun: Cell::new(0),
+            silent: RefCell::default(),
         });
         let owner = Owner::new(env.clone(), sessions.clone(), limits);
         let forwarded = Forwarded::new(env.clone(), BOOT, sessions.clone(), WHOLE, info(), limits);

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod deadlines;
+mod filter;
 mod random;
 mod scenarios;
 mod sole;

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Volume, VolumeError};
-use ashlar_forwarding::{Forwarded, Limits, Route, Way};
+use ashlar_forwarding::{Forwarded, LateWriteFilter, Limits, Route, Way, WriteHistory};
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::sleep;
 use ashlar_volume::{Gated, Lease, Leased, Null, OperationFuture, Start};
@@ -52,20 +52,24 @@ impl Volume for Counted {
 }
 
 type Gate = Gated<SimEnv, Leased<SimEnv, Counted>>;
+type Handle = Forwarded<SimEnv, LateWriteFilter<SimEnv, Gate>>;
 
-/// Routes `handle` through a new gate to `volume`.
-fn open(env: &SimEnv, handle: &Forwarded<SimEnv, Gate>, volume: &Counted, epoch: u64) -> Gate {
+/// Routes `handle` through a new filter and a new gate to `volume`.
+fn open(node: &Node<Null>, handle: &Handle, volume: &Counted, epoch: u64) -> Gate {
+    let env = &node.env;
     let gate = Gated::new(env.clone(), Leased::new(env.clone(), volume.clone(), Lease::unlimited()));
     gate.refuse_as_aborted();
-    handle.set_route(Route { epoch, way: Way::Sole(gate.clone()) });
+    let filter =
+        LateWriteFilter::new(env.clone(), node.sessions.clone(), gate.clone(), WriteHistory::default());
+    handle.set_route(Route { epoch, way: Way::Sole(filter) });
     gate
 }
 
-fn serve(node: &Node<Null>) -> (Forwarded<SimEnv, Gate>, Counted, Gate) {
+fn serve(node: &Node<Null>) -> (Handle, Counted, Gate) {
     let handle =
         Forwarded::new(node.env.clone(), BOOT, node.sessions.clone(), WHOLE, info(), Limits::default());
     let volume = Counted::default();
-    let gate = open(&node.env, &handle, &volume, 1);
+    let gate = open(node, &handle, &volume, 1);
     (handle, volume, gate)
 }
 
@@ -95,7 +99,7 @@ fn operations_wait_while_the_volume_is_reopened() {
         gate.close();
         let reopen = async {
             sleep(&env, ms(3000)).await;
-            open(&node.env, &handle, &volume, 2);
+            open(&node, &handle, &volume, 2);
         };
         let (swapped, ()) = zip(handle.execute(issuer(1, 1), swap(0, 0, 1)), reopen).await;
         assert_eq!((swapped.err(), volume.operations.take()), (None, 1));
@@ -125,7 +129,7 @@ fn a_waiting_write_does_not_start_while_its_host_is_silent() {
         gate.close();
         let reopen = async {
             node.sessions.write_policy.set(WritePolicy::Pause);
-            open(&node.env, &handle, &volume, 2);
+            open(&node, &handle, &volume, 2);
             sleep(&env, ms(15_000)).await;
             assert_eq!(volume.operations.get(), 0);
             node.sessions.write_policy.set(WritePolicy::Run);

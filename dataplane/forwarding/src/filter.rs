@@ -1,0 +1,191 @@
+//! The rule against late writes for a volume that no other gateway can reach.
+//!
+//! An [`Owner`](crate::Owner) has every new session confirmed, because an earlier owner may have run the retry of the
+//! session's first write. Without other gateways there was no earlier owner: this process has run every write since the
+//! oldest of its sessions began. The [`History`] therefore decides first, and a write enters the [`Order`] and needs a
+//! confirmation only if the history cannot rule out that the write is late. A host with one session at a time is never
+//! probed.
+
+use std::cell::{Cell, RefCell};
+use std::future::Future;
+use std::ops::Range;
+use std::rc::Rc;
+
+use ashlar_env::sync::PooledDetacher;
+use ashlar_env::units::BlockRange;
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
+use ashlar_env::{Env, Volume, VolumeError};
+use ashlar_volume::{OneOf, OperationFuture, Start};
+
+use crate::history::{History, Subject};
+use crate::order::{Evidence, Order, updated_range};
+use crate::{Hosts, Liveness, RETRY_TIMEOUT, confirm};
+
+/// The sessions that have written to a volume. It must outlive a reopening of the volume, as the sessions do.
+///
+/// Its clock is [`Hosts::sessions_begun`], which tells exactly whether a write ran before a session began.
+#[derive(Clone)]
+pub struct WriteHistory(History<u64>);
+
+impl Default for WriteHistory {
+    /// Returns the history of a volume to which no session of this process has written.
+    fn default() -> Self {
+        Self(History::new(0))
+    }
+}
+
+/// A volume that runs no write which its host has replaced in another session. Clones share it.
+///
+/// The writes of all hosts must pass this one filter, and the wrapped volume must run overlapping writes in the order of
+/// their arrival. A write that is refused fails with [`VolumeError::NotServed`], after its session has ended.
+#[derive(Clone)]
+pub struct LateWriteFilter<E, V>(Rc<Shared<E, V>>);
+
+struct Shared<E, V> {
+    env: E,
+    hosts: Rc<dyn Hosts>,
+    volume: V,
+    history: RefCell<History<u64>>,
+    order: Order,
+    /// The session that wrote last, if no write of that session can be late and `order` is empty. Its writes need no
+    /// search of the history.
+    unrivalled_session: Cell<Option<u64>>,
+    ordered_futures: PooledDetacher,
+}
+
+/// A write that cannot start at once.
+#[derive(Clone, Copy)]
+struct Suspect {
+    range: BlockRange,
+    /// The [`Hosts::session_ordinal`] of its session.
+    began: u64,
+}
+
+fn blocks(range: BlockRange) -> Range<u64> {
+    range.first().0..range.end().0
+}
+
+impl<E, V> LateWriteFilter<E, V> {
+    /// Wraps `volume`, whose earlier writes are in `history`.
+    pub fn new(env: E, hosts: Rc<dyn Hosts>, volume: V, history: WriteHistory) -> Self {
+        Self(Rc::new(Shared {
+            env,
+            hosts,
+            volume,
+            history: RefCell::new(history.0),
+            // The order's own history stays unused.
+            order: Order::new(ashlar_env::Instant::default()),
+            unrivalled_session: Cell::new(None),
+            ordered_futures: PooledDetacher::default(),
+        }))
+    }
+
+    /// Returns the history for the next filter of the volume. No further write may take effect through this one.
+    #[must_use]
+    pub fn history(&self) -> WriteHistory {
+        WriteHistory(self.0.history.borrow().clone())
+    }
+}
+
+impl<E: Env, V: Start> Shared<E, V> {
+    /// Returns `None` if `operation` may start at once, and has then recorded it if it is a write.
+    #[inline]
+    fn screen(&self, issuer: Issuer, operation: &Operation) -> Option<Suspect> {
+        let range = match operation {
+            Operation::Write { range, .. } => *range,
+            _ if operation.is_write() => updated_range(operation)?,
+            _ => return None,
+        };
+        if self.unrivalled_session.get() == Some(issuer.session) {
+            self.history.borrow_mut().extend_latest(blocks(range), self.hosts.sessions_begun());
+            return None;
+        }
+        self.screen_by_history(issuer, range)
+    }
+
+    fn screen_by_history(&self, issuer: Issuer, range: BlockRange) -> Option<Suspect> {
+        let began = self.hosts.session_ordinal(issuer.session)?;
+        let has_rival = self.may_be_late(issuer, 0..u64::MAX, began);
+        // A write that is not late must still not overtake one that is being confirmed, whose retry it may be.
+        if (has_rival && self.may_be_late(issuer, blocks(range), began)) || !self.order.try_bypass(range) {
+            return Some(Suspect { range, began });
+        }
+        self.record(issuer, range, began);
+        self.unrivalled_session.set((!has_rival && self.order.is_empty()).then_some(issuer.session));
+        None
+    }
+
+    fn may_be_late(&self, issuer: Issuer, blocks: Range<u64>, began: u64) -> bool {
+        self.history.borrow().may_be_late(issuer, &Subject::Blocks(blocks), began)
+    }
+
+    fn record(&self, issuer: Issuer, range: BlockRange, began: u64) {
+        let now = self.hosts.sessions_begun();
+        self.history.borrow_mut().record(issuer, Subject::Blocks(blocks(range)), began, now);
+    }
+
+    /// Runs a write in its turn, once the history or a confirmation shows that the write is not late.
+    async fn run_in_order(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+        Suspect { range, began }: Suspect,
+    ) -> Result<Outcome, VolumeError> {
+        let deadline = self.env.now().plus(RETRY_TIMEOUT);
+        let may_be_late = || self.may_be_late(issuer, blocks(range), began);
+        loop {
+            self.unrivalled_session.set(None);
+            let mut place = self.order.enter_range((None, issuer.session), range);
+            if place.needs_confirmation() && may_be_late() {
+                match confirm(&self.env, &*self.hosts, issuer.session).await {
+                    Some(Liveness::Proven) => place.confirm(Evidence::Proof),
+                    Some(Liveness::Ended) => return Err(VolumeError::NotServed),
+                    // The write gives up its place, so that the writes of the host's live session can run.
+                    None if self.env.now() < deadline => continue,
+                    Some(Liveness::Unprovable { .. }) | None => break,
+                }
+            }
+            let is_confirmed = !place.needs_confirmation();
+            let _turn = place.turn().await;
+            // One of the writes before this one may have been its retry.
+            if is_confirmed || !may_be_late() {
+                self.record(issuer, range, began);
+                return self.volume.start(issuer, operation).await;
+            }
+        }
+        // A new session of the host is younger than the rival write, and so needs no confirmation.
+        self.hosts.revoke(issuer.session);
+        confirm(&self.env, &*self.hosts, issuer.session).await;
+        Err(VolumeError::NotServed)
+    }
+}
+
+impl<E: Env, V: Start> Start for LateWriteFilter<E, V> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
+        let Some(suspect) = self.0.screen(issuer, &operation) else {
+            return OneOf::First(self.0.volume.start(issuer, operation));
+        };
+        let shared = Rc::clone(&self.0);
+        let run = || async move { shared.run_in_order(issuer, operation, suspect).await };
+        OneOf::Second(self.0.ordered_futures.start(&self.0.env, run, true))
+    }
+}
+
+impl<E: Env, V: Start> Volume for LateWriteFilter<E, V> {
+    fn info(&self) -> VolumeInfo {
+        self.0.volume.info()
+    }
+
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
+        self.start(issuer, operation)
+    }
+
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+        // Only an operation that changes nothing can succeed here.
+        self.0.volume.try_execute(issuer, operation)
+    }
+}
