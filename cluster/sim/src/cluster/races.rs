@@ -9,13 +9,15 @@ use ashlar_control::service::Scope;
 use ashlar_env::Rng;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::join_all;
-use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
+use ashlar_sim::{Crash, DiskGeometry, Failure, Prng, Profile, Report};
+use ashlar_state::DEVICE_BYTES_MIN;
 use ashlar_state::NodeRole::{Control, Gateway, Storage};
 
 use super::admin::set_replicas;
 use super::directed::{self, Loss, Script, Victim, group_plan};
+use super::probe::connect;
 use super::testbed::{Cut, simulate};
-use crate::host::{Answer, Link, Multipath, Protocol, Request, Tolerance};
+use crate::host::{Answer, Link, Multipath, Path, Protocol, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::operator::{Operator, Site};
@@ -160,6 +162,75 @@ pub fn late_write_without_probes(
         bed.control.set_partition(bed.env.node(), gateway.id, false);
         let _ = direct.read(lba).await;
         first_write(&script.link(&host, &gateway).await, lba).await;
+    })
+}
+
+/// The kinds of volume that only one gateway exports.
+#[derive(Clone, Copy, Debug)]
+pub enum Unshared {
+    /// A log-structured volume of a node without peers.
+    Log,
+    /// A pass-through volume.
+    PassThrough,
+}
+
+/// Lets the network deliver a write to a single node after the host has replaced the write on its other path. The host
+/// answers probes if `seed` is even.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn late_write_to_a_single_node(
+    test: &str,
+    seed: u64,
+    planted: Planted,
+    protocol: Protocol,
+    kind: Unshared,
+) -> Result<Report, Failure> {
+    const LBA: u64 = 1;
+    let nodes = vec![NodePlan::without_groups(&mut Prng::split(seed, "plan", 0), 2)];
+    simulate(test, seed, &Profile::fault_free(), nodes, planted, async move |bed| {
+        bed.form().await;
+        let machine = &bed.machines[0];
+        let mut tenant = bed.tenant("g", group_plan(1, 1, 1), Tolerance::default());
+        let volume = match kind {
+            Unshared::Log => bed.in_time("creating the group", tenant.set_up()).await,
+            Unshared::PassThrough => {
+                let geometry =
+                    DiskGeometry { size_bytes: DEVICE_BYTES_MIN, volatile_cache: false, ..machine.plan.disk };
+                machine.bays.plug("/dev/image", bed.control.disk("image", geometry));
+                bed.in_time("creating the volume", tenant.set_up_pass_through("/dev/image", 4096)).await
+            }
+        };
+        let multipath = Multipath { ignores_probes: seed % 2 == 1, ..Multipath::default() };
+        let host = tenant.new_host_on(bed.env.clone(), protocol, &volume).await.with(multipath);
+        let twin = host.second_session();
+        let [first, second] = Path::all_to(machine.id);
+        let mut links =
+            [(connect(&bed, &host, first).await, first), (connect(&bed, &twin, second).await, second)];
+        links.rotate_left(bed.env.random_below(2) as usize);
+        let [(abandoned, delayed), (retrying, _)] = links;
+        let block = |fill| vec![fill; volume.block_bytes as usize];
+        let set_down =
+            |from, to, is_down| bed.control.set_path_down(from, to, Some(delayed.network), is_down);
+
+        set_down(bed.env.node(), machine.id, true);
+        // The host no longer reads what arrives in the abandoned session.
+        set_down(machine.id, bed.env.node(), true);
+        within(&bed.env, Duration::from_millis(100), abandoned.send(&Request::Write(LBA, block(1)))).await;
+        for fill in [1, 2] {
+            let answer = retrying.send(&Request::Write(LBA, block(fill))).await;
+            if answer != Answer::Done {
+                return bed.fail("status", format!("a write on the other path: {answer:?}")).await;
+            }
+        }
+        set_down(bed.env.node(), machine.id, false);
+        // Longer than the node waits for a confirmation.
+        bed.sleep(Duration::from_secs(12)).await;
+        match retrying.send(&Request::Read(LBA)).await {
+            Answer::Data(data) if data == block(2) => {}
+            Answer::Data(_) => bed.fail("late write", "the newer data has been overwritten").await,
+            answer => bed.fail("status", format!("a read on the other path: {answer:?}")).await,
+        }
     })
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ashlar_cluster_sim::cluster::directed::{self, Loss, Measured, Victim};
 use ashlar_cluster_sim::cluster::healing::regressions::{self, Case};
+use ashlar_cluster_sim::cluster::races::Unshared;
 use ashlar_cluster_sim::cluster::{
     MARKS, messages, paths, races, run, run_with_frozen_clocks, run_without_faults,
 };
@@ -227,6 +228,40 @@ fn planted_trust_without_probes_is_found_over_iscsi() {
         |test, seed, planted| races::late_write_without_probes(test, seed, planted, Protocol::Iscsi);
     assert_race_detects("planted_trust", race, &["late write"], |planted| {
         planted.node.trust_unprovable_sessions = true;
+    });
+}
+
+fn assert_late_write_is_found(race: Race) {
+    assert_race_detects("planted_late_write_to", race, &["late write"], |planted| {
+        planted.node.skip_confirmation = true;
+    });
+}
+
+#[test]
+fn planted_late_write_to_a_single_node_is_found_over_nvme() {
+    assert_late_write_is_found(|test, seed, planted| {
+        races::late_write_to_a_single_node(test, seed, planted, Protocol::Nvme, Unshared::Log)
+    });
+}
+
+#[test]
+fn planted_late_write_to_a_single_node_is_found_over_iscsi() {
+    assert_late_write_is_found(|test, seed, planted| {
+        races::late_write_to_a_single_node(test, seed, planted, Protocol::Iscsi, Unshared::Log)
+    });
+}
+
+#[test]
+fn planted_late_write_to_a_pass_through_volume_is_found_over_nvme() {
+    assert_late_write_is_found(|test, seed, planted| {
+        races::late_write_to_a_single_node(test, seed, planted, Protocol::Nvme, Unshared::PassThrough)
+    });
+}
+
+#[test]
+fn planted_late_write_to_a_pass_through_volume_is_found_over_iscsi() {
+    assert_late_write_is_found(|test, seed, planted| {
+        races::late_write_to_a_single_node(test, seed, planted, Protocol::Iscsi, Unshared::PassThrough)
     });
 }
 

@@ -150,6 +150,22 @@ impl Tenant {
         self.create_volume().await
     }
 
+    /// Creates the target, and a pass-through volume on the disk at `path`, which must have no volatile cache.
+    pub async fn set_up_pass_through(&mut self, path: &str, block_bytes: u32) -> Rc<Volume> {
+        self.create_target().await;
+        let name = self.new_volume_name(&self.name.clone());
+        let new = NewVolume {
+            backing: Backing::Image { path: path.to_owned() },
+            block_size_bytes: Some(block_bytes),
+            ..NewVolume::thin(VolumeId(self.operator.new_id()), name.clone())
+        };
+        let size_bytes = Some(ashlar_state::DEVICE_BYTES_MIN);
+        self.operator.change(Object::Volume(name.clone()), size_bytes, Action::CreateVolume(new)).await;
+        let checker = VolumeChecker::new(self.env().random_u64(), block_bytes, false);
+        // The target of a pass-through volume reports a cache, whatever its disk has.
+        self.attach(&name, block_bytes, true, checker, Vec::new()).await
+    }
+
     /// Makes hosts check all reads from now on.
     pub fn expect_current_reads(&mut self) {
         self.tolerance.stale_reads = false;
@@ -409,7 +425,7 @@ impl Tenant {
         let middle = size_bytes / 2 / u64::from(block_bytes);
         let extent = middle - 1 - self.random_below(16)..middle + 1 + self.random_below(16);
         let checker = VolumeChecker::new(self.env().random_u64(), block_bytes, false);
-        let model = self.attach(&name, block_bytes, checker, vec![extent]).await;
+        let model = self.attach(&name, block_bytes, false, checker, vec![extent]).await;
         self.volumes.insert(name, TenantVolume { model: Rc::clone(&model), size_bytes, origin: None });
         model
     }
@@ -419,6 +435,7 @@ impl Tenant {
         &self,
         name: &VolumeName,
         block_bytes: u32,
+        volatile_cache: bool,
         checker: VolumeChecker,
         extents: Vec<Range<u64>>,
     ) -> Rc<Volume> {
@@ -435,7 +452,7 @@ impl Tenant {
             nsid,
             paths: gateways.flat_map(|machine| Path::all_to(machine.id)).collect(),
         };
-        let mut model = Volume::new(export, block_bytes, false, checker, extents);
+        let mut model = Volume::new(export, block_bytes, volatile_cache, checker, extents);
         model.disruptions = Rc::clone(&self.clients.disruptions);
         let model = Rc::new(model);
         model.tolerance.set(self.tolerance);
@@ -567,7 +584,7 @@ impl Tenant {
         let image = &self.snapshots[snapshot][volume];
         let source = Rc::clone(&image.source);
         let checker = source.checker().for_clone(&image.contents);
-        let model = self.attach(name, source.block_bytes, checker, image.extents.clone()).await;
+        let model = self.attach(name, source.block_bytes, false, checker, image.extents.clone()).await;
         let reader = self.new_host(&model).await;
         let image = self.snapshots.get_mut(snapshot).and_then(|it| it.get_mut(volume)).expect("found above");
         if let Some(ticket) = image.ticket.take() {
