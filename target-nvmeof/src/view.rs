@@ -33,14 +33,26 @@ pub struct Targets {
     pub ports: Vec<Port>,
     /// Other NVMe/TCP discovery services, listed as referrals in the Discovery log page.
     pub referrals: Vec<SocketAddr>,
-    /// The credentials of hosts, by NQN. They apply to every NVM subsystem, even one that allows any host.
+    /// The credentials of hosts, by NQN. They apply even to a subsystem that allows any host, within their [`Scope`].
     pub hosts: BTreeMap<String, HostCredentials>,
 }
 
 impl Targets {
-    /// Returns the DH-HMAC-CHAP settings of a host, unless it has none or they are unavailable.
-    pub(crate) fn dhchap(&self, host_nqn: &str) -> Option<&Dhchap> {
-        self.hosts.get(host_nqn).filter(|host| !host.unavailable)?.dhchap.as_ref()
+    /// Returns the credentials of the host `host_nqn`, unless the subsystem `nqn` ignores them.
+    pub(crate) fn credentials(&self, host_nqn: &str, nqn: &str) -> Option<&HostCredentials> {
+        let host = self.hosts.get(host_nqn)?;
+        let Some(scope) = &host.scope else { return Some(host) };
+        let is_ignored = self.subsystems.get(nqn).is_some_and(|subsystem| {
+            subsystem.access == Access::AnyHost
+                && subsystem.project != Some(scope.project)
+                && !scope.listed_by.contains(nqn)
+        });
+        (!is_ignored).then_some(host)
+    }
+
+    /// Returns the DH-HMAC-CHAP settings of a host for the subsystem `nqn`, unless it has none or they are unavailable.
+    pub(crate) fn dhchap(&self, host_nqn: &str, nqn: &str) -> Option<&Dhchap> {
+        self.credentials(host_nqn, nqn).filter(|host| !host.unavailable)?.dhchap.as_ref()
     }
 
     /// Returns true if `local` belongs to one of the I/O ports on `fabric`. Any other listening address serves only
@@ -51,18 +63,22 @@ impl Targets {
         self.ports.iter().any(|port| port.fabric == fabric && covers(port.listen, local))
     }
 
-    /// Returns the pre-shared keys of the host `host_nqn`, the current one first.
+    /// Returns the pre-shared keys of the host `host_nqn` for the subsystem `nqn`, the current one first.
     #[must_use]
-    pub fn tls_keys(&self, host_nqn: &str) -> &[TlsKey] {
-        self.hosts.get(host_nqn).filter(|host| !host.unavailable).map_or(&[], |host| host.tls.as_slice())
+    pub fn tls_keys(&self, host_nqn: &str, nqn: &str) -> &[TlsKey] {
+        self.credentials(host_nqn, nqn)
+            .filter(|host| !host.unavailable)
+            .map_or(&[], |host| host.tls.as_slice())
     }
 
-    /// Returns true if the host `host_nqn` must use TLS for `subsystem`, and false if it must not.
+    /// Returns true if the host `host_nqn` must use TLS for the subsystem `nqn`, and false if it must not.
     #[must_use]
-    pub fn needs_tls(&self, subsystem: &Subsystem, host_nqn: &str) -> bool {
-        match subsystem.tls {
+    pub fn needs_tls(&self, host_nqn: &str, nqn: &str) -> bool {
+        match self.subsystems.get(nqn).map_or(TlsPolicy::Off, |subsystem| subsystem.tls) {
             TlsPolicy::Off => false,
-            TlsPolicy::Optional => self.hosts.get(host_nqn).is_some_and(HostCredentials::may_have_tls_key),
+            TlsPolicy::Optional => {
+                self.credentials(host_nqn, nqn).is_some_and(HostCredentials::may_have_tls_key)
+            }
             TlsPolicy::Required => true,
         }
     }
@@ -73,13 +89,13 @@ impl Targets {
     /// # Errors
     /// The reason, for the operator.
     pub fn check_tls(&self, host_nqn: &str, nqn: &str, tls: Option<&TlsPeer>) -> Result<(), &'static str> {
-        let is_needed = self.subsystems.get(nqn).is_some_and(|subsystem| self.needs_tls(subsystem, host_nqn));
+        let is_needed = self.needs_tls(host_nqn, nqn);
         match tls {
             None if is_needed => Err("the host must use TLS for this target"),
             Some(peer) if peer.host_nqn != host_nqn || peer.subsystem_nqn != nqn => {
                 Err("the NQNs of Connect differ from those of the TLS identity")
             }
-            Some(peer) if !self.tls_keys(host_nqn).contains(&peer.key) => {
+            Some(peer) if !self.tls_keys(host_nqn, nqn).contains(&peer.key) => {
                 Err("the host's TLS key was revoked")
             }
             Some(_) if !is_needed && nqn != DISCOVERY_NQN => Err("the target does not use TLS"),
@@ -99,6 +115,18 @@ pub struct HostCredentials {
     /// The host's pre-shared keys for TLS: the current one, then the previous one during a rotation. A
     /// connection stays open only while its key is listed.
     pub tls: Vec<TlsKey>,
+    /// Set if the host belongs to a project.
+    pub scope: Option<Scope>,
+}
+
+/// Which of the subsystems that allow any host use the credentials of a project's host. A project can register any
+/// unused NQN, so its keys could otherwise lock the real owner of that NQN out of all those subsystems.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scope {
+    /// The subsystems of this project do.
+    pub project: ProjectNumber,
+    /// So do the subsystems with these NQNs, which list the host although they allow any.
+    pub listed_by: BTreeSet<String>,
 }
 
 impl HostCredentials {

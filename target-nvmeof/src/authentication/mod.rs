@@ -92,6 +92,12 @@ impl Authenticator {
         &self.host_nqn
     }
 
+    /// Returns the NQN of the subsystem to which the host connects.
+    #[must_use]
+    pub fn subsystem_nqn(&self) -> &str {
+        &self.subsystem_nqn
+    }
+
     /// Returns the host key of the latest successful transaction.
     #[must_use]
     pub fn proven_key(&self) -> Option<&DhchapKey> {

@@ -144,7 +144,8 @@ impl ControllerManager {
         self.authentications.is_worker_busy = false;
         let Some(entry) = self.authentications.entries.get_mut(&connection) else { return };
         let Some((cid, _)) = entry.deferred.take() else { return };
-        let settings = self.targets.dhchap(entry.authenticator.host_nqn());
+        let settings =
+            self.targets.dhchap(entry.authenticator.host_nqn(), entry.authenticator.subsystem_nqn());
         if let Step::Failed(reason) = entry.authenticator.finish_job(output, settings) {
             self.effects.push_back(Effect::AuthenticationFailed { connection, reason });
         }
@@ -167,7 +168,7 @@ impl ControllerManager {
         }
         let cid = sqe.cid.get();
         let host_nqn = entry.authenticator.host_nqn();
-        let settings = self.targets.dhchap(host_nqn);
+        let settings = self.targets.dhchap(host_nqn, entry.authenticator.subsystem_nqn());
         if settings.is_none() && entry.pending.is_some() {
             return Ok(self.request_reconnect(connection, cid));
         }
@@ -209,7 +210,10 @@ impl ControllerManager {
     /// Terminates each controller with a queue that has not proved a valid key of its host.
     pub(super) fn terminate_unauthenticated_controllers(&mut self) {
         let is_revoked = |controller: &&Controller| {
-            let Some(credentials) = self.targets.hosts.get(&controller.host_nqn) else { return false };
+            let Some(credentials) = self.targets.credentials(&controller.host_nqn, &controller.subsystem)
+            else {
+                return false;
+            };
             let lacks_proof = credentials.dhchap.as_ref().is_some_and(|settings| {
                 self.authentications
                     .proven_keys(controller)

@@ -200,7 +200,9 @@ impl ControllerManager {
             request.cntlid
         };
         // nvme-cli passes no key to the kernel for a discovery controller.
-        if request.subsystem == DISCOVERY_NQN || self.targets.dhchap(request.host_nqn).is_none() {
+        if request.subsystem == DISCOVERY_NQN
+            || self.targets.dhchap(request.host_nqn, request.subsystem).is_none()
+        {
             return Ok(self.create_queue(connection, &endpoints, &request, cntlid, now));
         }
         let session = self.requested_controller(&request).map(|it| it.session);
@@ -241,7 +243,7 @@ impl ControllerManager {
 
     fn validate(&self, request: &Request<'_>, endpoints: &Endpoints) -> Result<(), ConnectError> {
         self.check_access(request, endpoints)?;
-        let credentials = self.targets.hosts.get(request.host_nqn);
+        let credentials = self.targets.credentials(request.host_nqn, request.subsystem);
         if request.subsystem != DISCOVERY_NQN && credentials.is_some_and(|host| host.unavailable) {
             return Err(Status::INTERNAL_ERROR.into());
         }
@@ -260,18 +262,21 @@ impl ControllerManager {
 
     /// Returns the controllers that count against the limits of the requesting host. Any peer can claim an NQN
     /// for discovery, so the discovery controllers of a host with credentials are counted separately, by address.
-    /// An RDMA peer can claim the address too, so those on another fabric never count.
+    /// An RDMA peer can claim the address too, so those on another fabric never count. Any peer can also claim the NQN
+    /// at a subsystem that ignores the credentials, so the controllers of such subsystems are counted separately too.
     fn controllers_charged_to(
         &self,
         request: &Request<'_>,
         fabric: Fabric,
     ) -> impl Iterator<Item = &Controller> {
         let has_credentials = self.targets.hosts.contains_key(request.host_nqn);
+        let is_protected = self.targets.credentials(request.host_nqn, request.subsystem).is_some();
         let account = (request.subsystem == DISCOVERY_NQN).then_some(request.peer);
         self.controllers.values().filter(move |controller| {
             request.is_host_of(controller)
                 && (!controller.discovery || controller.fabric == fabric)
                 && (!has_credentials || controller.discovery.then_some(controller.peer) == account)
+                && self.targets.credentials(request.host_nqn, &controller.subsystem).is_some() == is_protected
         })
     }
 

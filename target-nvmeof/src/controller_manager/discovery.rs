@@ -8,7 +8,7 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
 use crate::view::{
-    Access, DISCOVERY_NQN, Fabric, Port, RemotePort, Subsystem, Targets, TlsPolicy, canonical,
+    Access, DISCOVERY_NQN, Fabric, Port, RemotePort, Scope, Subsystem, Targets, TlsPolicy, canonical,
 };
 use crate::wire::fabrics::CONTROLLER_ANY;
 use crate::wire::log::{DiscoveryHeader, DiscoveryRecord};
@@ -60,8 +60,12 @@ pub(super) fn differs(before: &Targets, after: &Targets) -> bool {
     fn visible(subsystem: &Subsystem) -> (&Access, &BTreeSet<SocketAddr>, &[RemotePort], TlsPolicy) {
         (&subsystem.access, &subsystem.listen, &subsystem.remote_ports, subsystem.tls)
     }
-    fn tls_hosts(targets: &Targets) -> impl Iterator<Item = &String> {
-        targets.hosts.iter().filter(|(_, host)| host.may_have_tls_key()).map(|(nqn, _)| nqn)
+    fn tls_hosts(targets: &Targets) -> impl Iterator<Item = (&String, Option<&Scope>)> {
+        targets
+            .hosts
+            .iter()
+            .filter(|(_, host)| host.may_have_tls_key())
+            .map(|(nqn, host)| (nqn, host.scope.as_ref()))
     }
     let mut changes = after.subsystems.changes_since(&before.subsystems);
     before.ports != after.ports
@@ -84,7 +88,7 @@ pub(super) fn records<'a>(targets: &'a Targets, controller: &Controller) -> Vec<
     let mut records = Vec::new();
     for (nqn, subsystem) in targets.subsystems.iter() {
         if nqn != DISCOVERY_NQN && subsystem.access.allows(host_nqn) {
-            let tls = targets.needs_tls(subsystem, host_nqn);
+            let tls = targets.needs_tls(host_nqn, nqn);
             if tls && fabric == Fabric::Rdma {
                 continue;
             }

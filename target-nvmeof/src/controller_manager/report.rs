@@ -57,12 +57,15 @@ impl ControllerReport {
             fabric: controller.fabric,
             discovery: controller.discovery,
             authenticated: authentications.contains(controller.admin),
-            uses_previous_key: targets.dhchap(&controller.host_nqn).is_some_and(|settings| {
-                authentications.proven_keys(controller).flatten().any(|key| *key != settings.current.host)
-            }),
+            uses_previous_key: targets.dhchap(&controller.host_nqn, &controller.subsystem).is_some_and(
+                |settings| {
+                    authentications.proven_keys(controller).flatten().any(|key| *key != settings.current.host)
+                },
+            ),
             tls: controller.tls.is_some(),
-            uses_previous_tls_key: (controller.tls.as_ref())
-                .is_some_and(|peer| targets.tls_keys(&peer.host_nqn).first() != Some(&peer.key)),
+            uses_previous_tls_key: (controller.tls.as_ref()).is_some_and(|peer| {
+                targets.tls_keys(&peer.host_nqn, &controller.subsystem).first() != Some(&peer.key)
+            }),
             io_queues: controller.io.len() as u16,
             keep_alive_ms: controller.keep_alive_ms,
             connected: controller.connected,

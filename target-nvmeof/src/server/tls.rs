@@ -227,7 +227,7 @@ impl Handshakes {
         ashlar_tls::accept(hello, &|host_nqn, nqn| {
             let uses_tls = nqn == DISCOVERY_NQN
                 || targets.subsystems.get(nqn).is_some_and(|subsystem| subsystem.tls != TlsPolicy::Off);
-            if uses_tls { targets.tls_keys(host_nqn) } else { &[] }
+            if uses_tls { targets.tls_keys(host_nqn, nqn) } else { &[] }
         })
     }
 }

@@ -544,7 +544,8 @@ fn affects_limits(state: &State, event: &Event) -> bool {
         | Event::HostCreated { .. }
         | Event::HostChanged { .. }
         | Event::HostDeleted { .. } => true,
-        _ => false,
+        // The targets decide where the limit of a project's host applies.
+        _ => affects_targets(state, event),
     }
 }
 

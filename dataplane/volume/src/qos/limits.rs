@@ -1,11 +1,12 @@
 //! The rate limits of all volumes and hosts of the node, shared by all reactors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ashlar_env::Instant;
+use ashlar_env::share::ProjectNumber;
 use ashlar_env::units::{BlockRange, BlockSize, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Operation};
 
@@ -117,9 +118,32 @@ pub struct Limits {
     pub volumes: BTreeMap<VolumeId, Arc<Limiter>>,
     /// Per-host limits. A host with two names has two entries that share one limiter.
     pub hosts: BTreeMap<InitiatorKey, Arc<Limiter>>,
+    /// The project of each entry of `hosts` that has one.
+    pub projects: BTreeMap<InitiatorKey, ProjectNumber>,
+    /// The volumes that any host can reach. May be empty if `projects` is.
+    pub open_volumes: BTreeMap<VolumeId, OpenVolume>,
+}
+
+/// The hosts of projects whose limits apply to a volume that any host can reach. A project can register any unused
+/// name, so its limit could otherwise throttle the real owner of that name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OpenVolume {
+    /// The projects of the volume's targets.
+    pub projects: BTreeSet<ProjectNumber>,
+    /// The hosts that those targets list.
+    pub listed: BTreeSet<InitiatorKey>,
 }
 
 impl Limits {
+    /// Returns the limiter of the host `initiator`, unless it does not apply to `volume`.
+    #[must_use]
+    pub fn of_host(&self, initiator: InitiatorKey, volume: VolumeId) -> Option<&Arc<Limiter>> {
+        let limiter = self.hosts.get(&initiator)?;
+        let Some(project) = self.projects.get(&initiator) else { return Some(limiter) };
+        let applies = |open: &OpenVolume| open.projects.contains(project) || open.listed.contains(&initiator);
+        self.open_volumes.get(&volume).is_none_or(applies).then_some(limiter)
+    }
+
     /// Returns true if no limit is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {

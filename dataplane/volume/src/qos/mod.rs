@@ -24,5 +24,5 @@ pub use bucket::{Bucket, Unit};
 pub use fair::{FairShare, Member, Permit};
 pub use limited::Limited;
 pub(crate) use limits::data_bytes;
-pub use limits::{Limiter, Limits, RateLimit, RateLimits, ThrottleStats};
+pub use limits::{Limiter, Limits, OpenVolume, RateLimit, RateLimits, ThrottleStats};
 pub use throttle::Throttle;

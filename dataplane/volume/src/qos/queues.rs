@@ -74,7 +74,7 @@ impl WaitQueue {
 }
 
 fn limiters(limits: &Limits, volume: VolumeId, initiator: InitiatorKey) -> [Option<Arc<Limiter>>; 2] {
-    [limits.hosts.get(&initiator).cloned(), limits.volumes.get(&volume).cloned()]
+    [limits.of_host(initiator, volume).cloned(), limits.volumes.get(&volume).cloned()]
 }
 
 /// The wait queues of one reactor; see the module documentation.

@@ -223,6 +223,7 @@ fn a_host_limit_spans_all_volumes_and_counts_bytes() {
         throttle.set(Arc::new(Limits {
             volumes: [(id(2), of_volume)].into(),
             hosts: [(InitiatorKey::from_name("esx"), of_host)].into(),
+            ..Limits::default()
         }));
         let end = env.now().plus(seconds(2));
         let first = load(&env, &one, host("esx", 1), 16, end);

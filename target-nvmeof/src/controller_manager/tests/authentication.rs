@@ -1,7 +1,9 @@
 //! The resources that unauthenticated peers compete for. The hostile tests cover the protocol.
 
+use ashlar_env::share::ProjectNumber;
+
 use super::*;
-use crate::view::{DhGroup, Dhchap, DhchapKey, DhchapKeys, Hash, HostCredentials};
+use crate::view::{DhGroup, Dhchap, DhchapKey, DhchapKeys, Hash, HostCredentials, Scope, TlsPolicy};
 use crate::wire::authentication::{Message, SECURITY_PROTOCOL};
 use crate::wire::sqe::SGL_TRANSPORT;
 
@@ -86,4 +88,48 @@ fn the_worker_serves_addresses_round_robin_and_skips_closed_connections() {
         fixture.manager.job_finished(connection, job.run());
         assert_eq!(fixture.completion().is_some(), at != 2);
     }
+}
+
+const OPEN: &str = "nqn.2026-11.io.ashlar:open";
+
+/// Puts the host into project 1, and adds the subsystem [`OPEN`] of `project`, which allows any host.
+fn with_open_subsystem(project: u16, listed_by: &[&str]) -> (Fixture, ConnectParams) {
+    let mut fixture = fixture();
+    fixture.change(|targets| {
+        let mut open = targets.subsystems.get(SUBSYSTEM).unwrap().clone();
+        (open.access, open.project) = (Access::AnyHost, ProjectNumber::new(project));
+        targets.subsystems.insert(OPEN.to_owned(), open);
+        let listed_by = listed_by.iter().map(|nqn| (*nqn).to_owned()).collect();
+        let scope = Scope { project: ProjectNumber::new(1).unwrap(), listed_by };
+        targets.hosts.get_mut(HOST).unwrap().scope = Some(scope);
+    });
+    (fixture, ConnectParams { subsystem: OPEN.into(), ..ConnectParams::admin() })
+}
+
+#[test]
+fn the_keys_of_a_project_apply_only_to_its_subsystems_and_those_that_list_the_host() {
+    for (project, listed_by, applies) in
+        [(0, vec![], false), (2, vec![], false), (1, vec![], true), (2, vec![OPEN], true)]
+    {
+        let (mut fixture, open) = with_open_subsystem(project, &listed_by);
+        assert_eq!(fixture.connect(&open).unwrap().1.must_authenticate(), applies);
+        assert!(fixture.connect(&ConnectParams::admin()).unwrap().1.must_authenticate());
+        fixture.change(|_| {});
+        assert!(fixture.closed().is_empty());
+
+        // Such a host may have a TLS key.
+        fixture.change(|targets| {
+            targets.hosts.get_mut(HOST).unwrap().unavailable = true;
+            targets.subsystems.get_mut(OPEN).unwrap().tls = TlsPolicy::Optional;
+        });
+        assert_eq!(fixture.manager.targets.needs_tls(HOST, OPEN), applies);
+        assert_eq!(fixture.connect(&open).is_err(), applies);
+    }
+}
+
+#[test]
+fn a_subsystem_that_ignores_the_keys_of_a_host_does_not_use_up_its_limits() {
+    let (mut fixture, open) = with_open_subsystem(0, &[]);
+    assert_eq!((0..10).filter_map(|_| connect_from(&mut fixture, INTRUDER, &open)).count(), 4);
+    assert!(fixture.connect(&ConnectParams::admin()).unwrap().1.must_authenticate());
 }

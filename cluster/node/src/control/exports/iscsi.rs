@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_config::Iscsi;
+use ashlar_env::share::ProjectNumber;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_iscsi::view::{
@@ -28,12 +29,12 @@ pub(super) async fn targets(
     open_to_all: bool,
     portals: &[Portal],
 ) -> Targets {
-    let known = Arc::new(hosts_with_chap(state, keys));
+    let known = OptionalChap::of(state, keys);
     let targets = state.local_targets().map(|target| {
         let access = match open_to_all || target.access.any_host {
             // iSCSI would carry the data in the clear.
             _ if target.tls == state::TlsPolicy::Required => Access::Hosts(BTreeMap::new()),
-            true => Access::AnyHost(Arc::clone(&known)),
+            true => Access::AnyHost(known.at(state, target)),
             false => Access::Hosts(listed(state, keys, target)),
         };
         // The control state stores iSCSI names in lower case.
@@ -106,11 +107,41 @@ fn listed(state: &State, keys: &KeyRing, target: &state::Target) -> BTreeMap<Str
     state.exports().hosts_of(target).filter_map(|host| initiator(host, keys, target.iqn.as_str())).collect()
 }
 
-/// Returns the hosts that have CHAP secrets. Some hosts authenticate even to a target that admits any host,
+/// The hosts that have CHAP secrets. Some hosts authenticate even to a target that admits any host,
 /// such as ESXi with CHAP configured per adapter.
-fn hosts_with_chap(state: &State, keys: &KeyRing) -> BTreeMap<String, Host> {
-    let hosts = state.hosts().values().filter(|host| host.chap.is_some());
-    hosts.filter_map(|host| initiator(host, keys, "")).collect()
+struct OptionalChap<'a> {
+    keys: &'a KeyRing,
+    outside_projects: Arc<BTreeMap<String, Host>>,
+    by_project: BTreeMap<ProjectNumber, Vec<&'a state::Host>>,
+}
+
+impl<'a> OptionalChap<'a> {
+    fn of(state: &'a State, keys: &'a KeyRing) -> Self {
+        let mut outside_projects = BTreeMap::new();
+        let mut by_project = BTreeMap::<_, Vec<_>>::new();
+        for host in state.hosts().values().filter(|host| host.chap.is_some()) {
+            match state.tenancy().number_of(host.name.as_str()) {
+                Some(project) => by_project.entry(project).or_default().push(host),
+                None => outside_projects.extend(initiator(host, keys, "")),
+            }
+        }
+        Self { keys, outside_projects: Arc::new(outside_projects), by_project }
+    }
+
+    /// Returns the hosts whose secrets `target` uses. A project can register any unused IQN, so the secrets of its
+    /// hosts count only at its own targets, and at those that list the host.
+    fn at(&self, state: &State, target: &state::Target) -> Arc<BTreeMap<String, Host>> {
+        let project = state.tenancy().number_of(target.name.as_str());
+        let own = project.and_then(|project| self.by_project.get(&project)).into_iter().flatten().copied();
+        let listed = state.exports().hosts_of(target).filter(|host| host.chap.is_some());
+        let mut known = Arc::clone(&self.outside_projects);
+        for host in own.chain(listed) {
+            if state.tenancy().number_of(host.name.as_str()).is_some() {
+                Arc::make_mut(&mut known).extend(initiator(host, self.keys, ""));
+            }
+        }
+        known
+    }
 }
 
 /// Returns the IQN of `host` and its credentials for a target with the CHAP name `own_name`.
@@ -392,6 +423,23 @@ mod tests {
         assert_eq!(two.chap.unwrap().secret.bytes(), b"of-the-host-1");
         assert_eq!(two.mutual.unwrap().user, "iqn.2026-11.io.ashlar:vm");
         assert_eq!(target.credentials_of("iqn.2014-08.org.example:one"), None);
+    }
+
+    #[test]
+    fn the_secrets_of_a_project_apply_only_to_its_targets_and_those_that_list_the_host() {
+        use super::super::nvme_keys::tests::{OPEN_TARGETS, with_open_targets};
+
+        let state = with_open_targets(|host| state::testing::chap_host(host.name.as_str(), "of-the-host-1"));
+        let view =
+            block_on(targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), false, &[]));
+        let has_secret = |host: &str| {
+            OPEN_TARGETS.map(|text| {
+                let target = &view.targets[state.targets()[&name(text)].iqn.as_str()];
+                target.credentials_of(&format!("iqn.1998-01.com.vmware:{host}")).is_some()
+            })
+        };
+        assert_eq!(has_secret("acme.h"), [true, true, false, false]);
+        assert_eq!(has_secret("h"), [true; 4]);
     }
 
     #[test]

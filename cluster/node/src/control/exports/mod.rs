@@ -355,7 +355,8 @@ impl<P: Platform> Exports<P> {
     /// Gives all reactors the QoS limits of `state`.
     pub async fn update_limits(&self, state: &State) {
         let before = Arc::clone(&self.limits.borrow());
-        let (limits, rows) = qos::limits(state, &before, self.platform.env().now());
+        let (limits, rows) =
+            qos::limits(state, self.settings.open_to_all, &before, self.platform.env().now());
         self.throttles.replace(rows);
         if !qos::is_same(&before, &limits) {
             let limits = Arc::new(limits);

@@ -2,16 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_nvmeof::view::{DhGroup, Dhchap, DhchapKeys, Hash, HostCredentials};
+use ashlar_nvmeof::view::{DhGroup, Dhchap, DhchapKeys, Hash, HostCredentials, Scope};
 use ashlar_state::{self as state, DhchapGroup, DhchapHash, DhchapPair, Host, KeyRing, Reason, State};
 
 /// Returns the credentials of all hosts that have keys, by NQN. A host whose keys `ring` cannot unwrap is marked
 /// as unavailable, so that the target refuses it.
-pub(super) fn credentials(state: &State, ring: &KeyRing) -> BTreeMap<String, HostCredentials> {
+pub(super) fn credentials(
+    state: &State,
+    ring: &KeyRing,
+    open_to_all: bool,
+) -> BTreeMap<String, HostCredentials> {
     let unavailable = |_| HostCredentials { unavailable: true, ..HostCredentials::default() };
-    let entry =
-        |host: &Host| Some((host.nqn.as_ref()?.to_string(), reveal(host, ring).unwrap_or_else(unavailable)));
+    let entry = |host: &Host| {
+        let nqn = host.nqn.as_ref()?.to_string();
+        let keys = reveal(host, ring).unwrap_or_else(unavailable);
+        Some((nqn, HostCredentials { scope: scope(state, host, open_to_all), ..keys }))
+    };
     state.hosts().values().filter(|host| host.has_nvme_keys()).filter_map(entry).collect()
+}
+
+fn scope(state: &State, host: &Host, open_to_all: bool) -> Option<Scope> {
+    let project = state.tenancy().number_of(host.name.as_str())?;
+    let open =
+        state.exports().targets_allowing(&host.name).filter(|target| open_to_all || target.access.any_host);
+    Some(Scope { project, listed_by: open.map(|target| target.nqn.to_string()).collect() })
 }
 
 fn reveal(host: &Host, ring: &KeyRing) -> Result<HostCredentials, Reason> {
@@ -20,6 +34,7 @@ fn reveal(host: &Host, ring: &KeyRing) -> Result<HostCredentials, Reason> {
         unavailable: false,
         dhchap: host.dhchap.as_ref().map(|stored| dhchap(stored, ring)).transpose()?,
         tls: tls.collect::<Result<_, _>>()?,
+        scope: None,
     })
 }
 
@@ -45,4 +60,48 @@ fn dhchap(stored: &state::Dhchap, ring: &KeyRing) -> Result<Dhchap, Reason> {
             DhchapGroup::Ffdhe8192 => DhGroup::Ffdhe8192,
         },
     })
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use ashlar_state::testing::{name, new_host, new_target, run};
+    use ashlar_state::{
+        Action, DhchapSecret, NewHost, NewTarget, NvmeKey, NvmeKeyChange, NvmeSecurityAction, ProjectAction,
+        ProjectLimits, ProjectName,
+    };
+
+    use super::*;
+
+    /// Targets that admit any host. Only `listing` also lists the host `acme.h`.
+    pub const OPEN_TARGETS: [&str; 4] = ["acme.t", "listing", "shop.t", "t"];
+
+    /// Returns a state with the projects `acme` and `shop`, [`OPEN_TARGETS`], and the hosts `acme.h` and `h`.
+    pub fn with_open_targets(edit: impl Fn(NewHost) -> NewHost) -> State {
+        let mut state = State::default();
+        for project in ["acme", "shop"] {
+            let step = ProjectAction::Create { limits: ProjectLimits::default(), adopt: false };
+            run(&mut state, [Action::Project { project: ProjectName::parse(project).unwrap(), step }]);
+        }
+        let target = |text| Action::CreateTarget(NewTarget { any_host: true, ..new_target(text) });
+        run(&mut state, OPEN_TARGETS.map(target));
+        run(&mut state, ["acme.h", "h"].map(|text| Action::CreateHost(edit(new_host(text)))));
+        run(&mut state, [Action::AllowHost { target: name("listing"), host: name("acme.h") }]);
+        state
+    }
+
+    #[test]
+    fn only_the_keys_of_a_project_have_a_scope() {
+        let mut state = with_open_targets(|host| host);
+        for (byte, host) in [(1, "acme.h"), (2, "h")] {
+            let dhchap = Some(DhchapSecret::from_random(&[byte; 32]).into());
+            let change = NvmeKeyChange { dhchap, ..NvmeKeyChange::default() };
+            let step = NvmeSecurityAction::SetKeys(name(host), change.into());
+            run(&mut state, [Action::NvmeSecurity { step }]);
+        }
+        let all = credentials(&state, &KeyRing::default(), false);
+        let listed_by = [state.targets()[&name("listing")].nqn.to_string()].into();
+        let project = state.tenancy().number_of("acme.t").unwrap();
+        assert_eq!(all["nqn.2014-08.org.example:acme.h"].scope, Some(Scope { project, listed_by }));
+        assert_eq!(all["nqn.2014-08.org.example:h"].scope, None);
+    }
 }

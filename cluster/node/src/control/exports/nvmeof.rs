@@ -73,7 +73,7 @@ pub(super) async fn targets(
         subsystems: slices::collect(subsystems).await,
         ports: ports.to_vec(),
         referrals: referrals.to_vec(),
-        hosts: super::nvme_keys::credentials(state, keys),
+        hosts: super::nvme_keys::credentials(state, keys, open_to_all),
     }
 }
 

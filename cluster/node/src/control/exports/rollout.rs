@@ -40,7 +40,7 @@ impl Configuration {
         Arc::make_mut(&mut self.iscsi).targets.insert(views.iqn, views.target);
     }
 
-    /// Returns the hosts that may use CHAP at the targets that admit any host, if there is such a target.
+    /// Returns the hosts that may use CHAP at the first target that admits any host. Most such targets share them.
     fn optional_credentials(&self) -> Option<&Arc<BTreeMap<String, Host>>> {
         self.iscsi.targets.values().find_map(|target| match &target.access {
             Access::AnyHost(known) => Some(known),
@@ -71,6 +71,7 @@ impl Rollout {
         // Otherwise each comparison would visit all hosts, and each new target would retain a copy of them.
         let credentials =
             current.optional_credentials().filter(|it| Some(*it) == wanted.optional_credentials());
+        let replaced = wanted.optional_credentials().cloned();
         let mut first = wanted;
         let mut subsystems =
             exchange(&mut Arc::make_mut(&mut first.nvmeof).subsystems, &current.nvmeof.subsystems).await;
@@ -80,7 +81,9 @@ impl Rollout {
         slices::for_each(names, |(nqn, iqn)| {
             let (subsystem, mut target) =
                 subsystems.remove(&nqn).zip(targets.remove(&iqn)).expect("each target has unique names");
-            if let (Access::AnyHost(known), Some(same)) = (&mut target.access, credentials) {
+            if let (Access::AnyHost(known), Some(same)) = (&mut target.access, credentials)
+                && replaced.as_ref().is_some_and(|it| Arc::ptr_eq(it, known))
+            {
                 *known = Arc::clone(same);
             }
             let may_wait = match (current.nvmeof.subsystems.get(&nqn), current.iscsi.targets.get(&iqn)) {
@@ -125,7 +128,8 @@ async fn exchange<T: Clone>(wanted: &mut TargetMap<T>, current: &TargetMap<T>) -
     taken
 }
 
-/// Returns true if at most the path states, the ports of other nodes and the project differ.
+/// Returns true if at most the path states, the ports of other nodes and the project differ. The project of a
+/// subsystem that admits any host must not, because it decides whose keys apply.
 fn has_same_access(before: &Subsystem, after: &Subsystem) -> bool {
     let Subsystem {
         serial,
@@ -136,10 +140,11 @@ fn has_same_access(before: &Subsystem, after: &Subsystem) -> bool {
         tls,
         ana_groups: _,
         remote_ports: _,
-        project: _,
+        project,
     } = before;
     (serial, volatile_cache, namespaces) == (&after.serial, &after.volatile_cache, &after.namespaces)
         && (access, listen, tls) == (&after.access, &after.listen, &after.tls)
+        && (*project == after.project || *access != nvmeof::Access::AnyHost)
 }
 
 #[cfg(test)]
@@ -209,6 +214,15 @@ mod tests {
             |count, path| Vec::from_iter(steps(configuration(count, path), &wanted).windows(2).map(changes));
         assert_eq!([149, 150, 151].map(|count| from(count, AnaState::Optimized)), [[1], [0], [1]]);
         assert_eq!([0, 150].map(|count| from(count, AnaState::NonOptimized)), [[64, 64, 22]; 2]);
+    }
+
+    #[test]
+    fn a_target_keeps_its_own_optional_credentials() {
+        let mut wanted = configuration(2, AnaState::Optimized);
+        let known = BTreeMap::from([("host".to_owned(), Host::default())]);
+        Arc::make_mut(&mut wanted.iscsi).targets.get_mut("001").unwrap().access =
+            Access::AnyHost(Arc::new(known));
+        assert_eq!(steps(configuration(2, AnaState::Optimized), &wanted).len(), 2);
     }
 
     #[test]
