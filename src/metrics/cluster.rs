@@ -68,7 +68,10 @@ fn encode_nodes(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64)
 fn encode_quotas(encoder: &mut DescriptorEncoder<'_>, state: &State) -> Result<(), Error> {
     /// Name, help and value of a metric.
     type Row = (&'static str, &'static str, fn(&ProjectView) -> Option<u64>);
-    const ROWS: [Row; 5] = [
+    const ROWS: [Row; 6] = [
+        ("ashlar_project_charged_bytes", "Pool space that counts for the project's quota", |it| {
+            Some(it.charged_bytes)
+        }),
         ("ashlar_project_quota_bytes", "Quota of the project, if it has one", |it| it.quota_bytes),
         ("ashlar_project_provisioned_bytes", "Size of the project's volumes", |it| {
             Some(it.provisioned_bytes)

@@ -384,7 +384,7 @@ class Cases(User):
         self.tour("phone", 380, check)
 
     def case_a_project_sees_only_its_own(self):
-        self.cluster.api("POST", "projects", {"name": "acme", "quota_bytes": 3 << 30})
+        self.cluster.api("POST", "projects", {"name": "acme", "quota_bytes": 5 << 30})
         self.sign_in(self.cluster.cli("token create tenant --role operator --project acme"), "operator")
         self.go("volumes")
         self.open("Create volume")
@@ -394,6 +394,8 @@ class Cases(User):
         wait("only its volume", lambda: self.page.texts("td[data-label=Name]") == ["acme.data"])
         self.submit(("acme.data", "Resize"), size="4")
         self.see_error("quota")
+        charged_bytes = self.cluster.query("project show acme")["charged_bytes"]
+        self.cluster.api("PATCH", "projects/acme", {"quota_bytes": charged_bytes + (2 << 30)})
         assert not self.page.texts('nav a[href="#nodes"]')
         for place in [["volumes", "acme.data"], *([it] for it in reversed(PAGES) if it != "nodes")]:
             self.go(*place)

@@ -149,7 +149,7 @@ pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
 pub use placer::conversion::MeasuredSpace;
 pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
-pub use projects::Tenancy;
+pub use projects::{ChargeRate, Tenancy};
 pub use secret::key_ring::{KeyRing, MASTER_KEYS_MAX, NodeKeys, parse_master_keys};
 pub use secret::keys::{PublicKey, SecretHash, SecretKey};
 pub use secret::nvme_keys::{

@@ -115,17 +115,18 @@ function nodeTable({ nodes }) {
 }
 
 function projectSummary(status, own) {
-  const { quota_bytes: quota, provisioned_bytes: provisioned, stored_bytes: stored } = own;
-  const usage = (label, used) =>
-    card(
-      label,
-      quota == null
-        ? figure(bytes(used))
-        : [share(used, quota), bar(`Share of the quota: ${label}`, used, quota)],
-    );
+  const { quota_bytes: quota, charged_bytes: charged } = own;
   const left = card("Quota left", [
-    figure(quota == null ? "No quota" : bytes(stored > quota ? 0 : Math.max(quota - provisioned, 0))),
-    note(`For new volumes of project ${own.name}`),
+    figure(quota == null ? "No quota" : bytes(Math.max(quota - charged, 0))),
+    note(`Pool space for project ${own.name}, with replicas`),
+  ]);
+  const charge = card(
+    "Charged",
+    quota == null ? figure(bytes(charged)) : [share(charged, quota), bar("Share of the quota", charged, quota)],
+  );
+  const volumes = card("Provisioned", [
+    figure(bytes(own.provisioned_bytes)),
+    note(`${bytes(own.stored_bytes)} stored, with snapshots`),
   ]);
   const limits = facts({
     Volumes: `${own.volumes} of ${own.objects_max}`,
@@ -135,14 +136,7 @@ function projectSummary(status, own) {
   });
   const health = healthTile(status.data ?? { nodes: [] }, status.isStale);
   return [
-    h(
-      "div.tiles",
-      {},
-      left,
-      health,
-      usage("Provisioned", provisioned),
-      usage("Stored, with snapshots", stored),
-    ),
+    h("div.tiles", {}, left, health, charge, volumes),
     status.data && warningCard(status.data),
     card("Objects", limits),
   ];

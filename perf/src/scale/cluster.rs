@@ -75,6 +75,7 @@ impl Cluster {
                 UsageReport {
                     group: group.id,
                     epoch: group.epoch,
+                    revision: group.revision,
                     usage: GroupUsage { bytes, ..GroupUsage::default() },
                 }
             });

@@ -45,7 +45,7 @@ pub(crate) enum ProjectCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct Limits {
-    /// Limit on the size of its volumes, and on its data with snapshots, such as 2TiB; or none
+    /// Limit on the pool space that it uses with replicas and snapshots, such as 2TiB; or none
     #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
     quota: Option<u64>,
     /// Limit on the number of its volumes, of its targets, and of its hosts; initially 1000. It may have 10 times as
@@ -142,6 +142,7 @@ fn details(project: &ProjectView) -> String {
     output::fields(vec![
         ("Name", format!("{0}, for the objects named {0}.*", project.name)),
         ("Quota", format!("{}{exceeded}", quota_text(project.quota_bytes))),
+        ("Charged", Bytes::new(project.charged_bytes).rounded()),
         ("Provisioned", Bytes::new(project.provisioned_bytes).rounded()),
         ("Stored", Bytes::new(project.stored_bytes).rounded()),
         ("Volumes", of(project.volumes, objects_max)),
@@ -157,12 +158,13 @@ fn list_table(list: &ProjectList) -> String {
         [
             project.name.clone(),
             quota_text(project.quota_bytes),
+            Bytes::new(project.charged_bytes).rounded(),
             Bytes::new(project.provisioned_bytes).rounded(),
             Bytes::new(project.stored_bytes).rounded(),
             project.volumes.to_string(),
             project.snapshots.to_string(),
         ]
     });
-    let header = ["NAME", "QUOTA", "PROVISIONED", "STORED", "VOLUMES", "SNAPSHOTS"];
-    output::table(header, &[1, 2, 3, 4, 5], rows.collect())
+    let header = ["NAME", "QUOTA", "CHARGED", "PROVISIONED", "STORED", "VOLUMES", "SNAPSHOTS"];
+    output::table(header, &[1, 2, 3, 4, 5, 6], rows.collect())
 }

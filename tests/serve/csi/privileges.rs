@@ -138,7 +138,8 @@ async fn capacity_ends_at_the_quota_of_the_project() {
     let fixture = Fixture::in_project(Some("acme"));
     let csi = fixture.driver("a");
     fixture.run("volume create acme.data --size 16MiB");
-    for (quota, available_bytes) in [("1GiB", 1008 * MIB), ("8MiB", 0)] {
+    // The volume is charged 20 MiB and 128 MiB for its lane. A new one needs a lane too, and 5/4 of its size.
+    for (quota, available_bytes) in [("1276MiB", 800 * MIB), ("276MiB", 0), ("8MiB", 0)] {
         fixture.run(&format!("project set acme --quota {quota}"));
         let capacity = reply(csi.controller().get_capacity(GetCapacityRequest::default()).await).unwrap();
         assert_eq!(capacity.available_capacity, available_bytes, "{quota}");

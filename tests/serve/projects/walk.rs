@@ -19,7 +19,7 @@ const VISITOR_NQN: &str = "nqn.2014-08.org.example:secret-visitor";
 
 /// Gives each of [`OWNERS`] the same objects, and returns the numbers of their checks.
 fn populate(site: &Site, remote: &Site) -> [u64; 3] {
-    site.run("project create acme --quota 1GiB");
+    site.run("project create acme --quota 16GiB");
     site.run("project create rival");
     site.run("remote set b --projects acme,rival");
     let location = site.dir.path("secret-backups");

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 pub struct CreateProjectRequest {
     /// Name, 1 to 32 of `a-z 0-9 -`. The names of its objects start with it and a dot.
     pub name: String,
-    /// Its quota in bytes; by default none.
+    /// Its quota in bytes of pool space; by default none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
     /// Maximum number of its volumes, of its targets, and of its hosts; 1000 by default. It may have 10 times as
@@ -26,7 +26,7 @@ pub struct CreateProjectRequest {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateProjectRequest {
-    /// Its quota in bytes; 0 for none.
+    /// Its quota in bytes of pool space; 0 for none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
     /// Maximum number of its volumes, of its targets, and of its hosts.
@@ -39,12 +39,14 @@ pub struct UpdateProjectRequest {
 pub struct ProjectView {
     /// Name.
     pub name: String,
-    /// Its quota in bytes; null if it has none.
+    /// Its quota in bytes of pool space; null if it has none.
     pub quota_bytes: Option<u64>,
-    /// The size of its volumes. A request that would raise it above the quota is refused.
+    /// The pool space that it takes if its hosts overwrite every volume, with snapshots, redundancy and lanes. A request
+    /// that would raise this above the quota is refused.
+    pub charged_bytes: u64,
+    /// The size of its volumes.
     pub provisioned_bytes: u64,
-    /// One copy of its data after compression, with snapshots and metadata. While it exceeds the quota, new
-    /// snapshots and volumes are refused.
+    /// One copy of its data after compression, with snapshots and metadata.
     pub stored_bytes: u64,
     /// Maximum number of its volumes, of its targets, and of its hosts.
     pub objects_max: u32,
@@ -69,6 +71,7 @@ impl ProjectView {
         Self {
             name: name.to_string(),
             quota_bytes: project.quota_bytes,
+            charged_bytes: state.tenancy().charged_bytes(name).try_into().unwrap_or(u64::MAX),
             provisioned_bytes: usage.provisioned_bytes.try_into().unwrap_or(u64::MAX),
             stored_bytes: usage.stored_bytes.try_into().unwrap_or(u64::MAX),
             objects_max: project.objects_max,
@@ -81,9 +84,9 @@ impl ProjectView {
         }
     }
 
-    /// Returns true if its volumes or its data exceed its quota.
+    /// Returns true if its charge exceeds its quota.
     pub fn is_over_quota(&self) -> bool {
-        self.quota_bytes.is_some_and(|quota| self.provisioned_bytes.max(self.stored_bytes) > quota)
+        self.quota_bytes.is_some_and(|quota| self.charged_bytes > quota)
     }
 }
 

@@ -52,8 +52,16 @@ impl ControlHandle {
             state.catalog().find_in_snapshot(&from).map_err(|reason| reason.into_error(request))?;
         // A clone that exceeds a quota must not leave a base behind.
         let lanes = new.lanes.or(Some(state.groups()[group].policy.lanes));
-        let sized = NewVolume { size_bytes: Some(snapshot.volumes[&source.id]), lanes, ..new.clone() };
-        state.tenancy().admit(&Action::CreateVolume(sized)).map_err(|reason| reason.into_error(request))?;
+        let sized = NewVolume {
+            backing: Backing::Log { thick: false },
+            size_bytes: Some(snapshot.volumes[&source.id]),
+            block_size_bytes: Some(source.block_size_bytes),
+            lanes,
+            // The data key is generated later, and costs nothing.
+            encrypt: false,
+            ..new.clone()
+        };
+        state.check_limits(Action::CreateVolume(sized)).map_err(|reason| reason.into_error(request))?;
         let is_local = new.name.group() == *group;
         if is_local || state.catalog().base_of(&from).is_none() {
             // Outside the command queue, because it may take minutes.

@@ -70,7 +70,10 @@ impl Catalog {
             let name = Name::parse(&format!("lost-found-{id}")).expect("a valid name");
             let snapshot =
                 Snapshot { id, name, created_ms: time_ms, volumes: volumes.clone(), is_scheduled: false };
-            self.update_group(group, |group| group.snapshots.insert(id, snapshot));
+            self.update_group(group, |group| {
+                group.usage.held_bytes = None;
+                group.snapshots.insert(id, snapshot);
+            });
             events.push(Event::SnapshotCreated { group: group.clone(), snapshot: id });
         }
         Ok(events)

@@ -160,7 +160,6 @@ impl Index {
         self.projects.update(project, |total| {
             count(&mut total.stored_bytes, bytes, present);
             count(&mut total.snapshots, group.snapshots.len() as u64, present);
-            count(&mut total.lanes, u64::from(group.policy.lanes), present);
             count(&mut total.state_bytes, state_bytes(group), present);
         });
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Catalog;
 use crate::error::{list_names, not_found};
+use crate::model::layout::usage::saturate;
 use crate::tombstones::Tombstones;
 use crate::{
     ApiErrorKind, Event, Group, Name, NodeId, Reason, RecoveryPoint, SNAPSHOTS_PER_GROUP_MAX, Schedule,
@@ -147,19 +148,26 @@ impl Catalog {
         Ok(id)
     }
 
-    /// Adds a snapshot that [`Self::check_new_snapshot`] has accepted.
+    /// Adds a snapshot that [`Self::check_new_snapshot`] has accepted. `has_projects` is true if the cluster has any,
+    /// and thus keeps track of what snapshots hold.
     pub(crate) fn add_snapshot(
         &mut self,
         name: &SnapshotName,
         id: u64,
         is_scheduled: bool,
+        has_projects: bool,
         time_ms: u64,
     ) -> Event {
         let stored = self.visible_volumes_of(&name.group).filter(|volume| joins_snapshots(volume));
         let volumes = stored.map(|volume| (volume.id, volume.size_bytes)).collect();
         let snapshot =
             Snapshot { id, name: name.snapshot.clone(), created_ms: time_ms, volumes, is_scheduled };
-        self.update_group(&name.group, |group| group.snapshots.insert(id, snapshot));
+        self.update_group(&name.group, |group| {
+            // Hosts may have overwritten every block since the last report.
+            group.usage.held_bytes =
+                has_projects.then(|| saturate(u128::from(group.held_bytes()) + snapshot.size_bytes()));
+            group.snapshots.insert(id, snapshot);
+        });
         Event::SnapshotCreated { group: name.group.clone(), snapshot: id }
     }
 

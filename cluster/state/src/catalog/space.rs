@@ -57,6 +57,13 @@ impl Catalog {
         let is_current = |(_, it): &(_, &Group)| it.owner == node && it.epoch == report.epoch;
         let (name, group) = self.group_by_id(report.group).filter(is_current)?;
         let mut usage = report.usage.clone();
+        usage.held_bytes = match (usage.held_bytes, group.usage.held_bytes) {
+            // The measurement may have missed a snapshot, and the writes before that snapshot.
+            _ if report.revision != group.revision => group.usage.held_bytes,
+            // A measurement includes what hosts have written since the last snapshot, which no snapshot holds.
+            (Some(measured), Some(known)) => Some(measured.min(known)),
+            (measured, _) => measured,
+        };
         let is_extension =
             |node| group.holders.iter().any(|it| it.node == node && it.role == HolderRole::Extension);
         usage.extension_bytes.retain(|node, _| is_extension(*node));

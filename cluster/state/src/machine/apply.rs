@@ -6,8 +6,8 @@ use super::State;
 use super::audit::Audit;
 use crate::model::event::Outcome;
 use crate::{
-    Action, ApiError, Change, Command, Event, JoinToken, NodeId, Placement, ProjectAction, ProjectName,
-    Proposal, Reason, Severity, Target, Tombstone,
+    Action, ApiError, ApiErrorKind, Change, Command, Event, JoinToken, NodeId, Placement, ProjectAction,
+    ProjectName, Proposal, Reason, Severity, Target, Tombstone,
 };
 
 /// The effects of a proposal.
@@ -32,8 +32,10 @@ impl State {
             .map_err(|reason| reason.into_error(action.describe()))?;
         let action = action.without_session();
         let node = self.placer().node_of(action).unwrap_or(self.local_node());
-        self.transition(node, *time_ms, |state| state.dispatch(action, *time_ms))
-            .map_err(|reason| reason.into_error(action.describe()))
+        self.transition(node, *time_ms, |state| {
+            state.within_quota(action, |state| state.dispatch(action, *time_ms))
+        })
+        .map_err(|reason| reason.into_error(action.describe()))
     }
 
     /// Applies a proposal of the node `proposer`. The result does not depend on the local node. A
@@ -64,10 +66,13 @@ impl State {
         .map_err(to_error)?;
         let events = self
             .transition(node, *time_ms, |state| match change {
-                Change::Submit { action, placement, .. } if state.must_queue(action.without_session()) => {
-                    state.queue_intent(proposer, action.without_session(), placement, *time_ms)
+                Change::Submit { action, placement, .. } => {
+                    let action = action.without_session();
+                    state.within_quota(action, |state| match state.must_queue(action) {
+                        true => state.queue_intent(proposer, action, placement, *time_ms),
+                        false => state.execute(action, *time_ms),
+                    })
                 }
-                Change::Submit { action, .. } => state.execute(action.without_session(), *time_ms),
                 Change::Finish { intent, epoch, result } => {
                     state.finish_intent(*intent, *epoch, result.as_ref(), *time_ms)
                 }
@@ -87,6 +92,40 @@ impl State {
         });
         let nodes = nodes.unwrap_or_else(|| [node].into());
         Ok(Effects { events, nodes })
+    }
+
+    /// Runs the `rule` of a submitted `action`, and undoes it if it takes a project above its quota. Only the result shows
+    /// the placement of a new group, and thus what the group costs.
+    fn within_quota(&mut self, action: &Action, rule: impl FnOnce(&mut Self) -> Outcome) -> Outcome {
+        let Some((project, quota_bytes)) = self.tenancy().quota_for(action) else { return rule(self) };
+        let before = self.clone();
+        let events = rule(self)?;
+        let before_bytes = before.tenancy().charged_bytes(&project);
+        if let Err(reason) = self.tenancy().check_charge(action, &project, quota_bytes, before_bytes) {
+            *self = before;
+            return Err(reason);
+        }
+        Ok(events)
+    }
+
+    /// Checks whether a limit of its project would refuse `action` now, before a request takes the steps that lead to it.
+    ///
+    /// # Errors
+    /// Only if a limit would be exceeded. Other faults are left to the submission.
+    pub fn check_limits(&self, action: Action) -> Result<(), Reason> {
+        self.tenancy().admit(&action)?;
+        if self.tenancy().quota_for(&action).is_none() {
+            return Ok(());
+        }
+        let placement =
+            Placement { node: None, reachable: self.nodes().keys().copied().collect(), spread: true };
+        let proposal = Proposal { time_ms: 0, actor: None, change: Change::submit(self, action, placement) };
+        match self.clone().apply_proposal(self.local_node(), &proposal) {
+            Err(error) if error.kind == ApiErrorKind::Limit => {
+                Err(Reason::new(error.kind, error.cause).hint(error.hint))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Runs `rule` with `node` as the local node, and counts it as one command if it succeeds.

@@ -321,7 +321,7 @@ impl State {
         let id = self.catalog.check_new_snapshot(&self.tombstones, name, id)?;
         // This is the last step that can fail, and the first that changes anything.
         let is_scheduled = self.advance_schedule(name, time_ms)?;
-        Ok(vec![self.catalog.add_snapshot(name, id, is_scheduled, time_ms)])
+        Ok(vec![self.catalog.add_snapshot(name, id, is_scheduled, !self.projects.is_unused(), time_ms)])
     }
 
     /// Deletes a snapshot, unless a backup, a mirror or a target holds it.

@@ -3,6 +3,7 @@
 //! No object records its project: its name implies it. This domain therefore stores only the limits, and [`Tenancy`]
 //! derives everything else from the other domains.
 
+mod charge;
 mod confinement;
 mod quota;
 mod shares;
@@ -14,6 +15,7 @@ use std::collections::BTreeSet;
 use ashlar_env::share::ProjectNumber;
 use serde::{Deserialize, Serialize};
 
+pub use self::charge::ChargeRate;
 use crate::catalog::Catalog;
 use crate::devices::Devices;
 use crate::error::{conflict, ensure, list_names, not_found};
@@ -172,8 +174,8 @@ impl<'a> Tenancy<'a> {
         self.exports.key_holders_of(target, is_outsider)
     }
 
-    /// Checks a submitted `action` against the projects and the quotas. An intent is not checked again, because it
-    /// may already have been performed.
+    /// Checks a submitted `action` against the projects and their limits, except for their charges. An intent is not
+    /// checked again, because it may already have been performed.
     pub fn admit(self, action: &Action) -> Result<(), Reason> {
         match action.without_session() {
             Action::Project { project, step: ProjectAction::Create { adopt: false, .. } }

@@ -1,4 +1,5 @@
-//! The quotas of projects and remotes.
+//! The limits on the objects of a project, and the quotas of remotes. The quota of a project limits its
+//! [charge](super::charge).
 //!
 //! A volume counts with the largest size that it has, or that a queued request would give it. Only a submission can
 //! raise that sum, so no order of completion exceeds a quota. The cost depends on the number of queued requests, and
@@ -13,8 +14,8 @@ use crate::model::cluster::project::record_bytes;
 use crate::model::layout::usage::saturate;
 use crate::placer::new_group::default_lanes;
 use crate::{
-    Action, ApiErrorKind, BackupAction, BackupRepository, BackupTask, Intent, LANES_MAX, Mirror, Name,
-    Project, ProjectName, Reason, RecoveryPoint, SnapshotName, VolumeId,
+    Action, ApiErrorKind, Intent, LANES_MAX, Mirror, Name, Project, ProjectName, Reason, RecoveryPoint,
+    SnapshotName, VolumeId,
 };
 
 /// An upper bound on the usage that a set of actions adds.
@@ -24,8 +25,6 @@ struct Growth {
     volumes: u64,
     bases: u64,
     snapshots: u64,
-    /// The uses that keep a snapshot of a backup or a mirror from being deleted.
-    pins: u64,
     lanes: u64,
     targets: u64,
     hosts: u64,
@@ -43,20 +42,18 @@ impl<'a> Tenancy<'a> {
         self.mirrors.all().iter().filter(move |(_, it)| is_charged(it)).map(|(group, _)| group)
     }
 
-    /// Checks that `action` keeps its project, and the remote of its replica, within their limits.
+    /// Checks that `action` keeps its project within the limits on objects, and the remote of its replica within its quota.
     pub(super) fn check_quotas(self, action: &Action) -> Result<(), Reason> {
         let name = match action {
             Action::CreateVolume(new) => new.name.group(),
             Action::CloneVolume(new) => new.name.group(),
             Action::ResizeVolume { volume, .. } => volume.group(),
             Action::CreateSnapshot { snapshot, .. } if self.is_protective(snapshot) => return Ok(()),
+            Action::RestoreSnapshot { snapshot, .. } if self.is_replica(&snapshot.group) => return Ok(()),
             Action::CreateSnapshot { snapshot, .. } | Action::RestoreSnapshot { snapshot, .. } => {
                 snapshot.group.clone()
             }
             Action::AttachSnapshot { from, .. } => from.snapshot.group.clone(),
-            Action::Backup(BackupAction::Start { task: BackupTask::Create { backup, .. }, .. }) => {
-                backup.group.clone()
-            }
             Action::CreateTarget(new) => new.name.clone(),
             Action::CreateHost(new) => new.name.clone(),
             Action::AllowHost { target, .. } | Action::AttachVolume { target, .. } => target.clone(),
@@ -65,26 +62,27 @@ impl<'a> Tenancy<'a> {
             Action::RenameVolume { volume, to } => return self.check_transfer(&volume.group(), &to.group()),
             _ => return Ok(()),
         };
-        let replica = self.mirrors.all().get(&name).filter(|mirror| mirror.role.is_receiver());
-        // A replica that rolls back to its recovery point must not get stuck: it may be about to be promoted.
-        if replica.is_some() && matches!(action, Action::RestoreSnapshot { .. }) {
-            return Ok(());
-        }
         if let Some((project, limits)) = self.project_of(name.as_str()) {
             let (queued, all) = self.growth_with(self.intents.of_project(project), action);
             self.check_project(project, limits, queued, all)?;
         }
+        let replica = self.mirrors.all().get(&name).filter(|mirror| mirror.role.is_receiver());
         let Some(Mirror { remote, .. }) = replica else { return Ok(()) };
         let Some(quota_bytes) = self.mirrors.limits_of(remote).quota_bytes else { return Ok(()) };
         let intents = self.groups_of_remote(remote).flat_map(|group| self.intents.of_group(group));
         let (queued, all) = self.growth_with(intents, action);
         let used_bytes = u128::from(self.remote_bytes(remote)) + queued.bytes;
-        check_size(&format!("remote {remote}"), quota_bytes, used_bytes, all.bytes - queued.bytes)
-            .map_err(|reason| reason.hint(format!("raise it with `ashlar remote set {remote} --quota SIZE`")))
+        check_remote_size(remote, quota_bytes, used_bytes, all.bytes - queued.bytes)
     }
 
-    /// Returns true for the snapshot of a backup, a mirror or a restore. These must go on while a project is over its
-    /// quota. They retain a bounded number of snapshots, because nothing may pin one then.
+    /// Returns true if a mirror writes to `group`. No limit keeps it from rolling back to its recovery point, because it
+    /// may be about to be promoted.
+    pub(super) fn is_replica(self, group: &Name) -> bool {
+        self.mirrors.all().get(group).is_some_and(|mirror| mirror.role.is_receiver())
+    }
+
+    /// Returns true for the snapshot of a backup, a mirror or a restore. Their number is small, so they go on while a
+    /// project has as many objects as it may.
     fn is_protective(self, name: &SnapshotName) -> bool {
         let id = self.catalog.groups().get(&name.group).map(|group| group.id);
         let mut jobs = self.operations.backups();
@@ -112,10 +110,8 @@ impl<'a> Tenancy<'a> {
         let volumes = self.catalog.volumes_of(from);
         let volumes_bytes: usize = volumes.map(|it| record_bytes::VOLUME + it.reservation_bytes()).sum();
         let all = Growth {
-            bytes: queued.bytes + self.catalog.provisioned_bytes(from),
             volumes: queued.volumes + self.catalog.visible_volumes_of(from).count() as u64,
             snapshots: queued.snapshots + group.snapshots.len() as u64,
-            lanes: queued.lanes + u64::from(group.policy.lanes),
             state_bytes: queued.state_bytes + index::state_bytes(group) + volumes_bytes,
             ..queued
         };
@@ -136,40 +132,16 @@ impl<'a> Tenancy<'a> {
     fn growth<'b>(self, actions: impl Iterator<Item = &'b Action>) -> Growth {
         let (catalog, mut growth, mut sizes) =
             (self.catalog, Growth::default(), BTreeMap::<VolumeId, u64>::new());
-        let mut request = |id: VolumeId, size_bytes: u64| {
-            let largest = sizes.entry(id).or_default();
-            *largest = size_bytes.max(*largest);
-        };
         for action in actions {
-            growth.pins += u64::from(pins_protective_snapshot(action));
+            self.raise_sizes(action, &mut sizes);
             growth.state_bytes += self.detail_bytes(action);
             match action {
-                Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => {
-                    request(new.id, new.size_bytes.unwrap_or(0));
-                    if !catalog.groups().contains_key(&new.name.group()) {
-                        let lanes = new.lanes.unwrap_or_else(|| default_lanes(new, self.devices));
-                        growth.lanes += if lanes <= LANES_MAX { u64::from(lanes) } else { 0 };
-                    }
+                Action::CreateVolume(new) if !catalog.groups().contains_key(&new.name.group()) => {
+                    let lanes = new.lanes.unwrap_or_else(|| default_lanes(new, self.devices));
+                    growth.lanes += if lanes <= LANES_MAX { u64::from(lanes) } else { 0 };
                 }
                 Action::AttachSnapshot { .. } => growth.bases += 1,
                 Action::CloneVolume(new) if new.is_base => growth.bases += 1,
-                Action::CloneVolume(new) if catalog.volume(&new.name).is_none() => {
-                    if let Ok((snapshot, source)) = catalog.find_in_snapshot(&new.from) {
-                        request(new.id, snapshot.volumes[&source.id]);
-                    }
-                }
-                Action::ResizeVolume { volume, size_bytes, .. } => {
-                    if let Some(volume) = catalog.volume(volume) {
-                        request(volume.id, *size_bytes);
-                    }
-                }
-                Action::RestoreSnapshot { snapshot, volume, .. } => {
-                    if let Ok((snapshot, only)) = catalog.find_restored(snapshot, volume.as_ref()) {
-                        let restored =
-                            snapshot.volumes.iter().filter(|(id, _)| only.is_none_or(|it| it == **id));
-                        restored.for_each(|(id, size_bytes)| request(*id, *size_bytes));
-                    }
-                }
                 Action::CreateSnapshot { snapshot, .. } => {
                     let group = catalog.groups().get(&snapshot.group);
                     growth.snapshots +=
@@ -182,17 +154,51 @@ impl<'a> Tenancy<'a> {
                 _ => {}
             }
         }
-        for (id, size_bytes) in sizes {
-            let current = catalog.volumes().get(&id).map(|volume| volume.size_bytes);
-            growth.volumes += u64::from(current.is_none());
-            growth.bytes += u128::from(size_bytes.saturating_sub(current.unwrap_or(0)));
-        }
+        growth.volumes = sizes.keys().filter(|id| !catalog.volumes().contains_key(id)).count() as u64;
+        growth.bytes = self.added_bytes(&sizes);
         growth.state_bytes += (growth.volumes + growth.bases) as usize * record_bytes::VOLUME
             + growth.lanes as usize * record_bytes::LANE
             + growth.snapshots as usize * record_bytes::SNAPSHOT
             + growth.targets as usize * record_bytes::TARGET
             + growth.hosts as usize * record_bytes::HOST;
         growth
+    }
+
+    /// Raises the entry in `sizes` of each volume to the size that `action` would give the volume.
+    pub(super) fn raise_sizes(self, action: &Action, sizes: &mut BTreeMap<VolumeId, u64>) {
+        let catalog = self.catalog;
+        let mut request = |id: VolumeId, size_bytes: u64| {
+            let largest = sizes.entry(id).or_default();
+            *largest = size_bytes.max(*largest);
+        };
+        match action {
+            Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => {
+                request(new.id, new.size_bytes.unwrap_or(0));
+            }
+            Action::CloneVolume(new) if !new.is_base && catalog.volume(&new.name).is_none() => {
+                if let Ok((snapshot, source)) = catalog.find_in_snapshot(&new.from) {
+                    request(new.id, snapshot.volumes[&source.id]);
+                }
+            }
+            Action::ResizeVolume { volume, size_bytes, .. } => {
+                if let Some(volume) = catalog.volume(volume) {
+                    request(volume.id, *size_bytes);
+                }
+            }
+            Action::RestoreSnapshot { snapshot, volume, .. } => {
+                if let Ok((snapshot, only)) = catalog.find_restored(snapshot, volume.as_ref()) {
+                    let restored = snapshot.volumes.iter().filter(|(id, _)| only.is_none_or(|it| it == **id));
+                    restored.for_each(|(id, size_bytes)| request(*id, *size_bytes));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns by how many bytes `sizes` exceed the present sizes of their volumes.
+    pub(super) fn added_bytes(self, sizes: &BTreeMap<VolumeId, u64>) -> u128 {
+        let present_bytes = |id| self.catalog.volumes().get(id).map_or(0, |volume| volume.size_bytes);
+        sizes.iter().map(|(id, size_bytes)| u128::from(size_bytes.saturating_sub(present_bytes(id)))).sum()
     }
 
     /// Returns what `action` adds to the control state apart from the objects that [`Growth`] counts, in bytes.
@@ -244,7 +250,6 @@ impl<'a> Tenancy<'a> {
         all: Growth,
     ) -> Result<(), Reason> {
         let (usage, objects_max) = (self.usage(name), u64::from(project.objects_max));
-        let raise = |option: &str| format!("an admin can raise it with `ashlar project set {name} {option}`");
         for (what, used, before, after, limit) in [
             ("volumes", usage.volumes, queued.volumes, all.volumes, objects_max),
             ("snapshots", usage.snapshots, queued.snapshots, all.snapshots, project.snapshots_max()),
@@ -255,69 +260,31 @@ impl<'a> Tenancy<'a> {
             if after > before && used + after > limit {
                 let cause = format!("project {name} would exceed its limit of {limit} {what}");
                 return Err(Reason::new(ApiErrorKind::Limit, cause)
-                    .hint(format!("delete unused ones; {}", raise("--objects-max N"))));
+                    .hint(format!("delete unused ones; an admin can raise it with `ashlar project set {name} --objects-max N`")));
             }
         }
         self.check_target_share(name, (all.targets - queued.targets) as usize)?;
         // A queued request adds to what the project holds, and takes as much from what is free.
         let held_bytes = usage.state_bytes + 2 * queued.state_bytes;
-        self.check_state_share(name, held_bytes, all.state_bytes - queued.state_bytes)?;
-        let Some(quota_bytes) = project.quota_bytes else { return Ok(()) };
-        let (used_bytes, added_bytes) = (usage.provisioned_bytes + queued.bytes, all.bytes - queued.bytes);
-        check_size(&format!("project {name}"), quota_bytes, used_bytes, added_bytes)
-            .map_err(|reason| reason.hint(format!("delete or shrink volumes; {}", raise("--quota SIZE"))))?;
-        if let Some(limit) = project.lanes_max()
-            && all.lanes > queued.lanes
-            && usage.lanes + all.lanes > limit
-        {
-            let cause = format!(
-                "project {name} would exceed the {limit} lanes that its quota allows: its groups have {}, and this adds {}",
-                usage.lanes + queued.lanes,
-                all.lanes - queued.lanes
-            );
-            return Err(Reason::new(ApiErrorKind::Limit, cause).hint(format!(
-                "each group has at least one lane, so add volumes to existing groups, or delete groups; {}",
-                raise("--quota SIZE")
-            )));
-        }
-        let retains_more = added_bytes > 0 || all.snapshots > queued.snapshots || all.pins > queued.pins;
-        if usage.stored_bytes > quota_bytes.into() && retains_more {
-            let (stored, quota) = (size_text(usage.stored_bytes), size_text(quota_bytes.into()));
-            let cause = format!(
-                "project {name} stores {stored} with its snapshots, which exceeds its quota of {quota}"
-            );
-            return Err(Reason::new(ApiErrorKind::Limit, cause)
-                .hint(format!("delete snapshots or volumes; {}", raise("--quota SIZE"))));
-        }
-        Ok(())
+        self.check_state_share(name, held_bytes, all.state_bytes - queued.state_bytes)
     }
 }
 
-/// Returns true if `action` would keep the data of a snapshot that a backup or a mirror replaces with its next one.
-/// Other snapshots were taken within the quota, and stay readable above it.
-fn pins_protective_snapshot(action: &Action) -> bool {
-    let snapshot = match action {
-        Action::AttachSnapshot { from, .. } => &from.snapshot.snapshot,
-        Action::CloneVolume(new) => &new.from.snapshot.snapshot,
-        Action::Backup(BackupAction::Start {
-            task: BackupTask::Create { snapshot: Some(snapshot), .. },
-            ..
-        }) => snapshot,
-        _ => return false,
-    };
-    [BackupRepository::SNAPSHOT_PREFIX, RecoveryPoint::NAME_PREFIX]
-        .into_iter()
-        .any(|it| snapshot.as_str().starts_with(it))
-}
-
-fn check_size(holder: &str, quota_bytes: u64, used_bytes: u128, added_bytes: u128) -> Result<(), Reason> {
+fn check_remote_size(
+    remote: &Name,
+    quota_bytes: u64,
+    used_bytes: u128,
+    added_bytes: u128,
+) -> Result<(), Reason> {
     if added_bytes == 0 || used_bytes + added_bytes <= quota_bytes.into() {
         return Ok(());
     }
     let [quota, used, added] = [quota_bytes.into(), used_bytes, added_bytes].map(size_text);
-    let cause =
-        format!("{holder} would exceed its quota of {quota}: its volumes have {used}, and this adds {added}");
-    Err(Reason::new(ApiErrorKind::Limit, cause))
+    let cause = format!(
+        "remote {remote} would exceed its quota of {quota}: its volumes have {used}, and this adds {added}"
+    );
+    Err(Reason::new(ApiErrorKind::Limit, cause)
+        .hint(format!("raise it with `ashlar remote set {remote} --quota SIZE`")))
 }
 
 /// Formats a size in its largest binary unit, with up to 2 decimals.

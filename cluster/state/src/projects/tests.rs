@@ -76,81 +76,232 @@ fn refused(state: &mut State, action: Action, kind: ApiErrorKind) -> ApiError {
     error
 }
 
-fn report_usage(state: &mut State, group: &str, mib: u64) {
+/// Returns the report of a measurement that begins now, and finds that the snapshots of `group` hold at most `mib`.
+fn measure(state: &State, group: &str, mib: u64) -> Action {
     let group = &state.groups()[&name(group)];
-    let usage = GroupUsage { bytes: 64 * MIB, live_bytes: mib * MIB, ..GroupUsage::default() };
-    let groups = vec![UsageReport { group: group.id, epoch: group.epoch, usage }];
-    perform(state, N1, Action::ReportUsage { capacity_bytes: None, groups });
+    let usage = GroupUsage { live_bytes: mib * MIB, held_bytes: Some(mib * MIB), ..GroupUsage::default() };
+    let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
+    Action::ReportUsage { capacity_bytes: None, groups }
+}
+
+fn report_usage(state: &mut State, group: &str, mib: u64) {
+    let report = measure(state, group, mib);
+    perform(state, N1, report);
+}
+
+fn charged_mib(state: &State) -> u128 {
+    state.tenancy().charged_bytes(&acme()).div_ceil(MIB.into())
+}
+
+fn set_redundancy(group: &str, replicas: Option<u8>, code: Option<&str>) -> Action {
+    Action::SetGroupPolicy {
+        group: name(group),
+        compression: None,
+        replicas,
+        erasure_code: code.map(|code| ErasureCode::parse(code).unwrap()),
+        min_replicas: None,
+        failure_domain: None,
+    }
+}
+
+fn add_repository() -> Action {
+    let location = Box::new(BackupLocation { url: "file:///backups".into(), ..BackupLocation::default() });
+    Action::Backup(BackupAction::SetRepository { repository: name("r"), id: id_of("r"), location })
+}
+
+/// Gives the node of [`with_quota`] enough devices for 3 replicas or shards.
+fn add_devices(state: &mut State) {
+    perform_all(state, ["/e", "/f"].map(|path| Action::AddDevice(device_on(N1, path))));
 }
 
 #[test]
 fn every_way_to_grow_respects_the_quota() {
-    let state = &mut with_quota(10);
+    let state = &mut with_quota(0);
+    add_devices(state);
     perform_all(
         state,
-        [create("acme.a", 6), snapshot("acme.a@big"), resize("acme.a", 2), create("acme.b", 7)],
+        [create("acme.a", 24), snapshot("acme.a@big"), resize("acme.a", 8), create("acme.b", 28)],
     );
-    perform_all(state, [create("outside", 2), create("acme2.a", 100)]);
+    perform_all(state, [create("outside", 8), create("acme2.a", 1000), quota(336)]);
+    // Two lanes of 128 MiB, and 5/4 of the volumes and the snapshot.
+    assert_eq!(charged_mib(state), 256 + 75);
     for action in [
-        create("acme.c", 2),
-        create("acme.a/c", 2),
-        resize("acme.b", 9),
+        create("acme.c", 1),
+        create("acme.a/c", 8),
+        resize("acme.b", 36),
+        snapshot("acme.a@more"),
         clone("acme.a@big", "acme.a/copy"),
         restore("acme.a@big"),
         rename("outside", "acme.c"),
         Action::RenameVolume { volume: volume_name("outside"), to: volume_name("acme.c/d") },
+        set_redundancy("acme.a", Some(2), None),
+        set_redundancy("acme.a", None, Some("2+1")),
+        Action::JoinDedupDomain { group: name("acme.a"), domain: name("acme.d") },
     ] {
-        refused(state, action, ApiErrorKind::Limit);
+        assert!(state.check_limits(action.clone()).is_err(), "{action:?}");
+        assert!(refused(state, action, ApiErrorKind::Limit).cause.contains("would exceed its quota"));
     }
     assert_eq!(
         refused(state, create("acme.c", 1536), ApiErrorKind::Limit).cause,
-        "project acme would exceed its quota of 10 MiB: its volumes have 9 MiB, and this adds 1.5 GiB"
+        "project acme would exceed its quota of 336 MiB: it is charged 331 MiB of pool space, and this adds 2 GiB"
     );
+    assert_eq!(state.clone().apply(&command(resize("acme.b", 36))).unwrap_err().kind, ApiErrorKind::Limit);
     // A driver that repeats a request must learn that it has succeeded.
-    refused(state, create("acme.b", 7), ApiErrorKind::Exists);
+    refused(state, create("acme.b", 28), ApiErrorKind::Exists);
     perform_all(
         state,
-        [resize("acme.b", 8), rename("acme.b", "acme.c"), rename("acme.c", "b"), restore("acme.a@big")],
+        [resize("acme.b", 32), rename("acme.b", "acme.c"), rename("acme.c", "b"), restore("acme.a@big")],
     );
-    assert_eq!(state.tenancy().usage(&acme()).provisioned_bytes, u128::from(6 * MIB));
+    assert_eq!(charged_mib(state), 128 + 60);
     assert_eq!(State::decode(&state.encode()).unwrap(), *state);
 }
 
 #[test]
+fn redundancy_and_lanes_multiply_the_charge() {
+    let code = ErasureCode::parse("2+1").ok();
+    for (replicas, erasure_code, lanes, expected_mib) in [
+        (None, None, 1, 128 + 2000),
+        (Some(3), None, 1, 3 * (128 + 2000)),
+        (Some(2), None, 16, 2 * (16 * 128 + 2000)),
+        // 1.5 times 125 %, rounded up.
+        (None, code, 1, 3 * 128 + 16 * 188),
+    ] {
+        let state = &mut with_quota(expected_mib - 1);
+        add_devices(state);
+        let size_bytes = Some(1600 * MIB);
+        let new =
+            NewVolume { replicas, erasure_code, lanes: Some(lanes), size_bytes, ..log_volume("acme.a") };
+        refused(state, Action::CreateVolume(new.clone()), ApiErrorKind::Limit);
+        perform_all(state, [quota(expected_mib), Action::CreateVolume(new)]);
+        assert_eq!(charged_mib(state), expected_mib.into());
+        if lanes == 1 {
+            let rate = ChargeRate::new(replicas.unwrap_or(1), erasure_code);
+            assert_eq!(Some(rate.largest_volume_bytes(expected_mib * MIB)), size_bytes);
+        }
+    }
+}
+
+#[test]
+fn the_default_replicas_of_a_cluster_are_charged() {
+    let state = &mut storage_cluster_of(3);
+    perform(state, N1, project(ProjectAction::Create { limits: ProjectLimits::default(), adopt: false }));
+    perform(state, N1, quota(400));
+    let spread =
+        Action::CreateVolume(NewVolume { size_bytes: Some(8 * MIB), ..volume_in_domain("acme.a", "node") });
+    assert!(refused(state, spread, ApiErrorKind::Limit).cause.ends_with("this adds 414 MiB"));
+}
+
+#[test]
 fn a_lower_quota_stops_only_later_growth() {
-    let state = &mut with_quota(10);
-    perform_all(state, [create("acme.a", 8), snapshot("acme.a@big"), resize("acme.a", 4)]);
+    let state = &mut with_quota(128 + 90);
+    perform_all(state, [create("acme.a", 32), snapshot("acme.a@big"), resize("acme.a", 16)]);
     submit(state, N1, restore("acme.a@big")).unwrap();
-    refused(state, create("acme.b", 3), ApiErrorKind::Limit);
+    refused(state, create("acme.a/b", 12), ApiErrorKind::Limit);
     // This also finishes the restore, which its node may have performed already.
     perform(state, N1, quota(1));
-    assert_eq!(state.volume(&volume_name("acme.a")).unwrap().size_bytes, 8 * MIB);
-    perform_all(state, [snapshot("acme.a@more"), resize("acme.a", 7)]);
-    refused(state, resize("acme.a", 8), ApiErrorKind::Limit);
-    perform_all(state, [quota(0), resize("acme.a", 1000)]);
+    assert_eq!(state.volume(&volume_name("acme.a")).unwrap().size_bytes, 32 * MIB);
+    perform_all(state, [restore("acme.a@big"), resize("acme.a", 28), rename("acme.a", "acme.b")]);
+    refused(state, resize("acme.b", 32), ApiErrorKind::Limit);
+    perform_all(state, [quota(0), resize("acme.b", 1000)]);
 }
 
 #[test]
-fn snapshots_are_no_way_around_the_quota() {
-    let state = &mut with_quota(10);
-    perform_all(state, [create("acme.a", 4), snapshot("acme.a@1")]);
-    report_usage(state, "acme.a", 11);
-    for action in
-        [snapshot("acme.a@2"), snapshot("acme.a@mirror-1"), create("acme.b", 1), resize("acme.a", 5)]
-    {
-        assert!(refused(state, action, ApiErrorKind::Limit).cause.contains("stores 11 MiB"));
+fn a_snapshot_counts_in_full_until_a_later_measurement() {
+    let state = &mut with_quota(128 + 150);
+    perform_all(state, [create("acme.a", 40), snapshot("acme.a@1")]);
+    let early = measure(state, "acme.a", 4);
+    submit(state, N1, snapshot("acme.a@2")).unwrap();
+    refused(state, snapshot("acme.a@3"), ApiErrorKind::Limit);
+    finish_all(state);
+    // The host may have overwritten the volume between this measurement and the second snapshot.
+    perform(state, N1, early);
+    refused(state, snapshot("acme.a@3"), ApiErrorKind::Limit);
+
+    report_usage(state, "acme.a", 8);
+    assert_eq!(charged_mib(state), 128 + 50 + 10);
+    // The size of the volume pays for later writes.
+    report_usage(state, "acme.a", 48);
+    assert_eq!(charged_mib(state), 128 + 50 + 10);
+
+    // A clone or a restore may retain a deleted snapshot, so only a measurement shows that its space is free.
+    perform(state, N1, snapshot("acme.a@3"));
+    perform_all(
+        state,
+        ["acme.a@1", "acme.a@2", "acme.a@3"]
+            .map(|text| Action::DeleteSnapshot { snapshot: snapshot_name(text) }),
+    );
+    assert_eq!(charged_mib(state), 128 + 50 + 60);
+    report_usage(state, "acme.a", 0);
+    assert_eq!(charged_mib(state), 128 + 50);
+}
+
+#[test]
+fn adopted_snapshots_count_in_full_until_they_are_measured() {
+    let state = &mut storage_cluster_of(1);
+    perform_all(state, [create("acme.a", 40), snapshot("acme.a@1"), snapshot("acme.a@2")]);
+    perform(state, N1, project(ProjectAction::Create { limits: ProjectLimits::default(), adopt: true }));
+    assert_eq!(charged_mib(state), 128 + 150);
+    report_usage(state, "acme.a", 4);
+    assert_eq!(charged_mib(state), 128 + 55);
+}
+
+#[test]
+fn only_a_lower_bound_on_held_data_is_worth_a_report() {
+    let holding = |held_bytes| GroupUsage { held_bytes, ..GroupUsage::default() };
+    for (committed, measured, is_reported) in [
+        (None, Some(0), true),
+        (Some(4096), Some(0), true),
+        (Some(0), Some(0), false),
+        (Some(8 * MIB), Some(7 * MIB), true),
+        (Some(8 * MIB), Some(8 * MIB - 4096), false),
+        (Some(8 * MIB), Some(16 * MIB), false),
+    ] {
+        assert_eq!(
+            holding(measured).differs_from(&holding(committed)),
+            is_reported,
+            "{committed:?} {measured:?}"
+        );
     }
+}
+
+#[test]
+fn only_mirrors_and_scheduled_backups_take_snapshots_above_the_quota() {
+    let state = &mut with_quota(128 + 5);
+    perform(state, N1, create("acme.a", 4));
+    refused(state, snapshot("acme.a@mirror-1"), ApiErrorKind::Limit);
     perform_all(state, [pair(None), mirror("acme.a", true), snapshot("acme.a@mirror-1")]);
     assert!(state.tenancy().confine(&acme(), &snapshot("acme.a@mirror-2")).is_err());
-    report_usage(state, "acme.a", 10);
-    perform(state, N1, snapshot("acme.a@2"));
+    assert_eq!(charged_mib(state), 128 + 10);
+
+    let schedule = BackupSchedule {
+        interval_seconds: 3600,
+        retention: Retention::default(),
+        verify_interval_seconds: None,
+    };
+    let set =
+        BackupAction::SetSchedule { repository: name("r"), group: name("acme.a"), schedule: Some(schedule) };
+    perform_all(state, [add_repository(), Action::Backup(set)]);
+    for scheduled in [false, true] {
+        let state = &mut state.clone();
+        let (backup, group) = (snapshot_name("acme.a@b"), state.groups()[&name("acme.a")].id);
+        let task = BackupTask::Create { backup, group, snapshot: None, full: false, scheduled };
+        perform(
+            state,
+            N1,
+            Action::Backup(BackupAction::Start { id: id_of("job"), repository: name("r"), task }),
+        );
+        let own = state.tenancy().operations.backups().next().unwrap().1.snapshot.clone().unwrap();
+        let kind = submit(state, N1, snapshot(&format!("acme.a@{own}"))).err().map(|it| it.kind);
+        assert_eq!(kind, (!scheduled).then_some(ApiErrorKind::Limit));
+    }
 }
 
 #[test]
-fn nothing_pins_a_protective_snapshot_above_the_quota() {
-    let state = &mut with_quota(10);
+fn nothing_pins_a_replaceable_snapshot_above_the_quota() {
+    let state = &mut with_quota(0);
     perform_all(state, [create("acme.a", 4), Action::CreateTarget(new_target("acme.t"))]);
     perform_all(state, ["acme.a@own", "acme.a@backup-1", "acme.a@mirror-1"].map(snapshot));
+    perform(state, N1, add_repository());
     let group = state.groups()[&name("acme.a")].id;
     let pins = |text: &str| {
         let from = SnapshotVolumeName::parse(&format!("acme.a@{text}")).unwrap();
@@ -163,55 +314,43 @@ fn nothing_pins_a_protective_snapshot_above_the_quota() {
             Action::Backup(BackupAction::Start { id: id.0, repository: name("r"), task }),
         ]
     };
-    for (stored_mib, text, is_refused) in
-        [(10, "backup-1", false), (11, "backup-1", true), (11, "mirror-1", true), (11, "own", false)]
+    for (quota_mib, text, is_refused) in
+        [(148, "backup-1", false), (147, "backup-1", true), (147, "mirror-1", true), (147, "own", false)]
     {
-        report_usage(state, "acme.a", stored_mib);
+        perform(state, N1, quota(quota_mib));
         for action in pins(text) {
-            let kind = state.tenancy().admit(&action).err().map(|it| it.kind);
+            let kind = submit(&mut state.clone(), N1, action.clone()).err().map(|it| it.kind);
             assert_eq!(kind, is_refused.then_some(ApiErrorKind::Limit), "{action:?}");
         }
     }
 }
 
 #[test]
-fn a_quota_limits_the_lanes() {
-    let state = &mut with_quota(100);
-    perform_all(state, (0..15).map(|number| create(&format!("acme.{number}"), 1)));
-    let striped = NewVolume { lanes: Some(2), size_bytes: Some(MIB), ..log_volume("acme.a") };
-    refused(state, Action::CreateVolume(striped), ApiErrorKind::Limit);
-    perform_all(state, [create("acme.a", 1), create("outside", 1)]);
-    for action in [create("acme.b", 1), rename("outside", "acme.b")] {
-        assert_eq!(
-            refused(state, action, ApiErrorKind::Limit).cause,
-            "project acme would exceed the 16 lanes that its quota allows: its groups have 16, and this adds 1"
-        );
-    }
-    perform_all(
-        state,
-        [create("acme.a/more", 1), rename("acme.0", "acme.c"), quota(17 * 64), create("acme.b", 1)],
-    );
-    refused(state, create("acme.d", 1), ApiErrorKind::Limit);
-    perform_all(state, [Action::DeleteVolume { volume: volume_name("acme.b") }, create("acme.d", 1)]);
-    perform_all(state, [quota(0), create("acme.e", 1)]);
-}
-
-#[test]
-fn the_quota_follows_live_bytes_and_not_segments() {
-    let state = &mut with_quota(10);
-    perform(state, N1, create("acme.a", 8));
-    report_usage(state, "acme.a", 8);
-    assert_eq!(state.tenancy().usage(&acme()).stored_bytes, u128::from(8 * MIB));
-    perform(state, N1, snapshot("acme.a@1"));
-
-    let committed = &state.groups()[&name("acme.a")].usage;
-    let is_reported = |live_bytes| GroupUsage { live_bytes, ..committed.clone() }.differs_from(committed);
-    assert_eq!([8 * MIB, 8 * MIB + 4096, 7 * MIB, 9 * MIB].map(is_reported), [false, false, true, true]);
+fn participants_pay_for_the_block_store() {
+    let state = &mut with_quota(0);
+    add_devices(state);
+    let participant = |text, mib, replicas| {
+        let dedup = Some(DedupRole::Participant(name("acme.d")));
+        Action::CreateVolume(NewVolume { size_bytes: Some(mib * MIB), replicas, dedup, ..log_volume(text) })
+    };
+    perform(state, N1, participant("acme.large", 400, None));
+    assert_eq!(charged_mib(state), 2 * 128 + 500);
+    // The blocks of the large group would get 3 replicas in the store.
+    submit(state, N1, participant("acme.small", 4, Some(3))).unwrap();
+    let expected_mib = (1 + 3 + 3) * 128 + 3 * 505;
+    assert_eq!(charged_mib(state), expected_mib);
+    finish_all(state);
+    let (store, _) = state.block_store_changes(|| VolumeId(id_of("store"))).remove(0);
+    perform(state, N1, store);
+    assert_eq!(charged_mib(state), expected_mib);
+    // The store keeps its replicas.
+    perform(state, N1, Action::DeleteVolume { volume: volume_name("acme.small") });
+    assert_eq!(charged_mib(state), (1 + 3) * 128 + 3 * 500);
 }
 
 #[test]
 fn hidden_groups_count_for_their_project() {
-    let state = &mut with_quota(10);
+    let state = &mut with_quota(1000);
     perform_all(state, [create("acme.a", 1), snapshot("acme.a@1")]);
     let base = NewClone::base(VolumeId(id_of("base")), SnapshotVolumeName::parse("acme.a@1").unwrap());
     let dedup = Some(DedupRole::Participant(name("acme.d")));
@@ -230,6 +369,8 @@ fn hidden_groups_count_for_their_project() {
         (usage.stored_bytes, usage.provisioned_bytes, usage.volumes),
         ((3 * MIB).into(), MIB.into(), 1)
     );
+    // Three lanes, the clone, and the data that it inherits.
+    assert_eq!(state.tenancy().charged_bytes(&acme()), (3 * 128 * MIB + 2 * MIB * 5 / 4).into());
     assert!(state.tenancy().linked_names(&acme()).is_empty());
 }
 
@@ -460,7 +601,7 @@ fn mirror(group: &str, is_primary: bool) -> Action {
 
 #[test]
 fn a_remote_has_a_quota_and_needs_consent_for_a_project() {
-    let state = &mut with_quota(2);
+    let state = &mut with_quota(128 + 3);
     let receive = |state: &State, group: &str, action: Action| {
         action.in_import(state.import(&name(group)).unwrap().session)
     };
@@ -589,6 +730,7 @@ fn steps() -> impl Strategy<Value = Option<Action>> {
         2 => groups().prop_map(|group| Some(restore(&format!("{group}@s")))),
         1 => groups().prop_map(|group| Some(clone(&format!("{group}@s"), &format!("{group}/y")))),
         1 => (groups(), groups()).prop_map(|(group, to)| Some(rename(group, to))),
+        1 => (groups(), 1..3_u8).prop_map(|(group, count)| Some(set_redundancy(group, Some(count), None))),
         1 => volumes().prop_map(|volume| Some(Action::DeleteVolume { volume: volume_name(volume) })),
     ]
 }
@@ -598,8 +740,11 @@ proptest! {
 
     #[test]
     fn no_order_of_queued_requests_exceeds_the_quota(steps in prop::collection::vec(steps(), 0..60)) {
-        let mut state = with_quota(10);
+        let mut state = with_quota(2 * 128 + 20);
+        add_devices(&mut state);
         for step in steps {
+            let before_bytes = state.tenancy().charged_bytes(&acme());
+            let is_completion = step.is_none();
             match (step, state.next_intent(N1).map(|intent| result_of(&state, intent))) {
                 (Some(action), _) => drop(submit(&mut state, N1, action)),
                 (None, Some(result)) => drop(propose(&mut state, N1, result).unwrap()),
@@ -607,7 +752,9 @@ proptest! {
             }
             let own = state.volumes().values().filter(|volume| acme().contains(volume.name.as_str()));
             let size_bytes: u64 = own.map(|volume| volume.size_bytes).sum();
-            prop_assert!(size_bytes <= 10 * MIB);
+            let charged_bytes = state.tenancy().charged_bytes(&acme());
+            prop_assert!(u128::from(size_bytes) <= charged_bytes && charged_mib(&state) <= 2 * 128 + 20);
+            prop_assert!(!is_completion || charged_bytes <= before_bytes);
             prop_assert_eq!(state.tenancy().usage(&acme()).provisioned_bytes, u128::from(size_bytes));
         }
     }

@@ -260,7 +260,7 @@ fn found_attachment_is_listed_but_joins_no_snapshot() {
     let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
     step(&mut state, N1, confirm).unwrap();
     let snapshot = snapshot_name("db@next");
-    state.catalog.add_snapshot(&snapshot, 1, false, TIME_MS);
+    state.catalog.add_snapshot(&snapshot, 1, false, false, TIME_MS);
     let members = &state.find_snapshot(&snapshot).unwrap().1.volumes;
     assert!(state.volumes()[&id].read_only && members.keys().eq([&VolumeId(id_of("db/a"))]));
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use ashlar_api::{MemberView, StatusView, VolumeView, usable_bytes};
 use ashlar_attach::{Cluster, KeyKind, KeySeed, NodeId, Owner, Takeover, VolumeLocks};
-use ashlar_state::{DEVICES_MAX, ErasureCode};
+use ashlar_state::{ChargeRate, DEVICES_MAX, ErasureCode};
 use uuid::Uuid;
 
 use crate::error::{Error, Result, lock};
@@ -239,19 +239,21 @@ impl Controller {
                 usable_bytes(&free_bytes, data, width)
             }
         };
-        Ok(GetCapacityResponse { available_capacity: signed(available_bytes.min(self.quota_left_bytes()?)) })
+        let is_local = options.failure_domain.as_deref() == Some("device");
+        let replicas =
+            options.replicas.unwrap_or(if is_local { 1 } else { capacity.default_replicas.max(1) });
+        let admitted_bytes = self.admitted_bytes(ChargeRate::new(replicas, code))?;
+        Ok(GetCapacityResponse { available_capacity: signed(available_bytes.min(admitted_bytes)) })
     }
 
-    /// Returns the size of the largest new volume that the quota of the token's project admits.
-    fn quota_left_bytes(&self) -> Result<u64> {
+    /// Returns the size of the largest new volume that the quota of the token's project admits at `rate`.
+    fn admitted_bytes(&self, rate: ChargeRate) -> Result<u64> {
         let prefix = self.cluster.qualify("")?;
         let Some(name) = prefix.strip_suffix('.') else { return Ok(u64::MAX) };
         let project = self.cluster.call(|client| client.project(name))?;
-        Ok(match project.quota_bytes {
-            None => u64::MAX,
-            Some(quota_bytes) if project.stored_bytes > quota_bytes => 0,
-            Some(quota_bytes) => quota_bytes.saturating_sub(project.provisioned_bytes),
-        })
+        let left_bytes =
+            project.quota_bytes.map(|quota_bytes| quota_bytes.saturating_sub(project.charged_bytes));
+        Ok(left_bytes.map_or(u64::MAX, |bytes| rate.largest_volume_bytes(bytes)))
     }
 
     fn describe(&self, volume: &VolumeView) -> Volume {

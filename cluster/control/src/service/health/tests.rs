@@ -181,7 +181,7 @@ fn stripes_with_too_few_shards_are_unavailable() {
     create(&mut state, N1, NewVolume { erasure_code, ..volume_in_domain("db", "node") });
     let group = state.groups()[&name("db")].clone();
     let usage = GroupUsage { shard_bytes: 1 << 20, ..GroupUsage::default() };
-    let reports = vec![UsageReport { group: group.id, epoch: group.epoch, usage }];
+    let reports = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
     perform(&mut state, group.owner, Action::ReportUsage { capacity_bytes: None, groups: reports });
     let mut others = group.shard_nodes.iter().filter(|node| !group.replica_nodes.contains(node));
     state.end_incarnation(*others.next().unwrap());

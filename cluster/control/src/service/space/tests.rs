@@ -94,7 +94,7 @@ fn the_control_state_stands_in_after_a_restart() {
     let mut state = cluster(3);
     let group = &state.groups()[&name("db")];
     let usage = GroupUsage { bytes: 5 * GIB, ..GroupUsage::default() };
-    let groups = vec![UsageReport { group: group.id, epoch: group.epoch, usage }];
+    let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
     perform(&mut state, N3, Action::ReportUsage { capacity_bytes: Some(15 * GIB), groups });
     let before = state.clone();
     let events = state.end_incarnation(N3);

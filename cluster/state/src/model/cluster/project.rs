@@ -14,12 +14,6 @@ pub const PROJECT_OBJECTS_DEFAULT: u32 = 1000;
 /// The number of snapshots that a project may have for each volume that it may have.
 pub const SNAPSHOTS_PER_OBJECT: u64 = 10;
 
-/// The quota that allows a project one lane, in bytes: about what the open segments of a lane take.
-const QUOTA_PER_LANE_BYTES: u64 = 64 << 20;
-
-/// The number of lanes that any quota allows.
-const PROJECT_LANES_MIN: u64 = 16;
-
 /// The sizes with which records count for [`ProjectUsage::state_bytes`], in bytes. Each exceeds what a record with the
 /// longest random names adds to the compressed copy of the control state. Labels and reservations count with their length.
 pub(crate) mod record_bytes {
@@ -48,7 +42,7 @@ pub(crate) mod record_bytes {
 pub struct Project {
     /// Its [`ProjectNumber`], which no other existing project has.
     pub number: u16,
-    /// Limits both [`ProjectUsage::provisioned_bytes`] and [`ProjectUsage::stored_bytes`]; `None` for no limit.
+    /// Limits its [charge](crate::Tenancy::charged_bytes), in bytes of pool space; `None` for no limit.
     pub quota_bytes: Option<u64>,
     /// Maximum number of its volumes, of its targets, and of its hosts.
     pub objects_max: u32,
@@ -60,11 +54,6 @@ impl Project {
     /// Returns the maximum number of its snapshots.
     pub fn snapshots_max(&self) -> u64 {
         u64::from(self.objects_max) * SNAPSHOTS_PER_OBJECT
-    }
-
-    /// Returns the maximum number of lanes in all its groups, or `None` without a quota.
-    pub fn lanes_max(&self) -> Option<u64> {
-        self.quota_bytes.map(|bytes| (bytes / QUOTA_PER_LANE_BYTES).max(PROJECT_LANES_MIN))
     }
 }
 
@@ -81,8 +70,6 @@ pub struct ProjectUsage {
     pub bases: u64,
     /// Number of its snapshots.
     pub snapshots: u64,
-    /// Number of lanes in its groups, including hidden groups and block stores.
-    pub lanes: u64,
     /// Number of its targets.
     pub targets: u64,
     /// Number of its hosts.

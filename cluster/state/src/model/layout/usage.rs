@@ -1,10 +1,11 @@
 //! Coarse usage of groups and nodes, which the planner works from. It is a hint: no safety rule depends on it.
+//! Quotas depend on [`GroupUsage::held_bytes`], which errs only upwards.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Group, GroupId, HolderRole, NodeId};
+use crate::{Group, GroupId, HolderRole, NodeId, Snapshot};
 
 /// Maximum number of groups in one [`Action::ReportUsage`](crate::Action::ReportUsage).
 pub const USAGE_REPORTS_MAX: usize = 1024;
@@ -22,9 +23,14 @@ pub struct GroupUsage {
     /// The space that one replica needs after compaction, in bytes.
     pub bytes: u64,
     /// One copy of the live data, with snapshots and maps, in bytes. Unlike `bytes`, it is not rounded to segments, and
-    /// includes erasure-coded data. Quotas count it; it is 0 in a cluster without projects.
+    /// includes erasure-coded data. It is 0 in a cluster without projects.
     #[serde(skip_serializing_if = "is_default")]
     pub live_bytes: u64,
+    /// An upper bound on one copy of the data that stays when all volumes are overwritten, in bytes: that of snapshots, and
+    /// of the deleted snapshots that clones or restores still need. Only a snapshot raises it, and reports lower it. `None`
+    /// until it is first known, and in a cluster without projects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub held_bytes: Option<u64>,
     /// Bit mask of the replica indexes that lack data. Chunks on a reachable draining holder are not lacking.
     #[serde(skip_serializing_if = "is_default")]
     pub incomplete: u8,
@@ -59,7 +65,13 @@ impl GroupUsage {
         };
         let on = |usage: &Self, node: &NodeId| usage.extension_bytes.get(node).copied().unwrap_or(0);
         let mut extensions = self.extension_bytes.keys().chain(committed.extension_bytes.keys());
+        let holds_less = match (self.held_bytes, committed.held_bytes) {
+            (Some(0), Some(before)) => before > 0,
+            (Some(now), Some(before)) => before.saturating_sub(now) > CHANGE_BYTES_MIN.max(before / 32),
+            (now, before) => now != before,
+        };
         self.lacks_other_data_than(committed)
+            || holds_less
             || exceeds(self.shard_bytes, committed.shard_bytes, 32)
             || (self.rebuild_bytes == 0) != (committed.rebuild_bytes == 0)
             || exceeds(self.bytes, committed.bytes, 32)
@@ -78,6 +90,9 @@ pub struct UsageReport {
     pub group: GroupId,
     /// The epoch in which it was measured.
     pub epoch: u64,
+    /// The [revision](Group::revision) that the group had before it was measured.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub revision: u64,
     /// The usage.
     pub usage: GroupUsage,
 }
@@ -115,6 +130,13 @@ pub(crate) fn saturate(bytes: u128) -> u64 {
 }
 
 impl Group {
+    /// Returns [`GroupUsage::held_bytes`], or while that is unknown, the full size of all snapshots.
+    pub(crate) fn held_bytes(&self) -> u64 {
+        self.usage
+            .held_bytes
+            .unwrap_or_else(|| saturate(self.snapshots.values().map(Snapshot::size_bytes).sum()))
+    }
+
     /// Clears the estimate of the data to copy, if nothing is moving or incomplete.
     pub(crate) fn settle_usage(&mut self) {
         if !self.is_moving() && !self.usage.lacks_other_data_than(&GroupUsage::default()) {

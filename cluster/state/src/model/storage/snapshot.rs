@@ -27,6 +27,13 @@ pub struct Snapshot {
     pub is_scheduled: bool,
 }
 
+impl Snapshot {
+    /// Returns the size of its volumes, in bytes.
+    pub(crate) fn size_bytes(&self) -> u128 {
+        self.volumes.values().copied().map(u128::from).sum()
+    }
+}
+
 /// The source of a clone: a volume in a snapshot of the same group. If either is deleted, the engine
 /// retains its blocks for as long as the clone needs them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

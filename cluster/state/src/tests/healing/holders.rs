@@ -129,7 +129,7 @@ fn usage_changes_only_the_load_and_only_in_its_epoch() {
     let Group { id, epoch, .. } = *world.group("db");
     let report = |epoch| Action::ReportUsage {
         capacity_bytes: None,
-        groups: vec![UsageReport { group: id, epoch, usage: usage.clone() }],
+        groups: vec![UsageReport { group: id, epoch, revision: 0, usage: usage.clone() }],
     };
     assert_eq!(perform(&mut world.state, N1, report(epoch - 1)), []);
     assert_eq!(perform(&mut world.state, N2, report(epoch)), []);

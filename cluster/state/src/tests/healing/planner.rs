@@ -75,7 +75,7 @@ impl World {
 
     pub fn report(&mut self, text: &str, usage: GroupUsage) -> Vec<Event> {
         let Group { id, epoch, owner, .. } = *self.group(text);
-        let groups = vec![UsageReport { group: id, epoch, usage }];
+        let groups = vec![UsageReport { group: id, epoch, revision: 0, usage }];
         perform(&mut self.state, owner, Action::ReportUsage { capacity_bytes: None, groups })
     }
 

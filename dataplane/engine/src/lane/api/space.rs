@@ -133,6 +133,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.budget.set_leaves_max(leaves);
     }
 
+    /// Returns the size of all volumes in all snapshots, in bytes. Deleted ones count until their blocks are released.
+    #[must_use]
+    pub fn snapshot_bytes(&self) -> u64 {
+        let state = self.0.base.state();
+        let members = state.snapshots.values().flat_map(|snapshot| snapshot.volumes.values());
+        members.map(|member| member.size_bytes).fold(0, u64::saturating_add)
+    }
+
     /// Returns the memory usage of the maps of all volumes and snapshots. Visits every node in memory.
     #[must_use]
     pub fn map_memory(&self) -> MapMemory {

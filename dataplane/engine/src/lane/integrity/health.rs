@@ -46,6 +46,8 @@ pub struct ReplicationStatus {
     pub compacted_bytes: u64,
     /// One copy of the live blocks and map pages, in replicated segments and in stripes, in bytes.
     pub live_bytes: u64,
+    /// True if the lane has a snapshot, even a deleted one whose blocks are not released yet.
+    pub has_snapshots: bool,
     /// The size of the replicas that are missing, have failed or are on draining holders, in bytes.
     pub rebuild_bytes: u64,
     /// The part of `rebuild_bytes` that is healthy on draining holders.
@@ -126,9 +128,11 @@ impl<E: Env, C: Chunks> Health<E, C> {
         let (wanted, known) = (segments.stores().len(), self.census.current());
         let summary = known.unwrap_or_default();
         let live_bytes = self.base.state().live_bytes();
+        let has_snapshots = !self.base.state().snapshots.is_empty();
         let mut status = ReplicationStatus {
             wanted,
             live_bytes,
+            has_snapshots,
             min_replicas: self.minimum.hard_minimum(),
             writable: segments.placeable(ReplicaSet::EMPTY).len(),
             absent: segments.absent(),

@@ -59,7 +59,12 @@ impl UsageReporter {
             let Some(usage) = measure(dispatcher, survey, group).await? else { continue };
             if usage.differs_from(&group.usage) {
                 let list = if usage.lacks_other_data_than(&group.usage) { &mut urgent } else { &mut others };
-                list.push(UsageReport { group: group.id, epoch: group.epoch, usage });
+                list.push(UsageReport {
+                    group: group.id,
+                    epoch: group.epoch,
+                    revision: group.revision,
+                    usage,
+                });
             }
         }
         let is_due = self.last_report.is_none_or(|last| env.now().since(last) >= REPORT_INTERVAL);
@@ -85,7 +90,7 @@ async fn measure<P: Platform>(
 ) -> Result<Option<GroupUsage>, Stopped> {
     let Some(lanes) = survey.lanes_of(group) else { return Ok(None) };
     let sum = |field: fn(&ReplicationStatus) -> u64| lanes.iter().map(|lane| field(lane)).sum();
-    // Only quotas read the live bytes, which change more often than the number of segments.
+    // Only projects show the live bytes, which change more often than the number of segments.
     let has_projects = !survey.state.tenancy().projects().is_empty();
     let mut usage = GroupUsage {
         bytes: sum(|lane| lane.compacted_bytes),
@@ -96,6 +101,10 @@ async fn measure<P: Platform>(
         incomplete_shards: lanes.iter().fold(0, |mask, lane| mask | lane.shards.incomplete),
         ..GroupUsage::default()
     };
+    if has_projects {
+        let Some(held_bytes) = measure_held(dispatcher, group, &lanes).await? else { return Ok(None) };
+        usage.held_bytes = Some(held_bytes);
+    }
     let mut extensions =
         group.holders.iter().filter(|holder| holder.role == HolderRole::Extension).peekable();
     if extensions.peek().is_none() {
@@ -117,4 +126,30 @@ async fn measure<P: Platform>(
         usage.extension_bytes.insert(holder.node, bytes as u64);
     }
     Ok(Some(usage))
+}
+
+/// Returns [`GroupUsage::held_bytes`] of `group`, or `None` if a lane has closed. The survey reads the control state before
+/// the `lanes`, so these have every snapshot of the group's revision.
+async fn measure_held<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    group: &Group,
+    lanes: &[&ReplicationStatus],
+) -> Result<Option<u64>, Stopped> {
+    if lanes.iter().all(|lane| !lane.has_snapshots) {
+        return Ok(Some(0));
+    }
+    if group.dedup.is_none() {
+        return Ok(Some(lanes.iter().map(|lane| lane.live_bytes).sum()));
+    }
+    // The live bytes omit the blocks that the snapshots hold in the block store, so the snapshots count in full.
+    let mut held_bytes: u64 = 0;
+    for key in lane_keys(group) {
+        let Some(reactor) = dispatcher.placement().reactor_of(key) else { return Ok(None) };
+        let of_lane = dispatcher.on_engine(reactor, async move |engine| {
+            engine.lanes().lane(key).map(|lane| lane.snapshot_bytes())
+        });
+        let Some(bytes) = of_lane.await? else { return Ok(None) };
+        held_bytes = held_bytes.saturating_add(bytes);
+    }
+    Ok(Some(held_bytes))
 }

@@ -148,8 +148,10 @@ sub capacity($self) {
     $free = int($free * $cluster->{default_replicas} / $copies) if $copies;
 
     my $quota = $project->{quota_bytes} // return ($project->{stored_bytes}, $free);
-    my $used = max($project->@{qw(provisioned_bytes stored_bytes)});
-    return ($used, min($free, max($quota - $used, 0)));
+    # A new disk is charged 128 MiB for each replica or shard of its lane, and 5/4 of each copy of its size.
+    my $width = $data ? $data + $parity : $copies || $cluster->{default_replicas} || 1;
+    my $left = max($quota - $project->{charged_bytes} - $width * (128 << 20), 0);
+    return ($project->{provisioned_bytes}, min($free, int($left * 4 / 5 / ($copies || $width))));
 }
 
 # Applies changes of the sensitive properties, in which undef means deletion. Changes nothing unless the cluster
