@@ -26,6 +26,17 @@ async fn wait_until_fresh(cluster: &Cluster) {
         .await;
 }
 
+/// Gives the first node, `holder`, a master key, and waits until `keyless` cannot read the key of the CA any more.
+async fn wrap_the_key_of_the_ca(cluster: &Cluster, holder: &ControlHandle, keyless: &ControlHandle) {
+    for node in [NodeId(2), NodeId(3)] {
+        let roles = Some([NodeRole::Storage, NodeRole::Control].into());
+        let change = NodeChange { roles, ..NodeChange::default() };
+        holder.submit(Action::UpdateNode { node, change }).await.unwrap();
+    }
+    holder.keys().set(Ok(vec![MasterKey::new([7; 32])]));
+    wait_until(&cluster.env, "the CA's key is wrapped", || keyless.cluster_ca().is_err()).await;
+}
+
 #[test]
 fn certificates_renew_without_a_log_entry_and_after_a_long_outage_of_all_nodes() {
     simulate(1, async |cluster| {
@@ -48,15 +59,7 @@ fn certificates_renew_without_a_log_entry_and_after_a_long_outage_of_all_nodes()
 fn nodes_without_the_master_key_outlive_their_certificates_and_then_renew() {
     simulate(3, async |cluster| {
         let (holder, keyless) = (cluster.process(0).control, cluster.process(1).control);
-        for node in [NodeId(2), NodeId(3)] {
-            let change = NodeChange {
-                roles: Some([NodeRole::Storage, NodeRole::Control].into()),
-                ..NodeChange::default()
-            };
-            holder.submit(Action::UpdateNode { node, change }).await.unwrap();
-        }
-        holder.keys().set(Ok(vec![MasterKey::new([7; 32])]));
-        wait_until(&cluster.env, "the CA's key is wrapped", || keyless.cluster_ca().is_err()).await;
+        wrap_the_key_of_the_ca(&cluster, &holder, &keyless).await;
         cluster.isolate(0, true);
         sleep_ms(&cluster.env, CERTIFICATE_LIFETIME_MS + 5000).await;
         cluster.crash(2);
@@ -110,15 +113,7 @@ fn no_join_token_that_names_a_node_outlasts_its_removal() {
 fn a_node_without_the_key_of_the_ca_has_no_api_certificate_a_day_after_its_removal() {
     simulate(3, async |cluster| {
         let (holder, keyless) = (cluster.process(0).control, cluster.process(2).control);
-        for node in [NodeId(2), NodeId(3)] {
-            let change = NodeChange {
-                roles: Some([NodeRole::Storage, NodeRole::Control].into()),
-                ..NodeChange::default()
-            };
-            holder.submit(Action::UpdateNode { node, change }).await.unwrap();
-        }
-        holder.keys().set(Ok(vec![MasterKey::new([7; 32])]));
-        wait_until(&cluster.env, "the CA's key is wrapped", || keyless.cluster_ca().is_err()).await;
+        wrap_the_key_of_the_ca(&cluster, &holder, &keyless).await;
         let key =
             ashlar_state::PublicKey(ashlar_member::PrivateKey::from_secret_bytes([1; 32]).public_key().0);
         let certify =
