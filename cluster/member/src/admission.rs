@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_consensus::{MEMBERS_MAX, NodeId, Reply, Request};
-use ashlar_env::Env;
+use ashlar_env::{Env, Instant};
 use ashlar_peer::{ClusterCa, Identity, JoinFuture, JoinGrant, JoinRequest, PublicKey, Refusal};
 use futures_lite::future::or;
 
@@ -18,7 +18,7 @@ use crate::records::{
     Admission, Application, CONTACTS_MAX, Contacts, Endorsement, Endorsements, Grant, JoinEvidence, Roster,
     is_connectable,
 };
-use crate::removals::ReportedRemovals;
+use crate::removals::{ReportedRemovals, Reports};
 
 /// The time within which the lease of a stopped member ends, with a margin for an election.
 const SUCCESSION_TIME: Duration = Duration::from_secs(3);
@@ -38,12 +38,13 @@ pub(crate) struct Gate<E, M: Machine> {
     introductions: RefCell<BTreeMap<NodeId, Roster>>,
     has_refused_unknown: Cell<bool>,
     removals: ReportedRemovals,
+    reports: RefCell<Reports>,
 }
 
 impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
     /// An unknown node may have joined after the applied index. Its key decides.
     fn is_member(&self, node: ashlar_peer::NodeId) -> bool {
-        NodeId::new(node.0).is_some_and(|node| !self.driver.with_node(|own| own.members().is_removed(node)))
+        NodeId::new(node.0).is_some_and(|node| !self.is_removed(node))
     }
 
     fn is_key_of(&self, node: ashlar_peer::NodeId, key: &PublicKey) -> bool {
@@ -126,6 +127,7 @@ impl<E: Env, M: Machine> Gate<E, M> {
             ca_source,
             identity: port.identity().clone(),
             removals: port.reported_removals().clone(),
+            reports: RefCell::new(Reports::new(port.reported_removals().clone())),
             evidence,
             endorsed,
             introductions,
@@ -162,14 +164,31 @@ impl<E: Env, M: Machine> Gate<E, M> {
         introductions.retain(|by, roster| !roster.0.is_empty() && self.pinned_key(*by).is_some());
     }
 
-    /// Refuses the `nodes` from now on, because the member `by` has applied their removal.
+    /// Refuses the `nodes`, because the member `by` says that it has applied their removal.
     pub fn report_removals(&self, by: NodeId, nodes: &[NodeId]) {
-        let is_applied = |node| self.driver.with_node(|own| own.members().is_removed(node));
-        for node in nodes.iter().copied().filter(|node| !is_applied(*node)) {
-            if self.removals.insert(node, is_applied) {
-                tracing::info!(%node, %by, "another member has reported the removal of a node; refusing that node");
+        let now = self.driver.env().now();
+        for node in nodes.iter().copied().filter(|node| !self.is_removed(*node)) {
+            self.reports.borrow_mut().add(by, node, now, |node| self.is_removed(node));
+        }
+    }
+
+    /// Records that the member `by`, whose lease was valid at `time` or later, knows of no removal of the `nodes`.
+    pub fn refute_removals(&self, by: NodeId, nodes: &[NodeId], time: Instant) {
+        // The answer may have been in flight when `by` itself was reported.
+        if self.pinned_key(by).is_some() {
+            for node in nodes.iter().copied().filter(|node| !self.is_removed(*node)) {
+                self.reports.borrow_mut().refute(node, time);
             }
         }
+    }
+
+    /// Drops the reports that this node's own state refutes. Its lease must be valid.
+    pub fn settle_removals(&self) {
+        self.reports.borrow_mut().settle(self.driver.env().now(), |node| self.is_removed(node));
+    }
+
+    fn is_removed(&self, node: NodeId) -> bool {
+        self.driver.with_node(|own| own.members().is_removed(node))
     }
 
     fn has_state(&self) -> bool {

@@ -36,6 +36,9 @@ const WINDOW_BYTES: u32 = 32 << 20;
 /// The arguments of a reply on [`RAFT`]: the sender's process is the one that the receiver listens to, or not.
 const ACCEPTED: &[u8] = &[0];
 const CONTESTED: &[u8] = &[1];
+/// The arguments of a reply on [`REMOVALS`]: the receiver has a valid lease, and thus a current state, or not.
+const CURRENT: &[u8] = &[1];
+const MAYBE_STALE: &[u8] = &[0];
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval at which a node without a lease asks each peer for removals.
@@ -245,6 +248,10 @@ impl<E: Env, M: Machine> Peers<E, M> {
         self.driver.with_node(|own| own.members().is_removed(node))
     }
 
+    fn has_valid_lease(&self) -> bool {
+        self.driver.lease().is_some_and(|lease| lease.is_valid(self.driver.env().now()))
+    }
+
     fn is_alone(&self) -> bool {
         self.driver.with_node(|node| node.members().iter().len() == 1)
     }
@@ -305,6 +312,9 @@ impl<E: Env, M: Machine> Peers<E, M> {
         let mut links = LinkMonitor::new(&self.endpoint);
         loop {
             self.peers.borrow_mut().retain(|node, _| !self.is_removed(*node));
+            if self.has_valid_lease() {
+                self.gate.settle_removals();
+            }
             links.set_peers(
                 &self
                     .peers
@@ -364,17 +374,18 @@ impl<E: Env, M: Machine> Peers<E, M> {
             let request = Request(self.endpoint.receive(REMOVALS).await);
             let Ok(NodeIds(mut nodes)) = NodeIds::decode(&request.payload()) else { continue };
             nodes.retain(|node| self.is_removed(*node));
-            request.reply(&NodeIds(nodes).encode());
+            let args = if self.has_valid_lease() { CURRENT } else { MAYBE_STALE };
+            request.0.reply(args, &[Buf::from_heap(NodeIds(nodes).encode().into())]);
         }
     }
 
     /// Asks `node` which peers were removed, if this node's state may be stale. A valid lease shows that it is not: a
     /// grant counts only once its voter's commit index is applied.
     async fn fetch_removals(&self, node: NodeId) {
-        let now = self.driver.env().now();
-        if self.driver.lease().is_some_and(|lease| lease.is_valid(now)) {
+        if self.has_valid_lease() {
             return;
         }
+        let now = self.driver.env().now();
         let asked = NodeIds(self.peers.borrow().keys().copied().collect());
         let call = self.with_peer(node, |peer| {
             (peer.reachability.is_ok() && now >= peer.next_inquiry).then(|| {
@@ -387,10 +398,13 @@ impl<E: Env, M: Machine> Peers<E, M> {
         });
         if let Some(call) = call.flatten()
             && let Ok(reply) = call.await
-            && let Ok(NodeIds(mut removed)) = NodeIds::decode(&payload(&reply))
+            && let Ok(NodeIds(answer)) = NodeIds::decode(&payload(&reply))
         {
-            removed.retain(|node| asked.0.binary_search(node).is_ok());
+            let (removed, others): (Vec<_>, Vec<_>) = asked.0.iter().partition(|it| answer.contains(it));
             self.gate.report_removals(node, &removed);
+            if *reply.args == *CURRENT {
+                self.gate.refute_removals(node, &others, now);
+            }
         }
     }
 

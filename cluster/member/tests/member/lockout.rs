@@ -3,13 +3,15 @@
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use ashlar_env::{Net, Spawn};
+use ashlar_env::{Buf, Clock, Net, Spawn};
 use ashlar_member::{ClusterCa, ConnectionError, Machine, PeerId, Refusal, Start, StartError, testing};
 use ashlar_peer::testing::{Everyone, RawConnection};
 use ashlar_peer::{
-    Encryption, Endpoint, Identity, JoinFuture, JoinRequest, Membership, PrivateKey, PublicKey,
+    Encryption, Endpoint, Identity, JoinFuture, JoinRequest, Membership, PrivateKey, PublicKey, Service,
+    ServiceId,
 };
 use ashlar_sim::{Crash, SimEnv};
+use futures_lite::future::or;
 
 use crate::harness::{Host, World, ms, run};
 
@@ -242,4 +244,58 @@ fn a_node_without_a_leader_refuses_a_removed_node_once_it_reaches_any_member() {
         world.isolate(stale, &hosts, false);
         world.commit(stale, 1).await;
     });
+}
+
+/// Replaces the member of `host` by a process that answers probes, and keeps reporting the removal of `target`.
+fn spread_false_reports(host: &Host, target: PeerId) {
+    let identity = host.member().data_port().unwrap().identity().clone();
+    let address = host.member().address().unwrap();
+    host.crash(Crash::Process);
+    let env = host.env();
+    host.env().spawn(async move {
+        let [raft, removals] = [0, 3].map(|id| ServiceId::new(id).unwrap());
+        let service = |id| Service { id, window_bytes: 32 << 20, encryption: Encryption::Required };
+        let services = [raft, removals].map(service).into();
+        let config = ashlar_peer::Config { services, ..testing::config().transport };
+        let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config);
+        let answer = async |service, payload: &[u8]| loop {
+            endpoint.receive(service).await.reply(&[0], &[Buf::from_heap(payload.into())]);
+        };
+        let report = [&1_u32.to_le_bytes()[..], &target.0.to_le_bytes()].concat();
+        let serve = async { _ = endpoint.serve(env.listen(address).unwrap()).await };
+        or(serve, or(answer(raft, &[]), answer(removals, &report))).await;
+    });
+}
+
+/// Lets a node without a lease hear a false report about the node that is `offset` places after the leader.
+async fn recover_from_a_false_report(world: World, offset: usize) {
+    let hosts = world.cluster::<5>().await;
+    let first = crate::harness::leader(&hosts);
+    let [leader, target, liar, victim] = [0, offset, 2, 3].map(|offset| &hosts[(first + offset) % 5]);
+    let node = PeerId(target.id().get());
+    let port = victim.member().data_port().unwrap();
+    let has_lease = || victim.member().lease().is_some_and(|lease| lease.is_valid(victim.env().now()));
+    // No other node hears the report, even if it loses its lease for a moment.
+    world.isolate(liar, &hosts, true);
+    world.isolate(victim, &hosts, true);
+    world.control.set_partition(victim.machine, liar.machine, false);
+    spread_false_reports(liar, node);
+    world.eventually("the report is believed", || port.reported_removals().contains(node)).await;
+    // The victim now needs the leader to get a lease.
+    world.commit(leader, 1).await;
+
+    world.isolate(victim, &hosts, false);
+    world.eventually("the report lapses", || !port.reported_removals().contains(node)).await;
+    world.eventually("a lease", has_lease).await;
+    world.eventually("the peer is admitted", || victim.member().is_reachable(target.id())).await;
+}
+
+#[test]
+fn a_false_report_about_a_follower_lapses() {
+    run(async |world| recover_from_a_false_report(world, 1).await);
+}
+
+#[test]
+fn a_false_report_about_the_leader_lapses() {
+    run(async |world| recover_from_a_false_report(world, 0).await);
 }
