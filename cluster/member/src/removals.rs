@@ -36,6 +36,16 @@ impl Default for ReportedRemovals {
     }
 }
 
+impl FromIterator<ashlar_peer::NodeId> for ReportedRemovals {
+    fn from_iter<I: IntoIterator<Item = ashlar_peer::NodeId>>(nodes: I) -> Self {
+        let this = Self::default();
+        for node in nodes.into_iter().filter_map(|node| NodeId::new(node.0)) {
+            this.insert(node, |_| false);
+        }
+        this
+    }
+}
+
 impl ReportedRemovals {
     /// Returns true if `node` must be refused, whatever the local state says.
     #[must_use]

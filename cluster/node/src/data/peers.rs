@@ -71,7 +71,8 @@ impl PeerSetup {
 struct Members {
     /// The reactor's copy, sorted by node. It is searched for every message, and needs no lock.
     keys: RefCell<Vec<(NodeId, [u8; 32])>>,
-    control: ControlHandle,
+    /// Returns the latest published state.
+    state: Box<dyn Fn() -> Arc<State>>,
     removals: ReportedRemovals,
 }
 
@@ -81,7 +82,7 @@ impl Members {
         match keys.binary_search_by_key(&node, |(id, _)| *id) {
             Ok(at) => Some(keys[at].1),
             // The copy may not have a node that has just joined.
-            Err(_) => key_in(&self.control.state(), node),
+            Err(_) => key_in(&(self.state)(), node),
         }
     }
 
@@ -107,13 +108,13 @@ impl Membership for Members {
         }
         // The copy has only one key of a node that is rotating it.
         self.key_of(node) == Some(key.0)
-            || self.control.state().membership().is_key_of(NodeId(node.0), PublicKey(key.0))
+            || (self.state)().membership().is_key_of(NodeId(node.0), PublicKey(key.0))
     }
 
     fn is_key_retiring(&self, node: ashlar_peer::NodeId, key: &ashlar_peer::PublicKey) -> bool {
         let retiring = KeyRotation::Retiring { key: PublicKey(key.0) };
         self.key_of(node) != Some(key.0)
-            && self.control.state().membership().key_rotation(NodeId(node.0)) == Some(retiring)
+            && (self.state)().membership().key_rotation(NodeId(node.0)) == Some(retiring)
     }
 
     fn join(&self, _: JoinRequest) -> JoinFuture<'_> {
@@ -141,7 +142,9 @@ impl<E: Env> Peers<E> {
     /// Creates the endpoint, unless the node has no peer port and `setup` is therefore `None`.
     pub(super) fn new(env: &E, control: ControlHandle, setup: Option<PeerSetup>) -> Rc<Self> {
         let removals = setup.as_ref().map(|setup| setup.removals.clone()).unwrap_or_default();
-        let members = Rc::new(Members { keys: RefCell::default(), control: control.clone(), removals });
+        let handle = control.clone();
+        let state = Box::new(move || handle.state());
+        let members = Rc::new(Members { keys: RefCell::default(), state, removals });
         let encryption = setup.as_ref().map_or(Encryption::Required, |setup| setup.encryption);
         let endpoint =
             setup.map(|setup| Endpoint::new(env.clone(), &setup.identity, members.clone(), setup.config));
@@ -218,4 +221,30 @@ pub(crate) async fn open_data_port<P: Platform>(
             });
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_state::testing::{N2, N3, cluster_of};
+
+    use super::*;
+
+    #[test]
+    fn a_data_reactor_refuses_a_listed_node_that_was_reported_as_removed() {
+        let state = Arc::new(cluster_of(3));
+        let published = Arc::clone(&state);
+        let members = Members {
+            keys: RefCell::default(),
+            state: Box::new(move || Arc::clone(&published)),
+            removals: [ashlar_peer::NodeId(N2.0)].into_iter().collect(),
+        };
+        let is_admitted = |node: NodeId| {
+            let key = ashlar_peer::PublicKey(key_in(&state, node).unwrap());
+            members.is_key_of(ashlar_peer::NodeId(node.0), &key)
+        };
+        assert_eq!([N2, N3].map(is_admitted), [false, true], "with the published state");
+        members.update(&state);
+        assert_eq!([N2, N3].map(is_admitted), [false, true], "with the reactor's copy");
+        assert!(members.is_member(ashlar_peer::NodeId(N2.0)), "a mere report must not halt the other node");
+    }
 }
