@@ -261,10 +261,17 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
             removal.unconfirmed_nodes.join(", ")
         )));
     }
+    if removal.is_issuer_due {
+        output::print_stderr(&output::printable(format!(
+            "warning: all clients trust node {name} until the API has new certificates. The cluster creates them \
+             as soon as a node that can read the CA's key is up"
+        )));
+    }
     if removal.has_ca_key {
         output::print_stderr(&output::printable(format!(
-            "warning: node {name} has the key of the CA, with which it can pose as the API. Erase its data \
-             directory, or else rotate the CA, beginning with `ashlar cluster ca prepare`"
+            "warning: node {name} has the key of the CA, with which it can pose as the API to other software, and \
+             to Ashlar clients that have not reached the cluster since. Erase its data directory, or else rotate \
+             the CA, beginning with `ashlar cluster ca prepare`"
         )));
     }
     let note =

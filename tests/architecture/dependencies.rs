@@ -115,7 +115,7 @@ const TABLE: &[Row] = &[
     row("ashlar-console", &[], &[], true),
     row("ashlar-state", &["ashlar-crypto", "ashlar-env"], &[], true),
     row("ashlar-api", &["ashlar-env", "ashlar-state"], &[], true),
-    row("ashlar-client", &["ashlar-api", "ashlar-env", "ashlar-state"], &[], false),
+    row("ashlar-client", &["ashlar-api", "ashlar-env", "ashlar-state"], &["ashlar-peer"], false),
     row(
         "ashlar-control",
         &["ashlar-api", "ashlar-env", "ashlar-member", "ashlar-state"],

@@ -186,6 +186,9 @@ impl std::fmt::Debug for JoinTokenView {
 pub struct RemovalView {
     /// The members that have not confirmed the removal. Each trusts the removed node until it reaches another member.
     pub unconfirmed_nodes: Vec<String>,
-    /// Whether the node could read the key of the CA. Clients of the API then trust it until the CA is rotated.
+    /// Whether the node could read the key of the CA. Clients that verify with that CA alone then trust the node
+    /// until the CA is rotated.
     pub has_ca_key: bool,
+    /// Whether the cluster has yet to replace the issuer of the API's certificates. Until then, all clients trust the node.
+    pub is_issuer_due: bool,
 }

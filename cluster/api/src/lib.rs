@@ -56,7 +56,9 @@ pub use security::master_keys::{
 };
 pub use security::nvme::{DhchapView, NvmeKeysRequest, TlsPolicyRequest};
 pub use security::projects::{CreateProjectRequest, ProjectList, ProjectView, UpdateProjectRequest};
-pub use security::rotation::{CaBundleView, CaPhase, CaStep, NodeKeyView, RotateCaRequest, RotationView};
+pub use security::rotation::{
+    CaBundleView, CaPhase, CaStep, NodeKeyView, RotateCaRequest, RotationView, issuer_header,
+};
 pub use space::{DedupDomainView, LastKnownSpaceView, SpaceView, usable_bytes};
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
@@ -84,3 +86,7 @@ pub const CONNECTIONS_MAX: usize = 256;
 
 /// The cause in the response to an expired token.
 pub const TOKEN_EXPIRED: &str = "the token has expired";
+
+/// The response header with the issuer of the API's certificates, once a node has been removed. Its value is the
+/// issuer's generation, a space, and its DER certificate in hexadecimal.
+pub const ISSUER_HEADER: &str = "ashlar-issuer";

@@ -130,10 +130,9 @@ impl Client {
             Ok(url) => Request::get(url).body(Vec::<u8>::new()).expect("the URL is valid"),
             Err(error) => return Probe::Closed(error),
         };
-        let request = self.agent.configure_request(request).timeout_global(Some(PROBE_TIMEOUT)).build();
         // The connection is reused only if the body has been read.
-        let status =
-            self.agent.run(request).and_then(|mut it| it.body_mut().read_to_vec().map(|_| it.status()));
+        let response = self.trust.run(request, PROBE_TIMEOUT);
+        let status = response.and_then(|mut it| it.body_mut().read_to_vec().map(|_| it.status()));
         match status {
             Ok(status) if status.is_success() => Probe::Fit,
             Ok(_) => Probe::Unfit,

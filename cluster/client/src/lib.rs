@@ -14,25 +14,24 @@ mod objects;
 mod projects;
 mod schedules;
 pub mod tls;
+mod trust;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{Method, Request, Uri, header};
 
-use crate::credentials::Credentials;
+use crate::credentials::{Credentials, TOKEN_FILE};
+use crate::trust::{Memory, Trust};
 use ashlar_api::ErrorBody;
 use ashlar_api::timeout::client_timeout;
 use ashlar_state::{ApiError, ApiErrorKind};
 
 /// Default listen address of a node's API.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7070";
-/// Timeout for establishing a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a response, in bytes.
 const REPLY_BYTES_MAX: u64 = 1 << 30;
 
@@ -66,7 +65,7 @@ pub type Reply<T> = Result<T, ClientError>;
 /// A client of one node, or of a cluster through any of several nodes. Clones share the choice of the node.
 #[derive(Debug, Clone)]
 pub struct Client {
-    agent: ureq::Agent,
+    trust: Arc<Trust>,
     /// The addresses as specified; at least one.
     addresses: Arc<[String]>,
     /// The base URL of each address.
@@ -88,17 +87,11 @@ impl Client {
     /// The default is HTTPS, except on loopback if there is no CA to verify the node with. Any local process
     /// can take the port of a stopped node, and only HTTPS keeps the token from it.
     pub fn new(addresses: &str, credentials: Credentials) -> Self {
-        let trusted = credentials.ca.iter().flatten().flat_map(|(_, certificates)| certificates);
-        let trusted: Vec<_> = trusted.map(|der| &der[..]).collect();
-        let config = ureq::Agent::config_builder()
-            .tls_config(tls::client_config(&trusted))
-            .http_status_as_error(false)
-            .timeout_connect(Some(CONNECT_TIMEOUT))
-            // Connect directly: API traffic must not pass through a configured web proxy.
-            .proxy(None)
-            .max_redirects(0)
-            .user_agent(concat!("ashlar/", env!("CARGO_PKG_VERSION")))
-            .build();
+        Self::remembering(addresses, credentials, Memory::default())
+    }
+
+    /// Creates a client that shares `memory` with others.
+    fn remembering(addresses: &str, credentials: Credentials, memory: Memory) -> Self {
         let addresses: Arc<[String]> =
             addresses.split(',').map(|address| address.trim().trim_end_matches('/').to_owned()).collect();
         let base = |address: &String| {
@@ -110,14 +103,19 @@ impl Client {
                 format!("https://{address}")
             }
         };
-        let bases = addresses.iter().map(base).collect();
-        Client { agent: config.into(), addresses, bases, current: Arc::default(), pinned: None, credentials }
+        let bases: Arc<[String]> = addresses.iter().map(base).collect();
+        // A node's administrator must reach it even if its state is behind, and no removed node is on that path.
+        let is_own_node = bases.iter().all(|base| base.parse().is_ok_and(|uri| is_loopback(&uri)))
+            && credentials.token.as_ref().is_ok_and(|(path, _)| path.ends_with(TOKEN_FILE));
+        let trust = Arc::new(Trust::new(&credentials, memory, !is_own_node));
+        Client { trust, addresses, bases, current: Arc::default(), pinned: None, credentials }
     }
 
     /// Returns a client of the same nodes with other credentials. It shares the choice of the node.
     #[must_use]
     pub fn with_credentials(&self, credentials: Credentials) -> Self {
-        Self { current: self.current.clone(), ..Self::new(&self.addresses.join(","), credentials) }
+        let client = Self::remembering(&self.addresses.join(","), credentials, self.trust.memory());
+        Self { current: self.current.clone(), ..client }
     }
 
     /// Returns a client that avoids `address`, unless it has no other.
@@ -126,14 +124,19 @@ impl Client {
         let others = self.addresses.iter().filter(|it| it.rsplit("://").next() != Some(address));
         match others.cloned().collect::<Vec<_>>() {
             others if others.is_empty() => self.clone(),
-            others => Self::new(&others.join(","), self.credentials.clone()),
+            others => self.at(&others.join(",")),
         }
+    }
+
+    /// Returns a client of other nodes of the same cluster.
+    fn at(&self, addresses: &str) -> Self {
+        Self::remembering(addresses, self.credentials.clone(), self.trust.memory())
     }
 
     /// Returns the client for a request. One that `names_path` of "this node" may go only to the first node, because
     /// on another the path would be another disk.
     fn for_path(&self, names_path: bool) -> Self {
-        if names_path { Self::new(&self.addresses[0], self.credentials.clone()) } else { self.clone() }
+        if names_path { self.at(&self.addresses[0]) } else { self.clone() }
     }
 
     /// Returns the base URL of the node that was used last, without a path.
@@ -183,9 +186,8 @@ impl Client {
             builder = builder.header(header::AUTHORIZATION, format!("Bearer {}", token.expose()));
         }
         let request = builder.body(body).expect("the URL and the headers are valid");
-        let request =
-            self.agent.configure_request(request).timeout_global(Some(client_timeout(path))).build();
-        let mut response = self.agent.run(request).map_err(|e| self.no_response(&e, changes))?;
+        let mut response =
+            self.trust.run(request, client_timeout(path)).map_err(|e| self.no_response(&e, changes))?;
         let status = response.status();
         let bytes = response
             .body_mut()
@@ -230,7 +232,13 @@ impl Client {
 
     /// Builds the error for a server that failed verification, and therefore received no request.
     fn unverified(&self, error: &rustls::Error) -> ClientError {
+        let issuers_file = self.trust.issuers_file_in_use();
         let cause = match &self.credentials.ca {
+            _ if issuers_file.is_some() => {
+                format!(
+                    "the cluster has replaced its certificates after a removal, and the node lacks them: {error}"
+                )
+            }
             Some(Ok((path, _))) => format!("the CA in {} does not certify it: {error}", path.display()),
             Some(Err(cause)) => cause.clone(),
             None => "no CA certificate was specified or found".into(),
@@ -243,7 +251,15 @@ impl Client {
         let hint = "set --token-file to admin.token in that node's data directory, or --ca-file to a copy of its \
                     ca.pem; a host name must be listed in the node's [api] names";
         let clocks = "compare the clocks of both machines, and see `ashlar status` on another node";
-        let hint = if has_expired { clocks } else { hint };
+        let hint = match issuers_file {
+            _ if has_expired => clocks.to_owned(),
+            Some(path) => format!(
+                "use another node, because this one may have been removed or cut off; a host name must be listed in \
+                 its [api] names. To trust the CA again, and thus the removed nodes, delete {} and restart this client",
+                path.display()
+            ),
+            None => hint.to_owned(),
+        };
         error.impact("nothing was changed, and no token was sent").hint(hint).into()
     }
 

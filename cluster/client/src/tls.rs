@@ -18,7 +18,7 @@ pub fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
 pub fn client_config(roots: &[&[u8]]) -> TlsConfig {
     let mut provider = Arc::unwrap_or_clone(crypto_provider());
     let schemes = provider.signature_verification_algorithms.mapping;
-    if roots.iter().all(|der| names_cluster_ca(der))
+    if roots.iter().all(|der| cluster_id(der).is_some())
         && let Some(ed25519) = schemes.iter().find(|(scheme, _)| *scheme == rustls::SignatureScheme::ED25519)
     {
         provider.signature_verification_algorithms.mapping = std::slice::from_ref(ed25519);
@@ -30,7 +30,9 @@ pub fn client_config(roots: &[&[u8]]) -> TlsConfig {
         .build()
 }
 
-/// Returns true if the certificate names the CA of some cluster. Verifies nothing.
-fn names_cluster_ca(der: &[u8]) -> bool {
-    der.windows(CA_NAME_PREFIX.len()).any(|bytes| bytes == CA_NAME_PREFIX.as_bytes())
+/// Returns the id of the cluster that a certificate names, in hexadecimal. Verifies nothing.
+pub(crate) fn cluster_id(der: &[u8]) -> Option<&[u8]> {
+    const ID_DIGITS: usize = 32;
+    der.windows(CA_NAME_PREFIX.len() + ID_DIGITS)
+        .find_map(|name| name.strip_prefix(CA_NAME_PREFIX.as_bytes()))
 }

@@ -338,7 +338,8 @@ fn is_replayable(before: &State, after: &State, proposal: &Proposal) -> bool {
     let is_independent = |action: &Action| {
         !matches!(
             action,
-            Action::MasterKey(KeyAction::Rewrap(_)) | Action::Rotation(RotationAction::PrepareCa { .. })
+            Action::MasterKey(KeyAction::Rewrap(_))
+                | Action::Rotation(RotationAction::PrepareCa { .. } | RotationAction::ReplaceApiIssuer(_))
         ) && !action.wrapping_keys().contains(&None)
     };
     let is_independent = match &proposal.change {

@@ -28,7 +28,7 @@ pub use ashlar_consensus::{
     MembershipError, NodeId, Notice, Profile, Rejection, StateMachine, StoreDelay,
 };
 pub use ashlar_peer::{
-    CallError, Certificate, ClusterCa, ClusterId as PeerClusterId, ConnectionError, JoinToken,
+    ApiIssuer, CallError, Certificate, ClusterCa, ClusterId as PeerClusterId, ConnectionError, JoinToken,
     NodeId as PeerId, Observer, PAYLOAD_BYTES_MAX, PrivateKey, PublicKey, Refusal,
 };
 pub use bytes::Bytes;

@@ -64,7 +64,9 @@ pub use model::cluster::project::{
     SNAPSHOTS_PER_OBJECT,
 };
 pub use model::cluster::recovery::{DeviceFinding, Position, RecoveryAction, Unlisted};
-pub use model::cluster::rotation::{CaRotation, KeyRotation, RotationAction, Rotations};
+pub use model::cluster::rotation::{
+    ApiIssuer, ApiIssuers, CaRotation, KeyRotation, RotationAction, Rotations,
+};
 pub use model::cluster::token::{ApiToken, NewToken, Role, TOKENS_MAX};
 pub use model::cluster::version::{CLUSTER_VERSION, CLUSTER_VERSIONS};
 pub use model::codec::DecodeError;

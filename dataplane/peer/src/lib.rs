@@ -49,7 +49,7 @@ pub use frame::{ARGS_BYTES_MAX, Args, Message, PAYLOAD_BYTES_MAX, Payload};
 pub use hello::DETAILS_BYTES_MAX;
 pub use identity::crypto::Crypto;
 pub use identity::{
-    Certificate, ClusterCa, ClusterId, Credentials, Identity, IdentityError, NO_EXPIRY_MS, NodeId,
+    ApiIssuer, Certificate, ClusterCa, ClusterId, Credentials, Identity, IdentityError, NO_EXPIRY_MS, NodeId,
     PrivateKey, PublicKey,
 };
 pub use ids::ServiceId;

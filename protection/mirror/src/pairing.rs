@@ -1,8 +1,8 @@
 //! Pairing. A token has the addresses and the CA of its issuer, and a one-time secret. Its holder redeems it with its
 //! own addresses and CA, and with the lasting secret of the pair.
 //!
-//! A cluster that rotates its CA prompts its remotes to fetch the certificates. It does not send them, because the
-//! secret alone must not be able to change whom a remote trusts.
+//! A cluster that rotates its CA or removes a node prompts its remotes to fetch the certificates.
+//! It does not send them, because the secret alone must not be able to change whom a remote trusts.
 
 use ashlar_api::{
     AddRemoteRequest, CreatePairingTokenRequest, PairingTokenText, PairingTokenView, RemoteView,
@@ -163,7 +163,7 @@ impl MirrorService {
     /// Returns this cluster as a remote of another, with a new secret.
     fn describe_cluster(&self, addresses: Vec<String>) -> Result<Remote, Reason> {
         let ca_certificate =
-            self.control.state().cluster().map(|it| it.ca_certificate.clone()).unwrap_or_default();
+            self.control.state().cluster().map(|it| it.api_issuer_certificate().to_vec()).unwrap_or_default();
         let own = Remote {
             addresses,
             ca_certificate,

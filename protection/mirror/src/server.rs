@@ -38,7 +38,8 @@ impl MirrorService {
             }
             Request::Authorities => {
                 remote?;
-                let certificates = state.cluster().into_iter().flat_map(|cluster| cluster.ca_certificates());
+                let certificates =
+                    state.cluster().into_iter().flat_map(|cluster| cluster.certificates_for_remotes());
                 Ok(Response::Authorities(certificates.map(<[u8]>::to_vec).collect()))
             }
             Request::UpdateAuthorities => {

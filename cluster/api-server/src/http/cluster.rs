@@ -146,9 +146,11 @@ async fn remove(
     let node = find(&state, &name, &format!("remove node {name}"))?.node_id;
     let has_ca_key = state.cluster().is_some_and(|it| state.master_keys().can_reveal(node, &it.ca_key));
     control.remove_node(node, params.force).await?;
+    // Before the confirmations, which then also show that the other nodes have the new issuer.
+    let is_issuer_due = !super::security::api_issuer::await_replacement(&control).await;
     let unconfirmed_nodes =
         control.unconfirmed_nodes().await.into_iter().map(|node| state.node_name(node)).collect();
-    Ok(Json(RemovalView { unconfirmed_nodes, has_ca_key }))
+    Ok(Json(RemovalView { unconfirmed_nodes, has_ca_key, is_issuer_due }))
 }
 
 /// Create a token with which nodes can join the cluster

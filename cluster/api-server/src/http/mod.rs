@@ -173,6 +173,7 @@ fn router(
         .layer(axum::middleware::from_fn_with_state(Arc::clone(&keyring), auth::authorize))
         .layer(axum::middleware::from_fn_with_state(guard, guard::guard))
         .layer(axum::middleware::map_response(console::add_security_headers))
+        .layer(axum::middleware::map_response_with_state(control.clone(), security::api_issuer::announce))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(Extension(health::Monitoring::new(diagnostics)))
         .layer(Extension(keyring))

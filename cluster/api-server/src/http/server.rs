@@ -143,6 +143,7 @@ pub fn serve(
         tokio::spawn(super::protection::events::supply_timestamps(control.clone()));
         tokio::spawn(super::health::refresh_space_history(control.clone()));
         tokio::spawn(Arc::clone(&keyring).follow_ca());
+        tokio::spawn(super::security::api_issuer::replace_when_due(control.clone()));
         let _maintenance = Arc::clone(&keyring).maintain()?;
         let mirror = super::protection::mirror::MirrorHandle::start(control.clone())?;
         let router = router(control, diagnostics, keyring, names, console);

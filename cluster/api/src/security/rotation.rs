@@ -14,6 +14,12 @@ pub struct CaBundleView {
     pub pem: String,
 }
 
+/// Returns the value of the [`ISSUER_HEADER`](crate::ISSUER_HEADER), unless the CA issues the API's certificates.
+pub fn issuer_header(state: &State) -> Option<String> {
+    let issuer = state.cluster()?.rotations.api.current.as_ref()?;
+    Some(format!("{} {}", issuer.generation, hex::encode(&issuer.certificate)))
+}
+
 /// A step in the rotation of the CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]

@@ -141,6 +141,8 @@ impl Request {
 pub(super) enum Response {
     Done,
     IsFit(bool),
+    /// A certificate and its intermediates, in DER encoding.
+    Chain(Vec<Vec<u8>>),
     Recorded(bool),
     Live(Box<Live>),
     LoadSeries(LoadSeries),
@@ -423,9 +425,10 @@ impl<'a, E: Env> Peers<'a, E> {
             Request::AwaitGroup { group, epoch } => {
                 self.replica.await_group(storage, group, epoch).await.map(|()| Response::Done)?
             }
-            Request::Certify { subject, lifetime } => Response::Data(
-                certificates::issue(control, &subject, lifetime, self.replica.env().wall_ms())?.0,
-            ),
+            Request::Certify { subject, lifetime } => {
+                let chain = certificates::issue(control, &subject, lifetime, self.replica.env().wall_ms())?;
+                Response::Chain(chain.into_iter().map(|certificate| certificate.0).collect())
+            }
             Request::Diff(query) => Response::Diff(storage.diff(query).await?),
             Request::Transfer { group, transfer } => {
                 transfer::execute(self.replica, storage, group, transfer).await?

@@ -156,6 +156,7 @@ impl State {
             // A join token tells its holder to trust the nodes that it names. A reusable one would also
             // readmit the removed node as soon as it started with an empty data directory.
             state.membership.drop_join_tokens();
+            state.membership.require_new_api_issuer();
             if !state.has_data(node) {
                 state.delete_node(node);
             }

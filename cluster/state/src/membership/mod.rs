@@ -91,6 +91,8 @@ impl Membership {
             secrets.push(erase(key));
         }
         secrets.extend(rotations.tag_key.iter_mut().map(erase));
+        let api = &mut rotations.api;
+        secrets.extend(api.current.iter_mut().map(|it| &mut it.key).chain(&mut api.earlier_keys).map(erase));
         Some(secrets)
     }
 

@@ -9,8 +9,8 @@ use crate::model::cluster::identity::check_certificate;
 use crate::model::cluster::node::not_initialized;
 use crate::model::event::Outcome;
 use crate::{
-    CaRotation, Event, KeyRotation, Node, NodeId, PublicKey, Reason, RotationAction, Rotations, Secret,
-    SecretKey,
+    ApiIssuer, ApiIssuers, CaRotation, Event, KeyRotation, Node, NodeId, PublicKey, Reason, RotationAction,
+    Rotations, Secret, SecretKey,
 };
 
 impl Membership {
@@ -56,6 +56,14 @@ impl Membership {
         }
     }
 
+    /// Records that a former member may have the key that issues the API's certificates. The next key cannot be part of
+    /// the removal itself, because the removed node may receive that log entry.
+    pub(crate) fn require_new_api_issuer(&mut self) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.rotations.api.required_generation += 1;
+        }
+    }
+
     /// Applies an `action` of the node `local`. `unaware` are the remotes that may not trust every authority.
     pub(crate) fn rotate(&mut self, local: NodeId, action: &RotationAction, unaware: Vec<String>) -> Outcome {
         let rotations = self.rotations().ok_or_else(not_initialized)?.clone();
@@ -93,7 +101,18 @@ impl Membership {
             }
             (RotationAction::RetireCa, Some(CaRotation::Switched { step, .. })) => {
                 self.check_confirmed(step, "have a certificate from the new CA")?;
+                if rotations.api.current.is_some() && rotations.api.is_due() {
+                    return Err(conflict("the API's certificates may still depend on the previous CA")
+                        .hint("retry once a node that can read the key of the CA is up"));
+                }
                 self.rotations_mut().ca = None;
+            }
+            // An issuer of an earlier generation was created before the latest removal, perhaps by the removed node.
+            (RotationAction::ReplaceApiIssuer(issuer), _)
+                if rotations.api.is_due() && issuer.generation == rotations.api.required_generation =>
+            {
+                self.check_member(local)?;
+                self.replace_api_issuer(issuer)?;
             }
             (RotationAction::RequestKey(node), _) if self.key_rotation(*node).is_none() => {
                 self.check_member(*node)?;
@@ -153,8 +172,23 @@ impl Membership {
         cluster.ca_key = key;
         cluster.rotations.step += 1;
         cluster.rotations.ca = Some(CaRotation::Switched { certificate, step: cluster.rotations.step });
+        // The previous authority has certified the API's issuer, and a thief of the one key has the other too.
+        if cluster.rotations.api.required_generation > 0 {
+            self.require_new_api_issuer();
+        }
         // A join token pins the previous authority.
         self.drop_join_tokens();
+    }
+
+    fn replace_api_issuer(&mut self, issuer: &ApiIssuer) -> Result<(), Reason> {
+        check_certificate(&issuer.certificate)?;
+        let api = &mut self.rotations_mut().api;
+        if let Some(previous) = api.current.replace(issuer.clone()) {
+            api.earlier_keys.insert(0, previous.key);
+        }
+        api.earlier_keys.retain(|key| !key.is_withheld());
+        api.earlier_keys.truncate(ApiIssuers::EARLIER_KEYS_MAX);
+        Ok(())
     }
 
     fn check_confirmed(&self, step: u64, what: &str) -> Result<(), Reason> {
@@ -201,12 +235,16 @@ mod tests {
         submit(state, N1, Action::Mirror(MirrorAction::Remote { name: name("west"), change })).is_ok()
     }
 
+    fn add_remote(state: &mut State) {
+        let (secret, trust) = (PairSecret(SecretKey::new([1; 32])).into(), RemoteTrust::default());
+        let remote = Remote { addresses: vec!["west:1".into()], ca_certificate: vec![1], secret, trust };
+        assert!(change_remote(state, RemoteChange::Add { remote, replace: false, quota_bytes: None }));
+    }
+
     #[test]
     fn each_phase_of_the_ca_waits_for_all_members_and_remotes() {
         let mut state = cluster_of(3);
-        let (secret, trust) = (PairSecret(SecretKey::new([1; 32])).into(), RemoteTrust::default());
-        let remote = Remote { addresses: vec!["west:1".into()], ca_certificate: vec![1], secret, trust };
-        assert!(change_remote(&mut state, RemoteChange::Add { remote, replace: false, quota_bytes: None }));
+        add_remote(&mut state);
         let (tag_key, switch) = (state.cluster().unwrap().tag_key(), || SwitchCa { force: false });
         assert!(step(&mut state, N1, switch()).is_err());
         assert_eq!(step(&mut state, N1, prepare()), Ok(true));
@@ -242,6 +280,57 @@ mod tests {
             let change = RemoteChange::SetAuthorities { from, first: vec![1], second: vec![3] };
             assert_eq!(change_remote(&mut state, change), is_current);
         }
+    }
+
+    fn api_issuer(generation: u8) -> RotationAction {
+        let key = SecretKey::new([0x80 + generation; 32]).into();
+        ReplaceApiIssuer(ApiIssuer { generation: generation.into(), certificate: vec![generation], key })
+    }
+
+    fn api(state: &State) -> &ApiIssuers {
+        &state.cluster().unwrap().rotations.api
+    }
+
+    #[test]
+    fn only_an_api_issuer_from_after_the_latest_removal_is_accepted() {
+        let mut state = cluster_of(3);
+        assert_eq!([0, 1].map(|it| step(&mut state, N1, api_issuer(it))), [Ok(false), Ok(false)]);
+        state.remove_node(N3, TIME_MS);
+        state.remove_node(N2, TIME_MS);
+        assert_eq!(step(&mut state, N1, api_issuer(1)), Ok(false));
+        assert!(state.clone().membership.rotate(N2, &api_issuer(2), Vec::new()).is_err());
+        assert!(api(&state).is_due());
+        assert_eq!([2, 2].map(|it| step(&mut state, N1, api_issuer(it))), [Ok(true), Ok(false)]);
+        assert!(!api(&state).is_due());
+
+        for generation in 3..40 {
+            state.membership.require_new_api_issuer();
+            assert_eq!(step(&mut state, N1, api_issuer(generation)), Ok(true));
+        }
+        assert_eq!(api(&state).earlier_keys.len(), ApiIssuers::EARLIER_KEYS_MAX);
+        assert_eq!(api(&state).earlier_keys[0], SecretKey::new([0x80 + 38; 32]).into());
+        let copy = String::from_utf8(state.without_plain_secrets().encode()).unwrap();
+        assert!([38_u8, 39].into_iter().all(|it| !copy.contains(&hex::encode([0x80 + it; 32]))));
+    }
+
+    #[test]
+    fn remotes_trust_only_the_api_issuer_and_a_new_ca_replaces_that_too() {
+        let mut state = cluster_of(2);
+        add_remote(&mut state);
+        let unaware_count = |state: &State| state.mirrors().unaware_remotes(state.membership()).count();
+        state.remove_node(N2, TIME_MS);
+        step(&mut state, N1, api_issuer(1)).unwrap();
+        assert_eq!(unaware_count(&state), 1);
+        let digest = RemoteTrust::digest([&[1][..]].into_iter());
+        assert!(change_remote(&mut state, RemoteChange::ConfirmAuthorities(digest)));
+
+        step(&mut state, N1, prepare()).unwrap();
+        confirm(&mut state, &[N1]);
+        assert_eq!(step(&mut state, N1, SwitchCa { force: false }), Ok(true));
+        confirm(&mut state, &[N1]);
+        assert!(step(&mut state, N1, RetireCa).unwrap_err().contains("previous CA"));
+        assert_eq!(step(&mut state, N1, api_issuer(2)), Ok(true));
+        assert_eq!((step(&mut state, N1, RetireCa), unaware_count(&state)), (Ok(true), 1));
     }
 
     #[test]

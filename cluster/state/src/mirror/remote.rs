@@ -31,8 +31,10 @@ impl Mirrors {
 
     /// Returns the remotes that are not known to trust exactly the authorities of this cluster.
     pub fn unaware_remotes(&self, membership: &Membership) -> impl Iterator<Item = &Name> + use<'_> {
-        let rotated = membership.cluster().filter(|cluster| cluster.rotations.has_rotated_ca);
-        let digest = rotated.map(|cluster| RemoteTrust::digest(cluster.ca_certificates()));
+        let rotated = membership
+            .cluster()
+            .filter(|it| it.rotations.has_rotated_ca || it.rotations.api.current.is_some());
+        let digest = rotated.map(|cluster| RemoteTrust::digest(cluster.certificates_for_remotes()));
         let remotes = self.remotes().iter();
         remotes.filter(move |(_, it)| digest.is_some() && it.trust.confirmed != digest).map(|(name, _)| name)
     }

@@ -231,8 +231,7 @@ impl ClusterCa {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let issuer = Issuer::new(ca_params(self.cluster), self.key.signer());
-        let certificate = params.signed_by(&Subject(key), &issuer).expect("the parameters are valid");
+        let certificate = params.signed_by(&Subject(key), &self.issuer()).expect("the parameters are valid");
         Credentials {
             cluster: self.cluster,
             node,
@@ -252,34 +251,104 @@ impl ClusterCa {
         key: &PublicKey,
         expires_at_ms: u64,
     ) -> Certificate {
-        let mut serial_source = key.0.to_vec();
-        let alt_name = |name: &str| {
-            serial_source.extend(name.bytes().chain([0]));
-            if let Ok(address) = name.parse() {
-                return Some(rcgen::SanType::IpAddress(address));
-            }
-            let name = name.trim_end_matches('.').to_ascii_lowercase();
-            let is_allowed = DnsName::try_from(name.as_str()).is_ok() && !name.ends_with(NODE_DOMAIN);
-            name.try_into().ok().filter(|_| is_allowed).map(rcgen::SanType::DnsName)
-        };
-        let alt_names = names.into_iter().filter_map(alt_name).collect();
-        let mut params = leaf_params("Ashlar API".into(), &serial_source, expires_at_ms);
-        params.subject_alt_names = alt_names;
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        // Strict verifiers, such as Python's, require it (RFC 5280, section 4.2.1.1).
-        params.use_authority_key_identifier_extension = true;
-        let issuer = Issuer::new(ca_params(self.cluster), self.key.signer());
-        Certificate(
-            params.signed_by(&Subject(key), &issuer).expect("the parameters are valid").der().to_vec(),
-        )
+        issue_server(&self.issuer(), names, key, expires_at_ms)
     }
+
+    /// Certifies that `api` may issue the certificates of HTTPS servers.
+    #[must_use]
+    pub fn certify_api_issuer(&self, api: &ApiIssuer) -> Certificate {
+        api.certified_by(&self.issuer())
+    }
+
+    fn issuer(&self) -> Issuer<'static, rcgen::KeyPair> {
+        Issuer::new(ca_params(self.cluster), self.key.signer())
+    }
+}
+
+/// An intermediate authority for the API's certificates. A cluster replaces it after each removal of a node.
+#[derive(Clone, Debug)]
+pub struct ApiIssuer {
+    cluster: ClusterId,
+    key: PrivateKey,
+}
+
+impl ApiIssuer {
+    /// Returns the issuer with this key. Its name follows from the key.
+    #[must_use]
+    pub fn new(cluster: ClusterId, key: PrivateKey) -> Self {
+        Self { cluster, key }
+    }
+
+    /// Issues a certificate as [`ClusterCa::issue_server`] does.
+    #[must_use]
+    pub fn issue_server<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a str>,
+        key: &PublicKey,
+        expires_at_ms: u64,
+    ) -> Certificate {
+        issue_server(&self.issuer(), names, key, expires_at_ms)
+    }
+
+    /// Certifies a later issuer, for the clients that trust only this one.
+    #[must_use]
+    pub fn certify_successor(&self, successor: &Self) -> Certificate {
+        successor.certified_by(&self.issuer())
+    }
+
+    fn certified_by(&self, signer: &Issuer<'_, rcgen::KeyPair>) -> Certificate {
+        let certificate = self.params().signed_by(&Subject(&self.key.public_key()), signer);
+        Certificate(certificate.expect("the parameters are valid").der().to_vec())
+    }
+
+    fn issuer(&self) -> Issuer<'static, rcgen::KeyPair> {
+        Issuer::new(self.params(), self.key.signer())
+    }
+
+    fn params(&self) -> CertificateParams {
+        let key = self.key.public_key().0;
+        let mut params = ca_params(self.cluster);
+        // With a name of its own for each issuer, a verifier finds the path without trying signatures.
+        let number = u64::from_le_bytes(*key.first_chunk().expect("a key has 32 bytes"));
+        params.distinguished_name.push(DnType::OrganizationalUnitName, format!("API issuer {number:016x}"));
+        params.serial_number = Some(serial_number(&key));
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.use_authority_key_identifier_extension = true;
+        params
+    }
+}
+
+fn issue_server<'a>(
+    issuer: &Issuer<'_, rcgen::KeyPair>,
+    names: impl IntoIterator<Item = &'a str>,
+    key: &PublicKey,
+    expires_at_ms: u64,
+) -> Certificate {
+    let mut serial_source = key.0.to_vec();
+    let alt_name = |name: &str| {
+        serial_source.extend(name.bytes().chain([0]));
+        if let Ok(address) = name.parse() {
+            return Some(rcgen::SanType::IpAddress(address));
+        }
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        let is_allowed = DnsName::try_from(name.as_str()).is_ok() && !name.ends_with(NODE_DOMAIN);
+        name.try_into().ok().filter(|_| is_allowed).map(rcgen::SanType::DnsName)
+    };
+    let alt_names = names.into_iter().filter_map(alt_name).collect();
+    let mut params = leaf_params("Ashlar API".into(), &serial_source, expires_at_ms);
+    params.subject_alt_names = alt_names;
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    // Strict verifiers, such as Python's, require it (RFC 5280, section 4.2.1.1).
+    params.use_authority_key_identifier_extension = true;
+    Certificate(params.signed_by(&Subject(key), issuer).expect("the parameters are valid").der().to_vec())
 }
 
 fn ca_params(cluster: ClusterId) -> CertificateParams {
     let mut params = base_params(format!("{CA_NAME_PREFIX}{:032x}", cluster.0), &cluster.0.to_le_bytes());
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    // The only intermediate authority is an `ApiIssuer`.
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params
 }

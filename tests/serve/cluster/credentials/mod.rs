@@ -1,5 +1,6 @@
 //! Certificates and tokens over time.
 
+mod removal;
 mod rotation;
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! The API's certificates from the cluster's CA.
+//! The API's certificates from the cluster's CA, or from the issuer that it has certified for the API.
 //!
 //! A node that can read the CA's key issues one for each local address when a client connects to it. A wildcard
 //! listener is therefore valid on every address of the machine, including those that are assigned later.
@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, Lifetime, Subject};
-use ashlar_peer::PrivateKey;
+use ashlar_peer::{Certificate, PrivateKey};
 use ashlar_state::{PublicKey, State};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
@@ -31,6 +32,8 @@ const FILE: &str = "api.pem";
 const ADDRESSES_MAX: usize = 64;
 /// Minimum interval between renewals of the stored certificate. Clients need no token to cause them.
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// How long a handshake waits for a stored certificate from a new issuer.
+const NEW_ISSUER_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Issued = (Arc<Served>, Vec<u8>);
 
@@ -46,6 +49,7 @@ pub struct ClusterCertificate {
     /// The addresses that the stored certificate should list.
     addresses: Mutex<BTreeSet<IpAddr>>,
     address_added: Notify,
+    has_renewal_failed: AtomicBool,
 }
 
 impl ClusterCertificate {
@@ -74,6 +78,7 @@ impl ClusterCertificate {
             stored: watch::Sender::new(None),
             addresses: Mutex::new(addresses),
             address_added: Notify::new(),
+            has_renewal_failed: AtomicBool::new(false),
         }
     }
 
@@ -85,31 +90,40 @@ impl ClusterCertificate {
         }
         self.add_address(address);
         let (mut stored, address) = (self.stored.subscribe(), address.to_string());
+        // The client may have heard of a new issuer already, and would refuse a certificate from the previous one.
+        if !self.has_renewal_failed.load(Ordering::Relaxed) {
+            let renewed = stored.wait_for(|it| it.as_ref().is_some_and(|it| !self.has_outdated_issuer(it)));
+            let _ = timeout(NEW_ISSUER_TIMEOUT, renewed).await;
+        }
         let suitable =
             stored.wait_for(|it| it.as_ref().is_some_and(|it| it.lists(name) || it.lists(&address))).await;
         suitable.ok().and_then(|it| it.clone()).ok_or_else(|| io::Error::other("the server is stopping"))
     }
 
+    fn has_outdated_issuer(&self, served: &Served) -> bool {
+        let state = self.control.state();
+        let issuer = state.cluster().and_then(|cluster| cluster.rotations.api.current.as_ref());
+        issuer.is_some_and(|issuer| served.chain.get(1).is_none_or(|der| der[..] != issuer.certificate[..]))
+    }
+
     fn issue(&self, address: IpAddr) -> Option<Arc<Served>> {
         let mut issued = self.issued.lock().expect("no panic while held");
+        let state = self.control.state();
         if let Some((served, issuer)) = issued.get(&address)
             && !self.lifetime.is_due(served.expires_at_ms, now_ms())
-            && is_issuer(&self.control.state(), issuer)
+            && issuer_of(&state) == issuer
         {
             return Some(Arc::clone(served));
         }
-        let (ca, key) = (self.control.cluster_ca().ok()?, PrivateKey::from_secret_bytes(random_bytes()));
+        let key = PrivateKey::from_secret_bytes(random_bytes());
         let names = self.names_with(&[address].into());
-        let certificate = ca.issue_server(
-            names.iter().map(String::as_str),
-            &key.public_key(),
-            self.lifetime.expiry_ms(now_ms()),
-        );
-        let served = Served::new(vec![certificate.0.into()], key.der()).ok()?;
+        let expires_at_ms = self.lifetime.expiry_ms(now_ms());
+        let chain = self.control.issue_api_chain(&state, &names, &key.public_key(), expires_at_ms).ok()?;
+        let served = serve(chain, &key).ok()?;
         if issued.len() >= ADDRESSES_MAX {
             issued.clear();
         }
-        issued.insert(address, (Arc::clone(&served), ca.certificate().0.clone()));
+        issued.insert(address, (Arc::clone(&served), issuer_of(&state).to_vec()));
         Some(served)
     }
 
@@ -152,13 +166,14 @@ impl ClusterCertificate {
         loop {
             let names = self.names_with(&self.addresses.lock().expect("no panic while held"));
             let mut failure = None;
-            let ca = self.control.state().cluster().map(|it| it.ca_certificate.clone()).unwrap_or_default();
+            let ca = issuer_of(&self.control.state()).to_vec();
             if names != certified || ca != issuer || lifetime.is_due(expires_at_ms().unwrap_or(0), now_ms()) {
                 match self.renew(names.clone(), lifetime).await {
                     Ok(()) => (certified, issuer) = (names, ca),
                     Err(cause) => failure = Some(cause),
                 }
             }
+            self.has_renewal_failed.store(failure.is_some(), Ordering::Relaxed);
             let warning = match expires_at_ms() {
                 Some(time_ms) => {
                     lifetime.warning("the API's certificate", time_ms, now_ms(), failure.as_deref())
@@ -169,7 +184,7 @@ impl ClusterCertificate {
             sleep(RENEWAL_INTERVAL_MIN).await;
             if failure.is_none() {
                 let switched =
-                    self.control.wait_for_state(|state| (!is_issuer(state, &issuer)).then_some(()));
+                    self.control.wait_for_state(|state| (issuer_of(state) != issuer).then_some(()));
                 let changed = futures_lite::future::or(self.address_added.notified(), switched);
                 let _ = timeout(lifetime.check_interval(), changed).await;
             }
@@ -179,9 +194,10 @@ impl ClusterCertificate {
     async fn renew(&self, names: Vec<String>, lifetime: Lifetime) -> Result<(), String> {
         let key = PrivateKey::from_secret_bytes(random_bytes());
         let subject = Subject::Api { names, key: PublicKey(key.public_key().0) };
-        let certificate = self.control.certify(subject, lifetime).await.map_err(|reason| reason.cause)?;
-        let text = [pem("CERTIFICATE", &certificate.0), pem("PRIVATE KEY", key.der().secret_der())].concat();
-        let served = Served::new(vec![certificate.0.into()], key.der()).map_err(|error| error.to_string())?;
+        let chain = self.control.certify(subject, lifetime).await.map_err(|reason| reason.cause)?;
+        let certificates: String = chain.iter().map(|it| pem("CERTIFICATE", &it.0)).collect();
+        let text = certificates + &pem("PRIVATE KEY", key.der().secret_der());
+        let served = serve(chain, &key).map_err(|error| error.to_string())?;
         self.stored.send_replace(Some(served));
         let path = self.path.clone();
         if let Ok(Err(cause)) =
@@ -193,6 +209,11 @@ impl ClusterCertificate {
     }
 }
 
-fn is_issuer(state: &State, certificate: &[u8]) -> bool {
-    state.cluster().is_some_and(|cluster| cluster.ca_certificate == certificate)
+fn serve(chain: Vec<Certificate>, key: &PrivateKey) -> io::Result<Arc<Served>> {
+    Served::new(chain.into_iter().map(|certificate| certificate.0.into()).collect(), key.der())
+}
+
+/// Returns the certificate of the authority that must issue the API's certificates.
+fn issuer_of(state: &State) -> &[u8] {
+    state.cluster().map_or(&[], |cluster| cluster.api_issuer_certificate())
 }

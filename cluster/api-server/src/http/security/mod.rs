@@ -1,5 +1,6 @@
 //! Keys, certificates and tokens.
 
+pub(super) mod api_issuer;
 mod browser_certificate;
 mod cluster_certificate;
 pub(super) mod master_keys;

@@ -16,6 +16,7 @@ pub struct Served {
     pub chain: Vec<CertificateDer<'static>>,
     /// The earliest expiry in the chain, in milliseconds since 1970.
     pub expires_at_ms: u64,
+    key: PrivateKeyDer<'static>,
 }
 
 impl Served {
@@ -26,15 +27,24 @@ impl Served {
         let builder = ServerConfig::builder_with_provider(ashlar_client::tls::crypto_provider())
             .with_safe_default_protocol_versions();
         let builder = builder.map_err(io::Error::other)?.with_no_client_auth();
-        let mut config = builder.with_single_cert(chain.clone(), key).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => {
-                io::Error::other("the key does not belong to the first certificate")
-            }
-            other => io::Error::other(other),
-        })?;
+        let mut config =
+            builder.with_single_cert(chain.clone(), key.clone_key()).map_err(|error| match error {
+                rustls::Error::InconsistentKeys(_) => {
+                    io::Error::other("the key does not belong to the first certificate")
+                }
+                other => io::Error::other(other),
+            })?;
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Arc::new(Self { config: Arc::new(config), chain, expires_at_ms }))
+        Ok(Arc::new(Self { config: Arc::new(config), chain, expires_at_ms, key }))
+    }
+
+    /// Returns the same chain with at most `count` certificates.
+    pub fn truncated(self: Arc<Self>, count: usize) -> io::Result<Arc<Self>> {
+        if self.chain.len() <= count {
+            return Ok(self);
+        }
+        Self::new(self.chain[..count].to_vec(), self.key.clone_key())
     }
 
     /// Parses two texts in PEM format, which may be the same.

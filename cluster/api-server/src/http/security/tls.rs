@@ -95,7 +95,9 @@ impl Tls {
         let operator = self.operator.lock().expect("no panic while held").clone();
         let served = match operator {
             Some(served) if !supports_ca || (!requires_ca && served.lists(&name)) => served,
-            _ if supports_ca => self.cluster.get(address, &name).await?,
+            _ if requires_ca => self.cluster.get(address, &name).await?,
+            // Other software needs only the path to the CA, and may refuse a long chain.
+            _ if supports_ca => self.cluster.get(address, &name).await?.truncated(2)?,
             _ => self.browser_certificate(address).await?,
         };
         handshake.into_stream(Arc::clone(&served.config)).await

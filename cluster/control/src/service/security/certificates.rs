@@ -13,15 +13,18 @@ use crate::service::peer::{Request, Response, unexpected_response};
 use crate::service::replica::Replica;
 use crate::service::{Applied, ControlHandle};
 use ashlar_env::Env;
-use ashlar_member::{Authority, Certificate, ClusterCa, ClusterId, PeerClusterId, PeerId, PrivateKey};
+use ashlar_member::{
+    ApiIssuer, Authority, Certificate, ClusterCa, ClusterId, PeerClusterId, PeerId, PrivateKey,
+};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, NodeId, PublicKey, Reason, RotationAction, SecretKey, format_utc,
+    Action, ApiError, ApiErrorKind, Cluster, NodeId, PublicKey, Reason, RotationAction, Secret, SecretKey,
+    State, format_utc,
 };
 
 /// The longest lifetime that a node grants to another.
 const LIFETIME_MAX: Duration = Duration::from_secs(365 * 86_400);
-/// The longest lifetime of an API certificate that a node stores. Clients know no revocations, so this is how long they
-/// trust a removed node that lacks the CA's key. It is also how long an API outlasts all nodes with the master key.
+/// The longest lifetime of an API certificate that a node stores. A client with only a copy of the CA trusts a removed
+/// node that lacks the CA's key for this long. It is also how long an API outlasts all nodes with the master key.
 const STORED_API_LIFETIME_MAX: Duration = Duration::from_secs(86_400);
 /// Maximum number of names and addresses in a certificate for another node.
 const NAMES_MAX: usize = 256;
@@ -107,9 +110,10 @@ impl ControlHandle {
     /// # Errors
     /// If its key is wrapped by a master key that this node does not have.
     pub fn cluster_ca(&self) -> Result<ClusterCa, Reason> {
-        let state = self.state();
-        let invalid = || Reason::new(ApiErrorKind::Failed, "the cluster has no valid CA");
-        let cluster = state.cluster().ok_or_else(invalid)?;
+        self.authority_of(cluster_of(&self.state())?)
+    }
+
+    fn authority_of(&self, cluster: &Cluster) -> Result<ClusterCa, Reason> {
         let key = Some(*self.keys().reveal(&cluster.ca_key)?.expose());
         Authority {
             cluster: ClusterId(cluster.id.as_u128()),
@@ -117,7 +121,54 @@ impl ControlHandle {
             certificate: cluster.ca_certificate.clone(),
         }
         .into_ca()
-        .ok_or_else(invalid)
+        .ok_or_else(no_valid_ca)
+    }
+
+    /// Certifies that `key` belongs to an API with these host names and addresses. Returns that certificate and, if
+    /// `state` has an issuer for the API, the certificates of that issuer from the CA and from each earlier issuer.
+    ///
+    /// # Errors
+    /// If the issuing key is wrapped by a master key that this node does not have.
+    pub fn issue_api_chain(
+        &self,
+        state: &State,
+        names: &[String],
+        key: &ashlar_member::PublicKey,
+        expires_at_ms: u64,
+    ) -> Result<Vec<Certificate>, Reason> {
+        let cluster = cluster_of(state)?;
+        let names = names.iter().map(String::as_str);
+        let Some(current) = &cluster.rotations.api.current else {
+            return Ok(vec![self.authority_of(cluster)?.issue_server(names, key, expires_at_ms)]);
+        };
+        let reveal =
+            |key: &Secret<SecretKey>| self.keys().reveal(key).map(|key| api_issuer(cluster, *key.expose()));
+        let issuer = reveal(&current.key)?;
+        let mut chain =
+            vec![issuer.issue_server(names, key, expires_at_ms), Certificate(current.certificate.clone())];
+        // A key that was lost with its master key must not stop the API for all other clients.
+        let earlier = cluster.rotations.api.earlier_keys.iter().filter_map(|key| reveal(key).ok());
+        chain.extend(earlier.map(|earlier| earlier.certify_successor(&issuer)));
+        Ok(chain)
+    }
+
+    /// Creates an issuer for the API with the key `secret`, which must be random. Has no effect unless one is due.
+    ///
+    /// # Errors
+    /// If this node cannot read the key of the CA, or the change does not commit.
+    pub async fn replace_api_issuer(&self, secret: [u8; 32]) -> Result<Applied, ApiError> {
+        let create = |state: &State| {
+            // The generation and the CA come from the same state, so a switch of the CA makes the issuer outdated.
+            let cluster = cluster_of(state)?;
+            Ok(ashlar_state::ApiIssuer {
+                generation: cluster.rotations.api.required_generation,
+                certificate: self.authority_of(cluster)?.certify_api_issuer(&api_issuer(cluster, secret)).0,
+                key: SecretKey::new(secret).into(),
+            })
+        };
+        let issuer = create(&self.state())
+            .map_err(|reason: Reason| reason.into_error("create an issuer for the API's certificates"))?;
+        self.submit(Action::Rotation(RotationAction::ReplaceApiIssuer(issuer))).await
     }
 
     /// Makes the cluster trust a new authority with the key `secret`, which must be random.
@@ -131,11 +182,12 @@ impl ControlHandle {
         self.submit(Action::Rotation(RotationAction::PrepareCa { certificate, key })).await
     }
 
-    /// Obtains a certificate from this node, or else from a reachable one that has the master key.
+    /// Obtains a certificate from this node, or else from a reachable one that has the master key. Returns it,
+    /// followed by its intermediates.
     ///
     /// # Errors
     /// If none of them issues it.
-    pub async fn certify(&self, subject: Subject, lifetime: Lifetime) -> Result<Certificate, Reason> {
+    pub async fn certify(&self, subject: Subject, lifetime: Lifetime) -> Result<Vec<Certificate>, Reason> {
         let (state, status) = (self.state(), self.cluster_status().await?);
         let is_issuer = |node: &NodeId| {
             state.cluster().is_some_and(|it| state.master_keys().can_reveal(*node, &it.ca_key))
@@ -147,7 +199,9 @@ impl ControlHandle {
         let mut failure = unexpected_response();
         for node in [state.local_node()].into_iter().chain(issuers) {
             failure = match self.ask(node, Request::Certify { subject: subject.clone(), lifetime }).await {
-                Ok(Response::Data(der)) => return Ok(Certificate(der)),
+                Ok(Response::Chain(chain)) if !chain.is_empty() => {
+                    return Ok(chain.into_iter().map(Certificate).collect());
+                }
                 Ok(_) => unexpected_response(),
                 Err(reason) => reason,
             };
@@ -176,32 +230,44 @@ impl ControlHandle {
     }
 }
 
+fn cluster_of(state: &State) -> Result<&Cluster, Reason> {
+    state.cluster().ok_or_else(no_valid_ca)
+}
+
+fn no_valid_ca() -> Reason {
+    Reason::new(ApiErrorKind::Failed, "the cluster has no valid CA")
+}
+
+fn api_issuer(cluster: &Cluster, secret: [u8; 32]) -> ApiIssuer {
+    ApiIssuer::new(PeerClusterId(cluster.id.as_u128()), PrivateKey::from_secret_bytes(secret))
+}
+
 /// Answers a [`Request::Certify`].
 pub(in crate::service) fn issue(
     control: &ControlHandle,
     subject: &Subject,
     lifetime: Lifetime,
     now_ms: u64,
-) -> Result<Certificate, Reason> {
-    let ca = control.cluster_ca()?;
+) -> Result<Vec<Certificate>, Reason> {
     match subject {
         Subject::Node(node, key) => {
+            let ca = control.cluster_ca()?;
             if !control.state().membership().is_key_of(*node, *key) {
                 return Err(Reason::new(ApiErrorKind::NotFound, "no member has that id and key"));
             }
-            Ok(ca
-                .issue_until(PeerId(node.0), &ashlar_member::PublicKey(key.0), lifetime.expiry_ms(now_ms))
-                .certificate)
+            let key = ashlar_member::PublicKey(key.0);
+            Ok(vec![ca.issue_until(PeerId(node.0), &key, lifetime.expiry_ms(now_ms)).certificate])
         }
         Subject::Api { names, .. } if names.len() > NAMES_MAX => {
             Err(Reason::new(ApiErrorKind::Limit, format!("a certificate has at most {NAMES_MAX} names")))
         }
-        Subject::Api { names, key } => Ok(ca.issue_server(
-            names.iter().map(String::as_str),
+        Subject::Api { names, key } => control.issue_api_chain(
+            &control.state(),
+            names,
             &ashlar_member::PublicKey(key.0),
             // The issuer applies the limit, because an intruder on the requesting node would not.
             lifetime.of_stored_api_certificate().expiry_ms(now_ms),
-        )),
+        ),
     }
 }
 
@@ -214,7 +280,8 @@ pub(in crate::service) async fn follow_rotations<E: Env>(
         let certificate = async move {
             // The published state may lag behind that of the member.
             replica.read_barrier().await?;
-            replica.handle().certify(Subject::Node(replica.id(), PublicKey(key.0)), lifetime).await
+            let subject = Subject::Node(replica.id(), PublicKey(key.0));
+            Ok(replica.handle().certify(subject, lifetime).await?.swap_remove(0))
         };
         async move { certificate.await.map_err(|reason: Reason| reason.cause) }.boxed_local()
     };
@@ -234,7 +301,7 @@ pub(in crate::service) async fn renew_peer_certificate<E: Env>(
         if lifetime.is_due(expires_at_ms(), replica.env().wall_ms()) {
             let subject = Subject::Node(replica.id(), PublicKey(identity.public_key().0));
             failure = match control.certify(subject, lifetime).await {
-                Ok(certificate) => identity.renew(certificate).err().map(|error| error.to_string()),
+                Ok(mut chain) => identity.renew(chain.swap_remove(0)).err().map(|error| error.to_string()),
                 Err(reason) => Some(reason.cause),
             };
         }

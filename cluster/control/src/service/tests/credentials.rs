@@ -118,9 +118,29 @@ fn a_node_without_the_key_of_the_ca_has_no_api_certificate_a_day_after_its_remov
             ashlar_state::PublicKey(ashlar_member::PrivateKey::from_secret_bytes([1; 32]).public_key().0);
         let certify =
             || keyless.certify(Subject::Api { names: vec!["a".into()], key }, Lifetime(Duration::MAX));
-        let expires_at_ms = certify().await.unwrap().expires_at_ms().unwrap();
+        let expires_at_ms = certify().await.unwrap()[0].expires_at_ms().unwrap();
         assert!((86_000_000..=86_400_000).contains(&(expires_at_ms - cluster.env.wall_ms())));
         holder.remove_node(NodeId(3), true).await.unwrap();
         assert!(certify().await.is_err());
+    });
+}
+
+#[test]
+fn a_node_without_the_master_key_obtains_the_chain_of_the_latest_api_issuer() {
+    simulate(5, async |cluster| {
+        let (holder, keyless) = (cluster.process(0).control, cluster.process(1).control);
+        wrap_the_key_of_the_ca(&cluster, &holder, &keyless).await;
+        cluster.start(3, Startup::Join(cluster.token(0).await));
+        cluster.ready(3).await;
+        let subject = Subject::Api { names: vec!["a".into()], key: ashlar_state::PublicKey([1; 32]) };
+        for (node, chain_length) in [(4_u8, 2), (3, 3)] {
+            holder.remove_node(NodeId(node.into()), true).await.unwrap();
+            assert!(keyless.replace_api_issuer([0; 32]).await.is_err());
+            let state = holder.replace_api_issuer([node; 32]).await.unwrap().state;
+            let issuer = state.cluster().unwrap().rotations.api.current.clone().unwrap();
+            assert_eq!(issuer.key.plain(), None, "the master key wraps the issuer's key");
+            let chain = keyless.certify(subject.clone(), Lifetime::default()).await.unwrap();
+            assert_eq!((chain.len(), &chain[1].0), (chain_length, &issuer.certificate));
+        }
     });
 }

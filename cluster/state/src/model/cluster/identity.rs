@@ -39,6 +39,18 @@ impl Cluster {
             .chain(self.rotations.ca.as_ref().map(CaRotation::certificate))
     }
 
+    /// Returns the certificate of the authority that issues the API's certificates.
+    pub fn api_issuer_certificate(&self) -> &[u8] {
+        self.rotations.api.current.as_ref().map_or(&self.ca_certificate, |issuer| &issuer.certificate)
+    }
+
+    /// Returns the certificates that paired clusters should trust. An issuer for the API takes the place of all
+    /// authorities, because a removed node may have their keys.
+    pub fn certificates_for_remotes(&self) -> impl Iterator<Item = &[u8]> {
+        let second = self.rotations.ca.as_ref().filter(|_| self.rotations.api.current.is_none());
+        std::iter::once(self.api_issuer_certificate()).chain(second.map(CaRotation::certificate))
+    }
+
     /// Returns the key of the traces of withheld secrets, unless a master key wraps it. No device has it. A rotation
     /// does not change it, so that an earlier backup still recognizes its secrets.
     pub(crate) fn tag_key(&self) -> Option<SecretHash> {
@@ -49,7 +61,7 @@ impl Cluster {
     }
 
     pub(crate) fn check(&self) -> Result<(), Reason> {
-        self.ca_certificates().try_for_each(check_certificate)
+        self.ca_certificates().chain([self.api_issuer_certificate()]).try_for_each(check_certificate)
     }
 }
 

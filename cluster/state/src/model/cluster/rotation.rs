@@ -20,6 +20,45 @@ pub struct Rotations {
     pub has_rotated_ca: bool,
     /// The key of the traces of withheld secrets, once the authority from which it was derived is being replaced.
     pub tag_key: Option<Secret<SecretKey>>,
+    /// The issuers of the API's certificates.
+    pub api: ApiIssuers,
+}
+
+/// The intermediate authorities for the API's certificates. Until the first removal of a node there is none, and the
+/// cluster's authority issues those certificates itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ApiIssuers {
+    /// The generation that the issuer must have. Each removal of a node raises it, as does each later switch of the
+    /// cluster's authority.
+    pub required_generation: u64,
+    /// The issuer in use.
+    pub current: Option<ApiIssuer>,
+    /// The keys of up to [`Self::EARLIER_KEYS_MAX`] earlier issuers, the newest first. Each certifies the current one.
+    pub earlier_keys: Vec<Secret<SecretKey>>,
+}
+
+impl ApiIssuers {
+    /// The number of replacements that a client may miss. Each adds a certificate to the API's handshakes.
+    pub const EARLIER_KEYS_MAX: usize = 32;
+
+    /// Returns true if the cluster must create a new issuer.
+    pub fn is_due(&self) -> bool {
+        self.current.as_ref().map_or(0, |issuer| issuer.generation) < self.required_generation
+    }
+}
+
+/// An intermediate authority for the API's certificates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ApiIssuer {
+    /// The [`ApiIssuers::required_generation`] of the state that its creator had.
+    pub generation: u64,
+    /// Its certificate from the cluster's authority, in DER encoding.
+    #[serde(with = "hex")]
+    pub certificate: Vec<u8>,
+    /// Its key.
+    pub key: Secret<SecretKey>,
 }
 
 impl Rotations {
@@ -117,6 +156,8 @@ pub enum RotationAction {
     },
     /// Stop trusting the previous authority.
     RetireCa,
+    /// Issue the API's certificates from this issuer, if one of its generation is due.
+    ReplaceApiIssuer(ApiIssuer),
     /// Make a node replace its key.
     RequestKey(NodeId),
     /// Record the next key of the proposer.
@@ -136,6 +177,7 @@ impl RotationAction {
             Self::CancelCa => "cancel the rotation of the CA".to_owned(),
             Self::SwitchCa { .. } => "switch to the new CA".to_owned(),
             Self::RetireCa => "retire the previous CA".to_owned(),
+            Self::ReplaceApiIssuer(_) => "replace the issuer of the API's certificates".to_owned(),
             Self::RequestKey(node) => format!("rotate the key of node {node}"),
             Self::AnnounceKey(_) | Self::SwitchKey(_) | Self::RetireKey(_) | Self::Confirm(_) => {
                 "record the progress of a rotation".to_owned()

@@ -89,6 +89,7 @@ impl Action {
             Self::CreateHost(new) => new.chap.iter_mut().flat_map(Chap::secrets_mut).collect(),
             Self::CreateVolume(new) => new.data_key.iter_mut().map(erase).collect(),
             Self::Rotation(crate::RotationAction::PrepareCa { key, .. }) => vec![erase(key)],
+            Self::Rotation(crate::RotationAction::ReplaceApiIssuer(issuer)) => vec![erase(&mut issuer.key)],
             Self::InitCluster(cluster) => vec![erase(&mut cluster.ca_key)],
             Self::Mirror(MirrorAction::Remote {
                 change: RemoteChange::Add { remote, .. } | RemoteChange::Redeem { remote, .. },

@@ -21,6 +21,8 @@ my $STATUS_TIMEOUT_SECONDS = 10;
 
 # The sensitive properties, and their files. The command line finds ca.pem next to the token.
 my %CREDENTIAL_FILES = (password => 'token', 'ashlar-ca' => 'ca.pem');
+# The command line writes this file after the removal of a node, so that it refuses that node.
+my $ISSUERS_FILE = 'ca.pem.issuers';
 
 # Proxmox VE has the fast parser. The other is part of Perl.
 my $JSON = eval { require JSON::XS; JSON::XS->new } // do { require JSON::PP; JSON::PP->new };
@@ -166,7 +168,7 @@ sub set_credentials($self, %changes) {
 
     make_path($self->lock_directory);
     my $trial = File::Temp->newdir(DIR => $self->lock_directory);
-    _store($trial->dirname, %contents);
+    _store($trial->dirname, %contents, $ISSUERS_FILE => scalar _read("$self->{credentials}/$ISSUERS_FILE"));
     {
         local $self->{credentials} = $trial->dirname;
         $self->_project_view;
@@ -175,7 +177,7 @@ sub set_credentials($self, %changes) {
 }
 
 sub delete_credentials($self) {
-    _store($self->{credentials}, map { $_ => undef } values %CREDENTIAL_FILES);
+    _store($self->{credentials}, map { $_ => undef } $ISSUERS_FILE, values %CREDENTIAL_FILES);
     rmdir $self->{credentials};
 }
 
