@@ -23,6 +23,12 @@ pub fn config() -> Config {
     config
 }
 
+/// Returns the answer of a member that has applied the removal of `node`.
+#[must_use]
+pub fn removal_report(node: crate::NodeId) -> Vec<u8> {
+    NodeIds(vec![node]).encode()
+}
+
 /// Makes every sync of a [`MemoryDisk`] fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {

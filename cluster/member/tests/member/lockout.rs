@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use ashlar_env::{Buf, Clock, Net, Spawn};
-use ashlar_member::{ClusterCa, ConnectionError, Machine, PeerId, Refusal, Start, StartError, testing};
+use ashlar_member::{
+    ClusterCa, ConnectionError, Machine, NodeId, PeerId, Refusal, Start, StartError, testing,
+};
 use ashlar_peer::testing::{Everyone, RawConnection};
 use ashlar_peer::{
     Encryption, Endpoint, Identity, JoinFuture, JoinRequest, Membership, PrivateKey, PublicKey, Service,
@@ -247,7 +249,7 @@ fn a_node_without_a_leader_refuses_a_removed_node_once_it_reaches_any_member() {
 }
 
 /// Replaces the member of `host` by a process that answers probes, and keeps reporting the removal of `target`.
-fn spread_false_reports(host: &Host, target: PeerId) {
+fn spread_false_reports(host: &Host, target: NodeId) {
     let identity = host.member().data_port().unwrap().identity().clone();
     let address = host.member().address().unwrap();
     host.crash(Crash::Process);
@@ -261,7 +263,7 @@ fn spread_false_reports(host: &Host, target: PeerId) {
         let answer = async |service, payload: &[u8]| loop {
             endpoint.receive(service).await.reply(&[0], &[Buf::from_heap(payload.into())]);
         };
-        let report = [&1_u32.to_le_bytes()[..], &target.0.to_le_bytes()].concat();
+        let report = testing::removal_report(target);
         let serve = async { _ = endpoint.serve(env.listen(address).unwrap()).await };
         or(serve, or(answer(raft, &[]), answer(removals, &report))).await;
     });
@@ -279,7 +281,7 @@ async fn recover_from_a_false_report(world: World, offset: usize) {
     world.isolate(liar, &hosts, true);
     world.isolate(victim, &hosts, true);
     world.control.set_partition(victim.machine, liar.machine, false);
-    spread_false_reports(liar, node);
+    spread_false_reports(liar, target.id());
     world.eventually("the report is believed", || port.reported_removals().contains(node)).await;
     // The victim now needs the leader to get a lease.
     world.commit(leader, 1).await;
