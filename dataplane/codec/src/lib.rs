@@ -11,16 +11,17 @@ use std::sync::OnceLock;
 use crc_fast::{CrcAlgorithm, Digest, checksum_combine, crc32_iscsi};
 use twox_hash::XxHash3_64;
 
-/// Returns the checksum of stored data: the low 32 bits of the 64-bit XXH3 hash, with the default secret and no seed.
+/// Returns the checksum of stored data: the low 32 bits of the 64-bit XXH3 hash, with the default secret and `seed`.
 ///
 /// A CRC would not do, because it is linear. All blocks that end in their own CRC32C, as the pages of some databases
-/// do, have the same CRC32C, so one such block could be returned in place of another.
+/// do, have the same CRC32C, so one such block could be returned in place of another. Whoever knows `seed` can find
+/// other data with the same checksum.
 #[must_use]
-pub fn data_checksum(data: &[u8]) -> u32 {
-    XxHash3_64::oneshot(data) as u32
+pub fn data_checksum(seed: u64, data: &[u8]) -> u32 {
+    XxHash3_64::oneshot_with_seed(seed, data) as u32
 }
 
-/// Computes the [`data_checksum`] of data that arrives in pieces.
+/// Computes the [`data_checksum`], with the seed 0, of data that arrives in pieces.
 #[derive(Clone, Default)]
 pub struct DataChecksum(Box<XxHash3_64>);
 
@@ -114,7 +115,8 @@ mod tests {
     #[test]
     fn data_checksum_is_xxh3() {
         // The reference implementation gives 2D06800538D394C2h for the empty input.
-        assert_eq!(data_checksum(b""), 0x38D3_94C2);
+        assert_eq!(data_checksum(0, b""), 0x38D3_94C2);
+        assert_ne!(data_checksum(1, b""), 0x38D3_94C2);
     }
 
     #[test]
@@ -124,7 +126,7 @@ mod tests {
             [&body[..], &crc32c(&body).to_le_bytes()].concat()
         });
         assert_eq!(crc32c(&first), crc32c(&second));
-        assert_ne!(data_checksum(&first), data_checksum(&second));
+        assert_ne!(data_checksum(0, &first), data_checksum(0, &second));
     }
 
     proptest! {
@@ -135,7 +137,7 @@ mod tests {
         ) {
             let mut checksum = DataChecksum::default();
             data.chunks(piece_bytes).for_each(|piece| checksum.update(piece));
-            prop_assert_eq!(checksum.value(), data_checksum(&data));
+            prop_assert_eq!(checksum.value(), data_checksum(0, &data));
         }
 
         #[test]

@@ -34,5 +34,7 @@ ashlar_env::planted_bugs! {
         open_stale_replica,
         /// Derives the secrets of segments from the lane's key, which follows from the UUID of a volume.
         predictable_secrets,
+        /// Gives a new lane the checksum seed 0, for which a host can find blocks with equal checksums.
+        unseeded_checksums,
     }
 }

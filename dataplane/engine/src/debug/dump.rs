@@ -366,7 +366,7 @@ impl<D: Disk> RawDevice<'_, D> {
             while let Some((total, items)) = batch_at(secret, &bytes, at, align) {
                 for item in items.iter().filter(matches_address) {
                     line(&mut out, 0, format!("in segment {}", id.segment.0));
-                    put_page(&mut out, item, &bytes);
+                    put_page(&mut out, secret.checksum_seed(), item, &bytes);
                 }
                 at += total;
             }

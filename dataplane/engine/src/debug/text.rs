@@ -1,8 +1,8 @@
 //! Formats on-disk structures as text, one field per line.
+//!
+//! The text has no checksum of a block or page, because it is copied into reports, and XXH3 is not designed to hide its seed.
 
 use std::fmt::Write as _;
-
-use ashlar_codec::data_checksum;
 
 use super::dump::DumpError;
 use crate::format::batch::{Item, ItemKind};
@@ -15,7 +15,7 @@ use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
 use crate::format::relocation_index;
 use crate::format::scan::{batch_at, checkpoint_at, record_at};
 use crate::format::store::{Content, DecodeError, Label, Superblock};
-use crate::ids::{GRANULE_BYTES, SegmentKind, SnapshotNumber};
+use crate::ids::{ChecksumSeed, GRANULE_BYTES, SegmentKind, SnapshotNumber};
 use crate::map::Entry;
 
 pub(super) fn line(out: &mut String, depth: usize, text: impl std::fmt::Display) {
@@ -82,19 +82,14 @@ fn entry(entry: Entry) -> String {
         return if entry.is_inherited() { "inherited" } else { "empty" }.into();
     }
     if let Some(block) = entry.store_block() {
-        return format!(
-            "block {block} of the block store, checksum {:08x}, birth {}",
-            entry.checksum(),
-            entry.birth()
-        );
+        return format!("block {block} of the block store, birth {}", entry.birth());
     }
     let address = entry.address();
     format!(
-        "segment {} byte {}, {} bytes, checksum {:08x}, birth {}{}",
+        "segment {} byte {}, {} bytes, birth {}{}",
         address.segment.0,
         u64::from(address.position) * GRANULE_BYTES as u64,
         usize::from(entry.granules()) * GRANULE_BYTES,
-        entry.checksum(),
         entry.birth(),
         if entry.is_reflink() { ", reflink" } else { "" }
     )
@@ -171,7 +166,7 @@ pub fn structure_at(
             let (total, items) =
                 batch_at(secret, bytes, at, align).ok_or_else(|| not_found("no batch".to_owned()))?;
             line(&mut out, 0, format!("batch of {} items, {total} bytes", items.len()));
-            items.iter().for_each(|item| put_item(&mut out, item, bytes));
+            items.iter().for_each(|item| put_item(&mut out, secret.checksum_seed(), item, bytes));
             let sources = relocation_index::sources(&bytes[at..at + total], secret, (at + total) as u32)
                 .filter(|_| items.is_empty());
             for (segment, granules) in sources.into_iter().flatten() {
@@ -197,10 +192,9 @@ fn item_text(item: &Item) -> String {
     };
     let granule = GRANULE_BYTES as u64;
     format!(
-        "{what}: byte {}, {} bytes, checksum {:08x}, birth {}, virtual address segment {} byte {}",
+        "{what}: byte {}, {} bytes, birth {}, virtual address segment {} byte {}",
         u64::from(item.position) * granule,
         u64::from(item.granules) * granule,
-        item.checksum,
         item.birth,
         item.address.segment.0,
         u64::from(item.address.position) * granule
@@ -208,19 +202,19 @@ fn item_text(item: &Item) -> String {
 }
 
 /// Prints a batch item, including the entries of a page. `bytes` is the whole segment.
-fn put_item(out: &mut String, item: &Item, bytes: &[u8]) {
+fn put_item(out: &mut String, seed: ChecksumSeed, item: &Item, bytes: &[u8]) {
     match item.kind {
         ItemKind::Block => line(out, 1, item_text(item)),
-        ItemKind::Page(_) => put_page(out, item, bytes),
+        ItemKind::Page(_) => put_page(out, seed, item, bytes),
     }
 }
 
 /// Prints a map page with its non-empty entries.
-pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
+pub(super) fn put_page(out: &mut String, seed: ChecksumSeed, item: &Item, bytes: &[u8]) {
     line(out, 1, item_text(item));
     let start = item.position as usize * GRANULE_BYTES;
     let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
-    let Some(stored) = stored.filter(|stored| data_checksum(stored) == item.checksum) else {
+    let Some(stored) = stored.filter(|stored| seed.checksum(stored) == item.checksum) else {
         return line(out, 2, "corrupt: checksum mismatch");
     };
     let Some(entries) = map_page::decode_any(stored) else {
@@ -235,11 +229,11 @@ pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
     }
 }
 
-/// Prints the stored size and checksum of each block, starting at block `first`.
-fn put_checksums(out: &mut String, first: u64, checksums: &[BlockChecksum]) {
+/// Prints the stored size of each block, starting at block `first`.
+fn put_sizes(out: &mut String, first: u64, checksums: &[BlockChecksum]) {
     for (block, checksum) in (first..).zip(checksums) {
         let stored = usize::from(checksum.granules) * GRANULE_BYTES;
-        line(out, 2, format!("block {block}: {stored} bytes, checksum {:08x}", checksum.value));
+        line(out, 2, format!("block {block}: {stored} bytes"));
     }
 }
 
@@ -265,7 +259,7 @@ fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
                 1,
                 format!("data: volume {volume}, {} blocks from {first}, at byte {place}", checksums.len()),
             );
-            put_checksums(out, first, checksums);
+            put_sizes(out, first, checksums);
         }
         Extent::Zero { volume, first, count } => {
             line(out, 1, format!("zero: volume {volume}, {count} blocks from {first}"));
@@ -418,7 +412,7 @@ pub(super) fn put_delta(out: &mut String, state: &Checkpoint) {
                         checksums.len()
                     ),
                 );
-                put_checksums(out, first, &checksums);
+                put_sizes(out, first, &checksums);
             }
             DeltaEvent::Clear { volume, first, count } => {
                 line(out, 1, format!("log: cleared: volume {volume}, {count} blocks from {first}"));

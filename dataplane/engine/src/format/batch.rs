@@ -45,7 +45,7 @@ pub struct Item {
     pub block: u64,
     /// The stored size, in granules.
     pub granules: u8,
-    /// The [checksum](ashlar_codec::data_checksum) of the stored bytes.
+    /// The [checksum](crate::ids::ChecksumSeed::checksum) of the stored bytes.
     pub checksum: u32,
     /// The birth of the block or page.
     pub birth: Birth,

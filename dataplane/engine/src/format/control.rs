@@ -132,7 +132,7 @@ pub enum Control {
 }
 
 /// A block of a volume whose data is in the block store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct StoreReference {
     /// The block of the volume.
     pub block: u64,
@@ -140,6 +140,13 @@ pub struct StoreReference {
     pub store_block: u64,
     /// The checksum of the uncompressed data.
     pub checksum: u32,
+}
+
+/// Omits the checksum, because `ashlar debug dump` prints this.
+impl std::fmt::Debug for StoreReference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "block {} -> store block {}", self.block, self.store_block)
+    }
 }
 
 /// Encoded size of a [`StoreReference`], in bytes.

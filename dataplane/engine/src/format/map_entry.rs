@@ -210,7 +210,7 @@ impl Entry {
         REFLINK < self.form() && self.form() <= OWN
     }
 
-    /// Returns the [checksum](ashlar_codec::data_checksum) of the stored bytes.
+    /// Returns the [checksum](crate::ids::ChecksumSeed::checksum) of the stored bytes.
     #[inline]
     #[must_use]
     pub const fn checksum(self) -> u32 {

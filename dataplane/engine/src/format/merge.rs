@@ -3,8 +3,6 @@
 
 use std::ops::Range;
 
-use ashlar_codec::data_checksum;
-
 use super::batch;
 use super::record::{Extent, FIXED_BYTES, Record};
 use crate::ids::{GRANULE_BYTES, TagKey};
@@ -32,7 +30,7 @@ pub(crate) fn merge_record(record: &Record<'_>, source: &[u8], copies: &[&[u8]])
             for checksum in checksums {
                 let end = at + usize::from(checksum.granules) * GRANULE_BYTES;
                 take_intact(&mut merged, copies, std::mem::replace(&mut at, end)..end, |bytes| {
-                    data_checksum(bytes) == checksum.value
+                    record.checksum_seed().checksum(bytes) == checksum.value
                 });
             }
         }
@@ -59,7 +57,9 @@ pub(crate) fn merge_batch(
     for item in items {
         let start = (item.position as usize * GRANULE_BYTES).checked_sub(key.offset() as usize)?;
         let stored = start..start + usize::from(item.granules) * GRANULE_BYTES;
-        take_intact(&mut merged, copies, stored, |bytes| data_checksum(bytes) == item.checksum);
+        take_intact(&mut merged, copies, stored, |bytes| {
+            key.checksum_seed().checksum(bytes) == item.checksum
+        });
     }
     Some(merged)
 }

@@ -1,12 +1,10 @@
 //! Verifies a chunk from its own bytes alone, including data that is no longer live.
 
-use ashlar_codec::data_checksum;
-
 use crate::format::batch::{self, Item, ItemKind};
 use crate::format::checkpoint::Checkpoint;
 use crate::format::record::{Extent, Record, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
-use crate::ids::{GRANULE_BYTES, SegmentKind, SegmentSecret};
+use crate::ids::{ChecksumSeed, GRANULE_BYTES, SegmentKind, SegmentSecret};
 
 /// A corrupt range of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,7 +117,7 @@ fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut range: impl FnMut(C
         for (block, checksum) in (first..).zip(checksums) {
             let end = offset + usize::from(checksum.granules) * GRANULE_BYTES;
             blocks += 1;
-            if data_checksum(&bytes[offset..end]) != checksum.value {
+            if record.checksum_seed().checksum(&bytes[offset..end]) != checksum.value {
                 has_mismatch = true;
                 let what = "block checksum mismatch".into();
                 let byte = (at + offset) as u32;
@@ -154,7 +152,9 @@ fn batches(secret: SegmentSecret, is_sealed: bool, align: usize, bytes: &[u8]) -
         if let Some((total, items)) = batch_at(secret, bytes, at, align) {
             found.intact += 1;
             found.items += items.len() as u64;
-            found.corrupt.extend(items.iter().filter_map(|item| verify_item(item, bytes)));
+            found
+                .corrupt
+                .extend(items.iter().filter_map(|item| verify_item(secret.checksum_seed(), item, bytes)));
             if items.is_empty()
                 && relocation_index::sources(&bytes[at..at + total], secret, (at + total) as u32).is_none()
             {
@@ -180,10 +180,10 @@ fn batches(secret: SegmentSecret, is_sealed: bool, align: usize, bytes: &[u8]) -
     found
 }
 
-fn verify_item(item: &Item, bytes: &[u8]) -> Option<CorruptRange> {
+fn verify_item(seed: ChecksumSeed, item: &Item, bytes: &[u8]) -> Option<CorruptRange> {
     let start = item.position as usize * GRANULE_BYTES;
     let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
-    if stored.is_some_and(|stored| data_checksum(stored) == item.checksum) {
+    if stored.is_some_and(|stored| seed.checksum(stored) == item.checksum) {
         return None;
     }
     let (what, block) = match item.kind {

@@ -6,7 +6,7 @@ mod secret;
 use std::fmt;
 
 pub use replica_set::{REPLICAS_MAX, ReplicaSet};
-pub use secret::{SecretGenerator, SegmentSecret, TAG_BYTES, Tag, TagKey, TagPurpose};
+pub use secret::{ChecksumSeed, SecretGenerator, SegmentSecret, TAG_BYTES, Tag, TagKey, TagPurpose};
 
 /// The unit of mapping and checksum, in bytes.
 pub const BLOCK_BYTES: usize = 4096;

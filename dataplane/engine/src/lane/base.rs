@@ -15,7 +15,7 @@ use ashlar_env::sync::{Detacher, WaitList};
 
 use crate::chunks::{Chunks, StoreError};
 use crate::format::relocation_index;
-use crate::ids::{Epoch, LaneId, SegmentId, SegmentKind};
+use crate::ids::{ChecksumSeed, Epoch, LaneId, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::activity::ActivityCounters;
 use crate::lane::config::LaneConfig;
@@ -96,6 +96,11 @@ impl<E: Env, C: Chunks> Base<E, C> {
             progressed: WaitList::default(),
             wait_lists: RefCell::default(),
         }
+    }
+
+    /// Returns the seed of the checksums of the lane's blocks and map pages.
+    pub(super) fn checksum_seed(&self) -> ChecksumSeed {
+        self.segments.checksum_seed()
     }
 
     /// Returns the log. Recovery must not call this before it has resumed the log.

@@ -9,12 +9,24 @@ use ashlar_env::timeout::with_deadline;
 
 use super::{Replica, ReplicaError, Replicas, Segments};
 use crate::chunks::{Chunks, StoreError};
-use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{ChecksumSeed, Epoch, ReplicaSet, SegmentId, SegmentKind};
 
 /// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
 const CREATE_ATTEMPTS_MAX: u32 = 64;
 
 impl<C: Chunks> Segments<C> {
+    /// Returns the seed of the checksums of the lane's blocks and map pages.
+    #[must_use]
+    pub fn checksum_seed(&self) -> ChecksumSeed {
+        self.inner.secrets.get().checksum_seed()
+    }
+
+    /// Continues a lane that already has `checksum_seed`. Must precede the creation of any segment, whose secret would
+    /// otherwise have the seed of a new lane.
+    pub fn adopt_checksum_seed(&self, checksum_seed: ChecksumSeed) {
+        self.inner.secrets.update(|secrets| secrets.with_checksum_seed(checksum_seed));
+    }
+
     /// Durably creates a segment with a chunk on each store in `replica_set`, and registers it.
     ///
     /// # Errors
@@ -116,7 +128,7 @@ impl<C: Chunks> Segments<C> {
         replica_set: ReplicaSet,
     ) -> Result<Replicas<C::Chunk>, ReplicaError> {
         self.assert_fenced(epoch, replica_set);
-        let secret = self.inner.secrets.secret_of(segment);
+        let secret = self.inner.secrets.get().secret_of(segment);
         let create = |replica_index: u8| {
             let (store, id) = (self.store(replica_index), self.chunk_id(segment, kind, replica_index));
             let created = async move {

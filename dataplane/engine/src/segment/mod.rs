@@ -100,7 +100,7 @@ struct Inner<C: Chunks> {
     below_minimum: RefCell<BTreeSet<SegmentId>>,
     lag_timeout: RefCell<Option<LagTimeout>>,
     fencing: Fencing,
-    secrets: SecretGenerator,
+    secrets: Cell<SecretGenerator>,
     next: Cell<u64>,
     /// The segments that are being created, and so are not registered yet.
     creating: RefCell<Vec<SegmentId>>,
@@ -249,7 +249,7 @@ impl<C: Chunks> Segments<C> {
             below_minimum: RefCell::default(),
             lag_timeout: RefCell::default(),
             fencing,
-            secrets,
+            secrets: Cell::new(secrets),
             next,
             creating: RefCell::default(),
             registry,

@@ -4,16 +4,22 @@
 //! where recovery looks for more. They are made by the engine's own encoders. The host knows more than any interface
 //! shows: the lane's key, its epoch, its segment numbers, and the offset at which each block will be stored. It lacks only
 //! the secrets of the segments, and guesses that they follow from the lane's key, as they do with a planted bug.
+//!
+//! Another host leaves data that has the checksum of a victim's future block, if the lane's checksum seed is 0.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::format::batch::{self, Item, ItemKind};
 use ashlar_engine::format::checkpoint::Checkpoint;
-use ashlar_engine::format::record::{Extent, Header, encode_header};
+use ashlar_engine::format::record::{Extent, Header, MAGIC, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::format::store::{Content, Label, SlotHeader, StateFrame, Superblock};
-use ashlar_engine::ids::{Birth, ChunkId, Epoch, SecretGenerator, SegmentId, SegmentKind, SnapshotNumber};
+use ashlar_engine::ids::{
+    BLOCK_BYTES, Birth, ChecksumSeed, ChunkId, Epoch, SecretGenerator, SegmentId, SegmentKind, SnapshotNumber,
+};
 use ashlar_engine::map::Address;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, Durability};
@@ -23,7 +29,7 @@ use ashlar_sim::{Crash, DiskGeometry, Failure, Prng, Profile, Sim, SimEnv};
 
 use super::formats::structures::checkpoint;
 use crate::harness::faulty_disk::TestDisk;
-use crate::harness::helpers::{filled, id, read, write};
+use crate::harness::helpers::{colliding_with_zeros, filled, id, read, write};
 use crate::harness::world::{LANE, SimLane, World, tiny};
 use crate::seeds::{reproducible, seeds};
 
@@ -157,7 +163,7 @@ impl Knowledge {
     /// Returns an item that claims that a block of the victim has been relocated into the batch at `offset`.
     fn item(&self, offset: u32) -> Item {
         let address = Address { segment: self.newest_segment, position: 8 };
-        let checksum = ashlar_codec::data_checksum(&[0; 64]);
+        let checksum = SecretGenerator::predictable(LANE.key).checksum_seed().checksum(&[0; 64]);
         let position = offset / 64 + 1;
         Item {
             kind: ItemKind::Block,
@@ -238,7 +244,7 @@ fn run(seed: u64, structures: &'static [Structure], predictable_secrets: bool) -
 
 #[test]
 fn forgeries_in_the_blocks_of_a_host_change_nothing() {
-    for seed in seeds(0..6) {
+    for seed in seeds(0..9) {
         // Only records and checkpoints are searched for, so they get runs of their own.
         let structures: &[Structure] = [&ALL, &ALL[..1], &ALL[1..2]][(seed / 3 % 3) as usize];
         run(seed, structures, false).unwrap_or_else(|failure| panic!("{failure}"));
@@ -255,4 +261,73 @@ fn forgeries_take_effect_if_the_secrets_are_predictable() {
         run(seed, structures, false).unwrap_or_else(|failure| panic!("{failure}"));
         run(seed, &[Structure::Superblock], true).unwrap_or_else(|failure| panic!("{failure}"));
     }
+}
+
+/// Has the victim overwrite a block with zeros, while the hostile host fills the slots with the last sector of a block
+/// that collides with zeros. A power failure persists all of the victim's record but that sector. Returns the recovered block.
+async fn tear_write_over_collision(world: World) -> Vec<u8> {
+    let colliding = colliding_with_zeros();
+    assert_eq!(ChecksumSeed(0).checksum(&colliding), ChecksumSeed(0).checksum(&[0; BLOCK_BYTES]));
+    let planted = &colliding[BLOCK_BYTES - SECTOR_BYTES..];
+    let lane = world.create(&world.format().await).await;
+    for volume in [VICTIM, HOSTILE] {
+        assert_eq!(lane.create_volume(id(volume.into()), 1 << 20).await, Ok(volume));
+    }
+    let image = || {
+        let image = world.control.image(world.disks[0]);
+        image.read(0, image.size_bytes as usize)
+    };
+    let mut rounds = 0..100;
+    let lost_sector = loop {
+        let round = rounds.next().expect("the log reuses a slot that the hostile host has filled");
+        for _ in 0..12 + round % 5 {
+            let data = Buf::from_heap(planted.repeat(WRITE_BYTES / SECTOR_BYTES).into());
+            lane.disk(HOSTILE, 4096).write(0, data, Durability::Fua).await.unwrap();
+        }
+        write(&lane, VICTIM, BLOCK_BYTES as u64, BLOCK_BYTES, 1).await;
+        let before = image();
+        // A write of nothing but zeros would have no payload.
+        let data = [[2; BLOCK_BYTES], [0; BLOCK_BYTES]].concat();
+        lane.disk(VICTIM, 4096).write(0, Buf::from_heap(data[..].into()), Durability::Fua).await.unwrap();
+        let after = image();
+        // The victim's record is one sector of header, and the data.
+        let is_last_sector = |at: &usize| {
+            let (header, payload) = after[at - data.len()..at + SECTOR_BYTES].split_at(SECTOR_BYTES);
+            header.starts_with(&MAGIC) && payload == data && before[*at..].starts_with(planted)
+        };
+        if let Some(at) = (data.len()..after.len()).step_by(SECTOR_BYTES).find(is_last_sector) {
+            break at as u64;
+        }
+    };
+    drop(lane);
+    world.restart(Crash::Power);
+    world.disk(0).write(lost_sector, Buf::from_heap(planted.into()), Durability::Fua).await.unwrap();
+    let (lane, _) = world.open().await.unwrap();
+    read(&lane, VICTIM, BLOCK_BYTES as u64, BLOCK_BYTES).await
+}
+
+fn block_after_torn_write(unseeded_checksums: bool) -> Vec<u8> {
+    let sim = reproducible(Sim::new(0, Profile::fault_free()));
+    let control = sim.control();
+    let mut config = tiny(0);
+    config.planted.unseeded_checksums = unseeded_checksums;
+    let geometry = DiskGeometry { discard_zeroes: false, ..DiskGeometry::of_bytes(65 << 16) };
+    let world = World::new(&control, config, geometry);
+    let block = Rc::new(Cell::new(Vec::new()));
+    let result = Rc::clone(&block);
+    control.goal_on(control.node("driver", 1), 0, move |_| async move {
+        result.set(tear_write_over_collision(world).await);
+    });
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+    block.take()
+}
+
+#[test]
+fn a_colliding_block_behind_a_torn_write_is_rejected() {
+    assert!(block_after_torn_write(false) == filled(BLOCK_BYTES, 1)[..]);
+}
+
+#[test]
+fn a_colliding_block_behind_a_torn_write_is_read_if_checksums_have_no_seed() {
+    assert!(block_after_torn_write(true) == colliding_with_zeros());
 }

@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use ashlar_codec::data_checksum;
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::format::record::{Extent, control_checksum, decode_header, encode_header};
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
@@ -25,7 +24,7 @@ use ashlar_env::{Buf, BufMut, BufPool, Clock, Spawn};
 use ashlar_sim::{Failure, Profile, Sim, SimEnv};
 use smallvec::SmallVec;
 
-use super::support::{LANE, take_over};
+use super::support::{LANE, SEED, take_over};
 use crate::seeds::{assert_trips, reproducible};
 
 /// The applied operations and the opened segments, in order.
@@ -65,7 +64,7 @@ fn data(first: u64, blocks: usize, fill: u8) -> Op {
     let payload = buf(blocks * 4096, fill).freeze();
     let checksums: SmallVec<[BlockChecksum; 4]> = payload
         .chunks(4096)
-        .map(|block| BlockChecksum { value: data_checksum(block), granules: 64 })
+        .map(|block| BlockChecksum { value: SEED.checksum(block), granules: 64 })
         .collect();
     Op::Data { volume: 1, first, payload, checksums, control: None }
 }

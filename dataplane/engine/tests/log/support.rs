@@ -6,10 +6,9 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_codec::data_checksum;
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::format::record::{BlockChecksum, stored_bytes};
-use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SecretGenerator, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChecksumSeed, Epoch, LaneId, LaneKey, SecretGenerator, SegmentId, SegmentKind};
 use ashlar_engine::log::{
     Applied, AppliedOp, BlockLocation, CheckpointMin, Commit, Coordinator, Decision, LocalCoordinator,
     LogConfig, Op, Sink, fencing,
@@ -22,6 +21,9 @@ use ashlar_sim::{Control, SimEnv};
 use smallvec::SmallVec;
 
 use crate::epochs::check_epochs;
+
+/// The checksum seed of all writers of [`LANE`].
+pub const SEED: ChecksumSeed = ChecksumSeed(0x5EED);
 
 pub const LANE: LaneId = LaneId { key: LaneKey(0xA5), index: 3 };
 
@@ -57,7 +59,7 @@ pub fn operation(id: u64, kind: u64, blocks_max: u64, draw: &mut impl FnMut(u64)
             let (mut checksums, mut at) = (SmallVec::new(), 0);
             for granules in granules {
                 let end = at + usize::from(granules) * 64;
-                checksums.push(BlockChecksum { value: data_checksum(&payload[at..end]), granules });
+                checksums.push(BlockChecksum { value: SEED.checksum(&payload[at..end]), granules });
                 at = end;
             }
             Op::Data { volume: 1, first: id, payload: payload.freeze(), checksums, control: None }
@@ -178,7 +180,7 @@ pub async fn take_over<C: Chunks>(
         LANE,
         stores,
         fencing(&coordinator, LANE, epoch, config.planted),
-        SecretGenerator::random(env),
+        SecretGenerator::random(env).with_checksum_seed(SEED),
     );
     let deadline = env.sleep_until(env.now().plus(config.response_timeout));
     segments.fence(segments.all(), FenceMode::List, std::future::pending(), deadline).await?;
@@ -269,7 +271,7 @@ async fn check_one(
     let mut at = start - low;
     for sum in checksums {
         let end = at + usize::from(sum.granules) * 64;
-        if data_checksum(&bytes[at..end]) != sum.value {
+        if SEED.checksum(&bytes[at..end]) != sum.value {
             return Err("checksum mismatch".into());
         }
         at = end;

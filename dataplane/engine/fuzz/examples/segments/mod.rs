@@ -1,6 +1,5 @@
 //! Seed inputs with segment contents, each smaller than 4 KiB.
 
-use ashlar_codec::data_checksum;
 use ashlar_engine::format::batch::{self, Item, ItemKind};
 use ashlar_engine::format::checkpoint::{
     Checkpoint, DiscardedVersionRecord, ReflinkRecord, Root, SegmentRecord, SnapshotRecord,
@@ -84,7 +83,7 @@ fn record(offset: usize, sequence: u64, previous: u32, extents: &[(Extent<'_>, V
 fn data() -> Vec<u8> {
     let blocks = [stored(1), stored(3)];
     let checksums = blocks.each_ref().map(|block| BlockChecksum {
-        value: data_checksum(block),
+        value: SECRET.checksum_seed().checksum(block),
         granules: (block.len() / GRANULE_BYTES) as u8,
     });
     let extents = [
@@ -135,7 +134,7 @@ fn items(all: Vec<(ItemKind, Vec<u8>)>) -> (Vec<u8>, Vec<Item>) {
             volume: VOLUME,
             block: 0,
             granules: (stored.len() / GRANULE_BYTES) as u8,
-            checksum: data_checksum(&stored),
+            checksum: SECRET.checksum_seed().checksum(&stored),
             birth: Birth(1),
             // Source addresses descend, so that no two items form a contiguous run.
             address: Address { segment: SegmentId(2), position: 512 - 8 * position },

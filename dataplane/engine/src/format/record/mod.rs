@@ -7,9 +7,9 @@
 //! Every byte of a record is verified: the header by its [tag](crate::ids::TagKey), which also binds the record to its
 //! segment and offset, the payload by the checksums in the header, and the padding by being zero. At 1M records/s, the sequence number overflows after 580,000 years.
 
-use ashlar_codec::data_checksum;
-
-use crate::ids::{BLOCK_GRANULES, Epoch, GRANULE_BYTES, SegmentId, TAG_BYTES, Tag, TagKey, TagPurpose};
+use crate::ids::{
+    BLOCK_GRANULES, ChecksumSeed, Epoch, GRANULE_BYTES, SegmentId, TAG_BYTES, Tag, TagKey, TagPurpose,
+};
 
 /// The first bytes of each record.
 pub const MAGIC: [u8; 8] = [0x89, b'A', b'L', b'R', 0x0D, 0x0A, 0x1A, 0x0A];
@@ -56,7 +56,7 @@ const _: () = assert!(HEADER_BYTES_MAX < 1 << 20);
 /// The checksum and stored size of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockChecksum {
-    /// The [`data_checksum`] of its stored bytes.
+    /// The [checksum](ChecksumSeed::checksum) of its stored bytes.
     pub value: u32,
     /// Stored size in granules: 64 if uncompressed, 1 to 63 if compressed, and 0 in [`Self::HOLE`].
     pub granules: u8,
@@ -430,6 +430,11 @@ impl<'a> Record<'a> {
         self.extents.len()
     }
 
+    /// Returns the seed of the checksums of the record's blocks.
+    pub(crate) const fn checksum_seed(&self) -> ChecksumSeed {
+        self.key.checksum_seed()
+    }
+
     /// Returns true if `bytes` are the control operation of this record that has `checksum`.
     pub(crate) fn is_control(&self, bytes: &[u8], checksum: u32) -> bool {
         control_checksum(self.key, bytes) == checksum
@@ -499,7 +504,7 @@ pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordErr
             let end = at + count * CHECKSUM_BYTES;
             for checksum in record.extents[at..end].chunks_exact(CHECKSUM_BYTES) {
                 let block_end = payload_offset + usize::from(checksum[4]) * GRANULE_BYTES;
-                if data_checksum(&bytes[payload_offset..block_end]) != u32_at(checksum, 0) {
+                if record.checksum_seed().checksum(&bytes[payload_offset..block_end]) != u32_at(checksum, 0) {
                     return Err(RecordError::Payload(payload_offset));
                 }
                 payload_offset = block_end;

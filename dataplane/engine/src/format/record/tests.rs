@@ -51,7 +51,7 @@ fn build(mut header: Header, parts: &[Part]) -> Vec<u8> {
                     .map(|&(granules, fill)| {
                         let bytes = vec![fill; usize::from(granules) * GRANULE_BYTES];
                         payload.extend_from_slice(&bytes);
-                        BlockChecksum { value: data_checksum(&bytes), granules }
+                        BlockChecksum { value: SECRET.checksum_seed().checksum(&bytes), granules }
                     })
                     .collect();
                 checksums.push(blocks);

@@ -1,6 +1,5 @@
 //! Saves a map: writes its dirty pages, leaves first.
 
-use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
@@ -116,7 +115,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let len = encode(node, bytes);
         let mut page = Entry::EMPTY;
         if len > 0 {
-            let checksum = data_checksum(bytes);
+            let checksum = self.base.checksum_seed().checksum(bytes);
             let item = Item {
                 kind: ItemKind::Page(level),
                 volume,

@@ -13,7 +13,6 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
@@ -241,7 +240,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
             }
             let start = item.position as usize * GRANULE_BYTES;
             let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
-            if stored.is_none_or(|stored| data_checksum(stored) != item.checksum) {
+            if stored.is_none_or(|stored| self.base.checksum_seed().checksum(stored) != item.checksum) {
                 return Err(LaneError::Corrupt(format!(
                     "segment {} at byte {start}, block {} of volume {}: checksum mismatch",
                     victim.0, item.block, item.volume

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_codec::data_checksum;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::memcpy::{self, CopyPath};
@@ -134,7 +133,11 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
             if let Verdict::Stored(store_block) = verdict
                 && !is_zero(bytes)
             {
-                references.push(StoreReference { block, store_block, checksum: data_checksum(bytes) });
+                references.push(StoreReference {
+                    block,
+                    store_block,
+                    checksum: self.base.checksum_seed().checksum(bytes),
+                });
             }
         }
         self.backoff.answered(!references.is_empty());
@@ -195,8 +198,9 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
             Err(CallError::Failed(why)) => return Err(LaneError::Corrupt(format!("block store: {why}"))),
         };
         // The store has no block of zeros. It returns them for a freed block, whose checksum may have been forged.
-        let is_valid =
-            |(entry, block): (&Entry, &[u8])| data_checksum(block) == entry.checksum() && !is_zero(block);
+        let is_valid = |(entry, block): (&Entry, &[u8])| {
+            self.base.checksum_seed().checksum(block) == entry.checksum() && !is_zero(block)
+        };
         if data.len() != out.len() || !entries.iter().zip(data.chunks_exact(BLOCK_BYTES)).all(is_valid) {
             return Err(LaneError::Corrupt(format!("block store, near block {first}: checksum mismatch")));
         }

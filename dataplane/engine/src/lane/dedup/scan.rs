@@ -6,7 +6,6 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use ashlar_codec::data_checksum;
 use ashlar_env::{Buf, Env};
 
 use crate::chunks::Chunks;
@@ -108,7 +107,11 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
             let Verdict::Stored(store_block) = verdict else { return None };
             Some((
                 entries[at],
-                StoreReference { block: batch[at].0, store_block, checksum: data_checksum(bytes_of(at)) },
+                StoreReference {
+                    block: batch[at].0,
+                    store_block,
+                    checksum: self.base.checksum_seed().checksum(bytes_of(at)),
+                },
             ))
         };
         let replacements: Vec<_> = verdicts.into_iter().filter_map(replacement).collect();

@@ -3,7 +3,6 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
 use ashlar_env::spawn::yield_now;
@@ -58,7 +57,7 @@ pub(super) fn is_valid_batch(secret: SegmentSecret, at: u32, bytes: &[u8]) -> bo
         let start = (item.position as usize * GRANULE_BYTES).checked_sub(at as usize);
         let stored =
             start.and_then(|start| bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES));
-        stored.is_some_and(|stored| data_checksum(stored) == item.checksum)
+        stored.is_some_and(|stored| secret.checksum_seed().checksum(stored) == item.checksum)
     })
 }
 

@@ -5,13 +5,12 @@
 //! thus self-describing, whatever the group's current setting. A block is stored compressed only if that
 //! saves at least 1/8 of its size, which justifies the cost of decompression.
 
-use ashlar_codec::data_checksum;
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::memcpy::{self, CopyPath};
 use smallvec::SmallVec;
 
 use crate::format::compression::Compression;
-use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES};
+use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChecksumSeed, GRANULE_BYTES};
 use crate::lane::io::zstd::Zstd;
 use crate::log::BlockChecksum;
 
@@ -26,9 +25,9 @@ const IS_ZSTD: u16 = 1 << 15;
 
 /// Computes the checksum of each block of `data`, for storing it uncompressed.
 #[must_use]
-pub fn checksums_of(data: &[u8]) -> SmallVec<[BlockChecksum; 4]> {
+pub fn checksums_of(seed: ChecksumSeed, data: &[u8]) -> SmallVec<[BlockChecksum; 4]> {
     data.chunks_exact(BLOCK_BYTES)
-        .map(|block| BlockChecksum { value: data_checksum(block), granules: BLOCK_GRANULES })
+        .map(|block| BlockChecksum { value: seed.checksum(block), granules: BLOCK_GRANULES })
         .collect()
 }
 
@@ -54,6 +53,7 @@ pub fn count_zero_blocks(data: &[u8]) -> (usize, usize) {
 
 /// Compresses blocks into a buffer, omitting all-zero blocks.
 pub struct Compressor {
+    seed: ChecksumSeed,
     out: BufMut,
     end: usize,
     checksums: SmallVec<[BlockChecksum; 4]>,
@@ -66,8 +66,8 @@ pub struct Compressor {
 impl Compressor {
     /// Starts writing to `out`, which must be large enough for all non-zero blocks uncompressed.
     #[must_use]
-    pub fn new(out: BufMut) -> Self {
-        Self { out, end: 0, checksums: SmallVec::new(), is_smaller: false, deferred_bytes: 0 }
+    pub fn new(seed: ChecksumSeed, out: BufMut) -> Self {
+        Self { seed, out, end: 0, checksums: SmallVec::new(), is_smaller: false, deferred_bytes: 0 }
     }
 
     /// Compresses and appends the blocks of `data`.
@@ -93,7 +93,7 @@ impl Compressor {
                 }
             };
             let granules = (stored.len() / GRANULE_BYTES) as u8;
-            self.checksums.push(BlockChecksum { value: data_checksum(stored), granules });
+            self.checksums.push(BlockChecksum { value: self.seed.checksum(stored), granules });
             self.end += stored.len();
         }
     }
@@ -162,13 +162,15 @@ pub fn decompress(stored: &[u8], out: &mut [u8], zstd: &mut Zstd) -> Option<()> 
 mod tests {
     use super::*;
 
+    const SEED: ChecksumSeed = ChecksumSeed(7);
+
     fn compress(
         method: Compression,
         data: &[u8],
         out: BufMut,
         zstd: &mut Zstd,
     ) -> (Buf, SmallVec<[BlockChecksum; 4]>) {
-        let mut compressor = Compressor::new(out);
+        let mut compressor = Compressor::new(SEED, out);
         compressor.add(method, data, zstd);
         compressor.finish(Buf::from_heap(data.into()))
     }
@@ -196,7 +198,7 @@ mod tests {
             let mut at = 0;
             for (sum, block) in checksums.iter().zip(data.chunks(BLOCK_BYTES)) {
                 let stored = &compressed[at..at + usize::from(sum.granules) * GRANULE_BYTES];
-                prop_assert_eq!(data_checksum(stored), sum.value);
+                prop_assert_eq!(SEED.checksum(stored), sum.value);
                 let mut out = vec![0; BLOCK_BYTES];
                 if sum.granules == BLOCK_GRANULES {
                     out.copy_from_slice(stored);

@@ -4,14 +4,13 @@ use std::future::poll_fn;
 use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
 use ashlar_env::disk::DiskError;
 use ashlar_env::memcpy::{self, CopyPath};
 
 use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
-use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
+use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChecksumSeed, GRANULE_BYTES, SegmentId};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::integrity::findings::Findings;
@@ -178,7 +177,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         if let Ok(location) = location {
             let start = location.position as usize * GRANULE_BYTES;
             let end = start + usize::from(page.granules()) * GRANULE_BYTES;
-            let is_intact = |stored: &[u8]| data_checksum(stored) == page.checksum();
+            let is_intact = |stored: &[u8]| self.base.checksum_seed().checksum(stored) == page.checksum();
             if let Some(bytes) = Box::pin(self.read_stale(location.segment, start..end, is_intact)).await {
                 return Ok(bytes);
             }
@@ -198,7 +197,11 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         // architecture: allows copy_within, because a map page is not host data
         bytes.copy_within(start - from..start - from + len, 0);
         bytes.truncate(len);
-        if data_checksum(&bytes) == entry.checksum() { Ok(bytes) } else { Err(Fault::Checksum) }
+        if self.base.checksum_seed().checksum(&bytes) == entry.checksum() {
+            Ok(bytes)
+        } else {
+            Err(Fault::Checksum)
+        }
     }
 
     /// Fills `buf` with the blocks of `entries`, trying the source at `replica` in read order first. Leaves
@@ -258,6 +261,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     async fn gather(&self, entries: &[Entry], runs: &mut [Run], buf: &mut [u8], form: Form) {
         sort_runs(runs);
         let mut reads = self.pools.fragment_reads.take(FRAGMENTS_PER_READ_MAX);
+        let seed = self.base.checksum_seed();
         let mut next = 0;
         loop {
             while !reads.is_full()
@@ -290,7 +294,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 let (stored, zstd) =
                     (&cover[run.start - from..run.end - from], &mut self.pools.zstd.borrow_mut());
                 run.is_done =
-                    decode_blocks(entries, stored, out, form, zstd, self.skips_checksums()).is_some();
+                    decode_blocks(entries, stored, out, form, zstd, seed, self.skips_checksums()).is_some();
             }
         }
         self.pools.fragment_reads.put(reads);
@@ -316,14 +320,16 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         let read = self.base.segments.read_from(run.segment, replica, from as u32, cover).await;
         let stored = read.map_err(Fault::Store)?;
         let stored = &stored[run.start - from..run.end - from];
-        decode_blocks(entries, stored, out, form, &mut self.pools.zstd.borrow_mut(), self.skips_checksums())
+        let zstd = &mut self.pools.zstd.borrow_mut();
+        decode_blocks(entries, stored, out, form, zstd, self.base.checksum_seed(), self.skips_checksums())
             .ok_or(Fault::Checksum)
     }
 
     /// Fills `out` with the blocks of one run from a stale replica. Returns false if none has them intact.
     async fn fetch_stale_run(&self, entries: &[Entry], run: &Run, out: &mut [u8], form: Form) -> bool {
         let decode = |stored: &[u8]| {
-            decode_blocks(entries, stored, out, form, &mut self.pools.zstd.borrow_mut(), false).is_some()
+            let zstd = &mut self.pools.zstd.borrow_mut();
+            decode_blocks(entries, stored, out, form, zstd, self.base.checksum_seed(), false).is_some()
         };
         self.read_stale(run.segment, run.start..run.end, decode).await.is_some()
     }
@@ -362,7 +368,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         let len = buf.len();
         match self.base.segments.read_from(run.segment, replica, run.start as u32, buf).await {
             Ok(buf) => {
-                let is_valid = |(entry, block): (&Entry, &[u8])| data_checksum(block) == entry.checksum();
+                let seed = self.base.checksum_seed();
+                let is_valid = |(entry, block): (&Entry, &[u8])| seed.checksum(block) == entry.checksum();
                 let all =
                     self.skips_checksums() || entries.iter().zip(buf.chunks_exact(BLOCK_BYTES)).all(is_valid);
                 (buf, (!all).then_some(Fault::Checksum))
@@ -402,12 +409,13 @@ fn decode_blocks(
     out: &mut [u8],
     form: Form,
     zstd: &mut Zstd,
+    seed: ChecksumSeed,
     skip_checksums: bool,
 ) -> Option<()> {
     for (entry, block) in entries.iter().zip(out.chunks_exact_mut(BLOCK_BYTES)) {
         let (bytes, rest) = stored.split_at_checked(usize::from(entry.granules()) * GRANULE_BYTES)?;
         stored = rest;
-        if data_checksum(bytes) != entry.checksum() && !skip_checksums {
+        if seed.checksum(bytes) != entry.checksum() && !skip_checksums {
             return None;
         }
         if entry.granules() == BLOCK_GRANULES || form == Form::Stored {

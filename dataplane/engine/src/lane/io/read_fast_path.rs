@@ -3,13 +3,12 @@
 //! is read from the device directly into the caller's buffer. All other reads, and any that fail, take the
 //! general path ([`super::read`]).
 
-use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
 
 use crate::chunks::{Chunk, Chunks};
 use crate::encryption::LaneCipher;
-use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, BLOCK_SHIFT, GRANULE_BYTES, SegmentId};
+use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, BLOCK_SHIFT, ChecksumSeed, GRANULE_BYTES, SegmentId};
 use crate::lane::io::fetch::Fetcher;
 use crate::lane::io::object_pools::PooledVec;
 use crate::lane::state::VolumeNumber;
@@ -49,14 +48,19 @@ pub(super) struct DirectRead<K> {
 impl<K: Chunk> DirectRead<K> {
     /// Reads and verifies the blocks. On an I/O error or a checksum mismatch, returns the buffer if it is
     /// still available.
-    async fn read(&self, cipher: &LaneCipher, buf: BufMut) -> Result<BufMut, Option<BufMut>> {
+    async fn read(
+        &self,
+        cipher: &LaneCipher,
+        seed: ChecksumSeed,
+        buf: BufMut,
+    ) -> Result<BufMut, Option<BufMut>> {
         let read = match self.chunk.read_direct(self.offset, buf) {
             Ok(read) => read.await,
             Err(buf) => self.chunk.read(self.offset, buf).await,
         };
         let buf = cipher.decrypted(self.segment, self.offset, read.map_err(|_| None)?);
         let mut blocks = self.checksums.iter().zip(buf.as_chunks::<BLOCK_BYTES>().0);
-        let is_valid = self.skip_checksums || blocks.all(|(sum, block)| data_checksum(block) == *sum);
+        let is_valid = self.skip_checksums || blocks.all(|(sum, block)| seed.checksum(block) == *sum);
         if is_valid { Ok(buf) } else { Err(Some(buf)) }
     }
 }
@@ -139,13 +143,14 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         blocks: &mut [[u8; BLOCK_BYTES]],
     ) -> bool {
         let skip_checksums = self.base.config.planted.skip_checksums();
+        let seed = self.base.checksum_seed();
         let mut pieces =
             blocks.chunks_mut(COPY_BLOCKS_MAX).zip(checksums.chunks(COPY_BLOCKS_MAX)).enumerate();
         pieces.all(|(nth, (blocks, checksums))| {
             let offset = offset(location) + (nth * COPY_BLOCKS_MAX * BLOCK_BYTES) as u32;
             self.base.segments.read_now(location.segment, offset, blocks.as_flattened_mut())
                 && (skip_checksums
-                    || blocks.iter().zip(checksums).all(|(block, sum)| data_checksum(block) == *sum))
+                    || blocks.iter().zip(checksums).all(|(block, sum)| seed.checksum(block) == *sum))
         })
     }
 
@@ -156,10 +161,11 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         buf: BufMut,
     ) -> Result<BufMut, Option<BufMut>> {
         let cipher = self.base.segments.cipher();
+        let seed = self.base.checksum_seed();
         let read = self
             .base
             .segments
-            .watch_direct_read(direct.segment, &direct.chunk, direct.read(cipher, buf))
+            .watch_direct_read(direct.segment, &direct.chunk, direct.read(cipher, seed, buf))
             .await;
         read.unwrap_or(Err(None))
     }

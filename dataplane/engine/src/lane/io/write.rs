@@ -115,12 +115,13 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         self.throttle.acquire(data_bytes as u64 + OPERATION_BYTES).await;
         // Held until the write is applied, from when its bytes count as live data instead.
         let _thin = self.reservation.admit_bytes(volume, data_bytes as u64).await?;
+        let seed = self.base.checksum_seed();
         let (payload, checksums) = if !should_compress {
-            let checksums = checksums_of(&data);
+            let checksums = checksums_of(seed, &data);
             (data, checksums)
         } else {
             let mut compressor =
-                Compressor::new(self.pools.buffers.compressed.alloc(data_bytes.max(1)).await);
+                Compressor::new(seed, self.pools.buffers.compressed.alloc(data_bytes.max(1)).await);
             let mut references = references.iter().peekable();
             for (nth, block) in (0_u64..).zip(data.chunks_exact(BLOCK_BYTES)) {
                 if nth > 0 && nth.is_multiple_of(COMPRESSED_BLOCKS_PER_YIELD) {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 
-use crate::chunks::{Chunks, StoreError};
+use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
-use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{ChecksumSeed, ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::loading::records::{CheckpointList, FindError, Last, UNREACHABLE, record_at};
 use crate::lane::recovery::recoverer::Recoverer;
@@ -21,6 +21,9 @@ const WIDENING: u64 = 4;
 pub(super) struct Found {
     /// The newest valid checkpoint.
     pub record: Checkpoint,
+    /// The lane's seed, from a chunk that has the record. Another chunk may be left from an interrupted creation of the
+    /// lane, which had another seed.
+    pub checksum_seed: ChecksumSeed,
     /// True if a newer checkpoint was started but is torn by a crash or corrupt.
     pub is_torn: bool,
     /// The replicas of the newest checkpoint's segment that lack the record, because of a device failure or a
@@ -126,6 +129,7 @@ async fn search<C: Chunks>(
     chunks.sort_by_key(|(_, stat)| stat.id.segment);
     let sequence = |last: &Last| last.record.as_ref().map(|record| record.sequence);
     let (mut found, mut ends) = (Last::default(), Vec::new());
+    let mut found_seed = None;
     let mut missing = LaneError::Corrupt("the group has no valid checkpoint on this node".into());
     for replicas in chunks.chunk_by(|one, next| one.1.id.segment == next.1.id.segment).rev() {
         let segment = replicas[0].1.id.segment;
@@ -135,9 +139,10 @@ async fn search<C: Chunks>(
             // A segment that was written with 1 replica still relies on its duplicates once the lane has more.
             let is_only_copy = replicas.iter().all(|(at, _)| at == replica_index);
             let list = CheckpointList::new(segments, segment, &chunk, is_only_copy);
-            Some((*replica_index, list.last(committed, sequence_max).await, list.has_other_key.get()))
+            let last = list.last(committed, sequence_max).await;
+            Some((*replica_index, last, chunk.secret().checksum_seed(), list.has_other_key.get()))
         });
-        for (replica_index, last, has_other_key) in join(reads).await.into_iter().flatten() {
+        for (replica_index, last, seed, has_other_key) in join(reads).await.into_iter().flatten() {
             if has_other_key {
                 missing = LaneError::Key(segments.cipher().mismatch());
             }
@@ -158,6 +163,7 @@ async fn search<C: Chunks>(
             let started_sequence = found.started_sequence.max(last.started_sequence);
             if sequence(&last) > sequence(&found) {
                 found = last;
+                found_seed = Some(seed);
             }
             found.started_sequence = started_sequence;
         }
@@ -165,7 +171,8 @@ async fn search<C: Chunks>(
             break;
         }
     }
-    let Last { record: Some(mut record), started_sequence } = found else {
+    let (Last { record: Some(mut record), started_sequence }, Some(checksum_seed)) = (found, found_seed)
+    else {
         return Err(missing);
     };
     let mut parts = Vec::new();
@@ -180,6 +187,7 @@ async fn search<C: Chunks>(
         replicas: complete.map(|(_, replica_index, _)| *replica_index).collect(),
         is_torn: started_sequence > record.sequence,
         record,
+        checksum_seed,
         lagging,
     })
 }

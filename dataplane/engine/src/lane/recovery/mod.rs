@@ -377,6 +377,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ) -> Result<(Self, Recovery), LaneError> {
         let known = coordinator.checkpoint(segments.lane());
         let mut found = newest(&segments, committed_checkpoint(&*coordinator, segments.lane())).await?;
+        segments.adopt_checksum_seed(found.checksum_seed);
         let record = &found.record;
         let superseding = known.filter(|known| record.sequence < known.sequence);
         // With 1 replica, `reject_superseded` decides whether an older checkpoint can replace a corrupt one.

@@ -9,7 +9,7 @@ use ashlar_env::Env;
 use super::Stores;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::encryption::LaneCipher;
-use crate::ids::{Epoch, LaneId, SecretGenerator};
+use crate::ids::{ChecksumSeed, Epoch, LaneId, SecretGenerator};
 use crate::lane::checkpoint::committer::committed_checkpoint;
 use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::{LaneConfig, LaneError};
@@ -86,6 +86,9 @@ fn segments_of<E: Env, C: Chunks>(
         Segments::with_shards(lane, stores.replicas, stores.shards, fencing, secrets, cipher, |plan| {
             env.pool(plan)
         });
+    if config.planted.unseeded_checksums() {
+        segments.adopt_checksum_seed(ChecksumSeed(0));
+    }
     segments.set_slice_items(config.slice_items);
     segments.set_min_replicas(config.log.min_replicas);
     if let Some(time) = config.log.lag_timeout {

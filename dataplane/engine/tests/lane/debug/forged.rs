@@ -5,7 +5,6 @@ use std::cell::Cell;
 use std::future::Future;
 use std::rc::Rc;
 
-use ashlar_codec::data_checksum;
 use ashlar_engine::debug::Finding;
 use ashlar_engine::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use ashlar_engine::format::map_page;
@@ -22,6 +21,7 @@ use ashlar_sim::{DiskGeometry, DiskImage, Failure, Prng, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
 use super::{CLUSTER, KEY, SIZE_BYTES, SLOT_BYTES, World, volume};
+use crate::harness::cold_start::place_of;
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::declare;
 use crate::seeds::{reproducible, seeds};
@@ -267,7 +267,9 @@ impl World {
         map_page::encode(entries.iter().copied(), &mut mutated);
         if mutated.len() == len {
             self.overwrite(at, &mutated).await;
-            root.page = Entry::new(address, root.page.granules(), data_checksum(&mutated), root.page.birth());
+            let (label, _) = place_of(&self.control.image(self.disk), at).unwrap();
+            let seed = label.secret.checksum_seed();
+            root.page = Entry::new(address, root.page.granules(), seed.checksum(&mutated), root.page.birth());
         }
     }
 }

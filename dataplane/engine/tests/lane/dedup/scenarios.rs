@@ -26,10 +26,16 @@ const WRITE: usize = 64;
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn run<F: Future<Output = ()> + 'static>(index_bytes: usize, body: impl FnOnce(Rc<Domain>) -> F + 'static) {
+    let dedup = DedupConfig { index_bytes, ..DedupConfig::default() };
+    run_with(LaneConfig { dedup, ..LaneConfig::default() }, body);
+}
+
+fn run_with<F: Future<Output = ()> + 'static>(
+    config: LaneConfig,
+    body: impl FnOnce(Rc<Domain>) -> F + 'static,
+) {
     let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
-    let dedup = DedupConfig { index_bytes, ..DedupConfig::default() };
-    let config = LaneConfig { dedup, ..LaneConfig::default() };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(128 << 20));
     world.slot_bytes = 1 << 20;
     let driver = control.node("driver", 1);
@@ -256,10 +262,13 @@ fn colliding(block: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_freed_block_with_the_checksum_of_zeros_is_not_read_as_zeros() {
-    run(1 << 20, |domain| async move {
-        // A search for these last 8 bytes takes a few seconds.
-        let forged = Buf::from_heap([&[0; BLOCK - 8][..], &0x4956_894B_u64.to_le_bytes()].concat().into());
-        assert_eq!(data_checksum(&forged), data_checksum(&[0; BLOCK]));
+    let dedup = DedupConfig { index_bytes: 1 << 20, ..DedupConfig::default() };
+    let mut config = LaneConfig { dedup, ..LaneConfig::default() };
+    // Under a random seed, 1 block in 4 billion has the checksum of zeros.
+    config.planted.unseeded_checksums = true;
+    run_with(config, |domain| async move {
+        let forged = Buf::from_heap(crate::harness::helpers::colliding_with_zeros().into());
+        assert_eq!(data_checksum(0, &forged), data_checksum(0, &[0; BLOCK]));
         for participant in [1, 2] {
             domain.lane(participant).disk(1, 4096).write(0, forged.clone(), Durability::Fua).await.unwrap();
         }

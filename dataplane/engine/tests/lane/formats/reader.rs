@@ -11,6 +11,11 @@ use super::document::{Document, Values, tag};
 const BLOCK: usize = 4096;
 const GRANULE: usize = 64;
 
+/// Returns the data checksum of a block or page in the segment with `secret`.
+fn checksum_of(secret: u128, bytes: &[u8]) -> u32 {
+    data_checksum(secret as u64 ^ (secret >> 64) as u64, bytes)
+}
+
 /// A map entry, which locates a block or a page.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
@@ -353,7 +358,9 @@ impl<'a> Reader<'a> {
                     let mut rest = bytes;
                     extent.list("checksums").iter().all(|checksum| {
                         let block = rest.split_off(..checksum.get("granules") as usize * GRANULE);
-                        block.is_some_and(|block| u64::from(data_checksum(block)) == checksum.get("value"))
+                        block.is_some_and(|block| {
+                            u64::from(checksum_of(secret, block)) == checksum.get("value")
+                        })
                     })
                 }
                 4 => {
@@ -409,7 +416,7 @@ impl<'a> Reader<'a> {
         let start = position as usize * GRANULE;
         let stored = &self.chunks[&segment].data[start..start + entry.granules * GRANULE];
         assert_eq!(
-            u64::from(data_checksum(stored)),
+            u64::from(checksum_of(self.chunks[&segment].secret, stored)),
             entry.checksum,
             "{entry:?} is in segment {segment} at {position}"
         );

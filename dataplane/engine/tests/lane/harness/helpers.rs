@@ -65,3 +65,9 @@ pub async fn read(lane: &SimLane, volume: u32, start: u64, len: usize) -> Vec<u8
     let buf = pool().try_alloc(len).unwrap();
     lane.disk(volume, 512).read(start, buf).await.unwrap().to_vec()
 }
+
+/// Returns a block that has the checksum of a block of zeros if the checksum seed is 0.
+pub fn colliding_with_zeros() -> Vec<u8> {
+    // A search for these last 8 bytes takes a few seconds.
+    [&[0; 4096 - 8][..], &0x4956_894B_u64.to_le_bytes()].concat()
+}

@@ -33,6 +33,7 @@ const NONE: Planted = Planted {
     release_early: false,
     open_stale_replica: false,
     predictable_secrets: false,
+    unseeded_checksums: false,
 };
 
 /// Returns true if one of `seeds` detects the bug, and prints that seed.

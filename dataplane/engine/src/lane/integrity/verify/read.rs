@@ -3,7 +3,6 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use ashlar_codec::data_checksum;
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
 use ashlar_env::disk::DiskError;
@@ -389,7 +388,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
         };
         let is_wrong = |(at, start): &&(usize, usize)| {
             let entry = items[*at].entry;
-            data_checksum(&bytes[start - from..][..bytes_of(entry)]) != entry.checksum()
+            self.base.checksum_seed().checksum(&bytes[start - from..][..bytes_of(entry)]) != entry.checksum()
         };
         piece.items.iter().filter(is_wrong).map(|(at, _)| *at).collect()
     }
@@ -400,7 +399,10 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
         let (from, to) = self.base.aligned_range(start, start + bytes_of(entry));
         let buf = self.pools.device().alloc(to - from).await;
         match self.read_copy(place.segment, replica_index, from as u32, buf).await {
-            Ok(bytes) if data_checksum(&bytes[start - from..][..bytes_of(entry)]) == entry.checksum() => {
+            Ok(bytes)
+                if self.base.checksum_seed().checksum(&bytes[start - from..][..bytes_of(entry)])
+                    == entry.checksum() =>
+            {
                 ReadOutcome::Valid
             }
             Ok(_) => ReadOutcome::Mismatch,
