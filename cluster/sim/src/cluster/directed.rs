@@ -8,6 +8,7 @@ use std::time::Duration;
 use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
 use ashlar_state::{Action, Compression, Group, NodeRole};
+use futures_lite::future::{or, pending, zip};
 
 use super::probe::{Probes, connect};
 use super::testbed::{Cut, Testbed, simulate};
@@ -251,6 +252,45 @@ impl Script {
             }
         }
     }
+}
+
+/// Has an operator move a group just after one of the cluster's own tasks has begun to move it. The operator's command
+/// waits behind the task's, and must succeed although the group has a new owner by then.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn command_behind_a_move(test: &str, seed: u64) -> Measured {
+    const ROUNDS: usize = 4;
+    const POLL_INTERVAL: Duration = Duration::from_micros(20);
+    run(test, seed, 3, Planted::default(), async |script| {
+        let bed = &script.bed;
+        let mut has_waited = false;
+        for _ in 0..ROUNDS {
+            let (owner, replicas) = (script.owner(), script.replicas());
+            let epoch_before = script.group().epoch;
+            let to = replicas[0].state().expect("the node is up").local_node();
+            let action = Action::MoveGroup { group: script.tenant.name().clone(), to };
+            let task = owner.call(async |control| control.submit(action).await.map(drop));
+            let operator = async {
+                bed.sleep_below(Duration::from_millis(1)).await;
+                script.move_to(&replicas[1]).await;
+            };
+            let were_both_queued = Cell::new(false);
+            let watch = async {
+                while owner.state().is_none_or(|state| state.intents().len() < 2) {
+                    bed.sleep(POLL_INTERVAL).await;
+                }
+                were_both_queued.set(true);
+                pending().await
+            };
+            bed.in_time("moving", or(zip(task, operator), watch)).await;
+            // If the operator's move is queued first, the task's move is dropped, and only one epoch begins.
+            has_waited |= were_both_queued.get() && script.group().epoch == epoch_before + 2;
+            bed.await_health().await;
+        }
+        script.ensure("coverage", has_waited, "no command has waited behind a move").await;
+        Duration::ZERO
+    })
 }
 
 /// Loses one of 3 nodes and brings it back, while a host with one path uses each of the others. None of these

@@ -185,10 +185,15 @@ impl Testbed {
     }
 
     /// Submits `action` once, through any node. Returns `None` if that node is down or goes down.
+    ///
+    /// The action has an actor, as every request to the API has. The control plane would otherwise take it for a step of
+    /// one of the cluster's own tasks, which it neither logs nor submits again after a move of the group.
     pub async fn submit(&self, action: Action) -> Option<Result<(), ApiError>> {
         let machine = self.any_ready()?;
         machine.log(action.describe());
-        let result = machine.call(async |control| control.submit(action).await.map(drop)).await;
+        let actor = Name::parse("admin").expect("a valid name");
+        let result =
+            machine.call(async |control| control.acting_as(actor).submit(action).await.map(drop)).await;
         machine
             .log(format_args!("result: {:?}", result.as_ref().map(|it| it.as_ref().map_err(|it| &it.cause))));
         result

@@ -81,6 +81,13 @@ fn assert_failover(test: &str, victim: Victim) {
 }
 
 #[test]
+fn directed_command_behind_a_move() {
+    assert_within(Duration::ZERO, |seed| {
+        directed::command_behind_a_move("directed_command_behind_a_move", seed)
+    });
+}
+
+#[test]
 fn directed_loss_of_the_owner() {
     assert_failover("directed_loss_of_the_owner", Victim::Owner);
 }
