@@ -322,6 +322,11 @@ pub fn run(
     config.victims_max = 1 + rng.below(6) as usize;
     config.checkpoint_bytes = [16 << 10, 48 << 10, 96 << 10][rng.below(3) as usize];
     config.shared_blocks_max = if seed.is_multiple_of(4) { 12 } else { 1000 };
+    if operations != Operations::Basic {
+        // Each part of the segment table is padded to whole blocks. Parts of a tenth of a block would make a checkpoint
+        // take 8 % of these small stores, whereas the reserve is sized for the real table, which takes far below 1 %.
+        config.table_bytes_max = config.table_bytes_max.max(geometry.block_bytes as usize * 3 / 4);
+    }
     change(&mut config);
     let control = sim.control();
     let mut world = World::new(&control, config, geometry);
