@@ -168,15 +168,25 @@ fn review(bed: &Testbed) -> Survey {
     bed.damage.entries.borrow().iter().for_each(|entry| compare_replicas(bed, chunks_of(entry)));
     bed.damage.entries.borrow_mut().retain(|entry| {
         let (Entry { fault, chunk, .. }, chunks, bytes) = (entry, chunks_of(entry), entry.on_disk());
+        let in_same_slot = chunks.iter().find(|it| (it.disk, it.slot) == (chunk.disk, chunk.slot));
+        // A takeover that lacks a replica seals the log before its final empty record. Nothing reads beyond a seal, so
+        // nothing repairs damage there. If the takeover had dropped an acknowledged write, the hosts' audit would fail.
+        let is_beyond_seal =
+            in_same_slot.is_some_and(|it| it.seal.is_some() && it.length <= entry.bytes.start);
         if bed.control.last_write(chunk.disk, bytes.start) == entry.write
-            && chunks.iter().any(|it| (it.disk, it.slot) == (chunk.disk, chunk.slot))
+            && in_same_slot.is_some()
+            && !is_beyond_seal
         {
             return true;
         }
         // The next chunk in this slot may have no redundancy.
         let was_read = bed.control.remove_damage(chunk.disk, bytes);
         tracing::info!(was_read, "damage: {chunk:?} is gone");
-        if was_read && chunks.iter().any(|it| it.id.position() == chunk.id.position() && it.seal.is_some()) {
+        if is_beyond_seal {
+            marks.hit("damage: left beyond a seal");
+        } else if was_read
+            && chunks.iter().any(|it| it.id.position() == chunk.id.position() && it.seal.is_some())
+        {
             marks.hit("damage: read and repaired");
             marks.hit(&format!("damage: {fault:?} read and repaired"));
             marks.hit(&format!("damage: {:?} chunk rebuilt", chunk.id.kind));
