@@ -14,7 +14,7 @@ use std::arch::x86_64::{
 
 use ashlar_codec::{BlocksCrc, CRC_BLOCK_BYTES};
 
-/// Installs the fastest implementation here for block checksums, on processors where it beats the default.
+/// Installs the fastest implementation here for the CRC32C of whole blocks, on processors where it beats the default.
 pub(crate) fn install() {
     if let Some(fastest) = implementations().first() {
         ashlar_codec::use_for_blocks(*fastest);
