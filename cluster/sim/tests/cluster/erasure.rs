@@ -1,8 +1,9 @@
 //! Erasure-coded groups and their conversions.
 
 use ashlar_cluster_sim::cluster::healing::erasure::{MARKS, loss_while_narrowing, power_failure, run};
+use ashlar_cluster_sim::cluster::healing::regressions::Case;
 
-use crate::cluster::assert_race_detects;
+use crate::cluster::{assert_race_detects, run_cases};
 use crate::healing::DATA_LOSS;
 
 #[test]
@@ -20,4 +21,9 @@ fn erasure_planted_deletion_before_parity_is_found() {
 #[test]
 fn erasure_heals_during_a_narrowing_conversion() {
     crate::run_seeds(2, &[], |seed| loss_while_narrowing("erasure_heals_during", seed));
+}
+
+#[test]
+fn erasure_moves_the_shard_of_a_node_that_takes_no_writes() {
+    run_cases("erasure_moves_the_shard", &[Case::ShardHomeWithoutDisk]);
 }

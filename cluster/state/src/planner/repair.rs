@@ -50,7 +50,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Replaces the replicas that take no writes because their node cannot compare them with a cut. The node retains them.
+    /// Moves the replicas and shards off the nodes that cannot compare their chunks with a cut. Such a node refuses
+    /// every write of the group, to its shards too. The node retains the chunks that it has.
     pub fn replace_held(&mut self) {
         let (state, seen, settings) = (self.state, self.seen, self.settings);
         for (&node, _) in
@@ -60,13 +61,20 @@ impl<'a> Pass<'a> {
                 continue;
             }
             for (name, group) in self.movable_groups(node) {
-                let is_due = group.writable_index(node).is_some() && self.is_held_on(group, node);
-                if is_due && state.divergence(group).is_none() && self.is_idle(name) {
-                    let reason = format!(
-                        "node {} cannot use its replica while a device is missing",
-                        state.node_name(node)
-                    );
-                    self.evacuate(name, self.request(group, node, MoveCause::Heal, FULL_PERCENT), reason);
+                if !self.is_held_on(group, node) || state.divergence(group).is_some() {
+                    continue;
+                }
+                let reason = |part| {
+                    format!("node {} cannot use its {part} while a device is missing", state.node_name(node))
+                };
+                if group.writable_index(node).is_some() && self.is_idle(name) {
+                    let request = self.request(group, node, MoveCause::Heal, FULL_PERCENT);
+                    self.evacuate(name, request, reason("replica"));
+                }
+                // A group whose replica has just been given a move is not idle, so its shard follows in a later pass.
+                if group.shard_nodes.contains(&node) && self.is_idle(name) {
+                    let request = self.shard_request(group, node, MoveCause::Heal, FULL_PERCENT);
+                    self.evacuate_shard(name, request, reason("shard"));
                 }
             }
         }
@@ -131,10 +139,7 @@ impl<'a> Pass<'a> {
 
     pub fn can_take_back(&self, request: Request<'_>, node: NodeId) -> bool {
         let view = self.node(node);
-        view.is_eligible
-            && view.free_bytes(HEAL_PERCENT) >= request.bytes
-            && !self.is_held_on(request.group, node)
-            && self.is_permitted(request, node)
+        view.is_eligible && view.free_bytes(HEAL_PERCENT) >= request.bytes && self.is_permitted(request, node)
     }
 
     /// Gives a replica back to a node that was replaced, if it has returned before half of it was rebuilt.

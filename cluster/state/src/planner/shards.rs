@@ -78,7 +78,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Finds a place for a shard that must leave its node.
-    fn evacuate_shard(&mut self, name: &'a Name, request: Request<'a>, reason: String) {
+    pub fn evacuate_shard(&mut self, name: &'a Name, request: Request<'a>, reason: String) {
         let Request { group, from, cause, .. } = request;
         let index = group.shard_index(from).expect("the node is a home");
         // A former home still has most of the shards.

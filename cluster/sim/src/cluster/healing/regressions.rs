@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_sim::{Crash, Failure, Rate, Report};
-use ashlar_state::{Action, MoveCause, SnapshotName, State};
+use ashlar_state::{Action, ErasureCode, MoveCause, SnapshotName, State};
 use futures_lite::future::zip;
 
 use super::checks::{await_exact_chunks, await_repair, chunks_on};
@@ -44,6 +44,8 @@ pub enum Case {
     ReturnWithOtherIndex,
     /// A node misses a recovery from one replica, and returns without a disk. The advice of the status must heal it.
     ReturnWithoutDisk,
+    /// A node with a replica and a shard returns like that. A spare node must take the shard, without an operator.
+    ShardHomeWithoutDisk,
 }
 
 /// Runs `case` on nodes with 2 devices. The cluster must then heal, with all data and without a stray chunk.
@@ -53,9 +55,16 @@ pub enum Case {
 pub fn run(test: &str, seed: u64, case: Case) -> Result<Report, Failure> {
     let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
         group.is_thin = true;
+        if case == Case::ShardHomeWithoutDisk {
+            group.erasure_code = Some(ErasureCode::parse("2+2").expect("a valid code"));
+        }
         for node in nodes {
             (node.devices, node.redundancy, node.lanes.dedup.shares_unique_blocks) = (2, 1, true);
             if case == Case::ReturnWithOtherIndex {
+                node.placement.rebalance = false;
+            }
+            if case == Case::ShardHomeWithoutDisk {
+                (node.lanes.checkpoint_bytes, node.repair.grace) = (512 << 10, Duration::from_secs(15));
                 node.placement.rebalance = false;
             }
             if case == Case::FailureDuringCompaction {
@@ -65,6 +74,7 @@ pub fn run(test: &str, seed: u64, case: Case) -> Result<Report, Failure> {
     };
     let nodes = match case {
         Case::DrainAfterDiskLoss | Case::InterruptedRebuild | Case::ReturnWithOtherIndex => 4,
+        Case::ShardHomeWithoutDisk => 5,
         _ => 3,
     };
     let measured = run_adjusted(test, seed, nodes, Planted::default(), adjust, async move |script| {
@@ -138,7 +148,22 @@ async fn play(script: &mut Script, case: Case) {
             }
             Case::LossUnderBlockStore => lose_disk_under_block_store(script).await,
             Case::ReturnWithOtherIndex => return_with_other_index(script).await,
-            Case::ReturnWithoutDisk => return_without_disk(script, &mut disks).await,
+            Case::ReturnWithoutDisk => {
+                return_without_disk(script, &mut disks).await;
+                disks.replace_lost_devices().await;
+            }
+            Case::ShardHomeWithoutDisk => {
+                let filler = script.filler(3 << 20).await;
+                bed.wait_until(|| script.group().usage.shard_bytes > 0).await;
+                let node = script.id_of(&replica);
+                return_without_disk(script, &mut disks).await;
+                let is_home = script.group().shard_nodes.contains(&node);
+                script.ensure("script", is_home, "the node has no shard when it returns").await;
+                await_repair(bed).await;
+                filler.verify().await;
+                // The node retains its former chunks until then.
+                disks.replace_lost_devices().await;
+            }
         }
     };
     bed.in_time("the script", steps).await;
@@ -173,6 +198,8 @@ async fn return_with_other_index(script: &Script) {
     bed.await_health().await;
 }
 
+/// Lets the first replica node miss a recovery from one replica, and starts it without one of its `disks`. Waits until
+/// the status says that this node takes no writes.
 async fn return_without_disk(script: &Script, disks: &mut DiskAdmin) {
     let (bed, owner, replicas) = (&script.bed, script.owner(), script.replicas());
     let (absent, stale, node) = (&replicas[0], &replicas[1], script.id_of(&replicas[0]));
@@ -190,7 +217,6 @@ async fn return_without_disk(script: &Script, disks: &mut DiskAdmin) {
     while !bed.problem().await.is_some_and(has_advice) {
         bed.sleep(Duration::from_millis(500)).await;
     }
-    disks.replace_lost_devices().await;
 }
 
 async fn interrupt_creation(script: &Script) {
