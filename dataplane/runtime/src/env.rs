@@ -64,7 +64,7 @@ impl ReactorEnv {
         &self.inner.reactor.stats
     }
 
-    /// Spawns `task`, whose stalls are reported under `name`.
+    /// Spawns `task`, whose stalls are reported under a short form of the type name `name`.
     pub(crate) fn spawn_as(&self, name: &'static str, task: std::pin::Pin<Box<dyn Future<Output = ()>>>) {
         task::spawn_boxed(&self.inner.reactor, name, task);
     }

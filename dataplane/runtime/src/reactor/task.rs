@@ -230,7 +230,7 @@ pub(crate) fn spawn<F: Future<Output = ()> + 'static>(reactor: &Rc<Reactor>, tas
     spawn_boxed(reactor, std::any::type_name::<F>(), Box::pin(task));
 }
 
-/// Spawns like [`spawn`]. Stalls are reported under `name`.
+/// Spawns like [`spawn`]. Stalls are reported under a short form of `name`, which is the name of a future's type.
 pub(crate) fn spawn_boxed(
     reactor: &Rc<Reactor>,
     name: &'static str,
