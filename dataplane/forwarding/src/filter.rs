@@ -7,15 +7,14 @@
 //! probed.
 
 use std::cell::{Cell, RefCell};
-use std::future::Future;
 use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_env::sync::PooledDetacher;
 use ashlar_env::units::BlockRange;
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
-use ashlar_env::{Env, Volume, VolumeError};
-use ashlar_volume::{OneOf, OperationFuture, Start};
+use ashlar_env::volume::{Issuer, Operation, Outcome};
+use ashlar_env::{Env, VolumeError};
+use ashlar_volume::OperationFuture;
 
 use crate::history::{History, Subject};
 use crate::order::{Evidence, Order, updated_range};
@@ -34,17 +33,15 @@ impl Default for WriteHistory {
     }
 }
 
-/// A volume that runs no write which its host has replaced in another session. Clones share it.
+/// Keeps a volume from running a write which its host has replaced in another session.
 ///
-/// The writes of all hosts must pass this one filter, and the wrapped volume must run overlapping writes in the order of
+/// The writes of all hosts must pass this one filter, and the volume must run overlapping writes in the order of
 /// their arrival. A write that is refused fails with [`VolumeError::NotServed`], after its session has ended.
-#[derive(Clone)]
-pub struct LateWriteFilter<E, V>(Rc<Shared<E, V>>);
+pub struct LateWriteFilter<E>(Rc<Shared<E>>);
 
-struct Shared<E, V> {
+struct Shared<E> {
     env: E,
     hosts: Rc<dyn Hosts>,
-    volume: V,
     history: RefCell<History<u64>>,
     order: Order,
     /// The session that wrote last, if no write of that session can be late and `order` is empty. Its writes need no
@@ -55,7 +52,7 @@ struct Shared<E, V> {
 
 /// A write that cannot start at once.
 #[derive(Clone, Copy)]
-struct Suspect {
+pub struct Suspect {
     range: BlockRange,
     /// The [`Hosts::session_ordinal`] of its session.
     began: u64,
@@ -65,13 +62,12 @@ fn blocks(range: BlockRange) -> Range<u64> {
     range.first().0..range.end().0
 }
 
-impl<E, V> LateWriteFilter<E, V> {
-    /// Wraps `volume`, whose earlier writes are in `history`.
-    pub fn new(env: E, hosts: Rc<dyn Hosts>, volume: V, history: WriteHistory) -> Self {
+impl<E> LateWriteFilter<E> {
+    /// Creates the filter of a volume whose earlier writes are in `history`.
+    pub fn new(env: E, hosts: Rc<dyn Hosts>, history: WriteHistory) -> Self {
         Self(Rc::new(Shared {
             env,
             hosts,
-            volume,
             history: RefCell::new(history.0),
             // The order's own history stays unused.
             order: Order::new(ashlar_env::Instant::default()),
@@ -87,22 +83,42 @@ impl<E, V> LateWriteFilter<E, V> {
     }
 }
 
-impl<E: Env, V: Start> Shared<E, V> {
-    /// Returns `None` if `operation` may start at once, and has then recorded it if it is a write.
+impl<E: Env> LateWriteFilter<E> {
+    /// Returns `None` if `operation` may start at once, and has then recorded it if it is a write. Otherwise the
+    /// caller must use [`Self::run_unless_late`].
     #[inline]
-    fn screen(&self, issuer: Issuer, operation: &Operation) -> Option<Suspect> {
+    #[must_use]
+    pub fn screen(&self, issuer: Issuer, operation: &Operation) -> Option<Suspect> {
         let range = match operation {
             Operation::Write { range, .. } => *range,
             _ if operation.is_write() => updated_range(operation)?,
             _ => return None,
         };
-        if self.unrivalled_session.get() == Some(issuer.session) {
-            self.history.borrow_mut().extend_latest(blocks(range), self.hosts.sessions_begun());
+        let Shared { unrivalled_session, history, hosts, .. } = &*self.0;
+        if unrivalled_session.get() == Some(issuer.session) {
+            history.borrow_mut().extend_latest(blocks(range), hosts.sessions_begun());
             return None;
         }
-        self.screen_by_history(issuer, range)
+        self.0.screen_by_history(issuer, range)
     }
 
+    /// Returns a future that calls `start` in the turn of a suspect write, or refuses the write.
+    ///
+    /// # Panics
+    /// If an earlier call on this filter had another type of closure, because the futures share a pool.
+    pub fn run_unless_late<F: OperationFuture, S: FnOnce() -> F + 'static>(
+        &self,
+        issuer: Issuer,
+        suspect: Suspect,
+        start: S,
+    ) -> impl OperationFuture + use<E, F, S> {
+        let shared = Rc::clone(&self.0);
+        let run = || async move { shared.run_in_order(issuer, suspect, start).await };
+        self.0.ordered_futures.start(&self.0.env, run, true)
+    }
+}
+
+impl<E: Env> Shared<E> {
     fn screen_by_history(&self, issuer: Issuer, range: BlockRange) -> Option<Suspect> {
         let began = self.hosts.session_ordinal(issuer.session)?;
         let has_rival = self.may_be_late(issuer, 0..u64::MAX, began);
@@ -125,11 +141,11 @@ impl<E: Env, V: Start> Shared<E, V> {
     }
 
     /// Runs a write in its turn, once the history or a confirmation shows that the write is not late.
-    async fn run_in_order(
+    async fn run_in_order<F: OperationFuture>(
         &self,
         issuer: Issuer,
-        operation: Operation,
         Suspect { range, began }: Suspect,
+        start: impl FnOnce() -> F,
     ) -> Result<Outcome, VolumeError> {
         let deadline = self.env.now().plus(RETRY_TIMEOUT);
         let may_be_late = || self.may_be_late(issuer, blocks(range), began);
@@ -150,42 +166,12 @@ impl<E: Env, V: Start> Shared<E, V> {
             // One of the writes before this one may have been its retry.
             if is_confirmed || !may_be_late() {
                 self.record(issuer, range, began);
-                return self.volume.start(issuer, operation).await;
+                return start().await;
             }
         }
         // A new session of the host is younger than the rival write, and so needs no confirmation.
         self.hosts.revoke(issuer.session);
         confirm(&self.env, &*self.hosts, issuer.session).await;
         Err(VolumeError::NotServed)
-    }
-}
-
-impl<E: Env, V: Start> Start for LateWriteFilter<E, V> {
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
-        let Some(suspect) = self.0.screen(issuer, &operation) else {
-            return OneOf::First(self.0.volume.start(issuer, operation));
-        };
-        let shared = Rc::clone(&self.0);
-        let run = || async move { shared.run_in_order(issuer, operation, suspect).await };
-        OneOf::Second(self.0.ordered_futures.start(&self.0.env, run, true))
-    }
-}
-
-impl<E: Env, V: Start> Volume for LateWriteFilter<E, V> {
-    fn info(&self) -> VolumeInfo {
-        self.0.volume.info()
-    }
-
-    fn execute(
-        &self,
-        issuer: Issuer,
-        operation: Operation,
-    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        self.start(issuer, operation)
-    }
-
-    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
-        // Only an operation that changes nothing can succeed here.
-        self.0.volume.try_execute(issuer, operation)
     }
 }

@@ -16,7 +16,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Env, Instant, Volume, VolumeError};
 use ashlar_peer::{CallError, Cause, Client, Outgoing, ReplySpace, ServiceId};
 use ashlar_volume::check::check;
-use ashlar_volume::{Lease, OneOf, OperationFuture, Start};
+use ashlar_volume::{BoxedOperation, Lease, OperationFuture, Start, future_enum};
 use futures_lite::future::or;
 
 use crate::in_flight::{InFlight, Phase};
@@ -247,7 +247,7 @@ impl<E: Env, L: Start> Shared<E, L> {
         operation: Operation,
         aborts: u64,
         result: Result<Outcome, VolumeError>,
-    ) -> Repetition {
+    ) -> BoxedOperation {
         // The abort may have been meant for another operation, whose host retries a path error.
         if self.aborts.get() != aborts {
             return Box::pin(std::future::ready(Err(VolumeError::NotServed)));
@@ -256,12 +256,10 @@ impl<E: Env, L: Start> Shared<E, L> {
     }
 }
 
-type Repetition = Pin<Box<dyn Future<Output = Result<Outcome, VolumeError>>>>;
-
 /// A read on a [`Way::Sole`]. It is never detached, so unlike [`Shared::run_sole`] it needs no pooled box.
 struct SoleRead<E, L, F> {
     attempt: F,
-    repetition: Option<Repetition>,
+    repetition: Option<BoxedOperation>,
     shared: Rc<Shared<E, L>>,
     issuer: Issuer,
     range: BlockRange,
@@ -290,20 +288,21 @@ impl<E: Env, L: Start, F: OperationFuture> Future for SoleRead<E, L, F> {
 
 impl<E: Env, L: Start> Start for Forwarded<E, L> {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, L> {
+        future_enum!(Started { SoleRead, Sole, Routed });
         let (shared, detach_on_drop) = (Rc::clone(&self.0), !matches!(operation, Operation::Read { .. }));
         let Shared { env, route, futures, sole_futures, aborts, .. } = &*self.0;
         match (&route.borrow().way, &operation) {
             (Way::Sole(volume), &Operation::Read { range }) => {
                 let (aborts, attempt) = (aborts.get(), volume.start(issuer, operation));
-                OneOf::First(SoleRead { attempt, repetition: None, shared, issuer, range, aborts })
+                Started::SoleRead(SoleRead { attempt, repetition: None, shared, issuer, range, aborts })
             }
             (Way::Sole(_), _) => {
                 let run = || shared.run_sole(issuer, operation);
-                OneOf::Second(OneOf::First(sole_futures.start(env, run, detach_on_drop)))
+                Started::Sole(sole_futures.start(env, run, detach_on_drop))
             }
             _ => {
                 let run = || Execution::new(shared, issuer).run(operation, None);
-                OneOf::Second(OneOf::Second(futures.start(env, run, detach_on_drop)))
+                Started::Routed(futures.start(env, run, detach_on_drop))
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Forwards volume operations from a gateway to the volume's owner.
 //!
-//! * [`Forwarded`] is the gateway's volume. It sends every operation along its [`Route`], which may lead to
+//! * [`Forwarded`] is the last step on a gateway. It sends every operation along its [`Route`], which may lead to
 //!   the same node.
 //! * [`Owner`] executes forwarded operations, and orders them with those of its own hosts ([`Local`]).
 //! * [`LateWriteFilter`] takes the place of the owner for a volume that no other gateway can reach.
@@ -35,7 +35,7 @@ use ashlar_env::volume::{Issuer, WritePolicy};
 use ashlar_env::{Env, Instant};
 use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 
-pub use filter::{LateWriteFilter, WriteHistory};
+pub use filter::{LateWriteFilter, Suspect, WriteHistory};
 pub use gateway::Forwarded;
 pub use limits::Limits;
 pub use notices::{NoticeBatch, watch_notices};

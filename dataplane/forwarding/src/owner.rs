@@ -167,7 +167,7 @@ impl<E: Env, V: Volume> Owner<E, V> {
     /// Serves `volume` under `epoch`, and returns the handle that this node's own hosts must use.
     ///
     /// No operation of an earlier call may be able to take effect any more, and `volume` must check the node's
-    /// lease ([`Leased`](ashlar_volume::Leased)).
+    /// lease ([`LeaseGuard`](ashlar_volume::LeaseGuard)).
     pub fn serve(&self, volume: V, epoch: u64) -> Local<E, V> {
         self.serve_split(PartKey::whole(volume.info().id), volume.clone(), volume, epoch)
     }

@@ -8,7 +8,7 @@ use ashlar_env::volume::{Extent, Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
 
 use crate::check::check;
-use crate::start::OperationFuture;
+use crate::start::{OperationFuture, Start};
 
 /// A volume without a disk. It has no reservations.
 #[derive(Clone, Copy, Debug)]
@@ -35,11 +35,6 @@ impl Null {
         (blocks <= u64::MAX >> block_size.shift()).then_some(Self { info })
     }
 
-    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(&self, operation: &Operation) -> impl OperationFuture + use<> {
-        ready(self.outcome_of(operation))
-    }
-
     fn outcome_of(&self, operation: &Operation) -> Result<Outcome, VolumeError> {
         check(&self.info, operation)?;
         match operation {
@@ -64,6 +59,13 @@ impl Null {
     }
 }
 
+impl Start for Null {
+    #[inline]
+    fn start(&self, _: Issuer, operation: Operation) -> impl OperationFuture + use<> {
+        ready(self.outcome_of(&operation))
+    }
+}
+
 impl Volume for Null {
     fn info(&self) -> VolumeInfo {
         self.info
@@ -71,10 +73,10 @@ impl Volume for Null {
 
     fn execute(
         &self,
-        _: Issuer,
+        issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        self.start(&operation)
+        self.start(issuer, operation)
     }
 
     fn try_execute(&self, _: Issuer, operation: &Operation) -> Option<Outcome> {

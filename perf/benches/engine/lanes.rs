@@ -29,7 +29,8 @@ use ashlar_runtime::{Device, MeshEnd, OpenDevice, OpenOptions, ReactorEnv, React
 use ashlar_volume::remote::Event;
 use ashlar_volume::striped::{Components, assembly_pool, info_of};
 use ashlar_volume::{
-    AnyVolume, BlockVolume, Exchange, OneOf, Reservations, Settings, Striped, VolumeMessage, scratch_pool,
+    BlockVolume, Exchange, OperationFuture, OperationResult, Remote, Reservations, Settings, Start, Striped,
+    VolumeMessage, future_enum, scratch_pool,
 };
 
 use super::{Arguments, two_reactors, value};
@@ -73,15 +74,71 @@ impl TryFrom<Message> for VolumeMessage {
 }
 
 type LogDisk = VolumeDisk<ReactorEnv, AnyStore<ReactorEnv, Device>>;
-type Any = AnyVolume<ReactorEnv, LogDisk, MeshEnd<Message>, Message>;
-type Handle = OneOf<Any, Striped<ReactorEnv, Any>>;
 type LaneLocation = (ReactorId, VolumeInfo);
+
+/// A part of a volume, as one reactor reaches it.
+#[derive(Clone)]
+enum Part {
+    Here(BlockVolume<ReactorEnv, LogDisk>),
+    Remote(Remote<MeshEnd<Message>, Message>),
+}
+
+impl Start for Part {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<> {
+        future_enum!(Started { Here, Remote });
+        match self {
+            Self::Here(part) => Started::Here(part.start(issuer, operation)),
+            Self::Remote(part) => Started::Remote(part.start(issuer, operation)),
+        }
+    }
+}
+
+impl Volume for Part {
+    fn info(&self) -> VolumeInfo {
+        match self {
+            Self::Here(part) => part.info(),
+            Self::Remote(part) => part.info(),
+        }
+    }
+
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = OperationResult> + 'static {
+        self.start(issuer, operation)
+    }
+}
+
+/// A whole volume, as one reactor reaches it.
+#[derive(Clone)]
+enum Handle {
+    OnePart(Part),
+    Striped(Striped<ReactorEnv, Part>),
+}
+
+impl Handle {
+    fn info(&self) -> VolumeInfo {
+        match self {
+            Self::OnePart(volume) => volume.info(),
+            Self::Striped(volume) => volume.info(),
+        }
+    }
+
+    fn execute(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<> {
+        future_enum!(Started { OnePart, Striped });
+        match self {
+            Self::OnePart(volume) => Started::OnePart(volume.start(issuer, operation)),
+            Self::Striped(volume) => Started::Striped(volume.start(issuer, operation)),
+        }
+    }
+}
 
 /// Per-reactor state: the engine, and the volume parts exported to other reactors.
 #[derive(Clone)]
 struct ReactorState {
     groups: LaneSet<ReactorEnv, Device>,
-    exchange: Exchange<MeshEnd<Message>, Message, Any>,
+    exchange: Exchange<MeshEnd<Message>, Message, BlockVolume<ReactorEnv, LogDisk>>,
     parts: Rc<RefCell<Vec<BlockVolume<ReactorEnv, LogDisk>>>>,
     _server: Option<Rc<PoolServer<ReactorEnv, Device>>>,
 }
@@ -221,7 +278,7 @@ async fn part(env: ReactorEnv, key: LaneKey, at: usize, size_bytes: u64) -> Volu
         scratch: scratch_pool(),
     };
     let part = BlockVolume::new(env, disk, settings, ashlar_volume::NoStore).expect("it has blocks");
-    reactor_state.exchange.publish(AnyVolume::Block(part.clone()));
+    reactor_state.exchange.publish(part.clone());
     let info = part.info();
     reactor_state.parts.borrow_mut().push(part);
     info
@@ -236,17 +293,17 @@ fn open_volume(env: &ReactorEnv, here: ReactorId, locations: &[LaneLocation]) ->
         .iter()
         .find(|part| part.info().id == info.id)
     {
-        Some(part) if at == here => Any::Block(part.clone()),
-        _ => Any::Remote(reactor_state.exchange.remote(at, info)),
+        Some(part) if at == here => Part::Here(part.clone()),
+        _ => Part::Remote(reactor_state.exchange.remote(at, info)),
     };
     let mut parts: Vec<_> = locations.iter().map(open_volume).collect();
     if parts.len() == 1 {
-        return OneOf::First(parts.remove(0));
+        return Handle::OnePart(parts.remove(0));
     }
     let stripes = Stripes::of_blocks(parts.len(), BlockSize::B4096);
     let info =
         info_of(VOLUME, stripes.stripe_len(), &locations.iter().map(|(_, info)| *info).collect::<Vec<_>>());
-    OneOf::Second(Striped::new(
+    Handle::Striped(Striped::new(
         env.clone(),
         Components { info, stripes, parts, coordinator: None, assembly_pool: assembly_pool() },
     ))

@@ -5,14 +5,16 @@ use std::sync::Arc;
 
 use ashlar_env::mesh::ReactorId;
 use ashlar_env::units::{BlockSize, VolumeId};
+use ashlar_env::volume::{Issuer, Operation, VolumeInfo, WritePolicy};
 use ashlar_env::{Env, Spawn, Volume};
 use ashlar_iscsi::scsi::Shared;
 use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_sim::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh};
-use ashlar_volume::qos::{Limited, Throttle};
+use ashlar_volume::qos::{Admission, Throttle, Throttled};
 use ashlar_volume::remote::{self, VolumeMessage};
 use ashlar_volume::{
-    AnyVolume, BlockVolume, Exchange, NoStore, Reservations, Settings, Watched, Watcher, scratch_pool,
+    BlockVolume, Exchange, NoStore, OperationFuture, OperationResult, Remote, Reservations, Settings, Start,
+    Watcher, future_enum, scratch_pool,
 };
 
 use crate::bugs::{Bug, BuggyVolume};
@@ -65,10 +67,69 @@ impl TryFrom<NodeMessage> for VolumeMessage {
 }
 
 type NodeMesh = SimMesh<NodeMessage>;
-type AnyVol = AnyVolume<SimEnv, SimDisk, NodeMesh, NodeMessage>;
-type Served = BuggyVolume<Watched<Limited<SimEnv, AnyVol>>>;
+type LocalVolume = BlockVolume<SimEnv, SimDisk>;
+type Served = BuggyVolume<Exported>;
 type NvmeServer = ashlar_nvmeof::server::Server<SimEnv, Served, NodeMessage, NodeMesh>;
 type IscsiServer = ashlar_iscsi::server::Server<SimEnv, Served, NodeMessage, NodeMesh>;
+
+/// A volume as the targets of one reactor use it, with those steps of a gateway on which the targets depend.
+#[derive(Clone)]
+pub struct Exported {
+    watcher: Watcher,
+    admission: Admission<SimEnv>,
+    volume: Home,
+}
+
+impl Volume for Exported {
+    fn info(&self) -> VolumeInfo {
+        self.volume.info()
+    }
+
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = OperationResult> + 'static {
+        self.watcher.record(self.info().id, &operation);
+        if let Some(delay) = self.admission.enter(issuer, &operation, || self.info().block_size) {
+            let volume = self.volume.clone();
+            return delay.then(move || volume.start(issuer, operation));
+        }
+        Throttled::Running(self.volume.start(issuer, operation))
+    }
+
+    fn abort_queued(&self, issuer: Issuer) {
+        self.admission.abort_queued(issuer);
+    }
+
+    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
+        self.admission.throttle().set_write_policy(issuer, policy);
+    }
+}
+
+/// The way to the reactor that owns a volume.
+#[derive(Clone)]
+enum Home {
+    Here(LocalVolume),
+    Remote(Remote<NodeMesh, NodeMessage>),
+}
+
+impl Home {
+    fn info(&self) -> VolumeInfo {
+        match self {
+            Self::Here(volume) => volume.info(),
+            Self::Remote(volume) => volume.info(),
+        }
+    }
+
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<> {
+        future_enum!(Started { Here, Remote });
+        match self {
+            Self::Here(volume) => Started::Here(volume.start(issuer, operation)),
+            Self::Remote(volume) => Started::Remote(volume.start(issuer, operation)),
+        }
+    }
+}
 
 /// Returns the ID of the volume with this index in [`Service::volumes`].
 #[must_use]
@@ -112,7 +173,7 @@ pub struct Reactor {
     pub throttle: Throttle<SimEnv>,
     env: SimEnv,
     nvme: NvmeServer,
-    exchange: Exchange<NodeMesh, NodeMessage, AnyVol>,
+    exchange: Exchange<NodeMesh, NodeMessage, LocalVolume>,
     volumes: Vec<Served>,
     free_buffers: usize,
 }
@@ -147,17 +208,17 @@ impl Service {
                 scratch: scratch_pool(),
             };
             let local = BlockVolume::new(env.clone(), env.open_disk(disk), settings, NoStore);
-            let local: AnyVol = AnyVolume::Block(local.expect("a valid disk"));
+            let local = local.expect("a valid disk");
             exchange.publish(local.clone());
             for reactor in &mut reactors {
                 let volume = if reactor.env.reactor() == home {
-                    local.clone()
+                    Home::Here(local.clone())
                 } else {
-                    AnyVolume::Remote(reactor.exchange.remote(ReactorId(home), local.info()))
+                    Home::Remote(reactor.exchange.remote(ReactorId(home), local.info()))
                 };
                 let watcher = Watcher::new(shared.tokens.watch(), reactor.env.clone());
-                let volume = Watched::new(Limited::new(volume, reactor.throttle.clone()), watcher);
-                reactor.volumes.push(BuggyVolume::new(volume, self.bug));
+                let admission = Admission::new(volume_id(index), reactor.throttle.clone());
+                reactor.volumes.push(BuggyVolume::new(Exported { watcher, admission, volume }, self.bug));
             }
         }
         let subsystems = Arc::new(self.subsystems(&reactors[0].volumes));
@@ -189,7 +250,7 @@ impl Service {
         let (limits, first_session) = (self.limits.clone(), first_session | 1 << 31);
         let iscsi =
             IscsiServer::new(env.clone(), end.clone(), limits, MANAGER, Arc::clone(shared), first_session);
-        let exchange: Exchange<NodeMesh, NodeMessage, AnyVol> = Exchange::new(end);
+        let exchange: Exchange<NodeMesh, NodeMessage, LocalVolume> = Exchange::new(end);
         let servers = (nvme.clone(), iscsi.clone());
         env.spawn(exchange.clone().run(move |event| match event {
             remote::Event::Other(_, NodeMessage::Nvme(message)) => servers.0.deliver(message),

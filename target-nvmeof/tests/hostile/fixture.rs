@@ -16,7 +16,7 @@ use ashlar_env::rejection::Rejection;
 use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::share::ProjectNumber;
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
-use ashlar_env::volume::{InitiatorKey, Issuer, Operation};
+use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Clock, Env, Volume};
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_nvmeof::limits::Limits;
@@ -27,10 +27,10 @@ use ashlar_nvmeof::view::{
 };
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
-use ashlar_volume::qos::{self, Limited, Limiter, RateLimit, RateLimits, Throttle};
+use ashlar_volume::qos::{self, Admission, Limiter, RateLimit, RateLimits, Throttle, Throttled};
 use ashlar_volume::reservation::record::ReservationRecord;
 use ashlar_volume::{
-    AnyVolume, BlockVolume, ReservationStore, Reservations, Settings, StoreError, VolumeMessage, scratch_pool,
+    BlockVolume, OperationResult, ReservationStore, Reservations, Settings, Start, StoreError, scratch_pool,
 };
 
 use crate::bytes::{self, Digests, Identity};
@@ -56,23 +56,42 @@ const REACTORS: u16 = 2;
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 type MeshMessage = Message<ashlar_sim::SimAccepted>;
-type TestVolume = Limited<SimEnv, AnyVolume<SimEnv, SimDisk, SimMesh<Unsent>, Unsent, Store>>;
 type TestServer = Server<SimEnv, TestVolume, MeshMessage, SimMesh<MeshMessage>>;
 
-/// Message type for volumes on other reactors. Never sent, because the fixture has none.
-pub struct Unsent(VolumeMessage);
-
-impl From<VolumeMessage> for Unsent {
-    fn from(message: VolumeMessage) -> Self {
-        Self(message)
-    }
+/// A volume behind its rate limits.
+#[derive(Clone)]
+pub struct TestVolume {
+    admission: Admission<SimEnv>,
+    volume: BlockVolume<SimEnv, SimDisk, Store>,
 }
 
-impl TryFrom<Unsent> for VolumeMessage {
-    type Error = Unsent;
+impl Volume for TestVolume {
+    fn info(&self) -> VolumeInfo {
+        self.volume.info()
+    }
 
-    fn try_from(message: Unsent) -> Result<Self, Unsent> {
-        Ok(message.0)
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = OperationResult> + 'static {
+        if let Some(delay) = self.admission.enter(issuer, &operation, || self.info().block_size) {
+            let volume = self.volume.clone();
+            return delay.then(move || volume.start(issuer, operation));
+        }
+        Throttled::Running(self.volume.start(issuer, operation))
+    }
+
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+        if self.admission.throttle().is_enabled() { None } else { self.volume.try_execute(issuer, operation) }
+    }
+
+    fn abort_queued(&self, issuer: Issuer) {
+        self.admission.abort_queued(issuer);
+    }
+
+    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
+        self.admission.throttle().set_write_policy(issuer, policy);
     }
 }
 
@@ -257,8 +276,8 @@ fn open(sim: &Sim, fixture: &Fixture) -> Vec<TestVolume> {
             };
             let disk = here.open_disk(*disk);
             let volume = BlockVolume::new(here.clone(), disk, settings, fixture.store.clone());
-            let volume = AnyVolume::Block(volume.expect("a valid disk"));
-            Limited::new(volume, fixture.throttle.clone())
+            let admission = Admission::new(volume_of(nsid), fixture.throttle.clone());
+            TestVolume { admission, volume: volume.expect("a valid disk") }
         })
         .collect()
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
-use ashlar_volume::Gated;
+use ashlar_volume::Gate;
 use event_listener::Event;
 
 /// Who may write to a volume. The claims of one writer do not wait for each other.
@@ -48,7 +48,7 @@ impl Claims {
     }
 
     /// Delays the operations of hosts at `gate` until the earlier writers of `volume` have finished.
-    pub fn hold<E: Env, V>(&self, env: &E, volume: VolumeId, gate: &Gated<E, V>) {
+    pub fn hold<E: Env>(&self, env: &E, volume: VolumeId, gate: &Gate<E>) {
         let claim = self.add(volume, Writer::Hosts);
         if !claim.has_turn() {
             env.spawn(gate.hold_during(Box::pin(async move { claim.turn().await })));

@@ -14,7 +14,7 @@ pub(super) struct Histories(Arc<Mutex<BTreeMap<PartKey, WriteHistory>>>);
 
 impl Histories {
     /// Keeps the history of a filter through which no further write can take effect.
-    pub fn keep<E, V>(&self, key: PartKey, filter: &LateWriteFilter<E, V>) {
+    pub fn keep<E>(&self, key: PartKey, filter: &LateWriteFilter<E>) {
         self.table().insert(key, filter.history());
     }
 

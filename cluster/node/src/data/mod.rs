@@ -5,9 +5,11 @@ mod claims;
 pub(crate) mod disk;
 mod either;
 pub(crate) mod engine;
+mod gateway_volume;
 pub(crate) mod hangs;
 mod histories;
 mod hosts;
+mod owner_volume;
 mod parents;
 mod peers;
 pub(crate) mod port_groups;
@@ -51,6 +53,7 @@ pub(crate) use crate::data::calls::{Inbox, Reactors, Stopped};
 pub(crate) use crate::data::claims::{Claim, Claims, Writer};
 pub(crate) use crate::data::disk::{LogDisk, NodeDisk};
 use crate::data::engine::{Engine, EngineSetup};
+use crate::data::gateway_volume::GatewayVolume;
 use crate::data::histories::Histories;
 use crate::data::hosts::SessionNumbers;
 pub(crate) use crate::data::peers::{PeerSetup, Peers, open_data_port};
@@ -58,7 +61,7 @@ use crate::data::port_groups::PortGroupChanges;
 use crate::data::rejection_log::RejectionLog;
 pub(crate) use crate::data::reservations::report_power_loss;
 pub(crate) use crate::data::routing::{has_peers, routed_info};
-use crate::data::volume_table::{ExportedVolume, TableSetup};
+use crate::data::volume_table::TableSetup;
 pub(crate) use crate::data::volume_table::{Part, VolumeSpec, VolumeTable};
 use crate::platform::message::Message;
 use crate::platform::{DiskAccess, MeshMessage, Platform};
@@ -78,17 +81,17 @@ const VHOST_REACTOR_SHIFT: u32 = 44;
 
 type NvmeServer<P> = ashlar_nvmeof::server::Server<
     <P as DiskAccess>::Env,
-    ExportedVolume<P>,
+    GatewayVolume<P>,
     MeshMessage<P>,
     <P as Platform>::Mesh,
 >;
 type IscsiServer<P> = ashlar_iscsi::server::Server<
     <P as DiskAccess>::Env,
-    ExportedVolume<P>,
+    GatewayVolume<P>,
     MeshMessage<P>,
     <P as Platform>::Mesh,
 >;
-pub(crate) type VhostServer<P> = ashlar_vhost::server::Server<<P as DiskAccess>::Env, ExportedVolume<P>>;
+pub(crate) type VhostServer<P> = ashlar_vhost::server::Server<<P as DiskAccess>::Env, GatewayVolume<P>>;
 
 /// The parameters and the shared state with which every data reactor of a node starts.
 #[derive(Clone)]

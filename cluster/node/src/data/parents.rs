@@ -6,16 +6,16 @@
 use std::rc::{Rc, Weak};
 
 use ashlar_engine::lane::{Parent, ParentReply};
+use ashlar_env::VolumeError;
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::{DiskError, DiskExtent};
 use ashlar_env::reservation::HostId;
 use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::{BlockRange, ByteRange, Lba, VolumeId};
 use ashlar_env::volume::{Extent, Issuer, Operation, Outcome, Rank};
-use ashlar_env::{Volume, VolumeError};
 
 use super::Reactor;
-use super::routing::Routed;
+use super::gateway_volume::Routed;
 use crate::platform::Platform;
 
 /// A base, as one lane of a clone sees it.

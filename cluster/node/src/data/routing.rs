@@ -14,51 +14,22 @@ use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{BufPool, Clock, ReactorId, Spawn};
 use ashlar_forwarding::{
-    BootId, Forwarded, Hosts, LateWriteFilter, Limits, Link, Local, Owner, Route, Way, watch_notices,
+    BootId, Forwarded, Hosts, LateWriteFilter, Limits, Link, Owner, Route, Way, watch_notices,
 };
 use ashlar_iscsi::scsi::Shared;
 use ashlar_peer::Destination;
 use ashlar_state::{self as state, Backing, NodeId, State};
-use ashlar_volume::qos::{Limited, Throttle};
+use ashlar_volume::qos::Throttle;
 use ashlar_volume::striped::{self, Components, info_of};
-use ashlar_volume::{
-    AnyVolume, Gated, Lease, Leased, Observed, OneOf, Progress, Striped, Symptom, Watched, Watcher,
-    volume_info,
-};
+use ashlar_volume::{Gate, Lease, LeaseGuard, Observer, Progress, Striped, Symptom, Watcher, volume_info};
 use futures_lite::future::or;
 
+use super::gateway_volume::{Forwarder, Routed};
 use super::histories::Histories;
+use super::owner_volume::{Guards, Home, InTurn, OwnerVolume, Storage, VolumeExchange};
 use super::sweep::Sweep;
-use super::volume_table::{BareVolume, VolumeExchange};
 use super::{Claims, MANAGER_REACTOR, Peers};
-use crate::platform::{DiskAccess, Platform};
-
-type Env<P> = <P as DiskAccess>::Env;
-
-/// An owned volume or part below its rate limits, so that draining it does not wait for throttled operations.
-pub(super) type Gate<P> = Gated<Env<P>, Guarded<P>>;
-
-/// An open volume under the lease guard.
-type Guarded<P> = Leased<Env<P>, BareVolume<P>>;
-
-/// An owned volume below the order of its updates, where the operations of all paths pass.
-type Owned<P> = Watched<Limited<Env<P>, Observed<Gate<P>>>>;
-
-/// A volume that has no gate on this reactor. A pass-through or memory volume is behind a filter on its home reactor.
-pub(super) type Ungated<P> = OneOf<BareVolume<P>, LateWriteFilter<Env<P>, BareVolume<P>>>;
-
-/// A log-structured volume on its home reactor: behind a filter, or behind the order of its updates once the node has had a
-/// peer.
-type AtHome<P> = OneOf<LateWriteFilter<Env<P>, Gate<P>>, Local<Env<P>, Owned<P>>>;
-
-/// A volume as other reactors reach it.
-pub(super) type Published<P> = OneOf<Ungated<P>, AtHome<P>>;
-
-/// A handle that follows the owner of a volume or part.
-type Handle<P> = Forwarded<Env<P>, Published<P>>;
-
-/// A log-structured volume as a gateway uses it.
-pub(super) type Routed<P> = OneOf<Handle<P>, Striped<Env<P>, Handle<P>>>;
+use crate::platform::Platform;
 
 /// Returns true if the cluster has several members.
 pub(crate) fn has_peers(state: &State) -> bool {
@@ -103,27 +74,26 @@ pub(super) struct Context<P: Platform> {
 struct Serving<P: Platform> {
     epoch: u64,
     /// The way to its gate. `None` once it has been withdrawn.
-    handle: Option<Published<P>>,
+    handle: Option<OwnerVolume<P>>,
     /// Present on its home reactor.
-    home: Option<Home<P>>,
+    home: Option<AtHome<P>>,
 }
 
 impl<P: Platform> Serving<P> {
-    fn gate(&self) -> Option<&Gate<P>> {
-        self.home.as_ref().map(|home| home.gate.volume())
+    fn gate(&self) -> Option<&Gate<P::Env>> {
+        self.home.as_ref().map(|home| &home.guards.gate)
     }
 
-    fn filter(&self) -> Option<&LateWriteFilter<Env<P>, Gate<P>>> {
-        match &self.handle {
-            Some(OneOf::Second(OneOf::First(filter))) => Some(filter),
-            _ => None,
-        }
+    fn filter(&self) -> Option<&LateWriteFilter<P::Env>> {
+        self.handle.as_ref()?.filter()
     }
 }
 
 /// The state of a served volume or part on the reactor of its lane.
-struct Home<P: Platform> {
-    gate: Observed<Gate<P>>,
+struct AtHome<P: Platform> {
+    storage: Storage<P>,
+    guards: Guards<P::Env>,
+    observer: Observer,
     watcher: Watcher,
 }
 
@@ -138,14 +108,14 @@ struct Path<P: Platform> {
 
 struct Branch<P: Platform> {
     key: PartKey,
-    handle: Handle<P>,
+    handle: Forwarder<P>,
     /// The epoch of its route, and whether that leads to this node's open volume.
     route: Cell<Option<(u64, bool)>>,
 }
 
 pub(super) struct Routing<P: Platform> {
     context: Context<P>,
-    owner: Owner<P::Env, Owned<P>>,
+    owner: Owner<P::Env, InTurn<P>>,
     serving: RefCell<BTreeMap<PartKey, Serving<P>>>,
     paths: RefCell<BTreeMap<VolumeId, Path<P>>>,
     links: RefCell<BTreeMap<NodeId, Weak<Link<P::Env>>>>,
@@ -190,7 +160,7 @@ impl<P: Platform> Routing<P> {
         }
     }
 
-    pub fn owner(&self) -> &Owner<P::Env, Owned<P>> {
+    pub fn owner(&self) -> &Owner<P::Env, InTurn<P>> {
         &self.owner
     }
 
@@ -249,13 +219,13 @@ impl<P: Platform> Routing<P> {
         let mut branches = vec![branch(PartKey::whole(info.id))];
         let whole = branches[0].handle.clone();
         let handle = if stripes.parts() == 1 {
-            OneOf::First(whole)
+            Routed::OneLane(whole)
         } else {
             branches.extend((0..stripes.parts()).map(|index| branch(PartKey::part(info.id, index))));
             let parts = branches[1..].iter().map(|it| it.handle.clone()).collect();
             let (coordinator, assembly_pool) = (Some(whole), assembly_pool.clone());
             let components = Components { info, stripes, parts, coordinator, assembly_pool };
-            OneOf::Second(Striped::new(env.clone(), components))
+            Routed::Striped(Striped::new(env.clone(), components))
         };
         let path = Path { handle: handle.clone(), branches, epoch: Cell::new(Some(group.epoch)) };
         self.route(state, info.id, &path);
@@ -266,7 +236,7 @@ impl<P: Platform> Routing<P> {
     /// Removes the routed handle of a detached volume. Returns false if it has none.
     pub fn remove_path(&self, id: VolumeId) -> bool {
         let Some(path) = self.paths.borrow_mut().remove(&id) else { return false };
-        if let OneOf::Second(striped) = &path.handle {
+        if let Routed::Striped(striped) = &path.handle {
             striped.abort_all();
         }
         path.branches.iter().for_each(|branch| branch.handle.abort_all());
@@ -280,21 +250,28 @@ impl<P: Platform> Routing<P> {
         &self,
         key: PartKey,
         stripes: Stripes,
-        volume: BareVolume<P>,
+        storage: Storage<P>,
         epoch: u64,
         lease: Lease,
     ) {
         self.check_for_peers();
         if !self.is_serving(key, epoch) {
             let Context { env, watcher, .. } = &self.context;
-            let for_part = |index: u8| watcher.for_part(key.volume, stripes, index.into());
+            let for_part = |index: u8| watcher.for_part(stripes, index.into());
             let watcher = key.index.map_or_else(|| watcher.clone(), for_part);
-            self.open_gate(key, Leased::new(env.clone(), volume, lease), watcher, epoch);
+            self.open_gate(key, storage, LeaseGuard::new(env.clone(), lease), watcher, epoch);
         }
     }
 
-    /// Serves `volume` through a new gate. The operations that wait before the previous one never start.
-    fn open_gate(&self, key: PartKey, volume: Guarded<P>, watcher: Watcher, epoch: u64) -> Gate<P> {
+    /// Serves `storage` through a new gate. The operations that wait before the previous one never start.
+    fn open_gate(
+        &self,
+        key: PartKey,
+        storage: Storage<P>,
+        lease: LeaseGuard<P::Env>,
+        watcher: Watcher,
+        epoch: u64,
+    ) -> Gate<P::Env> {
         let Context { env, throttle, exchange, control, operations, histories, hosts, .. } = &self.context;
         if let Some(filter) = self.serving.borrow().get(&key).and_then(Serving::filter) {
             histories.keep(key, filter);
@@ -303,28 +280,28 @@ impl<P: Platform> Routing<P> {
         let history = histories.take(key);
         let previous = self.serving.borrow().get(&key).and_then(Serving::gate).cloned();
         let gate = match previous {
-            Some(previous) => previous.replace(env.clone(), volume),
-            None => Gated::counting(env.clone(), volume, Arc::clone(operations)),
+            Some(previous) => previous.replace(env.clone()),
+            None => Gate::counting(env.clone(), Arc::clone(operations)),
         };
-        let observed = Observed::new(env.clone(), gate.clone());
-        let handle = OneOf::Second(if self.has_had_peers.get() {
-            let owned = |throttle| {
-                Watched::new(Limited::for_part(observed.clone(), key.volume, throttle), watcher.clone())
-            };
+        let (guards, observer) = (Guards { gate: gate.clone(), lease }, Observer::new(env.clone()));
+        let home = |filter| Rc::new(Home { filter, guards: Some(guards.clone()), storage: storage.clone() });
+        let handle = if self.has_had_peers.get() {
+            let in_turn =
+                |throttle| InTurn::new(key.volume, watcher.clone(), throttle, observer.clone(), home(None));
             // The operations of this node's hosts have passed the rate limits on their own reactors.
-            let (forwarded, local) = (owned(throttle.clone()), owned(Throttle::new(env.clone())));
-            OneOf::Second(self.owner.serve_split(key, forwarded, local, epoch))
+            let (forwarded, local) = (in_turn(throttle.clone()), in_turn(Throttle::new(env.clone())));
+            OwnerVolume::Ordered(self.owner.serve_split(key, forwarded, local, epoch))
         } else {
             gate.refuse_as_aborted();
-            OneOf::First(LateWriteFilter::new(env.clone(), Rc::clone(hosts), gate.clone(), history))
-        });
+            OwnerVolume::Sole(home(Some(LateWriteFilter::new(env.clone(), Rc::clone(hosts), history))))
+        };
         exchange.publish_as(key.id(), handle.clone());
         gate.admit_writes(false);
         if is_attached(&control.state(), key.volume) {
             self.admit_hosts(key.volume, &gate);
         }
         self.newly_gated.borrow_mut().insert(key.volume);
-        let home = Some(Home { gate: observed, watcher });
+        let home = Some(AtHome { storage, guards, observer, watcher });
         self.serving.borrow_mut().insert(key, Serving { epoch, handle: Some(handle), home });
         self.reroute(key);
         gate
@@ -333,20 +310,20 @@ impl<P: Platform> Routing<P> {
     /// Replaces the gate of a volume or part, if this reactor is its home. The new one starts no operation until those
     /// of the old one have ended.
     fn replace_gate(&self, key: PartKey) {
-        let (volume, watcher, epoch) = {
+        let (storage, lease, watcher, epoch) = {
             let serving = self.serving.borrow();
             let Some(Serving { epoch, home: Some(home), .. }) = serving.get(&key) else { return };
-            (home.gate.volume().volume().clone(), home.watcher.clone(), *epoch)
+            (home.storage.clone(), home.guards.lease.clone(), home.watcher.clone(), *epoch)
         };
-        if let AnyVolume::Striped(striped) = volume.volume() {
+        if let Storage::Coordinator(striped) = &storage {
             // A later step would pass the new gate of a part.
             striped.abort_all();
         }
-        self.open_gate(key, volume, watcher, epoch).hold_until_drained();
+        self.open_gate(key, storage, lease, watcher, epoch).hold_until_drained();
     }
 
     /// Opens `gate` to the writes of hosts, behind those of imports.
-    fn admit_hosts(&self, id: VolumeId, gate: &Gate<P>) {
+    fn admit_hosts(&self, id: VolumeId, gate: &Gate<P::Env>) {
         if !gate.admits_writes() {
             gate.admit_writes(true);
             self.context.claims.hold(&self.context.env, id, gate);
@@ -360,8 +337,7 @@ impl<P: Platform> Routing<P> {
             return;
         }
         self.owner.redirect(key, epoch, home.0);
-        let remote = AnyVolume::Remote(self.context.exchange.remote(home, info));
-        let handle = Some(OneOf::First(OneOf::First(remote)));
+        let handle = Some(OwnerVolume::OtherReactor(self.context.exchange.remote(home, info)));
         self.serving.borrow_mut().insert(key, Serving { epoch, handle, home: None });
         self.reroute(key);
     }
@@ -375,7 +351,7 @@ impl<P: Platform> Routing<P> {
     }
 
     /// Returns the gates that this reactor has for a volume and its parts, also if they are withdrawn.
-    pub fn gates(&self, id: VolumeId) -> Vec<Gate<P>> {
+    pub fn gates(&self, id: VolumeId) -> Vec<Gate<P::Env>> {
         self.serving.borrow().range(PartKey::all(id)).filter_map(|(_, it)| it.gate().cloned()).collect()
     }
 
@@ -384,7 +360,7 @@ impl<P: Platform> Routing<P> {
     pub fn delays(&self) -> Vec<(VolumeId, Symptom)> {
         let serving = self.serving.borrow();
         let served = serving.iter().filter(|(_, it)| it.handle.is_some());
-        served.filter_map(|(key, it)| Some((key.volume, it.home.as_ref()?.gate.delay()?))).collect()
+        served.filter_map(|(key, it)| Some((key.volume, it.home.as_ref()?.observer.delay()?))).collect()
     }
 
     /// Returns the progress of the volumes and parts at home on this reactor that were not idle since the last call.
@@ -405,7 +381,7 @@ impl<P: Platform> Routing<P> {
                     self.context.histories.keep(key, filter);
                 }
                 serving.handle = None;
-                serving.gate().into_iter().for_each(Gated::close);
+                serving.gate().into_iter().for_each(Gate::close);
             }
             self.reroute(key);
         }
@@ -531,7 +507,7 @@ impl<P: Platform> Routing<P> {
         else {
             return;
         };
-        if let OneOf::Second(striped) = &path.handle {
+        if let Routed::Striped(striped) = &path.handle {
             striped.set_info(info);
         }
         let (epoch, is_owner) = (group.epoch, group.owner == state.local_node());

@@ -17,21 +17,23 @@ use ashlar_forwarding::{BootId, Hosts, LateWriteFilter};
 use ashlar_iscsi::scsi::Shared;
 use ashlar_nvmeof::view::{Subsystem, Targets};
 use ashlar_state::State;
-use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
+use ashlar_volume::qos::{FairShare, Limits, Throttle};
 use ashlar_volume::remote::Exchange;
 use ashlar_volume::striped::{self, Components, Striped};
 use ashlar_volume::{
-    AnyVolume, BlockVolume, Gated, Lease, Null, Observed, OneOf, ReflinkGroup, Replaceable, Settings,
-    SharedReservations, Switch, Symptom, Watched, Watcher, WriteGated, scratch_pool,
+    BlockVolume, Gate, Lease, Null, ReflinkGroup, Replaceable, Settings, SharedReservations, Symptom,
+    Watcher, scratch_pool,
 };
 
 use super::disk::NodeDisk;
+use super::gateway_volume::{Destination, Direct, GatewayVolume, Routed};
 use super::hangs::WatchedDisk;
 use super::histories::Histories;
+use super::owner_volume::{Home, OwnerVolume, Storage, VolumeExchange};
 use super::reservations::{ControlReservationStore, ReservationStores, restore};
-use super::routing::{Context, Published, Routed, Routing, Ungated};
+use super::routing::{Context, Routing};
 use super::{Claim, Claims, Peers, Writer};
-use crate::platform::{DiskAccess, MeshMessage, OpenDisk, Platform};
+use crate::platform::{OpenDisk, Platform};
 use crate::settings::{FlowLimits, Planted};
 
 /// The number of operations that the volumes of a reactor have in flight while several compete: about the
@@ -40,26 +42,8 @@ const SHARED_DEPTH: u32 = 32;
 
 const NOT_OPEN: &str = "the volume is not open on this reactor";
 
-/// A volume without QoS limits.
-pub(super) type BareVolume<P> = AnyVolume<
-    <P as DiskAccess>::Env,
-    NodeDisk<P>,
-    <P as Platform>::Mesh,
-    MeshMessage<P>,
-    ControlReservationStore<<P as DiskAccess>::Env>,
->;
-
-/// A volume as the targets use it.
-pub(super) type ExportedVolume<P> =
-    Watched<Limited<<P as DiskAccess>::Env, Observed<OneOf<Direct<P>, Routed<P>>>>>;
-
-/// A pass-through, memory or null volume, which hosts use without a route.
-type Direct<P> = WriteGated<<P as DiskAccess>::Env, Switch<Ungated<P>>>;
-
-pub(super) type VolumeExchange<P> = Exchange<<P as Platform>::Mesh, MeshMessage<P>, Published<P>>;
-
-/// A pass-through or memory volume behind its filter.
-type Filtered<P> = LateWriteFilter<<P as DiskAccess>::Env, BareVolume<P>>;
+/// The way to a direct volume, and the claim of the hosts that use that way.
+type ClaimedDirect<P> = (Rc<Direct<P>>, Claim);
 
 /// The home reactor and the geometry of a volume, or of one lane's part of a striped volume.
 pub(crate) type Part = (ReactorId, VolumeInfo);
@@ -131,18 +115,18 @@ pub(crate) struct VolumeTable<P: Platform> {
     reactor: ReactorId,
     exchange: VolumeExchange<P>,
     control: ControlHandle,
-    /// The open volumes and parts whose home is this reactor, and the direct volumes of the other reactors.
-    volumes: RefCell<BTreeMap<VolumeId, BareVolume<P>>>,
-    /// The filters of the pass-through and memory volumes whose home is this reactor.
-    filters: RefCell<BTreeMap<VolumeId, Filtered<P>>>,
+    /// The open volumes and parts whose home is this reactor.
+    volumes: RefCell<BTreeMap<VolumeId, Storage<P>>>,
+    /// The open pass-through, memory and null volumes of all reactors. Hosts use them *directly*, without a route.
+    direct_owners: RefCell<BTreeMap<VolumeId, OwnerVolume<P>>>,
     histories: Histories,
     hosts: Rc<dyn Hosts>,
     /// The layout of each open log-structured volume, and its homes.
     homes: RefCell<BTreeMap<VolumeId, (Stripes, Homes)>>,
     /// The handles that targets hold.
-    exported: RefCell<BTreeMap<VolumeId, ExportedVolume<P>>>,
+    exported: RefCell<BTreeMap<VolumeId, GatewayVolume<P>>>,
     /// The direct handles among them, each with the claim of its hosts.
-    direct: RefCell<BTreeMap<VolumeId, (Direct<P>, Claim)>>,
+    direct: RefCell<BTreeMap<VolumeId, ClaimedDirect<P>>>,
     claims: Claims,
     /// The detached volumes that had a routed handle. The targets have their counters until they are deleted.
     detached: RefCell<BTreeSet<VolumeId>>,
@@ -213,7 +197,7 @@ impl<P: Platform> VolumeTable<P> {
             exchange,
             control: control.clone(),
             volumes: RefCell::default(),
-            filters: RefCell::default(),
+            direct_owners: RefCell::default(),
             histories,
             hosts,
             homes: RefCell::default(),
@@ -252,7 +236,7 @@ impl<P: Platform> VolumeTable<P> {
         Ok(self.insert(self.block_volume(spec, disk)?))
     }
 
-    fn block_volume(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<BareVolume<P>, String> {
+    fn block_volume(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<Storage<P>, String> {
         let settings = Settings {
             id: spec.id,
             block_size: spec.block_size,
@@ -270,7 +254,7 @@ impl<P: Platform> VolumeTable<P> {
             volume.share(&self.fair_share);
         }
         volume.join_reflink_group(&self.reflink_group);
-        Ok(AnyVolume::Block(volume))
+        Ok(Storage::Block(volume))
     }
 
     /// Opens a null volume.
@@ -281,7 +265,7 @@ impl<P: Platform> VolumeTable<P> {
         size_bytes: u64,
     ) -> Result<VolumeInfo, String> {
         let null = Null::new(id, block_size, size_bytes >> block_size.shift());
-        Ok(self.publish(AnyVolume::Null(null.ok_or("the volume has no blocks")?)))
+        Ok(self.publish(Storage::Null(null.ok_or("the volume has no blocks")?)))
     }
 
     /// Opens a memory volume.
@@ -309,50 +293,49 @@ impl<P: Platform> VolumeTable<P> {
     }
 
     /// Makes a direct volume reachable from this reactor and from the others.
-    fn publish(&self, volume: BareVolume<P>) -> VolumeInfo {
-        let id = volume.info().id;
-        self.remove_filter(id);
-        // A null volume has no data that a late write could overwrite.
-        if let AnyVolume::Block(_) = volume {
+    fn publish(&self, storage: Storage<P>) -> VolumeInfo {
+        let id = storage.info().id;
+        self.remove_direct_owner(id);
+        let filter = matches!(storage, Storage::Block(_)).then(|| {
             let history = self.histories.take(PartKey::whole(id));
-            let filter =
-                LateWriteFilter::new(self.env.clone(), Rc::clone(&self.hosts), volume.clone(), history);
-            self.filters.borrow_mut().insert(id, filter);
-        }
-        self.exchange.publish(OneOf::First(self.for_hosts(volume.clone())));
-        self.insert(volume)
+            LateWriteFilter::new(self.env.clone(), Rc::clone(&self.hosts), history)
+        });
+        let owner = OwnerVolume::Sole(Rc::new(Home { filter, guards: None, storage: storage.clone() }));
+        self.exchange.publish(owner.clone());
+        self.set_direct_owner(id, owner);
+        self.insert(storage)
     }
 
-    fn remove_filter(&self, id: VolumeId) {
-        if let Some(filter) = self.filters.borrow_mut().remove(&id) {
-            self.histories.keep(PartKey::whole(id), &filter);
+    /// Adds or replaces the owner of a direct volume. Operations that wait for a QoS limit go to the replacement.
+    fn set_direct_owner(&self, id: VolumeId, owner: OwnerVolume<P>) {
+        if let Some((direct, _)) = self.direct.borrow().get(&id) {
+            direct.owner.replace(owner.clone());
+        }
+        self.direct_owners.borrow_mut().insert(id, owner);
+    }
+
+    fn remove_direct_owner(&self, id: VolumeId) {
+        let owner = self.direct_owners.borrow_mut().remove(&id);
+        if let Some(filter) = owner.as_ref().and_then(OwnerVolume::filter) {
+            self.histories.keep(PartKey::whole(id), filter);
         }
     }
 
-    /// Returns a direct volume behind its filter, if it has one on this reactor.
-    fn for_hosts(&self, volume: BareVolume<P>) -> Ungated<P> {
-        let filter = self.filters.borrow().get(&volume.info().id).cloned();
-        filter.map_or(OneOf::First(volume), OneOf::Second)
-    }
-
-    /// Adds a volume or replaces it. Operations that wait for a QoS limit go to the replacement.
-    fn insert(&self, volume: BareVolume<P>) -> VolumeInfo {
-        let info = volume.info();
-        if let Some((WriteGated(gate), _)) = self.direct.borrow().get(&info.id) {
-            gate.volume().set(self.for_hosts(volume.clone()));
-        }
-        self.volumes.borrow_mut().insert(info.id, volume);
+    fn insert(&self, storage: Storage<P>) -> VolumeInfo {
+        let info = storage.info();
+        self.volumes.borrow_mut().insert(info.id, storage);
         info
     }
 
-    fn bare(&self, id: VolumeId) -> Option<BareVolume<P>> {
+    fn storage(&self, id: VolumeId) -> Option<Storage<P>> {
         self.volumes.borrow().get(&id).cloned()
     }
 
     /// Adds or updates the handle to a direct volume, unless this reactor is its home.
     pub fn link(&self, (home, info): Part) {
         if home != self.reactor {
-            self.insert(AnyVolume::Remote(self.exchange.remote(home, info)));
+            self.volumes.borrow_mut().remove(&info.id);
+            self.set_direct_owner(info.id, OwnerVolume::OtherReactor(self.exchange.remote(home, info)));
         }
     }
 
@@ -372,14 +355,14 @@ impl<P: Platform> VolumeTable<P> {
 
     /// Opens or resizes a striped volume as a whole, for the compare-and-writes that cross a stripe boundary.
     fn open_coordinator(&self, info: VolumeInfo, stripes: Stripes, parts: &[Part]) {
-        if let Some(AnyVolume::Striped(striped)) = self.bare(info.id) {
+        if let Some(Storage::Coordinator(striped)) = self.storage(info.id) {
             return striped.set_info(info);
         }
         // The mesh leads to the current gate of each part, also of one on this reactor.
         let parts = parts.iter().map(|&(home, part)| self.exchange.remote(home, part)).collect();
         let assembly_pool = self.assembly_pool.clone();
         let components = Components { info, stripes, parts, coordinator: None, assembly_pool };
-        self.insert(AnyVolume::Striped(Striped::new(self.env.clone(), components)));
+        self.insert(Storage::Coordinator(Striped::new(self.env.clone(), components)));
     }
 
     pub(super) fn routing(&self) -> &Routing<P> {
@@ -390,7 +373,7 @@ impl<P: Platform> VolumeTable<P> {
     pub(super) fn serve_at_home(&self, id: VolumeId, epoch: u64, lease: &Lease) {
         let Some((stripes, homes)) = self.homes.borrow().get(&id).cloned() else { return };
         for (key, _) in homes {
-            if let Some(volume) = self.bare(key.id()) {
+            if let Some(volume) = self.storage(key.id()) {
                 self.routing.serve_at_home(key, stripes, volume, epoch, lease.clone());
             }
         }
@@ -410,21 +393,22 @@ impl<P: Platform> VolumeTable<P> {
     }
 
     /// Creates the direct handle of an open volume. Its operations wait for the volume's former writers.
-    fn add_direct(&self, id: VolumeId) -> Option<Direct<P>> {
-        let gate = Gated::new(self.env.clone(), Switch::new(self.for_hosts(self.bare(id)?)));
+    fn add_direct(&self, id: VolumeId) -> Option<Rc<Direct<P>>> {
+        let owner = RefCell::new(self.direct_owners.borrow().get(&id)?.clone());
+        let direct = Rc::new(Direct { gate: Gate::new(self.env.clone()), owner });
         let claim = self.claims.add(id, Writer::Hosts);
-        self.claims.hold(&self.env, id, &gate);
-        self.direct.borrow_mut().insert(id, (WriteGated(gate.clone()), claim));
-        Some(WriteGated(gate))
+        self.claims.hold(&self.env, id, &direct.gate);
+        self.direct.borrow_mut().insert(id, (Rc::clone(&direct), claim));
+        Some(direct)
     }
 
     /// Closes the direct handle of a volume, if it has one. Its claim lasts until its writes have ended.
     fn retire_direct(&self, id: VolumeId) {
-        let Some((WriteGated(gate), claim)) = self.direct.borrow_mut().remove(&id) else { return };
-        gate.close();
+        let Some((direct, claim)) = self.direct.borrow_mut().remove(&id) else { return };
+        direct.gate.close();
         claim.detach();
         self.env.spawn(async move {
-            gate.drained().await;
+            direct.gate.drained().await;
             drop(claim);
         });
     }
@@ -458,7 +442,7 @@ impl<P: Platform> VolumeTable<P> {
         self.routing.close(id);
         let _ = self.exchange.withdraw(id);
         self.volumes.borrow_mut().remove(&id);
-        self.remove_filter(id);
+        self.remove_direct_owner(id);
         self.homes.borrow_mut().remove(&id);
         self.images.borrow_mut().remove(&id);
         self.reservations.close(id);
@@ -466,18 +450,19 @@ impl<P: Platform> VolumeTable<P> {
     }
 
     /// Returns the handle through which a target uses a volume.
-    pub(super) fn exported(&self, id: VolumeId) -> Option<ExportedVolume<P>> {
+    pub(super) fn exported(&self, id: VolumeId) -> Option<GatewayVolume<P>> {
         let state = self.control.state();
         if let Some(handle) = self.exported.borrow().get(&id) {
-            return (!self.is_direct(id) || self.bare(id).is_some()).then(|| handle.clone());
+            let is_usable = !self.is_direct(id) || self.direct_owners.borrow().contains_key(&id);
+            return is_usable.then(|| handle.clone());
         }
-        let volume = match self.routing.add_path(&state, state.volumes().get(&ashlar_state::VolumeId(id.0))?)
-        {
-            Some(routed) => OneOf::Second(routed),
-            None => OneOf::First(self.add_direct(id)?),
+        let volume = state.volumes().get(&ashlar_state::VolumeId(id.0))?;
+        let destination = match self.routing.add_path(&state, volume) {
+            Some(routed) => Destination::Routed(routed),
+            None => Destination::Direct(self.add_direct(id)?),
         };
-        let observed = Observed::new(self.env.clone(), volume);
-        let handle = Watched::new(Limited::new(observed, self.throttle.clone()), self.watcher.clone());
+        let handle =
+            GatewayVolume::new(&self.env, id, self.watcher.clone(), self.throttle.clone(), destination);
         self.exported.borrow_mut().insert(id, handle.clone());
         Some(handle)
     }
@@ -506,8 +491,8 @@ impl<P: Platform> VolumeTable<P> {
     }
 
     fn withdraw_exported(&self, id: VolumeId) {
-        if let Some(mut handle) = self.exported.borrow_mut().remove(&id) {
-            handle.volume_mut().withdraw();
+        if let Some(handle) = self.exported.borrow_mut().remove(&id) {
+            handle.withdraw();
             self.retire_direct(id);
             if self.routing.remove_path(id) {
                 self.detached.borrow_mut().insert(id);
@@ -524,8 +509,8 @@ impl<P: Platform> VolumeTable<P> {
     pub(super) fn symptoms(&self) -> Vec<(VolumeId, Symptom)> {
         let mut symptoms = self.routing.delays();
         for (id, handle) in self.exported.borrow().iter() {
-            let observed = handle.volume().volume();
-            symptoms.extend([observed.delay(), observed.errors()].into_iter().flatten().map(|it| (*id, it)));
+            let observer = handle.observer();
+            symptoms.extend([observer.delay(), observer.errors()].into_iter().flatten().map(|it| (*id, it)));
         }
         symptoms
     }
@@ -533,7 +518,7 @@ impl<P: Platform> VolumeTable<P> {
     /// Returns the volumes on which an operation has failed with a medium error since the last call.
     pub(super) fn take_medium_errors(&self) -> Vec<VolumeId> {
         let exported = self.exported.borrow();
-        let failing = exported.iter().filter(|(_, handle)| handle.volume().volume().take_medium_error());
+        let failing = exported.iter().filter(|(_, handle)| handle.observer().take_medium_error());
         failing.map(|(id, _)| *id).collect()
     }
 
@@ -564,8 +549,8 @@ impl<P: Platform> VolumeTable<P> {
 
     /// Grows the disk below a volume of this reactor. Hosts see the new size only after [`Self::resize`].
     pub async fn grow_disk(&self, id: VolumeId, size_bytes: u64) -> Result<(), String> {
-        match self.bare(id) {
-            Some(AnyVolume::Block(volume)) => {
+        match self.storage(id) {
+            Some(Storage::Block(volume)) => {
                 volume.grow_disk(size_bytes).await.map_err(|error| error.to_string())
             }
             _ => Ok(()),
@@ -574,12 +559,12 @@ impl<P: Platform> VolumeTable<P> {
 
     /// Resizes a volume of this reactor.
     pub async fn resize(&self, id: VolumeId, size_bytes: u64) -> Result<VolumeInfo, String> {
-        let info = match self.bare(id) {
-            Some(AnyVolume::Block(volume)) => {
+        let info = match self.storage(id) {
+            Some(Storage::Block(volume)) => {
                 volume.resize(size_bytes, true).await.map_err(|error| error.to_string())?
             }
-            Some(AnyVolume::Null(null)) => self.open_null(id, null.info().block_size, size_bytes)?,
-            Some(AnyVolume::Remote(_) | AnyVolume::Striped(_)) | None => return Err(NOT_OPEN.into()),
+            Some(Storage::Null(null)) => self.open_null(id, null.info().block_size, size_bytes)?,
+            Some(Storage::Coordinator(_)) | None => return Err(NOT_OPEN.into()),
         };
         self.exchange.announce(info);
         Ok(info)
@@ -597,7 +582,8 @@ impl<P: Platform> VolumeTable<P> {
     pub async fn flush(&self) {
         let issuer = Issuer::new(HostId::default(), 0);
         let all: Vec<_> = self.volumes.borrow().values().cloned().collect();
-        for volume in all.into_iter().filter(|volume| matches!(volume, AnyVolume::Block(_))) {
+        for storage in all {
+            let Storage::Block(volume) = storage else { continue };
             // A volume reports a failed flush to the hosts whose writes it affects.
             let _ = volume.execute(issuer, Operation::Flush).await;
         }

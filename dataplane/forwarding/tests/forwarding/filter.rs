@@ -1,59 +1,29 @@
 //! Late writes to a volume that no other gateway can reach.
 
-use std::future::Future;
-use std::pin::Pin;
-
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
-use ashlar_env::{Rng, Volume, VolumeError};
+use ashlar_env::volume::{Issuer, Operation};
+use ashlar_env::{Rng, VolumeError};
 use ashlar_forwarding::{LateWriteFilter, WriteHistory};
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::sleep;
-use ashlar_volume::{Null, OperationFuture, Start};
+use ashlar_volume::{Null, OperationResult, Start};
 use futures_lite::future::zip;
 
 use crate::cluster::{Node, block, data, issuer, ms, write};
 use crate::scenarios::{Real, read, real, run};
 
-/// A real volume that a filter can wrap.
-#[derive(Clone)]
-struct Boxed(Real);
-
-impl Start for Boxed {
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<> {
-        let volume = self.0.clone();
-        let future: Pin<Box<dyn Future<Output = _>>> =
-            Box::pin(async move { volume.execute(issuer, operation).await });
-        future
-    }
-}
-
-impl Volume for Boxed {
-    fn info(&self) -> VolumeInfo {
-        self.0.info()
-    }
-
-    fn execute(
-        &self,
-        issuer: Issuer,
-        operation: Operation,
-    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        self.start(issuer, operation)
-    }
-}
-
 /// A node with one filtered volume.
 struct Single {
     node: Node<Null>,
-    volume: Boxed,
-    filter: LateWriteFilter<SimEnv, Boxed>,
+    volume: Real,
+    filter: LateWriteFilter<SimEnv>,
 }
 
 impl Single {
     fn run(test: impl AsyncFnOnce(Self) + 'static) {
         run(async move |_, _, [node, ..]| {
-            let volume = Boxed(real(&node.env));
+            let volume = real(&node.env);
             let (env, hosts) = (node.env.clone(), node.sessions.clone());
-            let filter = LateWriteFilter::new(env, hosts, volume.clone(), WriteHistory::default());
+            let filter = LateWriteFilter::new(env, hosts, WriteHistory::default());
             test(Self { node, volume, filter }).await;
         });
     }
@@ -72,9 +42,18 @@ impl Single {
         self.node.sessions.abandoned.borrow_mut().insert(issuer.session);
     }
 
+    async fn execute(&self, issuer: Issuer, operation: Operation) -> OperationResult {
+        let (suspect, volume) = (self.filter.screen(issuer, &operation), self.volume.clone());
+        let start = move || volume.start(issuer, operation);
+        match suspect {
+            Some(suspect) => self.filter.run_unless_late(issuer, suspect, start).await,
+            None => start().await,
+        }
+    }
+
     /// Returns true if the write has run. It may fail only in a session that has ended.
     async fn write(&self, issuer: Issuer, lba: u64, value: u64) -> bool {
-        let result = self.filter.execute(issuer, write(lba, data(value, 0))).await;
+        let result = self.execute(issuer, write(lba, data(value, 0))).await;
         if let Err(error) = &result {
             assert_eq!(*error, VolumeError::NotServed);
             assert!(self.node.sessions.abandoned.borrow().contains(&issuer.session));
@@ -101,15 +80,13 @@ fn a_late_write_never_runs() {
             assert!(it.write(retrying, 2, 3).await && it.write(retrying, 0, 3).await);
             if is_reopened {
                 let (env, hosts) = (it.node.env.clone(), it.node.sessions.clone());
-                it.filter = LateWriteFilter::new(env, hosts, it.volume.clone(), it.filter.history());
+                it.filter = LateWriteFilter::new(env, hosts, it.filter.history());
             }
             // A harmless write of the abandoned session must not vouch for the next one.
             assert!(it.write(abandoned, 9, 2).await);
             assert!(!it.write(abandoned, 0, 2).await);
-            assert!(
-                it.filter.execute(abandoned, Operation::Unmap { ranges: [block(0)].into() }).await.is_err()
-            );
-            assert_eq!(read(&it.filter, 0).await, 3);
+            assert!(it.execute(abandoned, Operation::Unmap { ranges: [block(0)].into() }).await.is_err());
+            assert_eq!(read(&it.volume, 0).await, 3);
             assert_eq!(it.node.sessions.disconnected.borrow().contains(&abandoned.session), !answers_probes);
             assert!(it.write(it.connect_without_probes(1), 0, 4).await);
         });
@@ -175,7 +152,7 @@ fn a_retry_does_not_overtake_a_write_whose_confirmation_is_on_its_way() {
                 assert!(it.write(it.connect(1), lba, 3).await);
             };
             zip(it.write(abandoned, lba, 2), retry).await;
-            assert_eq!(read(&it.filter, lba).await, 3);
+            assert_eq!(read(&it.volume, lba).await, 3);
         }
     });
 }
@@ -192,6 +169,6 @@ fn a_silent_session_is_revoked_and_does_not_block_its_successor() {
             assert!(it.node.sessions.disconnected.borrow().is_empty(), "it has waited for the revocation");
         };
         assert!(!zip(it.write(abandoned, 0, 2), newer).await.0);
-        assert_eq!(read(&it.filter, 0).await, 4);
+        assert_eq!(read(&it.volume, 0).await, 4);
     });
 }

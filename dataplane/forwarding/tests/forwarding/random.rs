@@ -17,7 +17,7 @@ use ashlar_sim::check::Value;
 use ashlar_sim::check::register::Checker;
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, Failure, Profile, Sim, SimEnv};
-use ashlar_volume::{LeasePublisher, Leased, OperationFuture, Start};
+use ashlar_volume::{LeaseGuard, LeasePublisher, OperationFuture, Start};
 use futures_lite::future::or;
 
 use crate::cluster::{NODES, Node, WHOLE, block, data, info, issuer, ms, number, start, write};
@@ -46,6 +46,7 @@ struct Storage {
 #[derive(Clone)]
 struct Model {
     env: SimEnv,
+    lease: LeaseGuard<SimEnv>,
     storage: Rc<Storage>,
     epoch: u64,
     blocks: Rc<RefCell<[u64; BLOCKS as usize]>>,
@@ -67,8 +68,8 @@ impl Volume for Model {
 
 impl Start for Model {
     fn start(&self, _: Issuer, operation: Operation) -> impl OperationFuture + use<> {
-        let Self { env, storage, epoch, blocks } = self.clone();
-        Box::pin(async move {
+        let Self { env, lease, storage, epoch, blocks } = self.clone();
+        lease.check_after(Box::pin(async move {
             sleep(&env, ms(env.random_below(if env.random_below(20) == 0 { 150 } else { 3 }))).await;
             let (range, data, is_swap) = match operation {
                 Operation::Read { range } => {
@@ -88,11 +89,9 @@ impl Start for Model {
             finished.extend(is_swap.then_some(attempt));
             blocks.borrow_mut()[range.first().0 as usize] = number(&data, 0);
             Ok(Outcome::Done)
-        })
+        }))
     }
 }
-
-type Served = Leased<SimEnv, Model>;
 
 struct World {
     control: Control,
@@ -101,7 +100,7 @@ struct World {
     bug: Option<Bug>,
     /// The host that answers no probes.
     silent_host: Option<u8>,
-    nodes: [Node<Served>; NODES],
+    nodes: [Node<Model>; NODES],
     storage: Rc<Storage>,
     owner: Cell<usize>,
     /// In true time.
@@ -149,8 +148,8 @@ impl World {
                 (epoch, publisher) = (self.storage.epoch.get(), LeasePublisher::default());
                 node.owner.withdraw(WHOLE);
                 let (storage, blocks) = (Rc::clone(&self.storage), self.storage.blocks.borrow().clone());
-                let model = Model { env: node.env.clone(), storage, epoch, blocks };
-                let volume = Leased::new(node.env.clone(), model, publisher.lease());
+                let lease = LeaseGuard::new(node.env.clone(), publisher.lease());
+                let volume = Model { env: node.env.clone(), lease, storage, epoch, blocks };
                 if is_owner {
                     node.forwarded
                         .set_route(Route { epoch, way: Way::Local(node.owner.serve(volume, epoch)) });

@@ -11,7 +11,7 @@ use ashlar_env::{Volume, VolumeError};
 use ashlar_forwarding::{Forwarded, LateWriteFilter, Limits, Route, Way, WriteHistory};
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::sleep;
-use ashlar_volume::{Gated, Lease, Leased, Null, OperationFuture, Start};
+use ashlar_volume::{Gate, Lease, LeaseGuard, Null, OperationFuture, Start, future_enum};
 use futures_lite::future::zip;
 
 use crate::cluster::{BOOT, Node, WHOLE, block, data, info, issuer, ms, write};
@@ -25,15 +25,37 @@ struct Counted {
     failures: Rc<Cell<u32>>,
 }
 
-impl Start for Counted {
-    fn start(&self, _: Issuer, _: Operation) -> impl OperationFuture + use<> {
+impl Counted {
+    fn start(&self) -> impl OperationFuture + use<> {
         self.operations.update(|count| count + 1);
         let fails = self.failures.replace(self.failures.get().saturating_sub(1)) > 0;
         std::future::ready(if fails { Err(VolumeError::NotServed) } else { Ok(Outcome::Done) })
     }
 }
 
-impl Volume for Counted {
+/// A volume behind the steps that an owner without peers takes.
+#[derive(Clone)]
+struct Guarded {
+    filter: Rc<LateWriteFilter<SimEnv>>,
+    gate: Gate<SimEnv>,
+    lease: LeaseGuard<SimEnv>,
+    volume: Counted,
+}
+
+impl Start for Guarded {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<> {
+        future_enum!(Started { Admitted, Delayed });
+        let Self { filter, gate, lease, volume } = self.clone();
+        assert!(filter.screen(issuer, &operation).is_none(), "the host has only one session");
+        let start = move |_: Operation| lease.check_after(volume.start());
+        match gate.try_enter(&operation) {
+            Some(entry) => Started::Admitted(entry.attach(start(operation))),
+            None => Started::Delayed(gate.enter_later(operation, start)),
+        }
+    }
+}
+
+impl Volume for Guarded {
     fn info(&self) -> VolumeInfo {
         info()
     }
@@ -47,25 +69,28 @@ impl Volume for Counted {
     }
 
     fn try_execute(&self, _: Issuer, _: &Operation) -> Option<Outcome> {
-        Some(Outcome::Done)
+        self.gate.try_read(|| self.lease.check_now(Some(Outcome::Done)))
     }
 }
 
-type Gate = Gated<SimEnv, Leased<SimEnv, Counted>>;
-type Handle = Forwarded<SimEnv, LateWriteFilter<SimEnv, Gate>>;
+type Handle = Forwarded<SimEnv, Guarded>;
 
 /// Routes `handle` through a new filter and a new gate to `volume`.
-fn open(node: &Node<Null>, handle: &Handle, volume: &Counted, epoch: u64) -> Gate {
+fn open(node: &Node<Null>, handle: &Handle, volume: &Counted, epoch: u64) -> Gate<SimEnv> {
     let env = &node.env;
-    let gate = Gated::new(env.clone(), Leased::new(env.clone(), volume.clone(), Lease::unlimited()));
+    let gate = Gate::new(env.clone());
     gate.refuse_as_aborted();
-    let filter =
-        LateWriteFilter::new(env.clone(), node.sessions.clone(), gate.clone(), WriteHistory::default());
-    handle.set_route(Route { epoch, way: Way::Sole(filter) });
+    let guarded = Guarded {
+        filter: Rc::new(LateWriteFilter::new(env.clone(), node.sessions.clone(), WriteHistory::default())),
+        gate: gate.clone(),
+        lease: LeaseGuard::new(env.clone(), Lease::unlimited()),
+        volume: volume.clone(),
+    };
+    handle.set_route(Route { epoch, way: Way::Sole(guarded) });
     gate
 }
 
-fn serve(node: &Node<Null>) -> (Handle, Counted, Gate) {
+fn serve(node: &Node<Null>) -> (Handle, Counted, Gate<SimEnv>) {
     let handle =
         Forwarded::new(node.env.clone(), BOOT, node.sessions.clone(), WHOLE, info(), Limits::default());
     let volume = Counted::default();

@@ -39,7 +39,7 @@ use crate::qos::{FairShare, Member, Permit, data_bytes};
 use crate::reservation::persist::{NoStore, ReservationManager, ReservationStore};
 use crate::reservation::shared::SharedReservations;
 use crate::reservation::{Access, Reservations};
-use crate::start::OperationFuture;
+use crate::start::{OperationFuture, Start};
 
 pub use reflink::ReflinkGroup;
 
@@ -208,13 +208,6 @@ impl<E: Env, D: Disk, S: ReservationStore> BlockVolume<E, D, S> {
         Ok(Self { inner: Rc::new(inner) })
     }
 
-    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, D, S> {
-        let detach_on_drop = !matches!(operation, Operation::Read { .. });
-        let run = || Rc::clone(&self.inner).run(issuer, operation);
-        self.inner.detacher.start(&self.inner.env, run, detach_on_drop)
-    }
-
     /// Adds the volume to its reactor's fair-share scheduler. Later calls have no effect.
     pub fn share(&self, shares: &FairShare) {
         self.inner.member.get_or_init(|| shares.join());
@@ -318,6 +311,14 @@ impl SizeChange<'_> {
 impl Drop for SizeChange<'_> {
     fn drop(&mut self) {
         self.set(self.before);
+    }
+}
+
+impl<E: Env, D: Disk, S: ReservationStore> Start for BlockVolume<E, D, S> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, D, S> {
+        let detach_on_drop = !matches!(operation, Operation::Read { .. });
+        let run = || Rc::clone(&self.inner).run(issuer, operation);
+        self.inner.detacher.start(&self.inner.env, run, detach_on_drop)
     }
 }
 

@@ -5,24 +5,24 @@
 //!   so a limit applies to the total, whichever reactors serve a host's connections.
 //! * [`Throttle`] queues operations over a limit on the reactor that received them, where they can be removed
 //!   immediately when their connection closes. The hosts' queue depths bound the backlog.
-//! * [`Limited`] wraps a volume in a throttle.
+//! * [`Admission`] passes the operations on one volume through a throttle.
 //! * [`FairShare`] schedules the volumes of a reactor round robin, so that a busy volume does not delay a
 //!   lightly loaded one.
 //!
 //! Time comes from the environment, no value is rounded twice, and a command that need not wait allocates
 //! nothing.
 
+mod admission;
 mod bucket;
 mod fair;
-mod limited;
 mod limits;
 mod queues;
 mod throttle;
 mod window;
 
+pub use admission::{Admission, Delay, Throttled};
 pub use bucket::{Bucket, Unit};
 pub use fair::{FairShare, Member, Permit};
-pub use limited::Limited;
 pub(crate) use limits::data_bytes;
 pub use limits::{Limiter, Limits, OpenVolume, RateLimit, RateLimits, ThrottleStats};
 pub use throttle::Throttle;

@@ -100,7 +100,8 @@ impl<E: Env> Throttle<E> {
     }
 
     /// Returns true if any operation may have to wait.
-    pub(super) fn is_enabled(&self) -> bool {
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
         self.inner.is_enabled.get()
     }
 

@@ -22,7 +22,7 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
 
-use crate::OneOf;
+use crate::future_enum;
 use crate::start::{OperationFuture, Start};
 use split::Split;
 
@@ -144,12 +144,13 @@ impl<E, V> Inner<E, V> {
 
 impl<E: Env, V: Start> Start for Striped<E, V> {
     fn start(&self, issuer: Issuer, mut operation: Operation) -> impl OperationFuture + use<E, V> {
+        future_enum!(Started { OnePart, Split });
         if let Some(part) = self.inner.route(&mut operation) {
-            return OneOf::First(part.start(issuer, operation));
+            return Started::OnePart(part.start(issuer, operation));
         }
         let detach_on_drop = !matches!(operation, Operation::Read { .. });
         let run = || Split::new(Rc::clone(&self.inner), issuer).run(operation);
-        OneOf::Second(self.inner.detacher.start(&self.inner.env, run, detach_on_drop))
+        Started::Split(self.inner.detacher.start(&self.inner.env, run, detach_on_drop))
     }
 }
 

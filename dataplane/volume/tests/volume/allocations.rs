@@ -5,7 +5,7 @@ use std::future::Future;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
-use crate::common::mesh::{TestMesh, mesh};
+use crate::common::mesh::mesh;
 use crate::common::{TestEnv, issuer, range, settings, volume_id};
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::Durability;
@@ -16,7 +16,7 @@ use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Env, Volume};
 use ashlar_sim::no_alloc::NoAllocDisk;
 use ashlar_volume::remote::MeshMessage;
-use ashlar_volume::{AnyVolume, BlockVolume, Exchange, Null, Reservations, VolumeMessage};
+use ashlar_volume::{BlockVolume, Exchange, Null, Reservations, VolumeMessage};
 
 const DEPTH: u64 = 32;
 
@@ -129,16 +129,14 @@ impl TryFrom<Message> for VolumeMessage {
 const fn assert_mesh_message<M: MeshMessage>() {}
 const _: () = assert_mesh_message::<Message>();
 
-type Any = AnyVolume<TestEnv, NoAllocDisk, TestMesh<Message>, Message>;
-
 #[test]
 fn a_remote_volume_does_not_allocate() {
     let env = env();
     let ends = mesh::<Message>(2, 4);
-    let nodes: Vec<Exchange<_, _, Any>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
+    let nodes: Vec<Exchange<_, _, _>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
     let volume = block_volume(&env, true);
-    let remote: Any = AnyVolume::Remote(nodes[1].remote(ReactorId(0), volume.info()));
-    nodes[0].publish(AnyVolume::Block(volume));
+    let remote = nodes[1].remote(ReactorId(0), volume.info());
+    nodes[0].publish(volume);
     let mut home = pin!(nodes[0].clone().run(|_| {}));
     let mut here = pin!(nodes[1].clone().run(|_| {}));
     let mut slots = Slots::new(DEPTH as usize);

@@ -4,7 +4,7 @@ mod allocations;
 mod block;
 mod common;
 mod concurrent;
-mod leased;
+mod guards;
 mod qos;
 mod reflink;
 mod remote;

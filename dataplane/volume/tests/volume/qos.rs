@@ -8,20 +8,49 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::common::mesh::Message;
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::reservation::HostId;
 use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
-use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, WritePolicy};
+use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Buf, BufMut, Clock, Instant, Spawn, Volume, VolumeError};
-use ashlar_sim::{Profile, Sim, SimEnv, SimMesh};
-use ashlar_volume::qos::{FairShare, Limited, Limiter, Limits, RateLimit, RateLimits, Throttle};
-use ashlar_volume::{AnyVolume, BlockVolume, NoStore, Reservations, Settings, scratch_pool};
+use ashlar_sim::{Profile, Sim, SimEnv};
+use ashlar_volume::qos::{Admission, FairShare, Limiter, Limits, RateLimit, RateLimits, Throttle, Throttled};
+use ashlar_volume::{BlockVolume, NoStore, OperationResult, Reservations, Settings, Start, scratch_pool};
 
 const BLOCK: u64 = 4096;
 
-type Any = AnyVolume<SimEnv, FixedLatencyDisk, SimMesh<Message>, Message>;
-type Served = Limited<SimEnv, Any>;
+/// A volume behind its rate limits.
+#[derive(Clone)]
+struct Served {
+    admission: Admission<SimEnv>,
+    volume: BlockVolume<SimEnv, FixedLatencyDisk>,
+}
+
+impl Volume for Served {
+    fn info(&self) -> VolumeInfo {
+        self.volume.info()
+    }
+
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = OperationResult> + 'static {
+        if let Some(delay) = self.admission.enter(issuer, &operation, || self.info().block_size) {
+            let volume = self.volume.clone();
+            return delay.then(move || volume.start(issuer, operation));
+        }
+        Throttled::Running(self.volume.start(issuer, operation))
+    }
+
+    fn abort_queued(&self, issuer: Issuer) {
+        self.admission.abort_queued(issuer);
+    }
+
+    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
+        self.admission.throttle().set_write_policy(issuer, policy);
+    }
+}
 
 /// A disk that serves a fixed number of commands in parallel, FIFO, with a constant service time.
 #[derive(Clone)]
@@ -123,7 +152,7 @@ fn serve(
     if let Some(shares) = shares {
         volume.share(shares);
     }
-    Limited::new(AnyVolume::Block(volume), throttle.clone())
+    Served { admission: Admission::new(id(n), throttle.clone()), volume }
 }
 
 fn host(name: &str, queue: u16) -> Issuer {
@@ -402,14 +431,15 @@ fn throttled_writes_do_not_modify_a_withdrawn_volume() {
         hosts.execute(host("a", 1), read_at(0)).await.unwrap();
         let mut waits = Box::pin(hosts.execute(host("a", 1), zero()));
         assert!(now(&mut waits).await.is_none());
-        volume.withdraw();
+        volume.admission.withdraw();
         assert!(matches!(waits.await, Err(VolumeError::Aborted)));
         // The next step of a long command is aborted too, but a session can still clean up.
         throttle.set(Arc::default());
         assert!(matches!(hosts.execute(host("a", 1), zero()).await, Err(VolumeError::Aborted)));
         hosts.execute(host("a", 1), Operation::Flush).await.unwrap();
         // A new handle has full access.
-        volume.clone().execute(host("b", 1), zero()).await.unwrap();
+        volume.admission = Admission::new(id(1), throttle.clone());
+        volume.execute(host("b", 1), zero()).await.unwrap();
     });
 }
 

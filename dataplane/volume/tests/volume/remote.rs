@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use crate::common::mesh::{TestMesh, mesh};
-use crate::common::{MemoryDisk, TestEnv, disk_info, filled, issuer, range, serve, volume_id};
+use crate::common::{TestEnv, disk_info, filled, issuer, range, serve, volume_id};
 use ashlar_env::buf::{Buf, BufPool, PoolPlan};
 use ashlar_env::disk::Durability;
 use ashlar_env::mesh::{Mesh, ReactorId};
@@ -15,7 +15,7 @@ use ashlar_env::units::BlockSize;
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Slots, Spawn, Volume, VolumeError};
 use ashlar_volume::remote::Event;
-use ashlar_volume::{AnyVolume, Exchange, Null, VolumeMessage};
+use ashlar_volume::{Exchange, Null, Start, VolumeMessage, future_enum};
 
 #[derive(Debug)]
 enum NodeMessage {
@@ -40,15 +40,18 @@ impl TryFrom<NodeMessage> for VolumeMessage {
     }
 }
 
-type Any = AnyVolume<TestEnv, MemoryDisk, TestMesh<NodeMessage>, NodeMessage>;
-type Node = Exchange<TestMesh<NodeMessage>, NodeMessage, Any>;
+type Node<V> = Exchange<TestMesh<NodeMessage>, NodeMessage, V>;
 type EventLog = Rc<RefCell<Vec<String>>>;
 
 /// Creates reactors with running exchanges, and a log of the events that they receive.
-fn reactors(env: &TestEnv, n: u16, capacity: usize) -> (Vec<Node>, Vec<TestMesh<NodeMessage>>, EventLog) {
+fn reactors<V: Volume>(
+    env: &TestEnv,
+    n: u16,
+    capacity: usize,
+) -> (Vec<Node<V>>, Vec<TestMesh<NodeMessage>>, EventLog) {
     let ends = mesh(n, capacity);
     let events = EventLog::default();
-    let nodes: Vec<Node> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
+    let nodes: Vec<Node<V>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
     for (node, end) in nodes.iter().zip(&ends) {
         let (events, here) = (Rc::clone(&events), end.local_id().0);
         env.spawn(node.clone().run(move |event| {
@@ -69,7 +72,7 @@ fn many_operations_from_all_reactors_reach_the_owner_through_short_links() {
         let (nodes, ..) = reactors(&env, 3, 2);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
         let info = volume.info();
-        nodes[0].publish(AnyVolume::Block(volume));
+        nodes[0].publish(volume);
         let done = Rc::new(RefCell::new(0));
         for writer in 0..15_u8 {
             let remote = nodes[usize::from(writer % 3)].remote(ReactorId(0), info);
@@ -108,7 +111,7 @@ fn any_number_of_waiting_operations_leaves_room_for_the_one_that_they_wait_for()
     let (nodes, ..) = reactors(&env, 2, 8192);
     let (volume, _disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
-    nodes[0].publish(AnyVolume::Block(volume));
+    nodes[0].publish(volume);
     let data = pool.try_zeroed(4096).unwrap().freeze();
     for _ in 0..5000 {
         let read = pin!(remote.execute(issuer(1), Operation::Read { range: range(0, 1) }));
@@ -124,7 +127,7 @@ fn a_dropped_call_completes_and_frees_its_slot() {
     let (nodes, ..) = reactors(&env, 2, 4);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
-    nodes[0].publish(AnyVolume::Block(volume));
+    nodes[0].publish(volume);
     let data = filled(&env, &[7; 4096]);
     let write = Operation::Write { range: range(2, 1), data, durability: Durability::Cached };
     {
@@ -147,7 +150,7 @@ fn errors_are_forwarded_and_a_missing_volume_is_reported() {
     let read = |blocks| Operation::Read { range: range(0, blocks) };
     let execute_now = |operation| env.run(remote.execute(issuer(1), operation));
     assert_eq!(execute_now(read(1)).unwrap_err(), VolumeError::NotServed);
-    nodes[0].publish(AnyVolume::Null(null));
+    nodes[0].publish(null);
     assert!(matches!(execute_now(read(100)), Ok(Outcome::Data(data)) if data[..] == *Buf::zeroes(51200)));
     assert_eq!(execute_now(read(101)).unwrap_err(), VolumeError::OutOfRange);
     assert!(nodes[0].withdraw(volume_id(9)).is_some());
@@ -157,7 +160,7 @@ fn errors_are_forwarded_and_a_missing_volume_is_reported() {
 #[test]
 fn a_resize_is_announced_to_reactors_with_a_remote_handle() {
     let env = TestEnv::new(3);
-    let (nodes, ends, events) = reactors(&env, 3, 1);
+    let (nodes, ends, events) = reactors::<Null>(&env, 3, 1);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
     let again = remote.clone();
@@ -180,13 +183,19 @@ fn any_volume_fits_the_slots_of_a_connection() {
     let (nodes, ..) = reactors(&env, 2, 4);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
-    nodes[0].publish(AnyVolume::Block(volume.clone()));
+    nodes[0].publish(volume.clone());
     let null = Null::new(volume_id(2), BlockSize::B4096, 16).unwrap();
-    let all: [Any; 3] = [AnyVolume::Block(volume), AnyVolume::Null(null), AnyVolume::Remote(remote)];
+    future_enum!(Started { Block, Null, Remote });
+    let read = || Operation::Read { range: range(3, 1) };
+    let futures = [
+        Started::Block(volume.start(issuer(1), read())),
+        Started::Null(null.start(issuer(1), read())),
+        Started::Remote(remote.start(issuer(1), read())),
+    ];
     let mut slots = Slots::new(8);
-    for volume in &all {
-        let operation = Operation::Read { range: range(3, 1) };
-        assert!(slots.insert(volume.execute(issuer(1), operation)).is_ok());
+    for future in futures {
+        assert!(size_of_val(&future) <= 320, "{} bytes", size_of_val(&future));
+        assert!(slots.insert(future).is_ok());
     }
     let mut ended = 0;
     env.run(std::future::poll_fn(|cx| {
@@ -198,6 +207,4 @@ fn any_volume_fits_the_slots_of_a_connection() {
         Poll::Pending
     }));
     assert_eq!(ended, 3);
-    let future = all[0].execute(issuer(1), Operation::Flush);
-    assert!(size_of_val(&future) <= 320, "{} bytes", size_of_val(&future));
 }

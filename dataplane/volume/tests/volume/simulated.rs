@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::common::mesh::Message;
+use crate::common::part::Part;
 use ashlar_env::disk::Durability;
 use ashlar_env::mesh::ReactorId;
 use ashlar_env::reservation::HostId;
@@ -24,17 +25,33 @@ use ashlar_sim::check::stamp::{Stamp, value_of};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
 use ashlar_volume::striped::{Components, assembly_pool};
 use ashlar_volume::{
-    AnyVolume, BlockVolume, Exchange, NoStore, OneOf, Reservations, Settings, SharedReservations, Striped,
-    scratch_pool,
+    BlockVolume, Exchange, NoStore, OperationFuture, Reservations, Settings, SharedReservations, Start,
+    Striped, future_enum, scratch_pool,
 };
 
 const BLOCKS: u64 = 24;
 const REACTORS: u16 = 3;
 const OPERATIONS: usize = 25;
 
-type Any = AnyVolume<SimEnv, SimDisk, SimMesh<Message>, Message>;
-type Handle = OneOf<Any, Striped<SimEnv, Any>>;
-type Node = Exchange<SimMesh<Message>, Message, Any>;
+type SimPart = Part<SimEnv, SimDisk, SimMesh<Message>>;
+type Node = Exchange<SimMesh<Message>, Message, BlockVolume<SimEnv, SimDisk>>;
+
+/// A whole volume, as one reactor reaches it.
+#[derive(Clone)]
+enum Handle {
+    OnePart(SimPart),
+    Striped(Striped<SimEnv, SimPart>),
+}
+
+impl Handle {
+    fn execute(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<> {
+        future_enum!(Started { OnePart, Striped });
+        match self {
+            Self::OnePart(volume) => Started::OnePart(volume.start(issuer, operation)),
+            Self::Striped(volume) => Started::Striped(volume.start(issuer, operation)),
+        }
+    }
+}
 
 /// The binary logarithm of a stripe's length, in blocks.
 const STRIPE_SHIFT: u32 = 2;
@@ -88,22 +105,22 @@ impl Run {
         let shared = SharedReservations::of_parts(VOLUME, Reservations::default());
         let parts: Vec<_> = (0..self.disks.len()).map(|at| self.part(at, &shared)).collect();
         for (node, part) in nodes.iter().zip(&parts) {
-            node.publish(AnyVolume::Block(part.clone()));
+            node.publish(part.clone());
         }
         let reach = |node: &Node, here: usize, at: usize| match here == at {
-            true => Any::Block(parts[at].clone()),
-            false => Any::Remote(node.remote(ReactorId(at as u16), parts[at].info())),
+            true => Part::Here(parts[at].clone()),
+            false => Part::Remote(node.remote(ReactorId(at as u16), parts[at].info())),
         };
         let volume = |(here, node): (usize, &Node)| {
             let mut all: Vec<_> = (0..parts.len()).map(|at| reach(node, here, at)).collect();
             if all.len() == 1 {
-                return OneOf::First(all.remove(0));
+                return Handle::OnePart(all.remove(0));
             }
             let stripes = Stripes::new(all.len(), STRIPE_SHIFT);
             let info = VolumeInfo { id: VOLUME, blocks: BLOCKS, ..parts[0].info() };
             let pieces =
                 Components { info, stripes, parts: all, coordinator: None, assembly_pool: assembly_pool() };
-            OneOf::Second(Striped::new(self.control.env(self.node, here as u16), pieces))
+            Handle::Striped(Striped::new(self.control.env(self.node, here as u16), pieces))
         };
         nodes.iter().enumerate().map(volume).collect()
     }

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use crate::common::mesh::{Message, TestMesh, mesh};
+use crate::common::part::Part;
 use crate::common::{MemoryDisk, TestEnv, TestRng, disk_info, filled, issuer, range, volume_id};
 use ashlar_env::buf::{Buf, BufPool, PoolPlan};
 use ashlar_env::disk::Durability;
@@ -16,8 +17,7 @@ use ashlar_env::vote::Ballot;
 use ashlar_env::{Spawn, Volume, VolumeError};
 use ashlar_volume::striped::{Components, assembly_pool, info_of};
 use ashlar_volume::{
-    AnyVolume, BlockVolume, Exchange, NoStore, Reservations, Settings, SharedReservations, Striped,
-    scratch_pool,
+    BlockVolume, Exchange, NoStore, Reservations, Settings, SharedReservations, Striped, scratch_pool,
 };
 use futures_lite::future::zip;
 
@@ -27,13 +27,12 @@ const SHIFT: u32 = 2;
 const BLOCKS: u64 = 50;
 const BLOCK: usize = 512;
 
-type Any = AnyVolume<TestEnv, MemoryDisk, TestMesh<Message>, Message>;
-type Whole = Striped<TestEnv, Any>;
+type Whole = Striped<TestEnv, Part<TestEnv, MemoryDisk, TestMesh<Message>>>;
 
 /// Returns each reactor's handle to the volume.
 fn volumes(env: &TestEnv) -> Vec<Whole> {
     let ends = mesh(PARTS as u16, 2);
-    let nodes: Vec<Exchange<_, _, Any>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
+    let nodes: Vec<Exchange<_, _, _>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
     nodes.iter().for_each(|node| env.spawn(node.clone().run(|_| {})));
     let shared = SharedReservations::of_parts(volume_id(1), Reservations::default());
     let stripes = Stripes::new(PARTS, SHIFT);
@@ -50,12 +49,12 @@ fn volumes(env: &TestEnv) -> Vec<Whole> {
     };
     let parts: Vec<_> = (0..PARTS).map(part).collect();
     for (node, part) in nodes.iter().zip(&parts) {
-        node.publish(AnyVolume::Block(part.clone()));
+        node.publish(part.clone());
     }
-    let volume = |(node, end): (&Exchange<_, _, Any>, &TestMesh<_>)| {
+    let volume = |(node, end): (&Exchange<_, _, _>, &TestMesh<_>)| {
         let reach = |at: usize| match ReactorId(at as u16) {
-            here if here == end.local_id() => AnyVolume::Block(parts[at].clone()),
-            there => Any::Remote(node.remote(there, parts[at].info())),
+            here if here == end.local_id() => Part::Here(parts[at].clone()),
+            there => Part::Remote(node.remote(there, parts[at].info())),
         };
         let info = info_of(volume_id(1), 1 << SHIFT, &parts.iter().map(Volume::info).collect::<Vec<_>>());
         let parts = (0..PARTS).map(reach).collect();

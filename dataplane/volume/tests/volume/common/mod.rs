@@ -23,6 +23,7 @@ use ashlar_volume::{BlockVolume, NoStore, ReservationStore, Reservations, Settin
 
 pub mod mesh;
 pub mod no_net;
+pub mod part;
 use no_net::{NoListener, NoStream};
 
 /// A block volume over a fresh disk.

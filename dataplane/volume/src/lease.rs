@@ -1,22 +1,20 @@
-//! A volume that releases results only while the node's lease is valid.
+//! Releases the results of operations only while the node's lease is valid.
 //!
 //! Epochs keep a deposed owner from writing, but it could still answer from its own, stale state. No other node
 //! takes over while the lease is valid. A result that was obtained before a moment at which the lease was valid
 //! is therefore current, however late it is delivered. See `docs/design/forwarding.md`.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use ashlar_env::sync::PooledDetacher;
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
-use ashlar_env::{Clock, Env, Instant, Volume, VolumeError};
+use ashlar_env::volume::Outcome;
+use ashlar_env::{Clock, Env, Instant, VolumeError};
 
-use crate::start::{OperationFuture, Start};
+use crate::future_enum;
+use crate::start::OperationFuture;
 
 /// How long a result waits for the renewal of an expired lease: two renewal intervals.
 const RENEWAL_WAIT: Duration = Duration::from_millis(300);
@@ -100,101 +98,48 @@ impl Lease {
     }
 }
 
-/// A volume whose results, including errors, are released only if the lease is valid after the operation.
+/// Releases the results of one volume, including errors, only if the lease is valid after the operation.
 ///
 /// Otherwise the operation waits up to 300 ms for a renewal, and then fails with [`VolumeError::NotServed`].
 /// It may have taken effect, as after any path error.
 #[derive(Clone)]
-pub struct Leased<E, V> {
-    volume: V,
-    guard: Rc<Guard<E>>,
-}
+pub struct LeaseGuard<E>(Rc<Shared<E>>);
 
-struct Guard<E> {
+struct Shared<E> {
     env: E,
     lease: Lease,
     /// Stores checked operations out of line, so that they do not enlarge the future of an unchecked one.
     futures: PooledDetacher,
 }
 
-impl<E, V> Leased<E, V> {
-    /// Wraps `volume`, which the incarnation of `lease` has opened.
-    pub fn new(env: E, volume: V, lease: Lease) -> Self {
-        Self { volume, guard: Rc::new(Guard { env, lease, futures: PooledDetacher::default() }) }
+impl<E: Env> LeaseGuard<E> {
+    /// Creates the guard of a volume that the incarnation of `lease` has opened.
+    pub fn new(env: E, lease: Lease) -> Self {
+        Self(Rc::new(Shared { env, lease, futures: PooledDetacher::default() }))
     }
 
-    /// Returns the wrapped volume.
-    pub const fn volume(&self) -> &V {
-        &self.volume
-    }
-}
-
-impl<E: Env> Guard<E> {
     /// Adds the check of the lease to the `future` of an operation.
-    fn check<F>(self: &Rc<Self>, future: F) -> Execution<F, impl OperationFuture + use<E, F>>
-    where
-        F: Future<Output = Result<Outcome, VolumeError>> + 'static,
-    {
-        if self.lease.expires() == UNLIMITED {
-            return Execution::Unchecked { future };
+    ///
+    /// # Panics
+    /// If this guard has checked another type of future, because the futures share a pool.
+    pub fn check_after<F: OperationFuture>(&self, future: F) -> impl OperationFuture + use<E, F> {
+        future_enum!(Guarded { Unlimited, Checked });
+        if self.0.lease.expires() == UNLIMITED {
+            return Guarded::Unlimited(future);
         }
-        let guard = Rc::clone(self);
+        let guard = Rc::clone(&self.0);
         let checked = || async move {
             let result = future.await;
             if guard.lease.wait_until_valid(&guard.env).await { result } else { Err(VolumeError::NotServed) }
         };
-        // The wrapped volume decides what happens to an operation whose future is dropped.
-        Execution::Checked { future: self.futures.start(&self.env, checked, false) }
-    }
-}
-
-impl<E: Env, V: Start> Start for Leased<E, V> {
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
-        self.guard.check(self.volume.start(issuer, operation))
-    }
-}
-
-impl<E: Env, V: Start> Volume for Leased<E, V> {
-    fn info(&self) -> VolumeInfo {
-        self.volume.info()
+        // The volume decides what happens to an operation whose future is dropped.
+        Guarded::Checked(self.0.futures.start(&self.0.env, checked, false))
     }
 
-    fn execute(
-        &self,
-        issuer: Issuer,
-        operation: Operation,
-    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        self.start(issuer, operation)
-    }
-
-    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
-        self.volume.try_execute(issuer, operation).filter(|_| self.guard.lease.is_valid(&self.guard.env))
-    }
-
-    fn abort_queued(&self, issuer: Issuer) {
-        self.volume.abort_queued(issuer);
-    }
-
-    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
-        self.volume.set_write_policy(issuer, policy);
-    }
-}
-
-pin_project_lite::pin_project! {
-    #[project = Projection]
-    enum Execution<U, C> {
-        Unchecked { #[pin] future: U },
-        Checked { #[pin] future: C },
-    }
-}
-
-impl<U: Future, C: Future<Output = U::Output>> Future for Execution<U, C> {
-    type Output = U::Output;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        match self.project() {
-            Projection::Unchecked { future } => future.poll(cx),
-            Projection::Checked { future } => future.poll(cx),
-        }
+    /// Returns the `outcome` of a synchronous operation if the lease is valid now.
+    #[inline]
+    #[must_use]
+    pub fn check_now(&self, outcome: Option<Outcome>) -> Option<Outcome> {
+        outcome.filter(|_| self.0.lease.is_valid(&self.0.env))
     }
 }

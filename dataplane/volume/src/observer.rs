@@ -1,4 +1,4 @@
-//! A volume that notices operations that are stuck or fail.
+//! Notices the operations on a volume that are stuck or fail.
 //!
 //! Pending operations are counted by the half second in which they began, so an operation needs no allocation,
 //! list entry or timer. The counts age when they are used, and an idle volume causes no work.
@@ -9,10 +9,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
-use ashlar_env::{Clock, Instant, Volume, VolumeError};
+use ashlar_env::volume::{Operation, Outcome};
+use ashlar_env::{Clock, Instant, VolumeError};
 
-use crate::start::{OperationFuture, Start};
+use crate::start::OperationFuture;
 
 const TICK_NS: u64 = 500_000_000;
 /// The age from which an operation is stuck: 3 to 3.5 s, which is longer than a failover.
@@ -109,18 +109,17 @@ impl Activity {
     }
 }
 
-/// A volume whose operations are observed. Clones share the observations.
+/// Observes the operations on one volume. Clones share the observations.
 ///
 /// An operation counts from its first poll until it completes or its future is dropped.
 #[derive(Clone)]
-pub struct Observed<V> {
-    volume: V,
+pub struct Observer {
     activity: Rc<Activity>,
 }
 
-impl<V> Observed<V> {
-    /// Wraps `volume`, on the reactor that owns `clock`.
-    pub fn new(clock: impl Clock + 'static, volume: V) -> Self {
+impl Observer {
+    /// Creates an observer on the reactor that owns `clock`.
+    pub fn new(clock: impl Clock + 'static) -> Self {
         let activity = Activity {
             now: Box::new(move || clock.now()),
             tick: Cell::default(),
@@ -132,12 +131,7 @@ impl<V> Observed<V> {
             failure: Cell::default(),
             has_new_medium_error: Cell::default(),
         };
-        Self { volume, activity: Rc::new(activity) }
-    }
-
-    /// Returns the wrapped volume.
-    pub const fn volume(&self) -> &V {
-        &self.volume
+        Self { activity: Rc::new(activity) }
     }
 
     /// Returns [`Symptom::Stuck`] or [`Symptom::Slow`], if one of them applies.
@@ -169,54 +163,31 @@ impl<V> Observed<V> {
         self.activity.has_new_medium_error.take()
     }
 
-    fn entry(&self, operation: &Operation) -> Entry {
+    /// Prepares the observation of an operation that is about to start.
+    #[inline]
+    #[must_use]
+    pub fn observe(&self, operation: &Operation) -> Observation {
         // The usage is optional information, which a gateway gives up on early.
         let may_fail = matches!(operation, Operation::Usage);
-        Entry { activity: Rc::clone(&self.activity), began: None, may_fail }
+        Observation { activity: Rc::clone(&self.activity), began: None, may_fail }
     }
 }
 
-impl<V: Start> Start for Observed<V> {
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<V> {
-        Execution { entry: self.entry(&operation), future: self.volume.start(issuer, operation) }
-    }
-}
-
-impl<V: Volume> Volume for Observed<V> {
-    fn info(&self) -> VolumeInfo {
-        self.volume.info()
-    }
-
-    fn execute(
-        &self,
-        issuer: Issuer,
-        operation: Operation,
-    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        Execution { entry: self.entry(&operation), future: self.volume.execute(issuer, operation) }
-    }
-
-    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
-        self.volume.try_execute(issuer, operation)
-    }
-
-    fn abort_queued(&self, issuer: Issuer) {
-        self.volume.abort_queued(issuer);
-    }
-
-    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
-        self.volume.set_write_policy(issuer, policy);
-    }
-}
-
-/// One operation's part of an [`Activity`].
-struct Entry {
+/// One operation's part of an [`Observer`].
+pub struct Observation {
     activity: Rc<Activity>,
     /// Set while the operation is counted as pending.
     began: Option<u64>,
     may_fail: bool,
 }
 
-impl Entry {
+impl Observation {
+    /// Returns a future that polls the operation's `future`, and records its duration and its result.
+    #[inline]
+    pub fn attach<F: OperationFuture>(self, future: F) -> impl OperationFuture + use<F> {
+        Execution { future, observation: self }
+    }
+
     fn update(&mut self, result: &Poll<Result<Outcome, VolumeError>>) {
         match result {
             Poll::Pending if self.began.is_none() => self.began = Some(self.activity.begin()),
@@ -239,27 +210,23 @@ impl Entry {
     }
 }
 
-impl Drop for Entry {
+impl Drop for Observation {
     fn drop(&mut self) {
         self.end();
     }
 }
 
-pin_project_lite::pin_project! {
-    struct Execution<F> {
-        #[pin]
-        future: F,
-        entry: Entry,
-    }
+struct Execution<F> {
+    future: F,
+    observation: Observation,
 }
 
-impl<F: Future<Output = Result<Outcome, VolumeError>>> Future for Execution<F> {
+impl<F: OperationFuture> Future for Execution<F> {
     type Output = F::Output;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.project();
-        let result = this.future.poll(cx);
-        this.entry.update(&result);
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = Pin::new(&mut self.future).poll(cx);
+        self.observation.update(&result);
         result
     }
 }
@@ -293,83 +260,83 @@ mod tests {
         }
     }
 
-    fn observed() -> (ManualClock, Observed<()>) {
+    fn observed() -> (ManualClock, Observer) {
         let clock = ManualClock::default();
-        (clock.clone(), Observed::new(clock, ()))
+        (clock.clone(), Observer::new(clock))
     }
 
-    fn begin(volume: &Observed<()>) -> Entry {
-        let mut entry = volume.entry(&Operation::Flush);
-        entry.update(&Poll::Pending);
-        entry
+    fn begin(observer: &Observer) -> Observation {
+        let mut observation = observer.observe(&Operation::Flush);
+        observation.update(&Poll::Pending);
+        observation
     }
 
-    fn complete(volume: &Observed<()>, result: Result<Outcome, VolumeError>) {
-        begin(volume).update(&Poll::Ready(result));
+    fn complete(observer: &Observer, result: Result<Outcome, VolumeError>) {
+        begin(observer).update(&Poll::Ready(result));
     }
 
     #[test]
     fn one_old_operation_is_stuck_among_many_that_complete() {
         for offset_ms in [0, 250, 499, 86_400_000] {
-            let (clock, volume) = observed();
+            let (clock, observer) = observed();
             clock.pass_ms(offset_ms);
-            let old = begin(&volume);
+            let old = begin(&observer);
             for age_ms in (100..20_000).step_by(100) {
-                let other = begin(&volume);
+                let other = begin(&observer);
                 clock.pass_ms(100);
                 drop(other);
                 match age_ms {
-                    ..=3000 => assert_eq!(volume.delay(), None),
-                    3500.. => assert_eq!(volume.delay(), Some(Symptom::Stuck)),
+                    ..=3000 => assert_eq!(observer.delay(), None),
+                    3500.. => assert_eq!(observer.delay(), Some(Symptom::Stuck)),
                     _ => {}
                 }
             }
             drop(old);
-            assert_eq!(volume.delay(), Some(Symptom::Slow));
+            assert_eq!(observer.delay(), Some(Symptom::Slow));
             clock.pass_ms(5000);
-            assert_eq!(volume.delay(), None);
+            assert_eq!(observer.delay(), None);
         }
     }
 
     #[test]
     fn operations_age_while_nothing_else_happens() {
-        let (clock, volume) = observed();
-        let first = begin(&volume);
+        let (clock, observer) = observed();
+        let first = begin(&observer);
         clock.pass_ms(2000);
-        let second = begin(&volume);
+        let second = begin(&observer);
         clock.pass_ms(3_600_000);
         drop(first);
-        assert_eq!(volume.delay(), Some(Symptom::Stuck));
+        assert_eq!(observer.delay(), Some(Symptom::Stuck));
         drop(second);
-        assert_eq!(volume.delay(), Some(Symptom::Slow));
+        assert_eq!(observer.delay(), Some(Symptom::Slow));
     }
 
     #[test]
     fn success_ends_path_errors_but_not_medium_errors() {
-        let (clock, volume) = observed();
-        complete(&volume, Err(VolumeError::ReservationConflict));
-        volume.entry(&Operation::Usage).update(&Poll::Ready(Err(VolumeError::NotServed)));
-        assert_eq!(volume.errors(), None);
-        complete(&volume, Err(VolumeError::NotServed));
-        assert_eq!(volume.errors(), Some(Symptom::PathErrors));
-        complete(&volume, Ok(Outcome::Done));
-        assert_eq!(volume.errors(), Some(Symptom::Interrupted));
-        complete(&volume, Err(VolumeError::ReadFault));
-        complete(&volume, Ok(Outcome::Done));
+        let (clock, observer) = observed();
+        complete(&observer, Err(VolumeError::ReservationConflict));
+        observer.observe(&Operation::Usage).update(&Poll::Ready(Err(VolumeError::NotServed)));
+        assert_eq!(observer.errors(), None);
+        complete(&observer, Err(VolumeError::NotServed));
+        assert_eq!(observer.errors(), Some(Symptom::PathErrors));
+        complete(&observer, Ok(Outcome::Done));
+        assert_eq!(observer.errors(), Some(Symptom::Interrupted));
+        complete(&observer, Err(VolumeError::ReadFault));
+        complete(&observer, Ok(Outcome::Done));
         clock.pass_ms(4400);
-        assert_eq!(volume.errors(), Some(Symptom::MediumErrors));
+        assert_eq!(observer.errors(), Some(Symptom::MediumErrors));
         clock.pass_ms(600);
-        assert_eq!(volume.errors(), None);
+        assert_eq!(observer.errors(), None);
     }
 
     #[test]
     fn a_medium_error_is_taken_once_however_late() {
-        let (clock, volume) = observed();
-        complete(&volume, Err(VolumeError::NoSpace));
-        assert!(!volume.take_medium_error());
-        complete(&volume, Err(VolumeError::ReadFault));
-        complete(&volume, Err(VolumeError::NoSpace));
+        let (clock, observer) = observed();
+        complete(&observer, Err(VolumeError::NoSpace));
+        assert!(!observer.take_medium_error());
+        complete(&observer, Err(VolumeError::ReadFault));
+        complete(&observer, Err(VolumeError::NoSpace));
         clock.pass_ms(60_000);
-        assert_eq!([volume.take_medium_error(), volume.take_medium_error()], [true, false]);
+        assert_eq!([observer.take_medium_error(), observer.take_medium_error()], [true, false]);
     }
 }

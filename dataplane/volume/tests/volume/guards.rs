@@ -1,31 +1,53 @@
-//! The lease guard: which results it releases, and what it costs a node without peers.
+//! The gate and the lease guard: which operations start, which results are released, and what that costs
+//! a node without peers.
 
 use std::pin::pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use crate::common::mesh::Message;
 use crate::common::{issuer, range, settings};
 use ashlar_env::disk::Durability;
 use ashlar_env::reservation::ReservationAction;
 use ashlar_env::units::BlockSize;
-use ashlar_env::volume::Operation;
+use ashlar_env::volume::{Issuer, Operation, Outcome};
 use ashlar_env::{Buf, Clock, Instant, Spawn, Volume, VolumeError};
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::no_alloc::NoAllocDisk;
-use ashlar_sim::{Control, Profile, Sim, SimEnv, SimMesh};
-use ashlar_volume::qos::{Limited, Throttle};
-use ashlar_volume::{AnyVolume, BlockVolume, Gated, Lease, LeasePublisher, Leased, NoStore, Reservations};
+use ashlar_sim::{Control, Profile, Sim, SimEnv};
+use ashlar_volume::{
+    BlockVolume, BoxedOperation, Gate, Lease, LeaseGuard, LeasePublisher, NoStore, Reservations, Start,
+};
 
-type Any = AnyVolume<SimEnv, NoAllocDisk, SimMesh<Message>, Message>;
-type Guarded = Leased<SimEnv, Limited<SimEnv, Any>>;
+/// A volume behind both guards, as its owner uses them.
+#[derive(Clone)]
+struct Guarded {
+    gate: Gate<SimEnv>,
+    lease: LeaseGuard<SimEnv>,
+    storage: BlockVolume<SimEnv, NoAllocDisk>,
+}
+
+impl Guarded {
+    fn execute(&self, issuer: Issuer, operation: Operation) -> BoxedOperation {
+        let Self { gate, lease, storage } = self.clone();
+        let start = move |operation| lease.check_after(storage.start(issuer, operation));
+        match gate.try_enter(&operation) {
+            Some(entry) => Box::pin(entry.attach(start(operation))),
+            None => gate.enter_later(operation, start),
+        }
+    }
+
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+        self.gate.try_read(|| self.lease.check_now(self.storage.try_execute(issuer, operation)))
+    }
+}
 
 const SECOND: Duration = Duration::from_secs(1);
 
 fn volume(env: &SimEnv, lease: Lease, yields: bool) -> Guarded {
     let settings = settings(BlockSize::B512, Reservations::default());
-    let volume = BlockVolume::new(env.clone(), NoAllocDisk::new(1 << 16, yields), settings, NoStore).unwrap();
-    Leased::new(env.clone(), Limited::new(Any::Block(volume), Throttle::new(env.clone())), lease)
+    let storage =
+        BlockVolume::new(env.clone(), NoAllocDisk::new(1 << 16, yields), settings, NoStore).unwrap();
+    Guarded { gate: Gate::new(env.clone()), lease: LeaseGuard::new(env.clone(), lease), storage }
 }
 
 fn read() -> Operation {
@@ -68,17 +90,17 @@ fn every_kind_of_result_needs_a_valid_lease() {
 #[test]
 fn a_closed_gate_starts_nothing_and_drains_what_has_started() {
     run(async |_, env, _| {
-        let gate = Gated::new(env.clone(), volume(&env, Lease::unlimited(), true));
+        let volume = volume(&env, Lease::unlimited(), true);
         let unmap = Operation::Unmap { ranges: [range(0, 1)].into() };
-        gate.admit_writes(false);
-        assert_eq!(gate.execute(issuer(1), unmap).await.err(), Some(VolumeError::NotServed));
-        let mut running = pin!(gate.execute(issuer(1), read()));
+        volume.gate.admit_writes(false);
+        assert_eq!(volume.execute(issuer(1), unmap).await.err(), Some(VolumeError::NotServed));
+        let mut running = pin!(volume.execute(issuer(1), read()));
         assert!(running.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        gate.close();
-        assert_eq!(gate.execute(issuer(1), read()).await.err(), Some(VolumeError::NotServed));
-        assert!(pin!(gate.drained()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        volume.gate.close();
+        assert_eq!(volume.execute(issuer(1), read()).await.err(), Some(VolumeError::NotServed));
+        assert!(pin!(volume.gate.drained()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
         assert!(running.await.is_ok());
-        gate.drained().await;
+        volume.gate.drained().await;
     });
 }
 
@@ -86,29 +108,29 @@ fn a_closed_gate_starts_nothing_and_drains_what_has_started() {
 fn a_gate_drains_a_write_whose_future_was_dropped() {
     run(async |_, env, _| {
         let context = &mut Context::from_waker(Waker::noop());
-        let gate = Gated::new(env.clone(), volume(&env, Lease::unlimited(), true));
+        let volume = volume(&env, Lease::unlimited(), true);
         let write =
             Operation::Write { range: range(0, 1), data: Buf::zeroes(512), durability: Durability::Fua };
-        drop(gate.execute(issuer(1), write.clone()));
-        assert!(pin!(gate.execute(issuer(1), read())).poll(context).is_pending());
-        assert!(pin!(gate.drained()).poll(context).is_ready(), "neither can have an effect");
-        assert!(pin!(gate.execute(issuer(1), write)).poll(context).is_pending());
-        assert!(pin!(gate.drained()).poll(context).is_pending());
-        gate.drained().await;
+        drop(volume.execute(issuer(1), write.clone()));
+        assert!(pin!(volume.execute(issuer(1), read())).poll(context).is_pending());
+        assert!(pin!(volume.gate.drained()).poll(context).is_ready(), "neither can have an effect");
+        assert!(pin!(volume.execute(issuer(1), write)).poll(context).is_pending());
+        assert!(pin!(volume.gate.drained()).poll(context).is_pending());
+        volume.gate.drained().await;
     });
 }
 
 #[test]
 fn only_an_open_gate_reads_synchronously() {
     run(async |_, env, _| {
-        let gate = Gated::new(env.clone(), volume(&env, Lease::unlimited(), false));
-        assert!(gate.try_execute(issuer(1), &read()).is_some());
-        gate.hold_until_drained();
-        assert!(gate.try_execute(issuer(1), &read()).is_none());
-        assert!(gate.execute(issuer(1), read()).await.is_ok());
-        assert!(gate.try_execute(issuer(1), &read()).is_some());
-        gate.close();
-        assert!(gate.try_execute(issuer(1), &read()).is_none());
+        let volume = volume(&env, Lease::unlimited(), false);
+        assert!(volume.try_execute(issuer(1), &read()).is_some());
+        volume.gate.hold_until_drained();
+        assert!(volume.try_execute(issuer(1), &read()).is_none());
+        assert!(volume.execute(issuer(1), read()).await.is_ok());
+        assert!(volume.try_execute(issuer(1), &read()).is_some());
+        volume.gate.close();
+        assert!(volume.try_execute(issuer(1), &read()).is_none());
     });
 }
 
@@ -116,12 +138,12 @@ fn only_an_open_gate_reads_synchronously() {
 fn a_held_gate_waits_for_the_operations_of_its_predecessor() {
     run(async |_, env, _| {
         let context = &mut Context::from_waker(Waker::noop());
-        let successor = |gate: &Gated<_, _>| {
-            let gate = gate.replace(env.clone(), volume(&env, Lease::unlimited(), false));
+        let successor = |previous: &Guarded| {
+            let gate = previous.gate.replace(env.clone());
             gate.hold_until_drained();
-            gate
+            Guarded { gate, ..volume(&env, Lease::unlimited(), false) }
         };
-        let first = Gated::new(env.clone(), volume(&env, Lease::unlimited(), true));
+        let first = volume(&env, Lease::unlimited(), true);
         let mut running = pin!(first.execute(issuer(1), read()));
         assert!(running.as_mut().poll(context).is_pending());
         let second = successor(&first);
@@ -187,8 +209,10 @@ fn a_node_without_peers_pays_nothing() {
     run(async |control, env, publisher| {
         publisher.publish(Instant::FAR_FUTURE);
         let volume = volume(&env, publisher.lease(), false);
-        let (guarded, bare) = (volume.execute(issuer(1), read()), volume.volume().execute(issuer(1), read()));
-        assert_eq!(size_of_val(&guarded), size_of_val(&bare));
+        let bare = volume.storage.start(issuer(1), read());
+        let bytes_max = size_of_val(&bare) + size_of::<usize>();
+        let guarded = volume.lease.check_after(bare);
+        assert!(size_of_val(&guarded) <= bytes_max, "the guard adds at most the tag of an enum");
         // No comparison with this clock reading could succeed.
         control.jump_clock(env.node(), Duration::from_nanos(u64::MAX));
         assert!(volume.try_execute(issuer(1), &read()).is_some());

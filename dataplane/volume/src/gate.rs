@@ -1,4 +1,4 @@
-//! A volume that can be closed to new operations and drained.
+//! The gate before a volume, which can be closed to new operations and drained.
 
 use std::cell::{Cell, OnceCell};
 use std::future::Future;
@@ -9,27 +9,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use ashlar_env::sync::{Detacher, WaitList};
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
-use ashlar_env::{Env, Volume, VolumeError};
+use ashlar_env::volume::{Operation, Outcome};
+use ashlar_env::{Env, VolumeError};
 
-use crate::OneOf;
-use crate::start::{OperationFuture, Start};
+use crate::start::{BoxedOperation, OperationFuture};
 
-/// A volume that fails the operations that it does not admit with [`VolumeError::NotServed`]. Clones share it.
+/// Admits operations to a volume, and fails the others with [`VolumeError::NotServed`]. Clones share the gate.
 ///
 /// An admitted operation costs a few counters. A read whose future is dropped is cancelled, and any other operation
 /// counts as running until it has ended.
 #[derive(Clone)]
-pub struct Gated<E, V>(Rc<Shared<E, V>>);
+pub struct Gate<E>(Rc<Shared<E>>);
 
-struct Shared<E, V> {
+struct Shared<E> {
     env: E,
-    volume: V,
     is_closed: Cell<bool>,
     admits_writes: Cell<bool>,
     /// True while new operations must wait for the running ones.
     is_held: Cell<bool>,
-    /// See [`Gated::refuse_as_aborted`].
+    /// See [`Gate::refuse_as_aborted`].
     refuses_as_aborted: Cell<bool>,
     running: Rc<Running>,
 }
@@ -41,7 +39,7 @@ struct Running {
     drained: WaitList,
     reads: Tally,
     writes: Tally,
-    /// See [`Gated::counting`].
+    /// See [`Gate::counting`].
     total: Arc<AtomicU64>,
     /// Created with the first operation that it may have to complete.
     detacher: OnceCell<Rc<Detacher>>,
@@ -186,28 +184,28 @@ impl<F: OperationFuture> Drop for Passage<F> {
 
 type Wait = Pin<Box<dyn Future<Output = ()>>>;
 
-impl<E, V> Gated<E, V> {
-    /// Wraps `volume` in an open gate.
-    pub fn new(env: E, volume: V) -> Self {
-        Self::with_running(env, volume, Rc::default())
+impl<E> Gate<E> {
+    /// Creates an open gate.
+    pub fn new(env: E) -> Self {
+        Self::with_running(env, Rc::default())
     }
 
-    /// Wraps `volume` in an open gate, which counts its operations and those of its successors in `total`. No other
+    /// Creates an open gate, which counts its operations and those of its successors in `total`. No other
     /// reactor may write to `total`.
-    pub fn counting(env: E, volume: V, total: Arc<AtomicU64>) -> Self {
-        Self::with_running(env, volume, Rc::new(Running { total, ..Running::default() }))
+    pub fn counting(env: E, total: Arc<AtomicU64>) -> Self {
+        Self::with_running(env, Rc::new(Running { total, ..Running::default() }))
     }
 
-    /// Closes this gate, and wraps `volume` in an open one whose [`Self::drained`] also waits for this one's operations.
+    /// Closes this gate, and returns an open one whose [`Self::drained`] also waits for this one's operations.
     #[must_use]
-    pub fn replace(&self, env: E, volume: V) -> Self {
+    pub fn replace(&self, env: E) -> Self {
         self.close();
-        Self::with_running(env, volume, Rc::clone(&self.0.running))
+        Self::with_running(env, Rc::clone(&self.0.running))
     }
 
-    fn with_running(env: E, volume: V, running: Rc<Running>) -> Self {
+    fn with_running(env: E, running: Rc<Running>) -> Self {
         let ((is_closed, is_held, refuses_as_aborted), admits_writes) = (Default::default(), Cell::new(true));
-        Self(Rc::new(Shared { env, volume, is_closed, admits_writes, is_held, refuses_as_aborted, running }))
+        Self(Rc::new(Shared { env, is_closed, admits_writes, is_held, refuses_as_aborted, running }))
     }
 
     /// Fails the operations that are not admitted with [`VolumeError::Aborted`], which tells the caller that they have
@@ -233,10 +231,10 @@ impl<E, V> Gated<E, V> {
         })
     }
 
-    /// Returns the wrapped volume.
+    /// Returns true if new operations must wait for the running ones.
     #[must_use]
-    pub fn volume(&self) -> &V {
-        &self.0.volume
+    pub fn is_held(&self) -> bool {
+        self.0.is_held.get()
     }
 
     /// Sets whether operations that change blocks may start.
@@ -268,114 +266,82 @@ impl<E, V> Gated<E, V> {
     }
 }
 
-impl<E: Env, V: Start> Shared<E, V> {
-    fn admits(&self, operation: &Operation) -> bool {
-        !self.is_closed.get() && (self.admits_writes.get() || !operation.is_write())
+impl<E: Env> Gate<E> {
+    /// Counts `operation` as running, if the operation may start at once. Otherwise the caller must use
+    /// [`Self::enter_later`].
+    #[inline]
+    #[must_use]
+    pub fn try_enter(&self, operation: &Operation) -> Option<GateEntry> {
+        (!self.is_held() && self.admits(operation)).then(|| self.enter(operation))
     }
 
-    fn pass(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
-        let running = Rc::clone(&self.running);
+    /// Returns a future that waits while the gate is held, and then refuses `operation` or passes it to `start`.
+    pub fn enter_later<F: OperationFuture>(
+        &self,
+        operation: Operation,
+        start: impl FnOnce(Operation) -> F + 'static,
+    ) -> BoxedOperation {
+        let gate = self.clone();
+        Box::pin(async move {
+            let Shared { is_held, is_closed, refuses_as_aborted, running, .. } = &*gate.0;
+            running
+                .drained
+                .wait_until(|| !is_held.get() || is_closed.get() || running.count.get() == 0)
+                .await;
+            is_held.set(false);
+            match gate.admits(&operation) {
+                true => gate.enter(&operation).attach(start(operation)).await,
+                false if refuses_as_aborted.get() => Err(VolumeError::Aborted),
+                false => Err(VolumeError::NotServed),
+            }
+        })
+    }
+
+    /// Attempts a synchronous `read` if the gate is open, and counts the read if it succeeds.
+    #[inline]
+    pub fn try_read(&self, read: impl FnOnce() -> Option<Outcome>) -> Option<Outcome> {
+        let Shared { is_closed, is_held, running, .. } = &*self.0;
+        if is_held.get() || is_closed.get() {
+            return None;
+        }
+        let outcome = read()?;
+        running.count_operation();
+        running.reads.record(true);
+        Some(outcome)
+    }
+
+    fn admits(&self, operation: &Operation) -> bool {
+        !self.0.is_closed.get() && (self.0.admits_writes.get() || !operation.is_write())
+    }
+
+    fn enter(&self, operation: &Operation) -> GateEntry {
+        let running = Rc::clone(&self.0.running);
         let kind = match operation {
             Operation::Read { .. } => Kind::Read,
             _ if operation.is_write() => Kind::Write,
             _ => Kind::Other,
         };
         if kind != Kind::Read {
-            running.detacher.get_or_init(|| Detacher::start(&self.env));
+            running.detacher.get_or_init(|| Detacher::start(&self.0.env));
         }
         running.begin();
         running.count_operation();
         running.tally(kind).inspect(|it| it.running.update(|count| count + 1));
-        Passage { future: Some(self.volume.start(issuer, operation)), running, kind, stage: Stage::New }
-    }
-
-    /// Handles an operation that cannot pass at once.
-    async fn delay(self: Rc<Self>, issuer: Issuer, operation: Operation) -> Result<Outcome, VolumeError> {
-        let may_proceed = || !self.is_held.get() || self.is_closed.get() || self.running.count.get() == 0;
-        self.running.drained.wait_until(may_proceed).await;
-        self.is_held.set(false);
-        match self.admits(&operation) {
-            true => self.pass(issuer, operation).await,
-            false if self.refuses_as_aborted.get() => Err(VolumeError::Aborted),
-            false => Err(VolumeError::NotServed),
-        }
+        GateEntry { running, kind }
     }
 }
 
-impl<E: Env, V: Start> Start for Gated<E, V> {
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
-        if !self.0.is_held.get() && self.0.admits(&operation) {
-            OneOf::First(self.0.pass(issuer, operation))
-        } else {
-            OneOf::Second(Box::pin(Rc::clone(&self.0).delay(issuer, operation)))
-        }
-    }
+/// An operation that a gate has admitted. The caller must call [`Self::attach`], or the gate never drains.
+#[must_use]
+pub struct GateEntry {
+    running: Rc<Running>,
+    kind: Kind,
 }
 
-impl<E: Env, V: Start> Volume for Gated<E, V> {
-    fn info(&self) -> VolumeInfo {
-        self.0.volume.info()
-    }
-
-    fn execute(
-        &self,
-        issuer: Issuer,
-        operation: Operation,
-    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        self.start(issuer, operation)
-    }
-
-    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
-        let Shared { volume, is_closed, is_held, running, .. } = &*self.0;
-        if is_held.get() || is_closed.get() {
-            return None;
-        }
-        let outcome = volume.try_execute(issuer, operation)?;
-        running.count_operation();
-        running.reads.record(true);
-        Some(outcome)
-    }
-}
-
-/// A volume whose writes pass a gate. Other operations do so only while the gate is held, so reads keep their fast
-/// path.
-#[derive(Clone)]
-pub struct WriteGated<E, V>(pub Gated<E, V>);
-
-impl<E: Env, V: Start> Start for WriteGated<E, V> {
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
-        let Self(gate) = self;
-        if operation.is_write() || gate.0.is_held.get() {
-            OneOf::First(gate.start(issuer, operation))
-        } else {
-            OneOf::Second(gate.volume().start(issuer, operation))
-        }
-    }
-}
-
-impl<E: Env, V: Start> Volume for WriteGated<E, V> {
-    fn info(&self) -> VolumeInfo {
-        self.0.info()
-    }
-
-    fn execute(
-        &self,
-        issuer: Issuer,
-        operation: Operation,
-    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        self.start(issuer, operation)
-    }
-
-    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
-        let Self(gate) = self;
-        if gate.0.is_held.get() { None } else { gate.volume().try_execute(issuer, operation) }
-    }
-
-    fn abort_queued(&self, issuer: Issuer) {
-        self.0.volume().abort_queued(issuer);
-    }
-
-    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
-        self.0.volume().set_write_policy(issuer, policy);
+impl GateEntry {
+    /// Returns a future that polls the operation's `future`, and tells the gate when the operation has ended.
+    #[inline]
+    pub fn attach<F: OperationFuture>(self, future: F) -> impl OperationFuture + use<F> {
+        Passage { future: Some(future), running: self.running, kind: self.kind, stage: Stage::New }
     }
 }
