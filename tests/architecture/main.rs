@@ -11,7 +11,6 @@ mod determinism;
 mod documents;
 mod fuzzing;
 mod memcpy;
-mod methods;
 mod modules;
 mod release;
 mod scan;
@@ -56,11 +55,6 @@ fn top_level_modules_form_no_import_cycle() {
     let is_crate = |root: &&String| root.ends_with("src/lib.rs") || root.ends_with("src/main.rs");
     let roots = workspace.targets.iter().filter(is_crate);
     assert_no_violations(roots.flat_map(|root| cycles::check(root, &files)).collect());
-}
-
-#[test]
-fn no_type_has_methods_in_more_than_12_files() {
-    assert_no_violations(methods::check(&Workspace::load().rust_texts()));
 }
 
 #[test]

@@ -160,7 +160,7 @@ pub fn without_tests(code: &str) -> String {
 }
 
 /// Returns the offset after the block whose opening brace is at `open`.
-pub fn block_end(bytes: &[u8], open: usize) -> usize {
+fn block_end(bytes: &[u8], open: usize) -> usize {
     let mut depth = 0;
     for (at, byte) in bytes.iter().enumerate().skip(open) {
         match byte {
