@@ -269,7 +269,7 @@ fn load_master_keys(path: &Path) -> Result<KeyRing, CliError> {
 /// Collects the replica counts, data keys and lane recovery metadata from the control state.
 fn recovery_metadata(state: &State, keys: &KeyRing) -> ControlState {
     let mut known = ControlState::default();
-    for group in state.groups().values() {
+    for group in state.catalog().groups().values() {
         let replicas = group.policy.replicas.into();
         known.replicas.extend(group.lanes().map(|lane| (LaneKey(lane.0), replicas)));
         // The check reports the encrypted lanes for which it has no key.
@@ -277,7 +277,7 @@ fn recovery_metadata(state: &State, keys: &KeyRing) -> ControlState {
             known.keys.extend(group.lanes().map(|lane| (LaneKey(lane.0), XtsKey::derive(key.expose()))));
         }
     }
-    for (group, lanes) in state.lanes() {
+    for (group, lanes) in state.lanes().records() {
         for (&lane, record) in lanes {
             add_lane_record(LaneId { key: LaneKey(group.0), index: lane }, record, &mut known);
         }

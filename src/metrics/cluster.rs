@@ -21,7 +21,7 @@ impl Collector for ClusterMetrics {
         let state = self.0.lock().expect("no panic while held").clone();
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * 1000;
         encode_nodes(&mut encoder, &state, now_ms)?;
-        let running = |kind| state.running_operations().filter(|it| it.kind.label() == kind).count() as u64;
+        let running = |kind| state.operations().running().filter(|it| it.kind.label() == kind).count() as u64;
         let values = OperationKind::LABELS.into_iter().map(|kind| (kind, running(kind)));
         let help = "Operations of the cluster that have not ended, by kind";
         gauges(&mut encoder, "ashlar_operations_running", help, "kind", values)?;
@@ -31,8 +31,10 @@ impl Collector for ClusterMetrics {
 }
 
 fn encode_nodes(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> Result<(), Error> {
-    let is_up = |node: &Node| state.nodes().len() == 1 || state.incarnation_of(node.node_id).is_some();
-    let members = || state.nodes().values().filter(|node| !node.removed);
+    let is_up = |node: &Node| {
+        state.membership().nodes().len() == 1 || state.membership().incarnation_of(node.node_id).is_some()
+    };
+    let members = || state.membership().nodes().values().filter(|node| !node.removed);
     let values = members().map(|node| (node.name.as_str(), u64::from(is_up(node))));
     gauges(encoder, "ashlar_cluster_member_up", "1 if the node holds a lease", "member", values)?;
     let values =
@@ -49,15 +51,15 @@ fn encode_nodes(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64)
     let help = "1 if the node lacks a master key that it needs, or would after a restart";
     gauges(encoder, "ashlar_master_key_missing", help, "member", values)?;
 
-    let down = state.nodes().values().filter(|node| !is_up(node));
-    let ownerless = down.flat_map(|node| state.groups_of(node.node_id)).count() as u64;
+    let down = state.membership().nodes().values().filter(|node| !is_up(node));
+    let ownerless = down.flat_map(|node| state.catalog().groups_of(node.node_id)).count() as u64;
     let totals = [
         (
             "ashlar_cluster_ownerless_groups",
             "Groups whose owner is down, and that no other node can serve",
             ownerless,
         ),
-        ("ashlar_cluster_version", "The cluster version", u64::from(state.cluster_version())),
+        ("ashlar_cluster_version", "The cluster version", u64::from(state.membership().cluster_version())),
     ];
     for (name, help, value) in totals {
         ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
@@ -104,7 +106,7 @@ fn encode_quotas(encoder: &mut DescriptorEncoder<'_>, state: &State) -> Result<(
 }
 
 fn encode_schedules(encoder: &mut DescriptorEncoder<'_>, state: &State, now_ms: u64) -> Result<(), Error> {
-    let active = || state.schedules().filter(|(name, ..)| !state.is_schedule_paused(name));
+    let active = || state.catalog().schedules().filter(|(name, ..)| !state.is_schedule_paused(name));
     let values = active()
         .map(|(name, _, it)| (name.as_str(), u64::from(it.is_overdue(now_ms) || it.failure.is_some())));
     gauges(

@@ -38,7 +38,7 @@ struct NodeSpace {
 
 impl NodeSpace {
     fn of(state: &State, live: &Live) -> Self {
-        let (load, rebuilds) = (state.node_load(state.local_node()), live.storage.rebuilds.values());
+        let (load, rebuilds) = (state.placer().node_load(state.local_node()), live.storage.rebuilds.values());
         Self {
             usable: load.capacity_bytes,
             usable_free: last_known_usable_bytes(state, live).unwrap_or(0),
@@ -101,7 +101,7 @@ impl Space {
             groups: groups.collect(),
             volumes: state
                 .local_volumes()
-                .filter(|it| state.is_listed(it))
+                .filter(|it| state.catalog().is_listed(it))
                 .map(|volume| volume_view(state, live, volume))
                 .collect(),
         }

@@ -251,7 +251,7 @@ fn settings(config: &Config, machine: &Machine, embedded: bool, drop_newer: bool
 
 /// Logs the targets that admit any host, because that setting may have been intended for loopback only.
 fn log_open_targets(state: &State) {
-    let open = state.targets().values().filter(|target| target.access.any_host);
+    let open = state.exports().targets().values().filter(|target| target.access.any_host);
     let open: Vec<_> = open.map(|target| target.name.as_str()).collect();
     if !open.is_empty() {
         let targets = open.join(", ");

@@ -157,7 +157,8 @@ impl StateMachine for ControlMachine {
                 }
                 Input::Notice(Notice::Removed(node)) => {
                     // A notice has no timestamp, so the node's operations end at the latest known time.
-                    let started = self.state.operations().values().map(|operation| operation.started_ms);
+                    let started =
+                        self.state.operations().all().values().map(|operation| operation.started_ms);
                     let time_ms = started.max().unwrap_or(0);
                     self.apply_notice(|state| state.remove_node(node_id(*node), time_ms));
                 }
@@ -184,12 +185,16 @@ impl StateMachine for ControlMachine {
     }
 
     fn can_all_members_decode(&self, command: &[u8]) -> bool {
-        self.state.can_all_members_decode(command)
+        self.state.membership().can_all_members_decode(command)
     }
 
     fn version(&self) -> u16 {
         // A joiner learns the version from its first snapshot.
-        if self.state.cluster().is_some() { self.state.cluster_version() } else { *CLUSTER_VERSIONS.start() }
+        if self.state.membership().cluster().is_some() {
+            self.state.membership().cluster_version()
+        } else {
+            *CLUSTER_VERSIONS.start()
+        }
     }
 
     fn purges(&self) -> u64 {
@@ -221,7 +226,7 @@ impl Machine for ControlMachine {
     }
 
     fn authority(&self) -> Option<Authority> {
-        self.state.cluster().map(|cluster| Authority {
+        self.state.membership().cluster().map(|cluster| Authority {
             cluster: ClusterId(cluster.id.as_u128()),
             key: cluster.ca_key.plain().map(|key| *key.expose()),
             certificate: cluster.ca_certificate.clone(),
@@ -229,11 +234,12 @@ impl Machine for ControlMachine {
     }
 
     fn public_key(&self, node: ashlar_member::NodeId) -> Option<[u8; 32]> {
-        Some(self.state.nodes().get(&node_id(node))?.public_key?.0)
+        Some(self.state.membership().nodes().get(&node_id(node))?.public_key?.0)
     }
 
     fn ca_certificates(&self) -> [Option<&[u8]>; 2] {
-        let mut certificates = self.state.cluster().into_iter().flat_map(Cluster::ca_certificates);
+        let mut certificates =
+            self.state.membership().cluster().into_iter().flat_map(Cluster::ca_certificates);
         [certificates.next(), certificates.next()]
     }
 
@@ -269,6 +275,7 @@ impl Machine for ControlMachine {
 
     fn can_certify(&self, node: ashlar_member::NodeId) -> bool {
         self.state
+            .membership()
             .cluster()
             .is_some_and(|cluster| self.state.master_keys().can_reveal(node_id(node), &cluster.ca_key))
     }
@@ -289,8 +296,13 @@ impl Machine for ControlMachine {
         node: &ashlar_member::NewNode,
     ) -> Result<Option<ashlar_member::NodeId>, String> {
         let new = new_node(node)?;
-        let replaced =
-            self.state.find_node(&new.name).ok().filter(|it| !it.removed).map(|it| member_id(it.node_id));
+        let replaced = self
+            .state
+            .membership()
+            .find_node(&new.name)
+            .ok()
+            .filter(|it| !it.removed)
+            .map(|it| member_id(it.node_id));
         let action = Action::JoinNode { token: SecretHash(*token), node: new };
         let change = Change::submit(&self.state, action, Placement::default());
         let proposal = Proposal { time_ms: node.time_ms, actor: None, change };
@@ -303,8 +315,8 @@ impl Machine for ControlMachine {
 
     fn has_live_namesake(&self, details: &[u8]) -> bool {
         let details = serde_json::from_slice::<NodeDetails>(details).ok();
-        let namesake = details.and_then(|details| self.state.find_node(&details.name).ok());
-        namesake.is_some_and(|node| self.state.incarnation_of(node.node_id).is_some())
+        let namesake = details.and_then(|details| self.state.membership().find_node(&details.name).ok());
+        namesake.is_some_and(|node| self.state.membership().incarnation_of(node.node_id).is_some())
     }
 
     fn succession(&self, quorum: ClusterId, details: &[u8]) -> Succession {
@@ -321,7 +333,7 @@ impl Machine for ControlMachine {
     }
 
     fn peer_address(&self, node: ashlar_member::NodeId) -> Option<SocketAddr> {
-        self.state.nodes().get(&node_id(node))?.profile.peer_address
+        self.state.membership().nodes().get(&node_id(node))?.profile.peer_address
     }
 
     fn address_command(&self, node: ashlar_member::NodeId, address: SocketAddr, time_ms: u64) -> Bytes {

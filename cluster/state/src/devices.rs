@@ -23,7 +23,7 @@ const FORMER_PATHS_MAX: usize = 8;
 
 /// The devices by UUID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Devices {
+pub struct Devices {
     devices: Map<Uuid, Device>,
     /// Derived from `devices`.
     by_node: MultiMap<NodeId, Uuid>,
@@ -40,12 +40,12 @@ impl Devices {
     }
 
     /// Returns all devices by UUID.
-    pub(crate) fn all(&self) -> &Map<Uuid, Device> {
+    pub fn all(&self) -> &Map<Uuid, Device> {
         &self.devices
     }
 
     /// Looks up a device by id. The error tells the operator how to find an existing one.
-    pub(crate) fn find(&self, id: Uuid) -> Result<&Device, Reason> {
+    pub fn find(&self, id: Uuid) -> Result<&Device, Reason> {
         self.devices.get(&id).ok_or_else(|| {
             Reason::new(ApiErrorKind::NotFound, format!("there is no device {id}"))
                 .hint("run `ashlar device list` to see the existing devices")
@@ -53,7 +53,7 @@ impl Devices {
     }
 
     /// Returns the devices of `node`, ordered by UUID.
-    pub(crate) fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Device> {
+    pub fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Device> {
         self.by_node.get(&node).map(|id| &self.devices[id])
     }
 

@@ -13,7 +13,7 @@ const SKIPPED_SESSIONS: u64 = 1 << 32;
 /// The imports of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Imports {
+pub struct Imports {
     groups: Map<Name, Import>,
     last_session: u64,
 }
@@ -25,12 +25,12 @@ impl Imports {
     }
 
     /// Returns all imports by the name of their group.
-    pub(crate) fn all(&self) -> &Map<Name, Import> {
+    pub fn all(&self) -> &Map<Name, Import> {
         &self.groups
     }
 
     /// Returns the import into `group`, if there is one.
-    pub(crate) fn get(&self, group: &Name) -> Option<&Import> {
+    pub fn get(&self, group: &Name) -> Option<&Import> {
         self.groups.get(group)
     }
 
@@ -58,7 +58,7 @@ impl Imports {
     ///
     /// # Errors
     /// [`ApiErrorKind::Conflict`] if the import has ended, is suspended, or has another session.
-    pub(crate) fn check_session(&self, group: &Name, session: u64) -> Result<(), Reason> {
+    pub fn check_session(&self, group: &Name, session: u64) -> Result<(), Reason> {
         check_current(self.active(group)?, group, session)
     }
 

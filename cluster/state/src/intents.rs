@@ -16,7 +16,7 @@ const ACTION_BYTES_MAX: usize = 32 << 10;
 
 /// The pending intents by number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Intents {
+pub struct Intents {
     intents: Map<u64, Intent>,
     last_intent: u64,
     index: Index,
@@ -54,7 +54,7 @@ impl Intents {
     }
 
     /// Returns the intents of all nodes by number.
-    pub(crate) fn all(&self) -> &Map<u64, Intent> {
+    pub fn all(&self) -> &Map<u64, Intent> {
         &self.intents
     }
 
@@ -70,12 +70,12 @@ impl Intents {
     }
 
     /// Returns the first intent of `node`, which is the only one that it may work on.
-    pub(crate) fn next_of(&self, node: NodeId) -> Option<&Intent> {
+    pub fn next_of(&self, node: NodeId) -> Option<&Intent> {
         self.of_node(node).next()
     }
 
     /// Returns the intents of `node`, in the order in which it performs them.
-    pub(crate) fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Intent> {
+    pub fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Intent> {
         self.index.node_intents.get(&node).map(|(_, id)| &self.intents[id])
     }
 

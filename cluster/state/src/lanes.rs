@@ -24,7 +24,7 @@ const EPOCH_CLOCK_MAX: u64 = 1 << 30;
 
 /// The records of all lanes, by the engine's group id and the lane index.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Lanes {
+pub struct Lanes {
     /// Log recovery metadata that the engine needs regardless of which device is missing.
     lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
     /// The epochs and segment numbers that were issued to the writers of the lanes.
@@ -44,7 +44,7 @@ impl Lanes {
     }
 
     /// Returns the recovery metadata of all lanes, by group and lane index.
-    pub(crate) fn records(&self) -> &Map<GroupId, BTreeMap<u16, LaneRecord>> {
+    pub fn records(&self) -> &Map<GroupId, BTreeMap<u16, LaneRecord>> {
         &self.lanes
     }
 
@@ -54,7 +54,7 @@ impl Lanes {
     }
 
     /// Returns the values that were issued for a lane; all zero if there are none.
-    pub(crate) fn writer(&self, group: GroupId, lane: u16) -> LaneWriter {
+    pub fn writer(&self, group: GroupId, lane: u16) -> LaneWriter {
         self.lane_writers.get(&group).and_then(|lanes| lanes.get(&lane)).copied().unwrap_or_default()
     }
 
@@ -63,7 +63,7 @@ impl Lanes {
     }
 
     /// Returns the bit mask of the replicas that are known to be stale in a lane of `group`.
-    pub(crate) fn stale_replicas(&self, group: &Group) -> u8 {
+    pub fn stale_replicas(&self, group: &Group) -> u8 {
         let writers =
             group.lanes().filter_map(|lane| self.lane_writers.get(&lane)).flat_map(BTreeMap::values);
         writers.fold(0, |mask, writer| mask | writer.stale_replicas)
@@ -323,7 +323,7 @@ mod tests {
     }
 
     fn update(state: &mut State, update: LaneUpdate) -> Result<usize, ApiErrorKind> {
-        let action = Action::UpdateLane { group: state.groups()[&name("db")].id, lane: 0, update };
+        let action = Action::UpdateLane { group: state.catalog().groups()[&name("db")].id, lane: 0, update };
         state.apply(&command(action)).map(|events| events.len()).map_err(|error| error.kind)
     }
 
@@ -334,7 +334,7 @@ mod tests {
             let volume = NewVolume { size_bytes: Some(volume_gib << 30), ..log_volume("db") };
             let mut state = State::default();
             run(&mut state, [Action::AddDevice(device), Action::CreateVolume(volume)]);
-            state.groups()[&name("db")].policy.lanes
+            state.catalog().groups()[&name("db")].policy.lanes
         };
         assert_eq!([1, 511, 512, 4096, 65_536].map(|gib| lanes(100, gib)), [1, 1, 2, 16, 16]);
         assert_eq!(lanes(1, 65_536), 4);
@@ -349,10 +349,11 @@ mod tests {
             &mut state,
             [Action::AddDevice(new_device("/d")), Action::CreateVolume(new), Action::CreateVolume(old)],
         );
-        let unwritten =
-            |state: &State, group| Vec::from_iter(state.groups()[&name(group)].unwritten_lanes.clone());
+        let unwritten = |state: &State, group| {
+            Vec::from_iter(state.catalog().groups()[&name(group)].unwritten_lanes.clone())
+        };
         assert_eq!((unwritten(&state, "new"), unwritten(&state, "old")), (vec![0, 1], vec![]));
-        let group = state.groups()[&name("new")].lanes().last().unwrap();
+        let group = state.catalog().groups()[&name("new")].lanes().last().unwrap();
         run(&mut state, [Action::UpdateLane { group, lane: 0, update: LaneUpdate::Written }]);
         assert_eq!(unwritten(&State::decode(&state.encode()).unwrap(), "new"), [0]);
     }
@@ -375,7 +376,7 @@ mod tests {
     fn seals_are_retained_until_a_checkpoint_and_round_trip() {
         let mut state = State::default();
         run(&mut state, [Action::AddDevice(new_device("/d")), Action::CreateVolume(log_volume("db"))]);
-        let group = state.groups()[&name("db")].id;
+        let group = state.catalog().groups()[&name("db")].id;
         assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(1));
         assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(0));
         assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 6, seal: seal(4) }), Ok(1));
@@ -387,11 +388,11 @@ mod tests {
         assert_eq!(update(&mut state, checkpoint.clone()), Ok(1));
         let again = State::decode(&state.encode()).unwrap();
         assert_eq!(again, state);
-        let record = &again.lanes()[&group][&0];
+        let record = &again.lanes().records()[&group][&0];
         assert_eq!((record.checkpoint, record.epoch, record.seals.len()), (9, 4, 1));
         assert_eq!(record.seals[&6], seal(4));
         run(&mut state, [Action::DeleteVolume { volume: volume_name("db") }]);
-        assert!(state.lanes().is_empty());
+        assert!(state.lanes().records().is_empty());
         let late = command(Action::UpdateLane { group, lane: 0, update: checkpoint });
         assert_eq!(state.apply(&late).unwrap_err().kind, ApiErrorKind::Conflict);
     }

@@ -45,10 +45,14 @@ pub use ashlar_crypto::wrap::MasterKey;
 pub use backups::Backups;
 pub use catalog::Catalog;
 pub use catalog::index::Usage;
+pub use devices::Devices;
 pub use error::{ApiError, ApiErrorKind, FAILURE_BYTES_MAX, Reason};
 pub use event_log::EventLog;
 pub use exports::Exports;
 pub use history::{History, OFFER_BYTES_MAX};
+pub use imports::Imports;
+pub use intents::Intents;
+pub use lanes::Lanes;
 pub use machine::apply::Effects;
 pub use machine::intents::Preview;
 pub use machine::{State, StateHash};
@@ -148,6 +152,8 @@ pub use names::object::{
 };
 pub use names::project::{PROJECT_CHARS_MAX, ProjectName};
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
+pub use operations::Operations;
+pub use placer::Placer;
 pub use placer::conversion::MeasuredSpace;
 pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
@@ -158,3 +164,5 @@ pub use secret::nvme_keys::{
     DhchapGroup, DhchapHash, DhchapSecret, NvmeKey, TlsPolicy, TlsSecret, contains_nvme_key,
 };
 pub use secret::value::{KeyId, Secret, SecretValue, Withheld, Wrapped};
+pub use tokens::Tokens;
+pub use tombstones::Tombstones;

@@ -25,7 +25,7 @@ pub(crate) enum Subject {
 
 /// The running and the recently ended operations by number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Operations {
+pub struct Operations {
     operations: Map<u64, Operation>,
     last_operation: u64,
     running: Set<u64>,
@@ -70,7 +70,7 @@ impl Operations {
     }
 
     /// Returns running and recently ended operations by number.
-    pub(crate) fn all(&self) -> &Map<u64, Operation> {
+    pub fn all(&self) -> &Map<u64, Operation> {
         &self.operations
     }
 
@@ -80,7 +80,7 @@ impl Operations {
     }
 
     /// Looks up an operation by number. The error tells the operator how to find an existing one.
-    pub(crate) fn find(&self, id: u64) -> Result<&Operation, Reason> {
+    pub fn find(&self, id: u64) -> Result<&Operation, Reason> {
         self.operations.get(&id).ok_or_else(|| {
             let cause = if (1..=self.last_operation).contains(&id) {
                 format!("operation {id} has expired; only the last {OPERATIONS_ENDED_MAX} of each kind are retained")
@@ -93,7 +93,7 @@ impl Operations {
     }
 
     /// Returns the operations that have not ended.
-    pub(crate) fn running(&self) -> impl Iterator<Item = &Operation> {
+    pub fn running(&self) -> impl Iterator<Item = &Operation> {
         self.running.iter().map(|id| &self.operations[id])
     }
 

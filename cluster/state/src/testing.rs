@@ -217,8 +217,11 @@ pub fn propose(state: &mut State, node: NodeId, change: Change) -> Result<Effect
 
 /// Submits `action` through `node`, which can reach all nodes.
 pub fn submit(state: &mut State, node: NodeId, action: Action) -> Result<Effects, ApiError> {
-    let placement =
-        Placement { node: None, reachable: state.nodes().keys().copied().collect(), spread: false };
+    let placement = Placement {
+        node: None,
+        reachable: state.membership().nodes().keys().copied().collect(),
+        spread: false,
+    };
     propose(state, node, Change::submit(state, action, placement))
 }
 
@@ -231,8 +234,8 @@ pub fn result_of(state: &State, intent: &Intent) -> Change {
 /// Finishes all intents, and returns the events.
 pub fn finish_all(state: &mut State) -> Vec<Event> {
     let mut events = Vec::new();
-    while let Some((_, &Intent { node, .. })) = state.intents().first_key_value() {
-        let change = result_of(state, state.next_intent(node).unwrap());
+    while let Some((_, &Intent { node, .. })) = state.intents().all().first_key_value() {
+        let change = result_of(state, state.intents().next_of(node).unwrap());
         events.extend(propose(state, node, change).unwrap().events);
     }
     events

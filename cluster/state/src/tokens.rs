@@ -10,7 +10,7 @@ use crate::{ApiErrorKind, ApiToken, Event, Map, Name, NewToken, NodeId, Reason, 
 
 /// The API tokens by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Tokens {
+pub struct Tokens {
     tokens: Map<Name, ApiToken>,
     index: Index,
 }
@@ -43,23 +43,23 @@ impl Tokens {
     }
 
     /// Returns all API tokens by name.
-    pub(crate) fn all(&self) -> &Map<Name, ApiToken> {
+    pub fn all(&self) -> &Map<Name, ApiToken> {
         &self.tokens
     }
 
     /// Looks up an API token by name. The error suggests the closest existing name.
-    pub(crate) fn find(&self, name: &Name) -> Result<&ApiToken, Reason> {
+    pub fn find(&self, name: &Name) -> Result<&ApiToken, Reason> {
         let names = || self.tokens.keys().map(Name::as_str);
         self.tokens.get(name).ok_or_else(|| not_found("token", name.as_str(), names()))
     }
 
     /// Looks up an API token by the hash of its secret.
-    pub(crate) fn by_hash(&self, hash: &SecretHash) -> Option<&ApiToken> {
+    pub fn by_hash(&self, hash: &SecretHash) -> Option<&ApiToken> {
         self.tokens.get(self.index.token_hashes.get(hash)?)
     }
 
     /// Returns the API token that `node` stores in its data directory.
-    pub(crate) fn of_node(&self, node: NodeId) -> Option<&ApiToken> {
+    pub fn of_node(&self, node: NodeId) -> Option<&ApiToken> {
         self.tokens.get(self.index.node_tokens.get(&node)?)
     }
 

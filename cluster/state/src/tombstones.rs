@@ -11,7 +11,7 @@ use crate::{
 
 /// The tombstones that the nodes have yet to clear.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Tombstones {
+pub struct Tombstones {
     tombstones: MultiMap<NodeId, Tombstone>,
     index: Index,
 }
@@ -60,7 +60,7 @@ impl Tombstones {
     }
 
     /// Returns the tombstones of `node`, in the order in which it must act on them.
-    pub(crate) fn of(&self, node: NodeId) -> impl Iterator<Item = &Tombstone> {
+    pub fn of(&self, node: NodeId) -> impl Iterator<Item = &Tombstone> {
         self.tombstones.get(&node)
     }
 

@@ -41,9 +41,9 @@ impl Cluster {
 
     /// Creates thin volumes with 3 replicas, whose sizes vary by 4x and add up to half of the capacity.
     pub fn create_volumes(&mut self, volumes: u64, per_group: u64) {
-        let capacity: u64 = self.state.devices().values().map(|device| device.size_bytes >> 20).sum();
+        let capacity: u64 = self.state.devices().all().values().map(|device| device.size_bytes >> 20).sum();
         let mean_mib = capacity / 2 / 3 / volumes;
-        let reachable = self.state.nodes().keys().copied().collect();
+        let reachable = self.state.membership().nodes().keys().copied().collect();
         let mut placement = Placement { node: None, reachable, spread: true };
         for number in 0..volumes {
             let group = number / per_group;
@@ -59,19 +59,19 @@ impl Cluster {
             let change = self.apply(PROPOSER, Change::submit(&self.state, action, placement));
             let Change::Submit { placement: used, .. } = change else { unreachable!("it was built above") };
             placement = used;
-            let (_, intent) = self.state.intents().first_key_value().expect("a creation is an intent");
+            let (_, intent) = self.state.intents().all().first_key_value().expect("a creation is an intent");
             let (epoch, result) = (self.state.epoch_of(&intent.action), Ok(intent.action.clone()));
             self.apply(intent.node, Change::Finish { intent: intent.id, epoch, result });
         }
-        assert_eq!(self.state.volumes().len() as u64, volumes);
+        assert_eq!(self.state.catalog().volumes().len() as u64, volumes);
     }
 
     /// Lets each owner report that its volumes are full.
     pub fn report_usage(&mut self) {
         let state = self.state.clone();
-        for &node in state.nodes().keys() {
-            let reports = state.groups_of(node).map(|(name, group)| {
-                let bytes = state.volumes_of(name).map(|volume| volume.size_bytes).sum();
+        for &node in state.membership().nodes().keys() {
+            let reports = state.catalog().groups_of(node).map(|(name, group)| {
+                let bytes = state.catalog().volumes_of(name).map(|volume| volume.size_bytes).sum();
                 UsageReport {
                     group: group.id,
                     epoch: group.epoch,
@@ -80,7 +80,7 @@ impl Cluster {
                 }
             });
             for batch in reports.collect::<Vec<_>>().chunks(USAGE_REPORTS_MAX) {
-                let capacity_bytes = Some(state.node_load(node).capacity_bytes);
+                let capacity_bytes = Some(state.placer().node_load(node).capacity_bytes);
                 let action = Action::ReportUsage { capacity_bytes, groups: batch.to_vec() };
                 self.apply(node, Change::submit(&state, action, Placement::default()));
             }

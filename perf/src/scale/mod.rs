@@ -47,12 +47,13 @@ pub fn run(size: Size, out: &mut impl Write) -> io::Result<()> {
     }
     let mut cluster = Cluster::new(size.nodes);
     let ((), elapsed) = timed(|| cluster.create_volumes(size.volumes, size.volumes_per_group));
-    let (groups, each) = (cluster.state.groups().len(), elapsed.div_f64(size.volumes as f64));
+    let (groups, each) = (cluster.state.catalog().groups().len(), elapsed.div_f64(size.volumes as f64));
     writeln!(out, "creation of {} volumes in {groups} groups: {each:.1?} each", size.volumes)?;
     cluster.report_usage();
     let state = &cluster.state;
     writeln!(out, "utilisation after placement: {}", utilisation(state))?;
-    let owned = || state.nodes().keys().skip(1).map(|node| state.groups_of(*node).count());
+    let owned =
+        || state.membership().nodes().keys().skip(1).map(|node| state.catalog().groups_of(*node).count());
     writeln!(out, "groups per owner: {} to {}", owned().min().unwrap_or(0), owned().max().unwrap_or(0))?;
 
     let (snapshot, elapsed) = timed(|| state.encode());
@@ -68,8 +69,8 @@ fn measure_planner(state: &State, out: &mut impl Write) -> io::Result<()> {
     let (moves, elapsed) = timed(|| state.plan(&Observer::default().observe(state, 0, 0), &settings));
     writeln!(out, "planner pass, no failure: {} moves in {elapsed:.1?}", moves.len())?;
 
-    let owned = |node: &NodeId| state.groups_of(*node).count();
-    let dead = state.nodes().keys().copied().max_by_key(owned).expect("the cluster has nodes");
+    let owned = |node: &NodeId| state.catalog().groups_of(*node).count();
+    let dead = state.membership().nodes().keys().copied().max_by_key(owned).expect("the cluster has nodes");
     let mut after = state.clone();
     let (_, elapsed) = timed(|| after.end_incarnation(dead));
     writeln!(out, "reassignment of the {} groups of a dead node: {elapsed:.1?}", owned(&dead))?;
@@ -91,7 +92,8 @@ fn measure_planner(state: &State, out: &mut impl Write) -> io::Result<()> {
 }
 
 fn utilisation(state: &State) -> String {
-    let percents = || state.nodes().keys().skip(1).map(|node| state.node_load(*node).percent());
+    let percents =
+        || state.membership().nodes().keys().skip(1).map(|node| state.placer().node_load(*node).percent());
     format!("{} to {} %", percents().min().unwrap_or(0), percents().max().unwrap_or(0))
 }
 

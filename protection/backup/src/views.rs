@@ -21,12 +21,17 @@ pub fn repository_view(state: &State, name: &Name, repository: &BackupRepository
         let job = operation.kind.backup().filter(|job| job.repository == *name)?;
         Some((job.task.source()?, operation.failure()?.to_owned()))
     };
-    let errors: BTreeMap<_, _> = state.running_operations().filter_map(error_of).collect();
-    let known = repository.series.keys().chain(errors.keys()).filter_map(|id| state.group_by_id(*id));
+    let errors: BTreeMap<_, _> = state.operations().running().filter_map(error_of).collect();
+    let known =
+        repository.series.keys().chain(errors.keys()).filter_map(|id| state.catalog().group_by_id(*id));
     let mut members: BTreeMap<&Name, &Group> = known.collect();
     if !repository.selectors.is_empty() {
         members.extend(
-            state.groups().iter().filter(|(name, _)| !state.backup_schedules(repository, name).is_empty()),
+            state
+                .catalog()
+                .groups()
+                .iter()
+                .filter(|(name, _)| !state.backup_schedules(repository, name).is_empty()),
         );
     }
     let mut groups = BTreeMap::new();
@@ -72,7 +77,7 @@ fn group_view(
         Some(series.scheduled_since_ms),
         series.last_success_ms,
         fastest.and_then(|(id, _)| repository.selectors.get(id)).map(|it| it.since_ms),
-        state.volumes_of(name).map(|volume| volume.created_ms).min(),
+        state.catalog().volumes_of(name).map(|volume| volume.created_ms).min(),
     ];
     let age_ms = now_ms().saturating_sub(since_ms.into_iter().flatten().max().unwrap_or(0));
     // A failure is of no interest once its schedule no longer applies.
@@ -122,7 +127,7 @@ pub fn warnings(state: &State) -> Vec<String> {
         }
     }
     let (mut seen, mut restored) = (BTreeSet::new(), BTreeSet::new());
-    for operation in state.operations().values().rev() {
+    for operation in state.operations().all().values().rev() {
         let Some(job) = operation.kind.backup() else { continue };
         // The errors of backups are reported above, and so is the damage that a verification has found.
         let is_damage = || {
@@ -138,7 +143,7 @@ pub fn warnings(state: &State) -> Vec<String> {
         // A loss ends with its group. A later restore to the same name proves that too.
         let has_group = match &job.task {
             BackupTask::Restore { to, .. } => {
-                restored.insert(to) && state.visible_volumes_of(to).next().is_some()
+                restored.insert(to) && state.catalog().visible_volumes_of(to).next().is_some()
             }
             _ => false,
         };

@@ -35,7 +35,7 @@ impl MirrorService {
         let state = self.current_state().await.map_err(fail)?;
         self.remotes.refresh(&remote).await;
         self.remotes.status(&remote).map_err(fail)?;
-        if state.groups().get(&group).is_some_and(Group::is_encrypted) {
+        if state.catalog().groups().get(&group).is_some_and(Group::is_encrypted) {
             let hint = "the remote of an encrypted group needs a master key of its own";
             self.remotes.call(&remote, Request::CheckEncryption).await.map_err(|it| fail(it).hint(hint))?;
         }
@@ -118,8 +118,8 @@ impl MirrorService {
         self.change_exports(group, ExportChange::RememberAttachments).await?;
         let steps = async {
             let state = self.control.state();
-            for volume in state.visible_volumes_of(group) {
-                for (target, _) in state.attachments(volume.id) {
+            for volume in state.catalog().visible_volumes_of(group) {
+                for (target, _) in state.exports().attachments(volume.id) {
                     // As separate actions, because each waits until all gateways have applied it.
                     let detach = Action::DetachVolume { target: target.clone(), volume: volume.name.clone() };
                     self.control.submit(detach).await?;
@@ -255,7 +255,7 @@ impl MirrorService {
         let mut worker = Worker::new(self, group).map_err(fail)?;
         // A demoting side can have been suspended before.
         if matches!(worker.role(), Suspended | Demoting)
-            && self.control.state().visible_volumes_of(group).next().is_some()
+            && self.control.state().catalog().visible_volumes_of(group).next().is_some()
         {
             return Err(fail(conflict("its volumes may hold part of a transfer")).hint(format!(
                 "run `ashlar mirror promote {group} --force` first, and check the data or restore a snapshot"
@@ -263,7 +263,8 @@ impl MirrorService {
         }
         let revision = worker.abandon().await.map_err(fail)?;
         let state = self.change(group, MirrorChange::Remove { revision }).await?;
-        let snapshots = state.groups().get(group).into_iter().flat_map(|group| group.snapshots.values());
+        let snapshots =
+            state.catalog().groups().get(group).into_iter().flat_map(|group| group.snapshots.values());
         for snapshot in snapshots.filter(|it| point_suffix(&it.name).is_some()) {
             let snapshot = SnapshotName { group: group.clone(), snapshot: snapshot.name.clone() };
             // A snapshot that remains, for example because a backup holds it, is an ordinary one from now on.
@@ -276,7 +277,7 @@ impl MirrorService {
     pub async fn test_failover(&self, group: &Name, to: &Name) -> Result<TestFailoverView, ApiError> {
         let fail = |reason: Reason| reason.into_error(format!("test the failover of group {group}"));
         let mut state = self.current_state().await.map_err(fail)?;
-        if state.groups().contains_key(to) {
+        if state.catalog().groups().contains_key(to) {
             return Err(fail(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))));
         }
         let point_in = |state: &State| -> Result<Name, Reason> {
@@ -305,10 +306,12 @@ impl MirrorService {
         snapshot: &SnapshotName,
         to: &Name,
     ) -> Result<Vec<String>, ApiError> {
-        let (_, found) =
-            state.find_snapshot(snapshot).map_err(|it| it.into_error(format!("clone {snapshot}")))?;
+        let (_, found) = state
+            .catalog()
+            .find_snapshot(snapshot)
+            .map_err(|it| it.into_error(format!("clone {snapshot}")))?;
         let mut clones = Vec::new();
-        for volume in found.volumes.keys().map(|id| &state.volumes()[id]) {
+        for volume in found.volumes.keys().map(|id| &state.catalog().volumes()[id]) {
             let from = SnapshotVolumeName {
                 snapshot: snapshot.clone(),
                 volume: Name::parse(name_in_group(&volume.name)).ok(),
@@ -340,7 +343,7 @@ impl MirrorService {
             };
             tracing::debug!(volume = %new.name, cause = error.cause, "repeating a clone");
             self.runtime.sleep(worker::TICK).await;
-            if self.current_state().await.map_err(|_| error)?.volumes().contains_key(&new.id) {
+            if self.current_state().await.map_err(|_| error)?.catalog().volumes().contains_key(&new.id) {
                 return Ok(());
             }
             // The id of a new group derives from it, and must not be reused.

@@ -162,8 +162,13 @@ impl MirrorService {
 
     /// Returns this cluster as a remote of another, with a new secret.
     fn describe_cluster(&self, addresses: Vec<String>) -> Result<Remote, Reason> {
-        let ca_certificate =
-            self.control.state().cluster().map(|it| it.api_issuer_certificate().to_vec()).unwrap_or_default();
+        let ca_certificate = self
+            .control
+            .state()
+            .membership()
+            .cluster()
+            .map(|it| it.api_issuer_certificate().to_vec())
+            .unwrap_or_default();
         let own = Remote {
             addresses,
             ca_certificate,

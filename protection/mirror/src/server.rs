@@ -38,8 +38,11 @@ impl MirrorService {
             }
             Request::Authorities => {
                 remote?;
-                let certificates =
-                    state.cluster().into_iter().flat_map(|cluster| cluster.certificates_for_remotes());
+                let certificates = state
+                    .membership()
+                    .cluster()
+                    .into_iter()
+                    .flat_map(|cluster| cluster.certificates_for_remotes());
                 Ok(Response::Authorities(certificates.map(<[u8]>::to_vec).collect()))
             }
             Request::UpdateAuthorities => {
@@ -145,7 +148,7 @@ impl<'a> Source<'a> {
         };
         let (point, snapshot) = lookup(point)?;
         let base = base.map(lookup).transpose()?.map(|(_, snapshot)| snapshot);
-        Ok(Self { mirror, group: &state.groups()[group], point, snapshot, base })
+        Ok(Self { mirror, group: &state.catalog().groups()[group], point, snapshot, base })
     }
 
     fn volume(&self, key: Uuid) -> Result<VolumeId, Reason> {
@@ -159,7 +162,7 @@ impl<'a> Source<'a> {
             return Err(Reason::new(ApiErrorKind::Limit, cause));
         }
         let volumes = self.snapshot.volumes.iter().map(|(id, size_bytes)| {
-            let volume = &state.volumes()[id];
+            let volume = &state.catalog().volumes()[id];
             MirroredVolume {
                 key: self.mirror.volume_key(*id),
                 name: volume.name.as_str().split_once('/').and_then(|(_, name)| Name::parse(name).ok()),

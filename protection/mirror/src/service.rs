@@ -90,7 +90,7 @@ impl MirrorService {
     pub(crate) fn labels_of(&self, group: &Name) -> Labels {
         let state = self.control.state();
         let awaited = state.mirrors().exports_of(group).and_then(|it| it.labels.as_ref());
-        awaited.or(state.groups().get(group).map(|it| &it.labels)).cloned().unwrap_or_default()
+        awaited.or(state.catalog().groups().get(group).map(|it| &it.labels)).cloned().unwrap_or_default()
     }
 
     /// Returns a state that has every acknowledged change.
@@ -113,5 +113,5 @@ pub(crate) fn failed_step(error: ApiError) -> Reason {
 /// Checks that this cluster can hold the replica of an encrypted group.
 pub(crate) fn require_master_key(state: &State) -> Result<(), Reason> {
     let cause = "the group is encrypted, but the cluster of the replica has no master key";
-    state.master_key().map(drop).ok_or_else(|| Reason::new(ApiErrorKind::Conflict, cause))
+    state.master_keys().current().map(drop).ok_or_else(|| Reason::new(ApiErrorKind::Conflict, cause))
 }

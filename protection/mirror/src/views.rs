@@ -166,9 +166,9 @@ impl MirrorService {
 
 fn exports_view(state: &State, group: &Name) -> MirrorExportsView {
     let Some(record) = state.mirrors().exports_of(group) else { return MirrorExportsView::default() };
-    let cluster = state.cluster().map(|it| it.id).unwrap_or_default();
+    let cluster = state.membership().cluster().map(|it| it.id).unwrap_or_default();
     let target_view = |(name, copy): (&Name, &TargetCopy)| {
-        let (nqn, iqn) = match state.targets().get(name) {
+        let (nqn, iqn) = match state.exports().targets().get(name) {
             Some(own) => (own.nqn.clone(), own.iqn.clone()),
             None => (Nqn::of_copied_target(name, cluster), Iqn::of_copied_target(name, cluster)),
         };
@@ -182,7 +182,7 @@ fn exports_view(state: &State, group: &Name) -> MirrorExportsView {
     };
     // A host with secrets of its own keeps them.
     let needs_secrets = |name: &Name| {
-        let own = state.hosts().get(name);
+        let own = state.exports().hosts().get(name);
         own.is_none_or(|own| own.provenance.as_ref().is_some_and(|it| !it.is_edited))
     };
     let hosts = record.copy.iter().flat_map(|copy| copy.hosts.values());

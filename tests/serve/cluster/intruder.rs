@@ -31,7 +31,7 @@ impl Intruder {
     pub fn new(stolen: &NodeDir, victim: &Node) -> Self {
         let path = stolen.data().join("control.redb");
         let state = ashlar_control::store::read_state(&path).unwrap();
-        let cluster = state.cluster().unwrap();
+        let cluster = state.membership().cluster().unwrap();
         let ca_key = PrivateKey::from_secret_bytes(*cluster.ca_key.plain().unwrap().expose());
         let record = ashlar_consensus::local_record(&RedbStorage::open(&path).unwrap()).unwrap().unwrap();
         Self {

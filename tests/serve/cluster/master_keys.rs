@@ -83,7 +83,8 @@ fn a_first_master_key_erases_the_plain_secrets() {
     add_chap_host(&node, &dir);
     assert_fails(&node, "volume create db --size 16MiB --encrypt", 4, "needs a master key");
     node.stop();
-    let ca_key = hex::encode(stored_state(&dir).cluster().unwrap().ca_key.plain().unwrap().expose());
+    let ca_key =
+        hex::encode(stored_state(&dir).membership().cluster().unwrap().ca_key.plain().unwrap().expose());
     assert!(is_stored(&dir, CHAP.1) && is_stored(&dir, &ca_key));
 
     let node = dir.start();
@@ -121,8 +122,8 @@ fn a_node_without_its_key_loses_nothing_and_recovers_online() {
     let (state, ring) = (stored_state(&dir), KeyRing::default());
     assert_eq!(state.master_keys().purges(), 0, "the file has its whole history");
     ring.set(Ok(vec![MasterKey::new([1; 32])]));
-    let data_key = state.groups()[&Name::parse("db").unwrap()].data_key.clone().unwrap();
-    let ca_key = ring.reveal(&state.cluster().unwrap().ca_key).unwrap();
+    let data_key = state.catalog().groups()[&Name::parse("db").unwrap()].data_key.clone().unwrap();
+    let ca_key = ring.reveal(&state.membership().cluster().unwrap().ca_key).unwrap();
     for key in [ring.reveal(&data_key).unwrap().expose(), ca_key.expose(), &[1; 32]] {
         assert!(!is_stored(&dir, &hex::encode(key)));
     }

@@ -244,7 +244,7 @@ fn assert_no_orphans(nodes: &[(String, NodeDir)]) {
     let state = states.max_by_key(ashlar_state::State::applied).unwrap();
     let mut segments: BTreeMap<String, BTreeSet<usize>> = BTreeMap::new();
     for (name, dir) in nodes.iter().filter(|(_, dir)| dir.path("disk").exists()) {
-        let node = state.find_node(&Name::parse(name).unwrap()).unwrap().node_id;
+        let node = state.membership().find_node(&Name::parse(name).unwrap()).unwrap().node_id;
         let mut dump = Command::new(env!("CARGO_BIN_EXE_ashlar"));
         let output =
             dump.args(["debug", "dump", "--device"]).arg(dir.path("disk")).arg("slots").output().unwrap();
@@ -257,7 +257,8 @@ fn assert_no_orphans(nodes: &[(String, NodeDir)]) {
                 line.split(", ").find_map(|part| part.strip_prefix("replica ")?.parse::<usize>().ok());
             // A rebuilt replica may have its alternate name.
             let index = index.unwrap() % usize::from(ashlar_state::REPLICAS_MAX);
-            let expected = state.group_of_lane(lane).and_then(|(_, group)| group.replica_index(node));
+            let expected =
+                state.catalog().group_of_lane(lane).and_then(|(_, group)| group.replica_index(node));
             assert_eq!(expected, Some(index), "an orphan on node {name}: {line}");
             assert!(segments.entry(segment.to_owned()).or_default().insert(index), "a duplicate: {line}");
         }

@@ -53,7 +53,7 @@ async fn show(
     let what = format!("show the results of operation {number}");
     // Read the state before the results, so that a check reported as ended has complete results.
     let state = control.state();
-    let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
+    let operation = state.operations().find(number).map_err(|reason| reason.into_error(what.clone()))?;
     let found = control.check_result(number).await.map_err(|reason| reason.into_error(&what))?;
     let Some(found) = found else {
         let cause = match operation.kind {

@@ -41,7 +41,7 @@ pub(super) async fn status(control: &ControlHandle) -> Option<ClusterStatus> {
 }
 
 pub(super) fn find<'a>(state: &'a ashlar_state::State, name: &str, what: &str) -> Result<&'a Node, ApiError> {
-    state.find_node(&parse(Name::parse(name), what)?).map_err(|reason| reason.into_error(what))
+    state.membership().find_node(&parse(Name::parse(name), what)?).map_err(|reason| reason.into_error(what))
 }
 
 /// Returns the id of the node that the request `what` names, if it names one.
@@ -60,11 +60,11 @@ pub(super) async fn preferred_owner(
     new: &NewVolume,
 ) -> Option<NodeId> {
     let (hint, state) = (hint?, control.state());
-    let find = |name: &str| state.find_node(&Name::parse(name).ok()?).ok();
+    let find = |name: &str| state.membership().find_node(&Name::parse(name).ok()?).ok();
     // The default name of a node is the first label of its host name, in lower case.
     let node = find(hint).or_else(|| find(&hint.split('.').next()?.to_lowercase()))?;
     let is_reachable = status(control).await?.members.get(&node.node_id)?.unreachable.is_none();
-    (is_reachable && state.is_suitable_owner(node, new)).then_some(node.node_id)
+    (is_reachable && state.placer().is_suitable_owner(node, new)).then_some(node.node_id)
 }
 
 /// List nodes
@@ -114,7 +114,8 @@ async fn update(
     let change =
         NodeChange { roles, labels: labels.collect::<Result<_, ApiError>>()?, ..NodeChange::default() };
     let state = control.submit(Action::UpdateNode { node, change }).await?.state;
-    let node = state.nodes().get(&node).expect("the command's resulting state contains the node");
+    let node =
+        state.membership().nodes().get(&node).expect("the command's resulting state contains the node");
     Ok(Json(member_view(&state, status(&control).await.as_ref(), node)))
 }
 
@@ -144,12 +145,17 @@ async fn remove(
 ) -> Result<Json<RemovalView>, HttpError> {
     let state = control.state();
     let node = find(&state, &name, &format!("remove node {name}"))?.node_id;
-    let has_ca_key = state.cluster().is_some_and(|it| state.master_keys().can_reveal(node, &it.ca_key));
+    let has_ca_key =
+        state.membership().cluster().is_some_and(|it| state.master_keys().can_reveal(node, &it.ca_key));
     control.remove_node(node, params.force).await?;
     // Before the confirmations, which then also show that the other nodes have the new issuer.
     let is_issuer_due = !super::security::api_issuer::await_replacement(&control).await;
-    let unconfirmed_nodes =
-        control.unconfirmed_nodes().await.into_iter().map(|node| state.node_name(node)).collect();
+    let unconfirmed_nodes = control
+        .unconfirmed_nodes()
+        .await
+        .into_iter()
+        .map(|node| state.membership().node_name(node))
+        .collect();
     Ok(Json(RemovalView { unconfirmed_nodes, has_ca_key, is_issuer_due }))
 }
 
@@ -217,7 +223,7 @@ fn summary(state: &ashlar_state::State, hash: &SecretHash, token: &JoinToken) ->
         id: JoinToken::id(hash),
         reusable: token.is_reusable(),
         expires_at_ms: token.expires_at_ms,
-        nodes: token.nodes().map(|node| state.node_name(node)).collect(),
+        nodes: token.nodes().map(|node| state.membership().node_name(node)).collect(),
     }
 }
 

@@ -24,7 +24,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 /// Looks up a device by UUID, or by its path on this node.
 fn find<'a>(state: &'a ashlar_state::State, text: &str, what: &str) -> Result<&'a Device, ApiError> {
     let found = match Uuid::parse_str(text) {
-        Ok(id) => state.find_device(id).map_err(|reason| reason.into_error(what))?,
+        Ok(id) => state.devices().find(id).map_err(|reason| reason.into_error(what))?,
         Err(_) => state.device_at(text).ok_or_else(|| {
             ApiError::new(ApiErrorKind::NotFound, what, format!("this node has no device {text}"))
                 .hint("run `ashlar device list` to see the existing devices")
@@ -41,7 +41,7 @@ fn find<'a>(state: &'a ashlar_state::State, text: &str, what: &str) -> Result<&'
 async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
     let state = control.state();
     let live = report(&control, &state, Scope::NONE).await;
-    let mut devices: Vec<_> = state.devices().values().map(|d| device_view(&state, &live, d)).collect();
+    let mut devices: Vec<_> = state.devices().all().values().map(|d| device_view(&state, &live, d)).collect();
     devices.sort_by(|a, b| (&a.node, &a.path, a.id).cmp(&(&b.node, &b.path, b.id)));
     Json(DeviceList { devices })
 }
@@ -80,7 +80,7 @@ async fn add(
     let node = named_node(&control, node.as_deref(), &format!("add device {path}"))?;
     let (id, state) = control.add_device_on(node, path, size_bytes, force).await?;
     let live = report(&control, &state, Scope::NONE).await;
-    let device = state.devices().get(&id).expect("the command's resulting state contains the device");
+    let device = state.devices().all().get(&id).expect("the command's resulting state contains the device");
     Ok((StatusCode::CREATED, Json(device_view(&state, &live, device))))
 }
 
@@ -118,7 +118,7 @@ async fn remove(
     let state = control.state();
     let found = find(&state, &device, &format!("remove device {device}"))?;
     let id = found.id;
-    let may_abandon = params.force || state.usage_of(found.node).log_volumes == 0;
+    let may_abandon = params.force || state.catalog().usage_of(found.node).log_volumes == 0;
     let mut has_failed = found.state == DeviceState::Failed;
     if found.state == DeviceState::Active && may_abandon {
         // A missing device may never return, so mark it as failed.

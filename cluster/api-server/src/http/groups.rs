@@ -57,14 +57,15 @@ async fn list(
     let selector = optional(params.selector.as_deref(), Selector::parse, "list groups")?;
     let names = params.names.as_deref().map(|names| names.split(',').collect::<BTreeSet<_>>());
     let state = control.state();
-    let groups = state.groups().iter();
+    let groups = state.catalog().groups().iter();
     let groups = groups.filter(|(name, _)| names.as_ref().is_none_or(|it| it.contains(name.as_str())));
     let groups = groups.filter(|(_, group)| selector.as_ref().is_none_or(|it| it.matches(&group.labels)));
     let groups = groups.filter(|(name, _)| tenant.sees(name.as_str()));
     // A group has no volume while it is being created.
-    let groups = groups.filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let groups = groups.filter(|(name, _)| state.catalog().volumes_of(name).next().is_some());
     let (total, page) = params.page("list groups")?.select(groups, |(name, _)| name.to_string());
-    let volumes = page.iter().flat_map(|(name, _)| state.volumes_of(name)).map(|volume| volume.id).collect();
+    let volumes =
+        page.iter().flat_map(|(name, _)| state.catalog().volumes_of(name)).map(|volume| volume.id).collect();
     let scope = paging::scope(volumes, page.iter().map(|(_, group)| group.id).collect());
     let live = report(&control, &state, scope).await;
     let groups = page.into_iter().map(|(name, group)| group_view(&state, &live, name, group)).collect();
@@ -73,8 +74,8 @@ async fn list(
 
 async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<GroupView>, HttpError> {
     let state = control.state();
-    let group = state.find_group(name).map_err(|reason| reason.into_error(what))?;
-    let volumes = state.volumes_of(name).map(|volume| volume.id).collect();
+    let group = state.catalog().find_group(name).map_err(|reason| reason.into_error(what))?;
+    let volumes = state.catalog().volumes_of(name).map(|volume| volume.id).collect();
     let scope = Scope::Objects { volumes, groups: vec![group.id] };
     let live = report(control, &state, scope).await;
     Ok(Json(group_view(&state, &live, name, group)))
@@ -129,13 +130,13 @@ async fn update(
     let state = control.state();
     let may_convert =
         request.replicas.is_some() || request.erasure_code.is_some() || request.failure_domain.is_some();
-    if let Some(id) = state.groups().get(&group).filter(|_| may_convert).map(|group| group.id) {
+    if let Some(id) = state.catalog().groups().get(&group).filter(|_| may_convert).map(|group| group.id) {
         let live = report(&control, &state, Scope::Objects { volumes: Vec::new(), groups: vec![id] }).await;
         check_conversion_space(&state, &live, &action).map_err(|reason| reason.into_error(what.clone()))?;
     }
     // A request with an invalid label must not change the policy.
     let changes = request.labels.iter().map(|(key, value)| (key.as_str(), value.as_deref()));
-    state.groups().get(&group).map(|it| parse(it.labels.changed(changes), &what)).transpose()?;
+    state.catalog().groups().get(&group).map(|it| parse(it.labels.changed(changes), &what)).transpose()?;
     if changes_policy {
         control.submit(action).await?;
     }
@@ -212,7 +213,7 @@ async fn optimize(
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let name = parse(Name::parse(&name), &format!("optimize group {name}"))?;
     let applied = control.submit(Action::OptimizeGroup { group: name.clone() }).await?;
-    let group = applied.state.groups()[&name].id;
+    let group = applied.state.catalog().groups()[&name].id;
     let is_this =
         |kind: &OperationKind| matches!(kind, OperationKind::OptimizeGroup { id, .. } if *id == group);
     Ok(super::operations::started(&control, &applied.state, is_this).await)
@@ -258,7 +259,8 @@ async fn pin(
 ) -> Result<Json<GroupView>, HttpError> {
     let what = format!("pin group {name}");
     let group = parse(Name::parse(&name), &what)?;
-    let owner = control.state().find_group(&group).map_err(|reason| reason.into_error(&what))?.owner;
+    let owner =
+        control.state().catalog().find_group(&group).map_err(|reason| reason.into_error(&what))?.owner;
     let node = named_node(&control, node.as_deref(), &what)?.or(Some(owner));
     control.submit(Action::PinGroup { group: group.clone(), node }).await?;
     view(&control, &group, &what).await

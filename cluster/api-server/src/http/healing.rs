@@ -62,7 +62,7 @@ async fn change(
     let what = action.describe();
     let state = control.submit(action).await?.state;
     let removed = || ApiError::new(ApiErrorKind::NotFound, what, "the node was removed");
-    let node = state.nodes().get(&node).ok_or_else(removed)?;
+    let node = state.membership().nodes().get(&node).ok_or_else(removed)?;
     Ok(Json(member_view(&state, cluster::status(control).await.as_ref(), node)))
 }
 
@@ -167,8 +167,9 @@ fn check_quorum_without(
         return Err(reason.hint("repair the link between them first"));
     }
     let voters = || cluster.members.iter().filter(|(_, member)| member.is_voter);
-    let stays =
-        |id: NodeId| id != node && state.nodes().get(&id).is_some_and(|it| it.maintenance_until_ms.is_none());
+    let stays = |id: NodeId| {
+        id != node && state.membership().nodes().get(&id).is_some_and(|it| it.maintenance_until_ms.is_none())
+    };
     let remaining = cluster.working_voters(live).filter(|id| stays(*id)).count();
     let all = voters().count();
     if remaining >= cluster.majority() || voters().all(|(id, _)| *id != node) {
@@ -225,7 +226,7 @@ async fn plan(
     let name = parse(Name::parse(&node), &what)?;
     let refuse = |kind, cause: &str| Err(ApiError::new(kind, &what, cause).into());
     let scenario = match change {
-        PlannedChange::Add if state.find_node(&name).is_ok() => {
+        PlannedChange::Add if state.membership().find_node(&name).is_ok() => {
             return refuse(ApiErrorKind::Conflict, "the cluster already has a node of that name");
         }
         PlannedChange::Add => Scenario::Add {
@@ -259,8 +260,9 @@ async fn plan(
 
 /// Returns the total size of the devices of the largest node.
 fn largest_node_bytes(state: &ashlar_state::State) -> u64 {
-    let sizes = |node: &NodeId| state.devices_of(*node).filter(|it| it.is_open()).map(|it| it.size_bytes);
-    state.nodes().keys().map(|node| sizes(node).fold(0, u64::saturating_add)).max().unwrap_or(0)
+    let sizes =
+        |node: &NodeId| state.devices().of_node(*node).filter(|it| it.is_open()).map(|it| it.size_bytes);
+    state.membership().nodes().keys().map(|node| sizes(node).fold(0, u64::saturating_add)).max().unwrap_or(0)
 }
 
 fn parse_labels(text: &str, what: &str) -> Result<BTreeMap<Name, String>, ApiError> {
@@ -284,7 +286,7 @@ async fn explain(
 ) -> Result<Json<ExplanationView>, HttpError> {
     let (what, state) = (format!("explain volume {name}"), control.state());
     let name = parse(VolumeName::parse(&name), &what)?;
-    let volume = state.find_volume(&name).map_err(|reason| reason.into_error(what))?;
+    let volume = state.catalog().find_volume(&name).map_err(|reason| reason.into_error(what))?;
     let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
     Ok(Json(explanation_view(&state, &live, cluster.as_ref(), volume)))
 }

@@ -43,10 +43,11 @@ const REFRESH_INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
 /// Keeps the last known space figures recent while no request does, as long as the cluster has several nodes.
 pub(super) async fn refresh_space_history(control: ControlHandle) {
     loop {
-        let is_needed = || control.phase() == Phase::Ready && control.state().nodes().len() > 1;
+        let is_needed = || control.phase() == Phase::Ready && control.state().membership().nodes().len() > 1;
         control.wait_for(|| is_needed().then_some(())).await;
         let state = control.state();
-        let interval = REFRESH_INTERVAL_PER_NODE * u32::try_from(state.nodes().len()).unwrap_or(u32::MAX);
+        let interval =
+            REFRESH_INTERVAL_PER_NODE * u32::try_from(state.membership().nodes().len()).unwrap_or(u32::MAX);
         if Duration::from_millis(now_ms().abs_diff(control.space_history().recorded_ms())) >= interval {
             report(&control, &state, Scope::Summary).await;
         }
@@ -130,7 +131,7 @@ async fn cluster_status(mirror: &MirrorHandle, control: &ControlHandle) -> Statu
     view.warnings.extend(mirror.warnings().await);
     let mut view = spawn_planner(move || {
         view.single_points_of_failure = single_points_of_failure(&state, &live, cluster.as_ref());
-        if state.nodes().len() > 1 {
+        if state.membership().nodes().len() > 1 {
             view.rebuild = rebuild_view(&state, &live, now_ms());
             view.warnings.extend(healing_warnings(&state, &live, now_ms()));
         }
@@ -194,7 +195,7 @@ pub(super) async fn gather_history(
     let (state, query) =
         (control.state(), LoadQuery::new(volume, params.range.unwrap_or_default(), now_ms()));
     let mut answers = Vec::new();
-    for gateway in state.gateways() {
+    for gateway in state.membership().gateways() {
         let (id, node, created_ms) = (gateway.node_id, gateway.name.to_string(), gateway.created_ms);
         answers.push(async move {
             let series = tokio::time::timeout(REPORT_TIMEOUT, control.load_series(id, query)).await;

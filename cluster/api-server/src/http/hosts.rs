@@ -64,7 +64,7 @@ async fn list(
     ApiQuery(params): ApiQuery<ListParams>,
 ) -> Result<(TotalCount, Json<HostList>), HttpError> {
     let state = control.state();
-    let visible = state.hosts().values().filter(|host| tenant.sees(host.name.as_str()));
+    let visible = state.exports().hosts().values().filter(|host| tenant.sees(host.name.as_str()));
     let (total, page) = params.page("list hosts")?.select(visible, |it| it.name.to_string());
     let live = report(&control, &state, Scope::NONE).await;
     let hosts = page.into_iter().map(|host| host_view(&state, &live, host)).collect();

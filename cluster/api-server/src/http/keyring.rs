@@ -70,6 +70,7 @@ impl Keyring {
         // A scan, because a lookup in the index would not compare in constant time.
         let listed = state
             .tokens()
+            .all()
             .values()
             .filter(|known| matches(&known.hash) && !known.has_expired(now_ms()))
             .map(|known| (known.role, known.name.clone(), known.project.clone()));
@@ -79,7 +80,7 @@ impl Keyring {
 
     /// Returns true if the token is listed, but has expired.
     pub(super) fn has_expired(&self, token: &TokenSecret) -> bool {
-        self.control.state().token_by_hash(&token.hash()).is_some_and(|known| known.has_expired(now_ms()))
+        self.control.state().tokens().by_hash(&token.hash()).is_some_and(|known| known.has_expired(now_ms()))
     }
 
     /// Counts and logs a refused request.
@@ -110,8 +111,9 @@ impl Keyring {
 
     /// Writes the CA's file as soon as a rotation changes it, so that local clients have a CA before it is used.
     pub(super) async fn follow_ca(self: Arc<Self>) {
-        let authorities =
-            |state: &State| state.cluster().map(|it| it.rotations.ca.as_ref().map(CaRotation::step));
+        let authorities = |state: &State| {
+            state.membership().cluster().map(|it| it.rotations.ca.as_ref().map(CaRotation::step))
+        };
         let mut seen = authorities(&self.control.state());
         loop {
             seen = self
@@ -136,7 +138,7 @@ impl Keyring {
         let state = self.control.state();
         let node = state.local_node();
         let hash = match stored {
-            Some(hash) if state.token_of_node(node).is_some_and(|token| token.hash == hash) => {
+            Some(hash) if state.tokens().of_node(node).is_some_and(|token| token.hash == hash) => {
                 *self.unregistered() = None;
                 return Ok(());
             }
@@ -198,7 +200,7 @@ pub(super) fn random_bytes() -> [u8; 32] {
 
 /// Returns the certificates of the trusted authorities in PEM format.
 pub(super) fn ca_bundle(state: &State) -> String {
-    let certificates = state.cluster().into_iter().flat_map(|cluster| cluster.ca_certificates());
+    let certificates = state.membership().cluster().into_iter().flat_map(|cluster| cluster.ca_certificates());
     certificates.map(|der| pem("CERTIFICATE", der)).collect()
 }
 

@@ -48,7 +48,7 @@ pub async fn started(
     state: &Arc<state::State>,
     is_this: impl Fn(&OperationKind) -> bool,
 ) -> Accepted {
-    let operation = state.operations().values().rfind(|operation| is_this(&operation.kind));
+    let operation = state.operations().all().values().rfind(|operation| is_this(&operation.kind));
     let operation = operation.expect("the command's resulting state contains the operation");
     (StatusCode::ACCEPTED, view(control, state, operation).await)
 }
@@ -59,7 +59,7 @@ async fn show(
     number: u64,
 ) -> Result<Json<OperationView>, ApiError> {
     let operation =
-        state.find_operation(number).map_err(|it| it.into_error(format!("show operation {number}")))?;
+        state.operations().find(number).map_err(|it| it.into_error(format!("show operation {number}")))?;
     Ok(view(control, state, operation).await)
 }
 
@@ -72,11 +72,16 @@ async fn list_operations(
     Extension(tenant): Extension<Tenant>,
 ) -> Json<OperationList> {
     let state = control.state();
-    let is_needed = state.running_operations().any(has_live_progress);
+    let is_needed = state.operations().running().any(has_live_progress);
     let live = live(&control, &state, is_needed).await;
     let is_visible = |it: &&Operation| tenant.project().is_none_or(|project| project.contains_operation(it));
-    let operations =
-        state.operations().values().filter(is_visible).map(|it| operation_view(&state, &live, it)).collect();
+    let operations = state
+        .operations()
+        .all()
+        .values()
+        .filter(is_visible)
+        .map(|it| operation_view(&state, &live, it))
+        .collect();
     Json(OperationList { operations })
 }
 
@@ -113,7 +118,7 @@ async fn cancel_operation(
     if !matches!(role, Some(Extension(Role::Admin))) {
         // An unknown number is refused too, because this node may not have applied the start of a drain yet.
         let (state, what) = (control.state(), format!("cancel operation {number}"));
-        let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
+        let operation = state.operations().find(number).map_err(|reason| reason.into_error(what.clone()))?;
         if matches!(operation.kind, OperationKind::DrainNode { .. }) {
             let cause = "only the admin role may cancel the drain of a node";
             return Err(ApiError::new(ApiErrorKind::Forbidden, what, cause)

@@ -71,10 +71,10 @@ async fn list(
     let only = optional(params.group.as_deref(), Name::parse, what)?;
     let state = control.state();
     if let Some(name) = &only {
-        state.find_group(name).map_err(|reason| reason.into_error(what))?;
+        state.catalog().find_group(name).map_err(|reason| reason.into_error(what))?;
     }
     let volume = match optional(params.volume.as_deref(), VolumeName::parse, what)? {
-        Some(name) => Some(state.find_volume(&name).map_err(|reason| reason.into_error(what))?.id),
+        Some(name) => Some(state.catalog().find_volume(&name).map_err(|reason| reason.into_error(what))?.id),
         None => None,
     };
     let end = Instant::now() + SPACE_TIMEOUT;
@@ -83,7 +83,7 @@ async fn list(
             && tenant.sees(name.as_str())
             && only.as_ref().is_none_or(|only| only == *name)
     };
-    let groups = state.groups().iter().filter(is_listed);
+    let groups = state.catalog().groups().iter().filter(is_listed);
     let all = groups.flat_map(|(name, group)| group.snapshots.values().map(move |it| (name, group, it)));
     let mut all: Vec<_> =
         all.filter(|(.., it)| volume.is_none_or(|id| it.volumes.contains_key(&id))).collect();
@@ -122,7 +122,7 @@ async fn view(
     name: &SnapshotName,
     what: &str,
 ) -> Result<Json<SnapshotView>, HttpError> {
-    let (group, snapshot) = state.find_snapshot(name).map_err(|reason| reason.into_error(what))?;
+    let (group, snapshot) = state.catalog().find_snapshot(name).map_err(|reason| reason.into_error(what))?;
     let space = space(control, group, vec![snapshot.id], Instant::now() + SPACE_TIMEOUT).await;
     Ok(Json(snapshot_view(state, &name.group, snapshot, space.get(&snapshot.id))))
 }
@@ -188,8 +188,8 @@ fn engine_ids(
     what: &str,
 ) -> Result<(ashlar_state::GroupId, u64), HttpError> {
     let state = control.state();
-    let found = state.find_snapshot(name).map_err(|reason| reason.into_error(what))?;
-    Ok((state.groups()[&name.group].id, found.1.id))
+    let found = state.catalog().find_snapshot(name).map_err(|reason| reason.into_error(what))?;
+    Ok((state.catalog().groups()[&name.group].id, found.1.id))
 }
 
 /// Restore a group's volumes, or one of them, to one of its snapshots
@@ -265,7 +265,7 @@ async fn diff(
         Some(to) if to.group != from.snapshot.group => {
             return Err(invalid(format!("{to} belongs to another group")).into());
         }
-        Some(to) => Some(state.find_snapshot(to).map_err(to_error)?.1),
+        Some(to) => Some(state.catalog().find_snapshot(to).map_err(to_error)?.1),
     };
     if let Some(later) = later
         && (later.id <= earlier.id || !later.volumes.contains_key(&volume.id))
@@ -277,7 +277,7 @@ async fn diff(
         return Err(invalid(cause).hint("specify the earlier snapshot first").into());
     }
     let query = DiffQuery {
-        group: state.groups()[&from.snapshot.group].id,
+        group: state.catalog().groups()[&from.snapshot.group].id,
         volume: volume.id,
         from: earlier.id,
         to: later.map(|later| later.id),
@@ -328,7 +328,7 @@ async fn clone(
             .hint("clone it into another group")
             .into());
     }
-    let is_encrypted = control.state().groups().get(&from.snapshot.group).map(Group::is_encrypted);
+    let is_encrypted = control.state().catalog().groups().get(&from.snapshot.group).map(Group::is_encrypted);
     if request.encrypt && is_encrypted == Some(false) {
         let cause = "its source is not encrypted, and a clone shares the blocks of its source";
         let hint = "copy the data with `ashlar volume import --encrypt` or `ashlar backup restore --encrypt`";
@@ -339,6 +339,7 @@ async fn clone(
     let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);
     let Applied { state, .. } = control.clone_volume(from, new, node).await?;
     let live = report(&control, &state, Scope::volume(id)).await;
-    let volume = state.volumes().get(&id).expect("the command's resulting state contains the volume");
+    let volume =
+        state.catalog().volumes().get(&id).expect("the command's resulting state contains the volume");
     Ok((StatusCode::CREATED, Json(volume_view(&state, &live, volume))))
 }

@@ -67,7 +67,7 @@ async fn list(
     ApiQuery(params): ApiQuery<ListParams>,
 ) -> Result<(TotalCount, Json<TargetList>), HttpError> {
     let state = control.state();
-    let visible = state.targets().values().filter(|target| tenant.sees(target.name.as_str()));
+    let visible = state.exports().targets().values().filter(|target| tenant.sees(target.name.as_str()));
     let (total, page) = params.page("list targets")?.select(visible, |it| it.name.to_string());
     let live = report(&control, &state, Scope::NONE).await;
     let targets = page.into_iter().map(|target| target_view(&state, &live, target)).collect();

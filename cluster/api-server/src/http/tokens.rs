@@ -28,7 +28,8 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 }
 
 fn view(state: &state::State, token: &ApiToken) -> TokenView {
-    let node = token.node.and_then(|id| state.nodes().get(&id)).map(|node| node.name.to_string());
+    let node =
+        token.node.and_then(|id| state.membership().nodes().get(&id)).map(|node| node.name.to_string());
     TokenView {
         name: token.name.to_string(),
         role: token.role,
@@ -54,7 +55,7 @@ async fn whoami(Extension(role): Extension<Role>, Extension(tenant): Extension<T
 )]
 async fn list(State(control): State<ControlHandle>) -> Json<TokenList> {
     let state = control.state();
-    Json(TokenList { tokens: state.tokens().values().map(|token| view(&state, token)).collect() })
+    Json(TokenList { tokens: state.tokens().all().values().map(|token| view(&state, token)).collect() })
 }
 
 /// Create an API token
@@ -110,11 +111,15 @@ async fn revoke(
     let name = parse(Name::parse(&name), &what)?;
     // The control task logs failed actions, and a mistyped secret is a valid name.
     let state = control.state();
-    let token = view(&state, state.find_token(&name).map_err(|reason| reason.into_error(what))?);
+    let token = view(&state, state.tokens().find(&name).map_err(|reason| reason.into_error(what))?);
     control.submit(Action::RevokeToken { token: name }).await?;
     // The caller's next command may read the admin token's file.
     let _ = tokio::task::spawn_blocking(move || keyring.update()).await;
-    let unconfirmed_nodes =
-        control.unconfirmed_nodes().await.into_iter().map(|node| state.node_name(node)).collect();
+    let unconfirmed_nodes = control
+        .unconfirmed_nodes()
+        .await
+        .into_iter()
+        .map(|node| state.membership().node_name(node))
+        .collect();
     Ok(Json(TokenView { unconfirmed_nodes, ..token }))
 }

@@ -40,7 +40,12 @@ async fn view(
     id: VolumeId,
 ) -> Result<Json<VolumeView>, HttpError> {
     let live = report(control, &applied.state, Scope::volume(id)).await;
-    let volume = applied.state.volumes().get(&id).expect("the command's resulting state contains the volume");
+    let volume = applied
+        .state
+        .catalog()
+        .volumes()
+        .get(&id)
+        .expect("the command's resulting state contains the volume");
     Ok(Json(volume_view(&applied.state, &live, volume)))
 }
 
@@ -78,13 +83,17 @@ async fn list(
     let id = params.id.as_deref().map(Uuid::try_parse).transpose();
     let id = id.map_err(|_| ApiError::new(ApiErrorKind::Invalid, "list volumes", "the id is not a UUID"))?;
     let state = control.state();
-    let all = id.is_none().then(|| state.catalog().volume_names().values().map(|id| &state.volumes()[id]));
+    let all = id
+        .is_none()
+        .then(|| state.catalog().volume_names().values().map(|id| &state.catalog().volumes()[id]));
     let by_name = (all.into_iter().flatten())
-        .chain(id.and_then(|id| state.volumes().get(&VolumeId(id))))
-        .filter(|it| state.is_listed(it) && tenant.sees(it.name.as_str()))
+        .chain(id.and_then(|id| state.catalog().volumes().get(&VolumeId(id))))
+        .filter(|it| state.catalog().is_listed(it) && tenant.sees(it.name.as_str()))
         .filter(|it| group.as_ref().is_none_or(|group| *group == it.group()))
         .filter(|it| {
-            selector.as_ref().is_none_or(|wanted| wanted.matches(&state.groups()[&it.group()].labels))
+            selector
+                .as_ref()
+                .is_none_or(|wanted| wanted.matches(&state.catalog().groups()[&it.group()].labels))
         });
     let (total, page) = params.page("list volumes")?.select(by_name, |it| it.name.to_string());
     let scope = paging::scope(page.iter().map(|volume| volume.id).collect(), Vec::new());
@@ -107,7 +116,7 @@ async fn show(
     let what = format!("show volume {name}");
     let name = parse(VolumeName::parse(&name), &what)?;
     let state = control.state();
-    let volume = state.find_volume(&name).map_err(|reason| reason.into_error(what))?;
+    let volume = state.catalog().find_volume(&name).map_err(|reason| reason.into_error(what))?;
     let live = report(&control, &state, Scope::volume(volume.id)).await;
     Ok(Json(volume_view(&state, &live, volume)))
 }
@@ -126,7 +135,7 @@ async fn load(
 ) -> Result<Json<LoadHistoryView>, HttpError> {
     let what = format!("show the load of volume {name}");
     let name = parse(VolumeName::parse(&name), &what)?;
-    let id = control.state().find_volume(&name).map_err(|reason| reason.into_error(what))?.id;
+    let id = control.state().catalog().find_volume(&name).map_err(|reason| reason.into_error(what))?.id;
     Ok(Json(gather_history(&control, Some(id), params).await))
 }
 
@@ -199,7 +208,8 @@ async fn update(
     let requested_bytes = request.size_bytes;
     let action = match request {
         UpdateVolumeRequest { size_bytes: Some(size_bytes), allow_shrink, name: None, limits: None } => {
-            let block_size_bytes = control.state().volume(&volume).map(|volume| volume.block_size_bytes);
+            let block_size_bytes =
+                control.state().catalog().volume(&volume).map(|volume| volume.block_size_bytes);
             let size_bytes = round_up_to_block(size_bytes, block_size_bytes);
             Action::ResizeVolume { volume: volume.clone(), size_bytes, allow_shrink }
         }
@@ -216,7 +226,7 @@ async fn update(
         }
     };
     // Look up the id first, because a rename invalidates the name.
-    let found = control.state().find_volume(&volume).map(|volume| volume.id);
+    let found = control.state().catalog().find_volume(&volume).map(|volume| volume.id);
     let id = found.map_err(|reason: Reason| reason.into_error(action.describe()))?;
     let applied = control.submit(action).await?;
     Ok(report_rounding(view(&control, &applied, id).await?, requested_bytes))
@@ -236,7 +246,7 @@ async fn reopen(
 ) -> Result<Json<VolumeView>, HttpError> {
     let what = format!("reopen volume {name}");
     let name = parse(VolumeName::parse(&name), &what)?;
-    let id = control.state().find_volume(&name).map_err(|reason| reason.into_error(what))?.id;
+    let id = control.state().catalog().find_volume(&name).map_err(|reason| reason.into_error(what))?.id;
     if let Some(path) = image {
         let located = control.submit(Action::LocateDisk { disk: id.0, path, identity: None }).await;
         located.map_err(|error| ApiError { request: format!("reopen volume {name}"), ..error })?;
@@ -261,7 +271,7 @@ async fn flatten(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Res
     let what = format!("flatten volume {name}");
     let volume = parse(VolumeName::parse(&name), &what)?;
     let applied = control.submit(Action::FlattenVolume { volume: volume.clone() }).await?;
-    let id = applied.state.find_volume(&volume).map_err(|reason| reason.into_error(what))?.id;
+    let id = applied.state.catalog().find_volume(&volume).map_err(|reason| reason.into_error(what))?.id;
     let Some(operation) = applied.state.flattening_of(id) else {
         return Ok(StatusCode::NO_CONTENT.into_response());
     };

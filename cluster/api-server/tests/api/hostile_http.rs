@@ -49,7 +49,7 @@ fn invalid_bodies_are_reported() {
     let deep = "[".repeat(30_000);
     assert_eq!(expect_error(&server.json("POST", "/v1/volumes", &deep)).0, 400);
     assert_eq!(expect_error(&server.json("POST", "/v1/volumes", "\u{0}")).0, 400);
-    assert!(server.control.state().volumes().is_empty());
+    assert!(server.control.state().catalog().volumes().is_empty());
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn other_content_types_are_rejected() {
         ));
         assert_eq!(expect_error(&reply).0, 415, "{kind}");
     }
-    assert!(server.control.state().volumes().is_empty());
+    assert!(server.control.state().catalog().volumes().is_empty());
     assert!(server.json("POST", "/v1/volumes", body).starts_with("HTTP/1.1 201"));
 }
 

@@ -26,7 +26,7 @@ fn child() {
     let Some(directory) = std::env::var_os(DIRECTORY_OF_CHILD) else { return };
     let server = Server::start_at(Path::new(&directory));
     // Ends by itself if the parent does not kill it.
-    for index in server.control.state().volumes().len()..5_000 {
+    for index in server.control.state().catalog().volumes().len()..5_000 {
         block_on(server.control.submit(Action::CreateVolume(new_volume(&volume_name(index))))).unwrap();
         // The test harness captures `println!`, not this.
         let mut out = std::io::stdout().lock();
@@ -68,7 +68,7 @@ fn acknowledged_commands_survive_kills() {
         }
 
         let state = read_state(&path).unwrap();
-        total = state.volumes().len();
+        total = state.catalog().volumes().len();
         // The command in flight may be there as well.
         assert!(total == acknowledged || total == acknowledged + 1, "{total} of {acknowledged}");
         assert!(

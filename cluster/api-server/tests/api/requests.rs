@@ -406,12 +406,17 @@ fn starting_or_draining_node_accepts_only_reservations() {
         expect_error(client.create_volume(&memory("x")), 1, ApiErrorKind::Unavailable);
         assert_eq!(client.status().unwrap().node.phase, phase);
         assert_eq!(client.volume("db").unwrap().name, "db");
-        let generation =
-            server.control.state().volumes()[&volume].reservation.as_ref().map_or(0, |r| r.generation);
+        let generation = server.control.state().catalog().volumes()[&volume]
+            .reservation
+            .as_ref()
+            .map_or(0, |r| r.generation);
         // Submit from a thread without a tokio runtime, like a reactor.
         let save = Action::SetReservation { volume, generation: generation + 1, blob: vec![1, 2, 3] };
         let done = block_on(server.control.submit(save)).unwrap();
-        assert_eq!(done.state.volumes()[&volume].reservation.as_ref().unwrap().generation, generation + 1);
+        assert_eq!(
+            done.state.catalog().volumes()[&volume].reservation.as_ref().unwrap().generation,
+            generation + 1
+        );
     }
 }
 

@@ -61,8 +61,8 @@ fn texts<'a>(keys: impl IntoIterator<Item = &'a KeyId>) -> Vec<String> {
 impl MasterKeyView {
     /// Returns the view of `state`. Takes linear time during a rotation.
     pub fn of(state: &State) -> Self {
-        let (current, needed) = (state.master_key(), state.master_keys().used());
-        let nodes = || state.nodes().values().filter(|node| state.master_keys().needs_key(node));
+        let (current, needed) = (state.master_keys().current(), state.master_keys().used());
+        let nodes = || state.membership().nodes().values().filter(|node| state.master_keys().needs_key(node));
         let listed = |node: &Node| {
             state.master_keys().keys_of(node.node_id).map(|it| it.listed.clone()).unwrap_or_default()
         };
@@ -108,11 +108,12 @@ pub fn master_key_problem(state: &State, node: &Node) -> Option<String> {
 /// Returns the warnings of the status about master keys.
 pub fn master_key_warnings(state: &State) -> Vec<String> {
     let warning = |node: &Node| Some(format!("node {} {}", node.name, master_key_problem(state, node)?));
-    let mut warnings: Vec<_> = state.nodes().values().filter_map(warning).take(WARNINGS_MAX).collect();
+    let mut warnings: Vec<_> =
+        state.membership().nodes().values().filter_map(warning).take(WARNINGS_MAX).collect();
     if state.master_keys().is_rewrapping() {
         warnings.push("secrets are being rewrapped; see `ashlar master-key status`".to_owned());
     }
-    if state.master_key().is_none() && state.newest_master_key().is_some() {
+    if state.master_keys().current().is_none() && state.newest_master_key().is_some() {
         warnings.push(
             "secrets stay unwrapped until every gateway has the same master key; see `ashlar master-key status`"
                 .to_owned(),

@@ -16,7 +16,7 @@ pub struct CaBundleView {
 
 /// Returns the value of the [`ISSUER_HEADER`](crate::ISSUER_HEADER), unless the CA issues the API's certificates.
 pub fn issuer_header(state: &State) -> Option<String> {
-    let issuer = state.cluster()?.rotations.api.current.as_ref()?;
+    let issuer = state.membership().cluster()?.rotations.api.current.as_ref()?;
     Some(format!("{} {}", issuer.generation, hex::encode(&issuer.certificate)))
 }
 
@@ -108,8 +108,9 @@ impl RotationView {
                 waiting_for_nodes,
             }
         };
-        let ca = state.cluster().and_then(|cluster| cluster.rotations.ca.as_ref());
-        let certificates = state.cluster().into_iter().flat_map(|cluster| cluster.ca_certificates());
+        let ca = state.membership().cluster().and_then(|cluster| cluster.rotations.ca.as_ref());
+        let certificates =
+            state.membership().cluster().into_iter().flat_map(|cluster| cluster.ca_certificates());
         Self {
             phase: match ca {
                 None => CaPhase::Stable,
@@ -123,7 +124,7 @@ impl RotationView {
                 .unaware_remotes(membership)
                 .map(ToString::to_string)
                 .collect(),
-            nodes: state.nodes().values().filter(|node| !node.removed).map(key_view).collect(),
+            nodes: state.membership().nodes().values().filter(|node| !node.removed).map(key_view).collect(),
         }
     }
 

@@ -63,7 +63,7 @@ pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) 
     };
     for checked in found {
         // A group that was deleted since has nothing that could be corrupt.
-        let Some((name, group)) = state.group_by_id(checked.group) else { continue };
+        let Some((name, group)) = state.catalog().group_by_id(checked.group) else { continue };
         view.groups.push(CheckedGroupView {
             group: name.to_string(),
             blocks: checked.blocks,
@@ -83,8 +83,10 @@ pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) 
 }
 
 fn corruption_view(state: &State, name: &Name, group: &Group, corruption: &Corruption) -> CorruptionView {
-    let volume =
-        corruption.volume.and_then(|id| state.volumes().get(&id)).map(|volume| volume.name.to_string());
+    let volume = corruption
+        .volume
+        .and_then(|id| state.catalog().volumes().get(&id))
+        .map(|volume| volume.name.to_string());
     let snapshot = corruption.snapshot.map(|id| match group.snapshots.get(&id) {
         Some(snapshot) => format!("{name}@{}", snapshot.name),
         None => format!("{name}@ (deleted)"),
@@ -125,8 +127,11 @@ fn describe(state: &State, view: &CorruptionView, cause: &str) -> String {
     }
     text += &format!(": {cause}");
     if let (Some(device), Some(slot)) = (view.device, view.slot) {
-        let path =
-            state.devices().get(&device).map_or_else(|| device.to_string(), |device| device.path.clone());
+        let path = state
+            .devices()
+            .all()
+            .get(&device)
+            .map_or_else(|| device.to_string(), |device| device.path.clone());
         text += &format!(" on {path}, slot {slot}");
     }
     if let (Some(segment), Some(byte)) = (view.segment, view.offset_bytes) {

@@ -34,7 +34,7 @@ impl ControlHandle {
     ) -> Result<Applied, ApiError> {
         let (state, action) = (self.state(), Action::AttachSnapshot { target, from: from.clone(), id, nsid });
         let (group, snapshot) =
-            state.find_snapshot(&from.snapshot).map_err(|it| it.into_error(action.describe()))?;
+            state.catalog().find_snapshot(&from.snapshot).map_err(|it| it.into_error(action.describe()))?;
         // Outside the command queue, because it may take minutes.
         self.persist_snapshot(group.id, snapshot.id).await.map_err(|it| it.into_error(action.describe()))?;
         self.submit(action).await
@@ -51,7 +51,7 @@ impl ControlHandle {
         let (snapshot, source) =
             state.catalog().find_in_snapshot(&from).map_err(|reason| reason.into_error(request))?;
         // A clone that exceeds a quota must not leave a base behind.
-        let lanes = new.lanes.or(Some(state.groups()[group].policy.lanes));
+        let lanes = new.lanes.or(Some(state.catalog().groups()[group].policy.lanes));
         let sized = NewVolume {
             backing: Backing::Log { thick: false },
             size_bytes: Some(snapshot.volumes[&source.id]),
@@ -65,7 +65,7 @@ impl ControlHandle {
         let is_local = new.name.group() == *group;
         if is_local || state.catalog().base_of(&from).is_none() {
             // Outside the command queue, because it may take minutes.
-            let persisted = self.persist_snapshot(state.groups()[group].id, snapshot.id).await;
+            let persisted = self.persist_snapshot(state.catalog().groups()[group].id, snapshot.id).await;
             persisted.map_err(|reason| reason.into_error(request))?;
             if is_local {
                 let clone =
@@ -77,17 +77,17 @@ impl ControlHandle {
         }
         let deleted = || ApiError::new(ApiErrorKind::NotFound, request, "the snapshot has been deleted");
         let base = state.catalog().base_of(&from).ok_or_else(deleted)?;
-        let inherited = state.groups()[group].policy.compression;
-        let is_new_group = !state.groups().contains_key(&new.name.group());
+        let inherited = state.catalog().groups()[group].policy.compression;
+        let is_new_group = !state.catalog().groups().contains_key(&new.name.group());
         let clone = NewVolume {
             backing: Backing::Log { thick: false },
             size_bytes: Some(base.size_bytes),
             block_size_bytes: Some(base.block_size_bytes),
             compression: new.compression.or(is_new_group.then_some(inherited)),
             // All volumes of the source are large enough for these.
-            lanes: new.lanes.or(is_new_group.then_some(state.groups()[group].policy.lanes)),
+            lanes: new.lanes.or(is_new_group.then_some(state.catalog().groups()[group].policy.lanes)),
             parent: Some(base.id),
-            encrypt: new.encrypt || (is_new_group && state.groups()[group].is_encrypted()),
+            encrypt: new.encrypt || (is_new_group && state.catalog().groups()[group].is_encrypted()),
             ..new
         };
         self.submit_on(Action::CreateVolume(clone), node).await

@@ -147,14 +147,14 @@ impl Scope {
     /// these, and the block stores of all its groups.
     pub(super) fn with_dependencies(mut self, state: &State) -> Self {
         if let Self::Objects { volumes, groups } = &mut self {
-            let listed = volumes.iter().filter_map(|id| state.volumes().get(id));
+            let listed = volumes.iter().filter_map(|id| state.catalog().volumes().get(id));
             let mut names: BTreeSet<_> = listed.clone().map(Volume::group).collect();
             for base in listed.flat_map(|volume| state.catalog().ancestors_of(volume)).collect::<Vec<_>>() {
                 volumes.push(base.id);
-                groups.push(state.groups()[&base.group()].id);
+                groups.push(state.catalog().groups()[&base.group()].id);
             }
-            names.extend(groups.iter().filter_map(|id| Some(state.group_by_id(*id)?.0.clone())));
-            groups.extend(names.iter().filter_map(|name| Some(state.block_store_of(name)?.1.id)));
+            names.extend(groups.iter().filter_map(|id| Some(state.catalog().group_by_id(*id)?.0.clone())));
+            groups.extend(names.iter().filter_map(|name| Some(state.catalog().block_store_of(name)?.1.id)));
         }
         self
     }
@@ -162,8 +162,15 @@ impl Scope {
     /// Returns the part of the scope that `node` owns.
     pub(super) fn restricted_to(mut self, state: &State, node: NodeId) -> Self {
         if let Self::Objects { volumes, groups } = &mut self {
-            volumes.retain(|id| state.volumes().get(id).is_some_and(|volume| state.owner_of(volume) == node));
-            groups.retain(|id| state.group_by_id(*id).is_some_and(|(_, group)| group.owner == node));
+            volumes.retain(|id| {
+                state
+                    .catalog()
+                    .volumes()
+                    .get(id)
+                    .is_some_and(|volume| state.catalog().owner_of(volume) == node)
+            });
+            groups
+                .retain(|id| state.catalog().group_by_id(*id).is_some_and(|(_, group)| group.owner == node));
         }
         self
     }
@@ -233,7 +240,7 @@ pub struct Live {
 impl Live {
     /// Returns a report in which no node has answered, for the reason `cause`.
     pub fn all_unknown(state: &State, cause: &str) -> Self {
-        let unknown = state.nodes().keys().map(|node| (*node, cause.to_owned())).collect();
+        let unknown = state.membership().nodes().keys().map(|node| (*node, cause.to_owned())).collect();
         Live { unknown, warnings: vec![cause.to_owned()], ..Live::default() }
     }
 
@@ -268,9 +275,11 @@ impl Live {
 
     /// Returns the reason why `volume` is not served, or is not known to be.
     pub(super) fn volume_fault(&self, state: &State, volume: &Volume) -> Option<&str> {
-        let group = &state.groups()[&volume.group()];
+        let group = &state.catalog().groups()[&volume.group()];
         let reported = self.faults.get(&volume.id).or_else(|| self.unknown.get(&group.owner));
-        reported.map(String::as_str).or_else(|| (!state.has_live_owner(group)).then_some(NO_OWNER))
+        reported
+            .map(String::as_str)
+            .or_else(|| (!state.membership().has_live_owner(group)).then_some(NO_OWNER))
     }
 
     /// Returns the reason why the blocks that `volume` inherits cannot be read, or are not known to be readable.

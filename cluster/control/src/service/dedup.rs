@@ -28,8 +28,8 @@ pub(super) async fn maintain_block_stores<E: Env>(replica: &Replica<E>) -> Infal
         let changes = state.block_store_changes(new_id);
         if changes.is_empty() {
             let differs = |new: &State| {
-                !new.groups().is_clone_of(state.groups())
-                    || !new.volumes().is_clone_of(state.volumes())
+                !new.catalog().groups().is_clone_of(state.catalog().groups())
+                    || !new.catalog().volumes().is_clone_of(state.catalog().volumes())
                     || new.lists_all_groups() != state.lists_all_groups()
             };
             handle.wait_for_state(|new| differs(new).then_some(())).await;
@@ -59,7 +59,7 @@ async fn submit<E: Env>(replica: &Replica<E>, action: Action, node: Option<ashla
 /// Returns a warning for each domain whose store keeps a participant from being deduplicated.
 pub(super) fn dedup_warnings(state: &State) -> impl Iterator<Item = String> {
     state.catalog().dedup_domains().into_iter().filter_map(|domain| {
-        let (name, store) = state.block_store(domain)?;
+        let (name, store) = state.catalog().block_store(domain)?;
         let (participant, _) = state
             .catalog()
             .dedup_participants(domain)
@@ -76,7 +76,7 @@ pub(super) fn domain_views(state: &State, live: &Live) -> Vec<DedupDomainView> {
     let view = |domain: &Name| DedupDomainView {
         name: domain.to_string(),
         groups: state.catalog().dedup_participants(domain).count() as u64,
-        store: state.block_store(domain).map(|(name, _)| name.to_string()),
+        store: state.catalog().block_store(domain).map(|(name, _)| name.to_string()),
         space: domain_space(
             state,
             &mut |it| live.storage.groups.get(&it.id).copied().unwrap_or_default(),
@@ -93,14 +93,18 @@ fn domain_space(state: &State, space_of: SpaceOf<'_>, domain: &Name) -> SpaceVie
     let participants = state.catalog().dedup_participants(domain).map(|(_, group)| space_of(group));
     let participants = participants.fold(SpaceView::ZERO, SpaceView::plus);
     state
+        .catalog()
         .block_store(domain)
         .map_or(participants, |(_, store)| participants.with_block_store(space_of(store)))
 }
 
 /// Returns the space of all groups with log-structured volumes.
 pub(super) fn cluster_space(state: &State, space_of: SpaceOf<'_>) -> SpaceView {
-    let others =
-        state.groups().iter().filter(|(name, group)| group.dedup.is_none() && state.has_log_volume(name));
+    let others = state
+        .catalog()
+        .groups()
+        .iter()
+        .filter(|(name, group)| group.dedup.is_none() && state.catalog().has_log_volume(name));
     let others = others.map(|(_, group)| space_of(group)).fold(SpaceView::ZERO, SpaceView::plus);
     let domains = state.catalog().dedup_domains().into_iter();
     domains.map(|domain| domain_space(state, space_of, domain)).fold(others, SpaceView::plus)

@@ -29,13 +29,15 @@ pub(super) async fn add(
     let state = control.state();
     let faults = storage.report().await.faults;
     let is_missing =
-        |id: &Uuid| faults.contains_key(id) && state.devices().get(id).is_some_and(|it| it.is_open());
+        |id: &Uuid| faults.contains_key(id) && state.devices().all().get(id).is_some_and(|it| it.is_open());
     let mut known = state.device_at(&path).filter(|device| device.is_open());
-    let contents = match faults.keys().any(is_missing) || (known.is_none() && state.nodes().len() > 1) {
-        true => storage.inspect(&path).await,
-        false => DiskContents::Unknown,
-    };
-    let foreign = |id| state.devices().get(id).filter(|it| it.is_open() && it.node != state.local_node());
+    let contents =
+        match faults.keys().any(is_missing) || (known.is_none() && state.membership().nodes().len() > 1) {
+            true => storage.inspect(&path).await,
+            false => DiskContents::Unknown,
+        };
+    let foreign =
+        |id| state.devices().all().get(id).filter(|it| it.is_open() && it.node != state.local_node());
     let moved = if let DiskContents::Device { device, .. } = &contents { foreign(device) } else { None };
     if let Some(device) = moved {
         check_unused(control, &state, device, &path).await?;
@@ -50,7 +52,7 @@ pub(super) async fn add(
                     return Err(error);
                 }
             }
-            known = state.devices().get(&device);
+            known = state.devices().all().get(&device);
         }
         DiskContents::Device { .. } | DiskContents::Other => {
             // A replacement often gets the name of the disk that it replaces.
@@ -78,12 +80,12 @@ async fn check_unused(
     device: &Device,
     path: &str,
 ) -> Result<(), ApiError> {
-    if state.incarnation_of(device.node).is_none()
+    if state.membership().incarnation_of(device.node).is_none()
         || control.live(state, Scope::Summary).await.storage.faults.contains_key(&device.id)
     {
         return Ok(());
     }
-    let node = state.node_name(device.node);
+    let node = state.membership().node_name(device.node);
     let cause =
         format!("it is device {} of node {node}, or a copy of it, and that node has not lost it", device.id);
     Err(ApiError::new(ApiErrorKind::InUse, format!("add device {path}"), cause).hint(format!(

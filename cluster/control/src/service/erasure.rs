@@ -10,7 +10,8 @@ const WARNINGS_MAX: usize = 20;
 /// Returns the warnings about the groups that have written stripes with shards missing.
 pub(super) fn undersized_warnings(state: &State, live: &Live) -> Vec<String> {
     let undersized = &live.storage.undersized_stripes;
-    let groups = undersized.iter().filter_map(|(id, stripes)| Some((state.group_by_id(*id)?, stripes)));
+    let groups =
+        undersized.iter().filter_map(|(id, stripes)| Some((state.catalog().group_by_id(*id)?, stripes)));
     let warnings = groups.take(WARNINGS_MAX).map(|((name, group), stripes)| {
         format!(
             "group {name} ran out of space for replicas, so {stripes} of its stripes were written with shards \
@@ -25,11 +26,14 @@ pub(super) fn undersized_warnings(state: &State, live: &Live) -> Vec<String> {
 
 fn remedy(state: &State, live: &Live, group: &Group) -> String {
     let works = |node: NodeId| {
-        state.incarnation_of(node).is_some()
-            && state.devices_of(node).any(|device| device.is_open() && live.device_fault(device).is_none())
+        state.membership().incarnation_of(node).is_some()
+            && state
+                .devices()
+                .of_node(node)
+                .any(|device| device.is_open() && live.device_fault(device).is_none())
     };
     let absent = group.shard_nodes.iter().filter(|node| !works(**node));
-    let absent: Vec<_> = absent.map(|node| state.node_name(*node)).collect();
+    let absent: Vec<_> = absent.map(|node| state.membership().node_name(*node)).collect();
     if !absent.is_empty() {
         format!(
             "Restore node {}, or add a storage node in a failure domain that has no shard of the group",
@@ -48,12 +52,12 @@ fn remedy(state: &State, live: &Live, group: &Group) -> String {
 /// change of its policy may be what makes it available again.
 ///
 /// # Errors
-/// As [`State::check_conversion_space`].
+/// As [`ashlar_state::Placer::check_conversion_space`].
 pub fn check_conversion_space(state: &State, live: &Live, action: &Action) -> Result<(), Reason> {
     let Action::SetGroupPolicy { group, replicas, erasure_code, failure_domain, .. } = action else {
         return Ok(());
     };
-    let (group, storage) = (state.find_group(group)?, &live.storage);
+    let (group, storage) = (state.catalog().find_group(group)?, &live.storage);
     let Some(&data_bytes) = storage.live_bytes.get(&group.id) else { return Ok(()) };
     let load = |pool: PoolSpace| NodeLoad {
         capacity_bytes: pool.total_bytes,
@@ -62,7 +66,7 @@ pub fn check_conversion_space(state: &State, live: &Live, action: &Action) -> Re
     };
     let physical_bytes = storage.groups.get(&group.id).and_then(|space| space.physical_bytes);
     let single_node =
-        storage.tightest_pool.filter(|_| state.nodes().len() == 1).map(load).zip(physical_bytes);
+        storage.tightest_pool.filter(|_| state.membership().nodes().len() == 1).map(load).zip(physical_bytes);
     let space = MeasuredSpace { data_bytes, single_node };
-    state.check_conversion_space(group, *replicas, *erasure_code, failure_domain.as_ref(), space)
+    state.placer().check_conversion_space(group, *replicas, *erasure_code, failure_domain.as_ref(), space)
 }

@@ -36,26 +36,30 @@ pub(super) async fn gather<E: Env>(peers: &Peers<'_, E>, state: &State, scope: &
 fn responsible_nodes(state: &State, scope: &Scope) -> BTreeSet<NodeId> {
     match scope {
         Scope::Objects { volumes, groups } if *scope != Scope::NONE => {
-            let volumes = || volumes.iter().filter_map(|id| state.volumes().get(id));
-            let owners = volumes().map(|volume| state.owner_of(volume));
-            let groups = || groups.iter().filter_map(|id| Some(state.group_by_id(*id)?.1));
+            let volumes = || volumes.iter().filter_map(|id| state.catalog().volumes().get(id));
+            let owners = volumes().map(|volume| state.catalog().owner_of(volume));
+            let groups = || groups.iter().filter_map(|id| Some(state.catalog().group_by_id(*id)?.1));
             let replica_nodes = groups().flat_map(|group| group.nodes());
             // Each gateway counts the I/O of its own hosts.
             let is_forwarded =
-                volumes().any(|it| it.backing.is_log() && !state.attachments(it.id).is_empty());
+                volumes().any(|it| it.backing.is_log() && !state.exports().attachments(it.id).is_empty());
             let gateways = state
+                .membership()
                 .nodes()
                 .values()
                 .filter(|it| is_forwarded && it.profile.roles.contains(&NodeRole::Gateway));
             // A node that is known to be down would only delay the report.
             let others = replica_nodes.chain(gateways.map(|node| node.node_id));
-            let others = others.filter(|node| state.incarnation_of(*node).is_some());
+            let others = others.filter(|node| state.membership().incarnation_of(*node).is_some());
             owners.chain(groups().map(|group| group.owner)).chain(others).collect()
         }
         _ => {
-            let has_storage =
-                |node| state.usage_of(node).volumes > 0 || state.devices_of(node).any(|it| it.is_open());
-            let nodes = state.nodes().values().filter(|node| !node.removed || has_storage(node.node_id));
+            let has_storage = |node| {
+                state.catalog().usage_of(node).volumes > 0
+                    || state.devices().of_node(node).any(|it| it.is_open())
+            };
+            let nodes =
+                state.membership().nodes().values().filter(|node| !node.removed || has_storage(node.node_id));
             nodes.map(|node| node.node_id).collect()
         }
     }
@@ -63,8 +67,10 @@ fn responsible_nodes(state: &State, scope: &Scope) -> BTreeSet<NodeId> {
 
 /// Drops the entries about groups that `node` does not own, which it may not have closed yet.
 fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
-    let owns_group = |id: &GroupId| state.group_by_id(*id).is_none_or(|(_, group)| group.owner == node);
-    let owns_volume = |id| state.volumes().get(&id).is_none_or(|volume| state.owner_of(volume) == node);
+    let owns_group =
+        |id: &GroupId| state.catalog().group_by_id(*id).is_none_or(|(_, group)| group.owner == node);
+    let owns_volume =
+        |id| state.catalog().volumes().get(&id).is_none_or(|volume| state.catalog().owner_of(volume) == node);
     live.faults.retain(|id, _| owns_volume(*id));
     live.throttled.retain(|id| owns_volume(*id));
     let storage = &mut live.storage;
@@ -84,7 +90,7 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
 
 /// Adds the report of another node to `total`.
 fn add(total: &mut Live, state: &State, node: NodeId, mut live: Live) {
-    let name = state.node_name(node);
+    let name = state.membership().node_name(node);
     total.healing = total.healing.take().or(live.healing);
     total.hung_stores.extend(live.hung_stores.contains(&node).then_some(node));
     total.bad_links.extend(live.bad_links.iter().filter(|(from, _)| *from == node));

@@ -277,7 +277,7 @@ impl ControlHandle {
     ) -> Result<u64, ApiError> {
         let action =
             Action::UpdateLane { group: lane, lane: index, update: LaneUpdate::IssueEpoch { above } };
-        Ok(self.submit_in_epoch(action, epoch).await?.state.lane_writer(lane, index).epoch)
+        Ok(self.submit_in_epoch(action, epoch).await?.state.lanes().writer(lane, index).epoch)
     }
 
     /// Reserves segment numbers from `first` or above for the writer with `lane_epoch`. `epoch` is the group's.
@@ -292,7 +292,7 @@ impl ControlHandle {
         let update = LaneUpdate::ReserveSegments { epoch: lane_epoch, first };
         let applied =
             self.submit_in_epoch(Action::UpdateLane { group: lane, lane: index, update }, epoch).await?;
-        let end = applied.state.lane_writer(lane, index).segments_end;
+        let end = applied.state.lanes().writer(lane, index).segments_end;
         Ok(end - RESERVED_SEGMENTS..end)
     }
 
@@ -483,11 +483,11 @@ impl ControlHandle {
     /// owner, or else another that the failure domains permit; the data follows in the background.
     pub async fn move_group(&self, group: &Name, to: NodeId) -> Result<Applied, ApiError> {
         let (state, action) = (self.state(), Action::MoveGroup { group: group.clone(), to });
-        let Some(current) = state.groups().get(group).filter(|it| it.spans_nodes()) else {
+        let Some(current) = state.catalog().groups().get(group).filter(|it| it.spans_nodes()) else {
             return self.submit(action).await;
         };
         if let Some(pinned) = current.pinned.filter(|pinned| *pinned != to) {
-            let cause = format!("it is pinned to node {}", state.node_name(pinned));
+            let cause = format!("it is pinned to node {}", state.membership().node_name(pinned));
             return Err(ApiError::new(ApiErrorKind::Conflict, action.describe(), cause)
                 .hint(format!("run `ashlar group pin {group} --to NODE`, or unpin it first")));
         }
@@ -534,7 +534,7 @@ impl ControlHandle {
     /// Refuses this node itself. Without `force`, also refuses a node that has data or is not drained; with it,
     /// other nodes take its place in groups that span nodes, and its other groups stay listed as unavailable.
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
-        let request = format!("remove node {}", self.state().node_name(node));
+        let request = format!("remove node {}", self.state().membership().node_name(node));
         let removed = self.query(|reply| Query::RemoveNode { node, force, reply }).await;
         removed.map_err(|reason| reason.into_error("remove a node"))??;
         self.log_request("remove_node", request).await;
@@ -598,9 +598,13 @@ impl ControlHandle {
             self.change_device(node, Request::AddDevice { path, size_bytes, force }, &request).await?;
         let state = self.state();
         if node != state.local_node() {
-            self.log_request("add_device", format!("{request} on node {}", state.node_name(node))).await;
+            self.log_request(
+                "add_device",
+                format!("{request} on node {}", state.membership().node_name(node)),
+            )
+            .await;
         }
-        match added.filter(|device| state.devices().contains_key(device)) {
+        match added.filter(|device| state.devices().all().contains_key(device)) {
             Some(device) => Ok((device, state)),
             None => {
                 Err(ApiError::new(ApiErrorKind::Conflict, request, "another request has removed it again"))
@@ -611,7 +615,7 @@ impl ControlHandle {
     /// Marks `device` as failed if its node reports it as missing. Returns true in that case.
     pub async fn fail_missing_device(&self, device: Uuid) -> Result<bool, ApiError> {
         let request = format!("mark device {device} as failed");
-        let node = self.state().find_device(device).map_err(|reason| reason.into_error(&request))?.node;
+        let node = self.state().devices().find(device).map_err(|reason| reason.into_error(&request))?.node;
         Ok(self.change_device(node, Request::FailMissingDevice { device }, &request).await?.is_some())
     }
 
@@ -664,7 +668,7 @@ impl ControlHandle {
     pub async fn check_result(&self, operation: u64) -> Result<Option<Vec<CheckedGroup>>, Reason> {
         let state = self.state();
         let mut groups = Vec::new();
-        for node in &state.find_operation(operation)?.nodes {
+        for node in &state.operations().find(operation)?.nodes {
             match self.ask(*node, Request::CheckResult { operation }).await? {
                 Response::CheckResult(Some(part)) => groups.extend(part),
                 Response::CheckResult(None) => return Ok(None),
@@ -675,7 +679,7 @@ impl ControlHandle {
     }
 
     pub(super) async fn ask_owner(&self, group: GroupId, request: Request) -> Result<Response, Reason> {
-        let owner = self.state().group_by_id(group).map(|(_, group)| group.owner);
+        let owner = self.state().catalog().group_by_id(group).map(|(_, group)| group.owner);
         self.ask(owner.ok_or_else(|| Reason::new(ApiErrorKind::NotFound, "the group was deleted"))?, request)
             .await
     }

@@ -57,7 +57,7 @@ pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildVi
 /// Returns the progress of the rebuilds that move no replica, as after a node has returned.
 fn catch_up_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildView> {
     let is_rebuild = |kind: &OperationKind| matches!(kind, OperationKind::RebuildReplicas {});
-    let running = || state.running_operations().filter(|it| is_rebuild(&it.kind));
+    let running = || state.operations().running().filter(|it| is_rebuild(&it.kind));
     let elapsed_ms = now_ms.saturating_sub(running().map(|operation| operation.started_ms).min()?);
     let progress = || running().filter_map(|operation| live.storage.operations.get(&operation.id));
     let done_bytes: u64 = progress().map(|progress| progress.done_bytes).sum();
@@ -85,7 +85,7 @@ fn scale(value: u64, numerator: u64, denominator: u64) -> Option<u64> {
 /// Returns the warnings about drains, maintenance, lost nodes and the space to rebuild one.
 pub fn healing_warnings(state: &State, live: &Live, now_ms: u64) -> Vec<String> {
     let mut warnings = Vec::new();
-    for node in state.nodes().values().filter(|node| !node.removed) {
+    for node in state.membership().nodes().values().filter(|node| !node.removed) {
         let (id, name) = (node.node_id, &node.name);
         // The warning about a node that does not answer has its state.
         if live.unknown.contains_key(&id) {
@@ -95,7 +95,7 @@ pub fn healing_warnings(state: &State, live: &Live, now_ms: u64) -> Vec<String> 
             warnings.push(format!(
                 "node {name} is lost, and no data depends on it any more. Restore it, or run `ashlar node remove {name}`"
             ));
-        } else if node.draining && state.stored_group_count(id) == 0 {
+        } else if node.draining && state.catalog().stored_group_count(id) == 0 {
             warnings.push(format!(
                 "node {name} is drained. Run `ashlar node remove {name}` or `ashlar node drain {name} --cancel`"
             ));
@@ -113,12 +113,12 @@ pub fn healing_warnings(state: &State, live: &Live, now_ms: u64) -> Vec<String> 
     }
     // A lack of space or of a node has its own warning, and the same remedy.
     let is_explained = live.storage.low_space_percent.is_some()
-        || live.unknown.keys().any(|node| !live.is_replaced(*node) && !state.is_removed(*node));
+        || live.unknown.keys().any(|node| !live.is_replaced(*node) && !state.membership().is_removed(*node));
     if !is_explained && let Some((node, bytes)) = state.loss_shortfall() {
         warnings.push(format!(
             "the cluster could not absorb the loss of node {}: the other nodes lack {} MiB for its replicas. Add \
              devices or a node, or delete data",
-            state.node_name(node),
+            state.membership().node_name(node),
             bytes.div_ceil(1 << 20)
         ));
     }
@@ -161,8 +161,9 @@ pub fn plan_view(
     settings.heal |= change == PlannedChange::Lose;
     settings.balance |= change == PlannedChange::Add;
     let forecast = state.forecast_with(scenario, &settings)?;
-    let name_of =
-        |node: NodeId| if forecast.added == Some(node) { name.to_string() } else { state.node_name(node) };
+    let name_of = |node: NodeId| {
+        if forecast.added == Some(node) { name.to_string() } else { state.membership().node_name(node) }
+    };
     let copies = |it: &Action| matches!(it, Action::ReplaceHolder { .. } | Action::ExtendReplica { .. });
     let moves = forecast.moves.iter().filter(|planned| copies(&planned.action)).filter_map(|planned| {
         Some(MoveView {
@@ -227,7 +228,7 @@ pub fn explanation_view(
     volume: &Volume,
 ) -> ExplanationView {
     let name = volume.group();
-    let group = &state.groups()[&name];
+    let group = &state.catalog().groups()[&name];
     let health = group_health(state, live, &name, group);
     let redundancy = Redundancy::of(state, live, group);
     let replicas = replica_views(state, cluster, group, &redundancy);
@@ -259,7 +260,7 @@ pub fn explanation_view(
         volume: volume.name.to_string(),
         group: name.to_string(),
         health,
-        owner: state.node_name(group.owner),
+        owner: state.membership().node_name(group.owner),
         replicas,
         reasons,
     }
@@ -278,7 +279,7 @@ fn replica_views(
         HolderRole::Draining => (holder.index, holder.node, ReplicaRole::Draining),
     });
     let views = primaries.chain(others).map(|(index, node, role)| {
-        let node = &state.nodes()[&node];
+        let node = &state.membership().nodes()[&node];
         let domain = match &group.failure_domain {
             FailureDomain::Label(label) => node.profile.labels.get(label).cloned(),
             FailureDomain::Device | FailureDomain::Node => None,
@@ -304,9 +305,9 @@ fn replica_views(
 /// Explains the policy and the owner of a group.
 fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
     let (owner, replicas, domain) =
-        (state.node_name(group.owner), group.policy.replicas, &group.failure_domain);
+        (state.membership().node_name(group.owner), group.policy.replicas, &group.failure_domain);
     if !group.spans_nodes() {
-        let storage = match state.has_log_volume(name) {
+        let storage = match state.catalog().has_log_volume(name) {
             true => "its failure domain is device",
             false => "its volumes are not log-structured",
         };
@@ -327,13 +328,14 @@ fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
         true => "which serves it".to_owned(),
         false => format!("and moves there when that node can take it; until then node {owner} serves it"),
     };
-    vec![policy, format!("{preference} node {}, {outcome}", state.node_name(node))]
+    vec![policy, format!("{preference} node {}, {outcome}", state.membership().node_name(node))]
 }
 
 /// Explains where the shards of a group are, and which of them move.
 fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
     let placement = group.policy.erasure_code.map(|code| {
-        let nodes: Vec<_> = group.shard_nodes.iter().map(|node| state.node_name(*node)).collect();
+        let nodes: Vec<_> =
+            group.shard_nodes.iter().map(|node| state.membership().node_name(*node)).collect();
         let (nodes, needed) = (nodes.join(", "), code.data());
         format!(
             "its {code} stripes are on nodes {nodes}; {intact} shards are complete and reachable; \
@@ -341,7 +343,8 @@ fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
         )
     });
     let moves = group.draining_shards.iter().map(|holder| {
-        let (index, from, cause) = (holder.index, state.node_name(holder.node), cause_text(holder.cause));
+        let (index, from, cause) =
+            (holder.index, state.membership().node_name(holder.node), cause_text(holder.cause));
         format!("shard {index} leaves node {from}, because {cause}")
     });
     placement.into_iter().chain(moves).collect()
@@ -361,12 +364,12 @@ fn cause_text(cause: MoveCause) -> &'static str {
 
 /// Explains why a node of a group gives up its data or cannot be used, if that is so.
 fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Option<String> {
-    let (record, name) = (&state.nodes()[&node], state.node_name(node));
+    let (record, name) = (&state.membership().nodes()[&node], state.membership().node_name(node));
     let holder = group.holders.iter().find(|holder| holder.node == node);
-    let is_down = state.incarnation_of(node).is_none();
+    let is_down = state.membership().incarnation_of(node).is_none();
     if let Some(holder) = holder.filter(|holder| holder.role == HolderRole::Draining) {
         let cause = cause_text(holder.cause);
-        let to = state.node_name(group.replica_nodes[usize::from(holder.index)]);
+        let to = state.membership().node_name(group.replica_nodes[usize::from(holder.index)]);
         Some(format!("replica {} moves from node {name} to node {to}, because {cause}", holder.index))
     } else if is_down {
         Some(format!("node {name} is down; {}", live.outlook(node)))

@@ -104,7 +104,7 @@ impl ControlHandle {
     /// Returns the error for a request that fails because of `problem`.
     pub(super) fn local_problem(&self, problem: &str) -> Reason {
         let state = self.state();
-        let name = state.node_name(state.local_node());
+        let name = state.membership().node_name(state.local_node());
         Reason::new(ApiErrorKind::Unavailable, format!("on node {name}, {problem}"))
     }
 }

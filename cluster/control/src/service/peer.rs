@@ -350,7 +350,7 @@ impl<'a, E: Env> Peers<'a, E> {
 
     async fn execute_for_peer(&self, applied: u64, request: Request) -> Result<Response, Reason> {
         let (control, timeout) = (self.replica.handle(), request.timeout());
-        let name = || control.state().node_name(self.replica.id());
+        let name = || control.state().membership().node_name(self.replica.id());
         // Storage that is not open would be reported as empty. A node stores chunks before it is ready.
         if control.phase() != Phase::Ready && !matches!(request, Request::Record { .. }) {
             let cause = format!("node {} is {}", name(), control.phase().as_str());

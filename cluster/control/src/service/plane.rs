@@ -202,15 +202,17 @@ impl<E: Env> ControlPlane<E> {
 
     async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
         let replica = &self.replica;
-        let request = format!("remove node {}", replica.state().node_name(node));
+        let request = format!("remove node {}", replica.state().membership().node_name(node));
         let state = replica.read_barrier().await.map_err(|reason| reason.into_error(&request))?;
         if state.history().is_recovering() {
             return Err(ApiError::new(ApiErrorKind::Conflict, request, "the cluster is being recovered")
                 .hint("first end the recovery with `ashlar cluster resume`"));
         }
-        let has_left = || replica.state().nodes().get(&node).is_none_or(|node| node.removed).then_some(());
+        let has_left =
+            || replica.state().membership().nodes().get(&node).is_none_or(|node| node.removed).then_some(());
         let replace = async || replica.handle().submit(Action::ReplaceNode { node }).await.map(drop);
-        if force && state.nodes().get(&node).is_some_and(|node| node.removed && !node.abandoned) {
+        if force && state.membership().nodes().get(&node).is_some_and(|node| node.removed && !node.abandoned)
+        {
             return replace().await;
         }
         if has_left().is_some() {
@@ -235,7 +237,7 @@ impl<E: Env> ControlPlane<E> {
 
 /// Checks that `node` has no data. The error is [`ApiErrorKind::InUse`] if a drain would change that.
 fn check_is_empty(state: &State, node: NodeId) -> Result<(), Reason> {
-    if let Some((name, _)) = state.groups_of(node).find(|(_, group)| !group.spans_nodes()) {
+    if let Some((name, _)) = state.catalog().groups_of(node).find(|(_, group)| !group.spans_nodes()) {
         return Err(Reason::new(
             ApiErrorKind::Conflict,
             format!("no other node has the data of group {name}"),
@@ -243,9 +245,9 @@ fn check_is_empty(state: &State, node: NodeId) -> Result<(), Reason> {
         .hint("replicate or delete such groups first, or use --force if the node is lost for good"));
     }
     // The devices of a drained node are known to be empty, and leave with it.
-    let is_drained = state.nodes()[&node].draining;
-    let devices = state.devices_of(node).filter(|device| device.is_open() && !is_drained).count();
-    match state.stored_group_count(node) {
+    let is_drained = state.membership().nodes()[&node].draining;
+    let devices = state.devices().of_node(node).filter(|device| device.is_open() && !is_drained).count();
+    match state.catalog().stored_group_count(node) {
         0 if devices == 0 => Ok(()),
         replicas => {
             let cause = format!("it is not drained (replicas: {replicas}, devices: {devices})");

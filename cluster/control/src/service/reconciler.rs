@@ -172,7 +172,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         self.resync_if_needed().await;
         // A snapshot can replace the transition that ended the intent.
         if let Some(unfinished) =
-            self.unfinished.take_if(|it| !self.state.intents().contains_key(&it.intent.id))
+            self.unfinished.take_if(|it| !self.state.intents().all().contains_key(&it.intent.id))
         {
             self.abandon(unfinished).await;
         }
@@ -243,7 +243,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
 
     /// Returns this node's tombstones as of the data plane's state, which has closed their volumes.
     fn tombstones(&self) -> impl Iterator<Item = &Tombstone> {
-        self.state.tombstones_of(self.replica.id())
+        self.state.tombstones().of(self.replica.id())
     }
 
     /// Deletes the objects that have tombstones, and clears these.
@@ -267,9 +267,10 @@ impl<'a, E: Env> Reconciler<'a, E> {
 
     /// Returns the intent to perform now.
     fn next_intent(&self) -> Option<Intent> {
-        let intent = self.state.next_intent(self.replica.id())?;
+        let intent = self.state.intents().next_of(self.replica.id())?;
         // If it has ended in the backlog, its work would only have to be undone.
-        let is_due = self.unfinished.is_none() && self.replica.state().intents().contains_key(&intent.id);
+        let is_due =
+            self.unfinished.is_none() && self.replica.state().intents().all().contains_key(&intent.id);
         is_due.then(|| intent.clone())
     }
 
@@ -291,7 +292,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
             Phase::Draining => Some("stopping"),
         };
         if let Some(activity) = activity {
-            let cause = format!("node {} is {activity}", self.state.node_name(intent.node));
+            let cause = format!("node {} is {activity}", self.state.membership().node_name(intent.node));
             return Err(ApiError::new(ApiErrorKind::Unavailable, intent.action.describe(), cause)
                 .hint("retry when the node is ready"));
         }
@@ -315,7 +316,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
                 | Action::ReplaceShard { .. }
                 | Action::SetGroupPolicy { .. }
         );
-        let has_lanes = intent.group.as_ref().is_some_and(|name| self.state.has_log_volume(name));
+        let has_lanes = intent.group.as_ref().is_some_and(|name| self.state.catalog().has_log_volume(name));
         let needs_lanes = has_lanes && intent.action.needs_data_plane() && !is_remedy;
         let Some(group) = self.state.group_of(&intent.action).filter(|_| needs_lanes) else {
             return Ok(());
@@ -323,7 +324,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         // Polled first: the group may open under a later epoch, in which the intent must not be performed.
         let ended = self.replica.handle().wait_for_state(|state| {
             let ended = || Err(Reason::new(ApiErrorKind::Unavailable, "the request has ended"));
-            (!state.intents().contains_key(&intent.id)).then(ended)
+            (!state.intents().all().contains_key(&intent.id)).then(ended)
         });
         ended.or(self.replica.await_group(self.data_plane.storage(), group.id, group.epoch)).await
     }
@@ -345,7 +346,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         let result = unfinished.result.as_ref().map(|prepared| prepared.action.clone()).map_err(Clone::clone);
         let change = Change::Finish { intent, epoch: unfinished.epoch, result };
         let finished = self.replica.propose(change, &request).await;
-        let is_pending = self.replica.state().intents().contains_key(&intent);
+        let is_pending = self.replica.state().intents().all().contains_key(&intent);
         if is_pending {
             self.retry_later();
         }
@@ -433,12 +434,15 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
 
 /// Returns the intents that the local node of `state` is responsible for, oldest first.
 pub(super) fn own_intents(state: &State) -> impl Iterator<Item = &Intent> {
-    state.intents().values().filter(|intent| intent.node == state.local_node())
+    state.intents().all().values().filter(|intent| intent.node == state.local_node())
 }
 
 /// Returns the error of an intent that was pending when its node restarted.
 pub(super) fn interrupted(state: &State, intent: &Intent) -> ApiError {
-    let cause = format!("node {} restarted before it completed the request", state.node_name(intent.node));
+    let cause = format!(
+        "node {} restarted before it completed the request",
+        state.membership().node_name(intent.node)
+    );
     let error = ApiError::new(ApiErrorKind::Unavailable, intent.action.describe(), cause).hint("retry");
     match &intent.action {
         Action::RestoreSnapshot { snapshot, .. } => error

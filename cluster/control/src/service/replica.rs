@@ -135,8 +135,8 @@ impl<E: Env> Replica<E> {
     pub async fn await_failover(&self, group: GroupId) {
         let has_owner = || {
             let state = self.state();
-            state.group_by_id(group).is_none_or(|(_, group)| {
-                !state.has_live_owner(group) || self.reachability(group.owner).is_ok()
+            state.catalog().group_by_id(group).is_none_or(|(_, group)| {
+                !state.membership().has_live_owner(group) || self.reachability(group.owner).is_ok()
             })
         };
         self.poll_until(FAILOVER_TIMEOUT, has_owner).await;
@@ -148,7 +148,8 @@ impl<E: Env> Replica<E> {
         let has_begun = || {
             let number = self.member.lease().map(|lease| lease.incarnation.number);
             let cannot_begin = self.handle.is_alone() && self.member.status().storage_error.is_some();
-            cannot_begin || (number.is_some() && number == self.state().incarnation_of(self.id()))
+            cannot_begin
+                || (number.is_some() && number == self.state().membership().incarnation_of(self.id()))
         };
         // The only member has its lease as soon as the state has changed, and need not wait for the next poll.
         let changed = self.handle.wait_for(|| has_begun().then_some(()));
@@ -167,7 +168,7 @@ impl<E: Env> Replica<E> {
     /// Waits until this node serves a group under `epoch` or a later one.
     pub async fn await_group(&self, storage: &dyn Storage, group: GroupId, epoch: u64) -> Result<(), Reason> {
         self.timeout(OPEN_TIMEOUT, storage.await_group(group, epoch)).await.unwrap_or_else(|| {
-            let (node, seconds) = (self.state().node_name(self.id()), OPEN_TIMEOUT.as_secs());
+            let (node, seconds) = (self.state().membership().node_name(self.id()), OPEN_TIMEOUT.as_secs());
             Err(Reason::new(
                 ApiErrorKind::Unavailable,
                 format!("node {node} has not opened the group within {seconds} s"),
@@ -179,7 +180,13 @@ impl<E: Env> Replica<E> {
     /// Returns the reachable nodes, including this one.
     pub fn reachable_nodes(&self) -> BTreeSet<NodeId> {
         let state = self.state();
-        state.nodes().keys().copied().filter(|node| self.member.is_reachable(member_id(*node))).collect()
+        state
+            .membership()
+            .nodes()
+            .keys()
+            .copied()
+            .filter(|node| self.member.is_reachable(member_id(*node)))
+            .collect()
     }
 
     pub fn status(&self) -> ClusterStatus {
@@ -205,7 +212,10 @@ impl<E: Env> Replica<E> {
     /// Returns a warning if the disk of this node's data directory is slow, hangs, or is full.
     pub fn store_warning(&self) -> Option<String> {
         let status = self.member.status();
-        let disk = format!("the disk with the control state of node {}", self.state().node_name(self.id()));
+        let disk = format!(
+            "the disk with the control state of node {}",
+            self.state().membership().node_name(self.id())
+        );
         let Some(delay) = status.store_delay else {
             status.reserve_error.filter(|error| error.kind == StorageErrorKind::NoSpace)?;
             return Some(format!(
@@ -413,6 +423,9 @@ pub(super) fn explain(error: &Error, request: &str) -> ApiError {
 
 /// Returns the reason for a request that needs `node` while it is unreachable.
 pub(super) fn unreachable(state: &State, node: NodeId, cause: &str) -> Reason {
-    Reason::new(ApiErrorKind::Unavailable, format!("node {} is unreachable: {cause}", state.node_name(node)))
-        .hint("retry when `ashlar node list` shows that the node is up")
+    Reason::new(
+        ApiErrorKind::Unavailable,
+        format!("node {} is unreachable: {cause}", state.membership().node_name(node)),
+    )
+    .hint("retry when `ashlar node list` shows that the node is up")
 }

@@ -27,14 +27,18 @@ impl Revocation {
     pub fn of(state: &State, action: &Action) -> Option<Self> {
         let volumes_of = |target: &Target| target.namespaces.values().copied().collect::<Vec<_>>();
         let volumes: Vec<_> = match action {
-            Action::DetachVolume { volume, .. } => state.volume(volume).map(|it| it.id).into_iter().collect(),
+            Action::DetachVolume { volume, .. } => {
+                state.catalog().volume(volume).map(|it| it.id).into_iter().collect()
+            }
             // The attachment of a snapshot is log-structured.
             Action::DetachSnapshot { .. } => Vec::new(),
-            Action::DeleteGroup { group, force: true } => state.volumes_of(group).map(|it| it.id).collect(),
+            Action::DeleteGroup { group, force: true } => {
+                state.catalog().volumes_of(group).map(|it| it.id).collect()
+            }
             Action::DeleteTarget { target, .. }
             | Action::DenyHost { target, .. }
             | Action::SetAnyHost { target, any_host: false } => {
-                state.targets().get(target).map(volumes_of).unwrap_or_default()
+                state.exports().targets().get(target).map(volumes_of).unwrap_or_default()
             }
             Action::SetChap { host, .. } | Action::SetHostNames { host, .. } => {
                 state.exports().targets_allowing(host).flat_map(volumes_of).collect()
@@ -43,13 +47,16 @@ impl Revocation {
                 state.exports().targets_affected_by(step).into_iter().flat_map(volumes_of).collect()
             }
             // No allow list names the host, but its key opens the targets that admit any host over TLS.
-            Action::DeleteHost { host } if state.hosts().get(host).is_some_and(|it| it.tls.is_some()) => {
+            Action::DeleteHost { host }
+                if state.exports().hosts().get(host).is_some_and(|it| it.tls.is_some()) =>
+            {
                 let step = NvmeSecurityAction::ClearTls(host.clone());
                 return Self::of(state, &Action::NvmeSecurity { step });
             }
             _ => return None,
         };
-        let groups = volumes.iter().map(|id| &state.groups()[&state.volumes()[id].group()]);
+        let groups =
+            volumes.iter().map(|id| &state.catalog().groups()[&state.catalog().volumes()[id].group()]);
         Some(Self { bound_nodes: groups.filter(|it| !it.has_lanes()).map(|it| it.owner).collect() })
     }
 
@@ -64,10 +71,10 @@ impl Revocation {
         request: &str,
     ) -> Result<(), ApiError> {
         let deadline = replica.env().now().plus(CONFIRMATION_TIMEOUT);
-        let mut pending: Vec<_> = replica.state().gateways().map(|node| node.node_id).collect();
+        let mut pending: Vec<_> = replica.state().membership().gateways().map(|node| node.node_id).collect();
         pending.retain(|node| *node != replica.id());
         let may_serve = |node: &NodeId| {
-            self.bound_nodes.contains(node) || replica.state().incarnation_of(*node).is_some()
+            self.bound_nodes.contains(node) || replica.state().membership().incarnation_of(*node).is_some()
         };
         loop {
             // The change is applied here, so a gateway that gets an incarnation later has it too.
@@ -87,7 +94,7 @@ impl Revocation {
 }
 
 fn unconfirmed(state: &State, nodes: &[NodeId], request: &str) -> ApiError {
-    let names: Vec<_> = nodes.iter().map(|node| state.node_name(*node)).collect();
+    let names: Vec<_> = nodes.iter().map(|node| state.membership().node_name(*node)).collect();
     let cause = format!("these nodes have not confirmed the change: {}", names.join(", "));
     ApiError::new(ApiErrorKind::Unavailable, request, cause)
         .impact("the change was committed, but those nodes may still admit hosts as before")
@@ -96,8 +103,8 @@ fn unconfirmed(state: &State, nodes: &[NodeId], request: &str) -> ApiError {
 
 /// Returns a warning if `node`, which does not answer, may be serving hosts by an outdated state.
 pub(super) fn stale_access_warning(state: &State, node: NodeId) -> Option<String> {
-    let gateway = state.gateways().find(|gateway| gateway.node_id == node)?;
-    let mut bound = state.groups_of(node).filter(|(_, group)| !group.has_lanes());
+    let gateway = state.membership().gateways().find(|gateway| gateway.node_id == node)?;
+    let mut bound = state.catalog().groups_of(node).filter(|(_, group)| !group.has_lanes());
     bound.next().map(|_| {
         format!(
             "node {} may not have the latest access rules: if it is running, it still serves its own volumes to \

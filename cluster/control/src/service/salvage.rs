@@ -20,16 +20,17 @@ pub fn plan_salvage(
     name: &Name,
     keep: Option<NodeId>,
 ) -> Result<(SalvageView, Vec<Action>), ApiError> {
-    let replicas = state.groups().get(name).map_or(0, |group| reachable_replicas(state, live, group));
+    let replicas =
+        state.catalog().groups().get(name).map_or(0, |group| reachable_replicas(state, live, group));
     let salvage = Action::Recovery(RecoveryAction::Salvage { group: name.clone(), keep, replicas });
     let refused = |cause: &str| ApiError::new(ApiErrorKind::Conflict, salvage.describe(), cause);
     state.clone().apply(&Command { time_ms: 0, action: salvage.clone() })?;
-    let group = &state.groups()[name];
+    let group = &state.catalog().groups()[name];
     let replicas_up = replicas.count_ones().max(1) as u8;
     let cause =
         state.explain_divergence(name, group).or_else(|| live.storage.unavailable.get(&group.id).cloned());
     let cause = cause.ok_or_else(|| refused("it is not known to be offline, so nothing was changed"))?;
-    let mut effects = match state.divergence(group).map(|cut| (cut, state.node_name(cut.node))) {
+    let mut effects = match state.divergence(group).map(|cut| (cut, state.membership().node_name(cut.node))) {
         Some((cut, other)) if keep == Some(cut.node) && !cut.is_mixed => {
             vec![format!(
                 "The group returns to the data on node {other}. All writes since that node left it are lost."
@@ -42,14 +43,14 @@ pub fn plan_salvage(
         None => stale_effects(state, live, group, replicas),
     };
     effects.extend(lane_effects(name, group));
-    if !group.snapshots.is_empty() || state.volumes_of(name).nth(1).is_some() {
+    if !group.snapshots.is_empty() || state.catalog().volumes_of(name).nth(1).is_some() {
         effects.push(
             "Snapshots that this state lacks are deleted, and such volumes fail; `ashlar events` then names them."
                 .to_owned(),
         );
     }
     let depends = |other: &&Name| state.catalog().dependencies(other).contains_key(name);
-    let dependants: Vec<_> = state.groups().keys().filter(depends).map(Name::as_str).collect();
+    let dependants: Vec<_> = state.catalog().groups().keys().filter(depends).map(Name::as_str).collect();
     if !dependants.is_empty() {
         effects.push(format!(
             "These groups share its blocks, and can lose some too: {}.",
@@ -79,7 +80,7 @@ pub fn plan_salvage(
 /// Returns the bit mask of the replicas whose nodes are up, and have a working device.
 fn reachable_replicas(state: &State, live: &Live, group: &Group) -> u8 {
     let has_device = |node: &&NodeId| {
-        state.devices_of(**node).any(|it| it.is_open() && !live.storage.faults.contains_key(&it.id))
+        state.devices().of_node(**node).any(|it| it.is_open() && !live.storage.faults.contains_key(&it.id))
     };
     let with_devices = (0..).zip(&group.replica_nodes).filter(|(_, node)| has_device(node));
     state.membership().live_replicas(group) & with_devices.fold(0, |mask, (index, _)| mask | 1 << index)
@@ -89,17 +90,17 @@ fn stale_effects(state: &State, live: &Live, group: &Group, replicas: u8) -> Vec
     let (mut used, mut absent) = (Vec::new(), Vec::new());
     let nodes: BTreeSet<_> = group.replica_holders().collect();
     for node in nodes {
-        let name = state.node_name(node);
-        if state.incarnation_of(node).is_none() || group.replica_indexes(node) & replicas == 0 {
+        let name = state.membership().node_name(node);
+        if state.membership().incarnation_of(node).is_none() || group.replica_indexes(node) & replicas == 0 {
             absent.push(format!("node {name}"));
             continue;
         }
-        let is_stale = group.replica_indexes(node) & state.stale_replicas(group) != 0;
+        let is_stale = group.replica_indexes(node) & state.lanes().stale_replicas(group) != 0;
         let is_missing = |device: &&Device| live.storage.faults.contains_key(&device.id);
-        if !state.devices_of(node).all(|it| is_missing(&it)) {
+        if !state.devices().of_node(node).all(|it| is_missing(&it)) {
             used.push(format!("node {name}{}", if is_stale { " (known to have missed writes)" } else { "" }));
         }
-        let missing = state.devices_of(node).filter(is_missing);
+        let missing = state.devices().of_node(node).filter(is_missing);
         absent.extend(missing.map(|device| format!("device {} of node {name}", device.path)));
     }
     let lost = match absent.is_empty() {
@@ -151,7 +152,9 @@ mod tests {
         }
         let effects = |state: &State, group| {
             let mut live = Live::default();
-            live.storage.unavailable.insert(state.groups()[&name(group)].id, "its log is corrupt".into());
+            live.storage
+                .unavailable
+                .insert(state.catalog().groups()[&name(group)].id, "its log is corrupt".into());
             plan_salvage(state, &live, &name(group), None).unwrap().0.effects.join(" ")
         };
         assert!(!effects(&state, "one").contains("lane"));

@@ -409,21 +409,23 @@ pub(super) async fn prepare(
             None => Ok(()),
         },
         Action::CreateSnapshot { snapshot, id } => {
-            let group = after.groups()[&snapshot.group].id;
+            let group = after.catalog().groups()[&snapshot.group].id;
             storage.create_snapshot(group).await.map(|made| *id = Some(made))
         }
         Action::RestoreSnapshot { snapshot, volume, .. } => {
             match after.catalog().find_restored(snapshot, volume.as_ref()) {
                 Ok((found, only)) => {
-                    storage.restore_snapshot(after.groups()[&snapshot.group].id, found.id, only).await
+                    storage
+                        .restore_snapshot(after.catalog().groups()[&snapshot.group].id, found.id, only)
+                        .await
                 }
                 Err(reason) => Err(reason),
             }
         }
         Action::CloneVolume(NewClone { id, .. }) | Action::AttachSnapshot { id, .. } => {
-            let clone = &after.volumes()[id];
+            let clone = &after.catalog().volumes()[id];
             let origin = clone.origin.expect("a clone has an origin");
-            let group = after.groups()[&clone.group()].id;
+            let group = after.catalog().groups()[&clone.group()].id;
             storage.clone_volume(LogClone { group, origin, volume: *id, is_base: clone.is_base() }).await
         }
         _ => Ok(()),
@@ -432,10 +434,10 @@ pub(super) async fn prepare(
 }
 
 fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
-    let volume: &Volume = &after.volumes()[&id];
+    let volume: &Volume = &after.catalog().volumes()[&id];
     let ashlar_state::Backing::Log { thick } = volume.backing else { return None };
-    let group = &after.groups()[&volume.group()];
-    let is_first = after.volumes_of(&volume.group()).nth(1).is_none();
+    let group = &after.catalog().groups()[&volume.group()];
+    let is_first = after.catalog().volumes_of(&volume.group()).nth(1).is_none();
     Some(LogVolume {
         volume: id,
         group: group.id,
@@ -470,17 +472,17 @@ pub(super) async fn undo(storage: &dyn Storage, state: &State, expected: &State,
         Action::CreateVolume(NewVolume { id, .. })
         | Action::CloneVolume(NewClone { id, .. })
         | Action::AttachSnapshot { id, .. } => {
-            let volume = &expected.volumes()[id];
-            let group = &expected.groups()[&volume.group()];
+            let volume = &expected.catalog().volumes()[id];
+            let group = &expected.catalog().groups()[&volume.group()];
             // The tombstones of a group also stand for its first volume.
-            let is_covered = expected.volumes_of(&volume.group()).nth(1).is_none();
-            if volume.backing.is_log() && !is_covered && !state.volumes().contains_key(id) {
+            let is_covered = expected.catalog().volumes_of(&volume.group()).nth(1).is_none();
+            if volume.backing.is_log() && !is_covered && !state.catalog().volumes().contains_key(id) {
                 storage.delete_volume(group.id, *id).await;
             }
         }
         Action::CreateSnapshot { snapshot, id: Some(id) } => {
-            let group = expected.groups()[&snapshot.group].id;
-            if state.group_by_id(group).is_none_or(|(_, group)| !group.snapshots.contains_key(id)) {
+            let group = expected.catalog().groups()[&snapshot.group].id;
+            if state.catalog().group_by_id(group).is_none_or(|(_, group)| !group.snapshots.contains_key(id)) {
                 storage.delete_snapshot(group, *id).await;
             }
         }
@@ -525,7 +527,7 @@ pub(super) async fn apply_events(storage: &dyn Storage, state: &State, events: &
             Event::CheckStarted { operation, group } => storage.check_groups(*operation, *group).await,
             Event::RebuildStarted { operation } => storage.rebuild_replicas(*operation).await,
             Event::GroupPolicyChanged { group } => {
-                let group = &state.groups()[group];
+                let group = &state.catalog().groups()[group];
                 storage.set_policy(group.id, group.policy).await;
             }
             _ => {}
@@ -546,19 +548,21 @@ pub(super) async fn resync(storage: &dyn Storage, before: &State, state: &State)
         }
     }
     for (name, group) in state.log_groups() {
-        let previous = before.group_by_id(group.id).map(|(_, group)| group.policy);
+        let previous = before.catalog().group_by_id(group.id).map(|(_, group)| group.policy);
         if previous != Some(group.policy) {
             events.push(Event::GroupPolicyChanged { group: name.clone() });
         }
     }
-    for new in state.local_operations().filter(|operation| !before.operations().contains_key(&operation.id)) {
+    for new in
+        state.local_operations().filter(|operation| !before.operations().all().contains_key(&operation.id))
+    {
         let operation = new.id;
         events.push(match &new.kind {
             OperationKind::DrainDevice { device, .. } => Event::DeviceDraining { device: *device, operation },
             OperationKind::RebuildReplicas {} => Event::RebuildStarted { operation },
             OperationKind::CheckGroups { group } => {
                 // If the group was renamed or deleted, checking all groups still ends the operation.
-                let group = group.as_ref().and_then(|name| state.groups().get(name));
+                let group = group.as_ref().and_then(|name| state.catalog().groups().get(name));
                 Event::CheckStarted { operation, group: group.map(|group| group.id) }
             }
             // The runners of the other kinds watch the state.

@@ -11,7 +11,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
     let selected = live.storage.backends.get(&device.id);
     DeviceView {
         id: device.id,
-        node: state.node_name(device.node),
+        node: state.membership().node_name(device.node),
         path: device.path.clone(),
         size_bytes: device.size_bytes,
         state: device.state,
@@ -21,32 +21,43 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
         backend: selected.map(|selected| selected.backend),
         fallback_reason: selected.and_then(|selected| selected.fallback_reason.clone()),
         fault: live.device_fault(device).cloned(),
-        operation: state.running_operations().find(drains).map(|operation| operation.id),
+        operation: state.operations().running().find(drains).map(|operation| operation.id),
     }
 }
 
 /// Returns the view of one group.
 pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
-    let volumes: Vec<_> = state.volumes_of(name).filter(|it| state.is_listed(it)).collect();
-    let clones = state.volumes_of(name).flat_map(|base| state.catalog().children_of(base.id));
-    let holders =
-        |role| group.holders.iter().filter(|it| it.role == role).map(|it| state.node_name(it.node)).collect();
+    let volumes: Vec<_> =
+        state.catalog().volumes_of(name).filter(|it| state.catalog().is_listed(it)).collect();
+    let clones = state.catalog().volumes_of(name).flat_map(|base| state.catalog().children_of(base.id));
+    let holders = |role| {
+        group
+            .holders
+            .iter()
+            .filter(|it| it.role == role)
+            .map(|it| state.membership().node_name(it.node))
+            .collect()
+    };
     GroupView {
         name: name.to_string(),
         labels: group.labels.to_map(),
-        owner: state.node_name(group.owner),
+        owner: state.membership().node_name(group.owner),
         compression: group.policy.compression,
         erasure_code: group.policy.erasure_code.map(String::from),
         replicas: group.policy.replicas,
         min_replicas: group.policy.min_replicas,
         failure_domain: group.failure_domain.to_string(),
-        replica_nodes: group.replica_nodes.iter().map(|node| state.node_name(*node)).collect(),
+        replica_nodes: group.replica_nodes.iter().map(|node| state.membership().node_name(*node)).collect(),
         extension_nodes: holders(HolderRole::Extension),
         draining_nodes: holders(HolderRole::Draining),
-        shard_nodes: group.shard_nodes.iter().map(|node| state.node_name(*node)).collect(),
-        draining_shard_nodes: group.draining_shards.iter().map(|it| state.node_name(it.node)).collect(),
+        shard_nodes: group.shard_nodes.iter().map(|node| state.membership().node_name(*node)).collect(),
+        draining_shard_nodes: group
+            .draining_shards
+            .iter()
+            .map(|it| state.membership().node_name(it.node))
+            .collect(),
         outdated_stripes: live.storage.outdated_stripes.get(&group.id).copied().unwrap_or(0),
-        pinned: group.pinned.map(|node| state.node_name(node)),
+        pinned: group.pinned.map(|node| state.membership().node_name(node)),
         lanes: group.policy.lanes,
         dedup: group.dedup.as_ref().map(|role| role.domain().to_string()),
         is_block_store: group.is_block_store(),
@@ -71,7 +82,7 @@ pub fn snapshot_view(
     space: Option<&SnapshotSpace>,
 ) -> SnapshotView {
     let volumes = snapshot.volumes.iter().map(|(id, size_bytes)| SnapshotVolumeView {
-        volume: state.volumes()[id].name.to_string(),
+        volume: state.catalog().volumes()[id].name.to_string(),
         volume_id: id.0,
         size_bytes: *size_bytes,
     });
@@ -95,7 +106,7 @@ pub fn operation_view(state: &State, live: &Live, operation: &Operation) -> Oper
     let progress = match (&operation.kind, live.storage.operations.get(&operation.id)) {
         (_, Some(live)) => Some((live.done_bytes, live.total_bytes)),
         (OperationKind::DrainNode { .. }, None) => operation.is_running().then(|| {
-            let load = state.node_load(operation.runner());
+            let load = state.placer().node_load(operation.runner());
             let left_bytes = load.bytes.saturating_add(load.draining_bytes);
             (recorded.total_bytes.saturating_sub(left_bytes), recorded.total_bytes.max(left_bytes))
         }),
@@ -106,7 +117,7 @@ pub fn operation_view(state: &State, live: &Live, operation: &Operation) -> Oper
         kind: operation.kind.label().to_owned(),
         description: operation.kind.describe(),
         state: operation.state(),
-        nodes: operation.nodes.iter().map(|node| state.node_name(*node)).collect(),
+        nodes: operation.nodes.iter().map(|node| state.membership().node_name(*node)).collect(),
         started_ms: operation.started_ms,
         ended_ms: operation.ended_ms,
         done_bytes: progress.map(|(done_bytes, _)| done_bytes),

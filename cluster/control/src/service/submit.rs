@@ -182,7 +182,7 @@ impl<'a, E: Env> Submitter<'a, E> {
             return Err(reason.into_error(request).impact(impact));
         }
         if transition.events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }))
-            && let Some(group) = reopened.and_then(|name| transition.state.groups().get(&name))
+            && let Some(group) = reopened.and_then(|name| transition.state.catalog().groups().get(&name))
         {
             let served =
                 self.peers.ask(group.owner, Request::AwaitGroup { group: group.id, epoch: group.epoch });
@@ -224,7 +224,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         if performed.needs_data_plane() {
             if let Some(group) = state.group_of(performed).filter(|group| group.has_lanes()) {
                 self.replica.await_failover(group.id).await;
-            } else if let Some(responsible) = state.node_of(performed).or(node) {
+            } else if let Some(responsible) = state.placer().node_of(performed).or(node) {
                 self.replica.await_reachable(responsible).await;
             }
         }
@@ -273,7 +273,7 @@ impl<'a, E: Env> Submitter<'a, E> {
                 return Ok(result);
             }
             let state = current.map_err(|reason| unknown(reason.into_error(request)))?;
-            if !state.intents().contains_key(&intent) {
+            if !state.intents().all().contains_key(&intent) {
                 let cause = "it has ended, but this node fell behind and missed the result";
                 let error = ApiError::new(ApiErrorKind::Unavailable, request, cause);
                 return Err(unknown(error.hint("check the current state before you retry")));

@@ -18,8 +18,8 @@ const NAMED_NODES_MAX: usize = 10;
 
 /// Fails if a node that supports `versions` cannot be a member of the cluster of `state`.
 pub(super) fn check_version(state: &State, versions: &RangeInclusive<u16>) -> Result<(), ApiError> {
-    let (version, min, max) = (state.cluster_version(), versions.start(), versions.end());
-    if state.cluster().is_none() || versions.contains(&version) {
+    let (version, min, max) = (state.membership().cluster_version(), versions.start(), versions.end());
+    if state.membership().cluster().is_none() || versions.contains(&version) {
         return Ok(());
     }
     let cause = format!("the cluster has version {version}, but this node supports versions {min} to {max}");
@@ -34,9 +34,11 @@ pub(super) fn check_version(state: &State, versions: &RangeInclusive<u16>) -> Re
 /// Raises the cluster version whenever that is possible and this node is the leader.
 pub(super) async fn raise_version<E: Env>(replica: &Replica<E>) -> Infallible {
     let next_version = |state: &State| {
-        let next = Some(state.cluster_version() + 1).filter(|next| CLUSTER_VERSIONS.contains(next))?;
-        (state.cluster().is_some() && state.membership().nodes_without_version(next).next().is_none())
-            .then_some(next)
+        let next =
+            Some(state.membership().cluster_version() + 1).filter(|next| CLUSTER_VERSIONS.contains(next))?;
+        (state.membership().cluster().is_some()
+            && state.membership().nodes_without_version(next).next().is_none())
+        .then_some(next)
     };
     loop {
         let to = replica.handle().wait_for_state(|state| next_version(state)).await;
@@ -54,7 +56,7 @@ pub(super) async fn raise_version<E: Env>(replica: &Replica<E>) -> Infallible {
 
 /// Returns a warning while some members hold the cluster at an earlier version than this release has.
 pub(super) fn version_warning(state: &State) -> Option<String> {
-    let version = state.cluster_version();
+    let version = state.membership().cluster_version();
     let next = Some(version + 1).filter(|next| CLUSTER_VERSIONS.contains(next))?;
     let behind = state.membership().nodes_without_version(next).take(NAMED_NODES_MAX);
     let names: Vec<_> = behind.map(|node| node.name.as_str()).collect();

@@ -19,15 +19,15 @@ const HOST_WARNINGS_MAX: usize = 20;
 
 /// Returns the view of one volume.
 pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
-    let attached = state.attachments(volume.id);
-    let group = &state.groups()[&volume.group()];
+    let attached = state.exports().attachments(volume.id);
+    let group = &state.catalog().groups()[&volume.group()];
     let selected = live.storage.backends.get(&volume.id.0);
     VolumeView {
         id: volume.id.0,
         name: volume.name.to_string(),
         group: volume.group().to_string(),
         labels: group.labels.to_map(),
-        node: state.node_name(group.owner),
+        node: state.membership().node_name(group.owner),
         size_bytes: volume.size_bytes,
         rounded_up_from_bytes: None,
         block_size_bytes: volume.block_size_bytes,
@@ -66,7 +66,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
     let mut namespaces = Vec::with_capacity(target.namespaces.len());
     let mut groups = std::collections::BTreeMap::new();
     for (nsid, id) in &target.namespaces {
-        let volume = &state.volumes()[id];
+        let volume = &state.catalog().volumes()[id];
         let (group, name) = (volume.group(), state.catalog().exported_name(volume));
         namespaces.push(NamespaceView {
             nsid: *nsid,
@@ -74,12 +74,13 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
             volume_id: id.0,
             size_bytes: volume.size_bytes,
             node: state
+                .catalog()
                 .bound_node(volume)
-                .filter(|_| state.nodes().len() > 1)
-                .map(|node| state.node_name(node)),
+                .filter(|_| state.membership().nodes().len() > 1)
+                .map(|node| state.membership().node_name(node)),
         });
         groups.entry(group.clone()).or_insert_with(|| AnaGroupView {
-            ana_group_id: target.ana_group_id(&state.groups()[&group]),
+            ana_group_id: target.ana_group_id(&state.catalog().groups()[&group]),
             state: target.ana_state(&group),
             group: group.to_string(),
         });
@@ -87,8 +88,8 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
     let node = state.catalog().node_of_target(target);
     let [nvme_addresses, rdma_addresses, iscsi_addresses] = target_addresses(state, target, here);
     let may_serve = |node: &&_| {
-        let is_gateway = || state.gateways().any(|gateway| gateway.node_id == **node);
-        **node == state.local_node() || state.incarnation_of(**node).is_some() && is_gateway()
+        let is_gateway = || state.membership().gateways().any(|gateway| gateway.node_id == **node);
+        **node == state.local_node() || state.membership().incarnation_of(**node).is_some() && is_gateway()
     };
     TargetView {
         id: target.id,
@@ -101,7 +102,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         read_only: target.read_only,
         hosts: target.access.hosts.iter().map(ToString::to_string).collect(),
         listen: target.listen.iter().copied().collect(),
-        node: node.map(|node| state.node_name(node)),
+        node: node.map(|node| state.membership().node_name(node)),
         nvme_addresses,
         rdma_addresses,
         iscsi_addresses,
@@ -113,7 +114,12 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         sessions: here.sessions.iter().map(|session| session_view(state, session)).collect(),
         vhost_devices: here.vhost_devices.iter().map(|device| vhost_device_view(state, device)).collect(),
         vhost_directory: live.vhost_directory.clone().filter(|_| target.tls != TlsPolicy::Required),
-        unreported_nodes: live.unknown.keys().filter(may_serve).map(|node| state.node_name(*node)).collect(),
+        unreported_nodes: live
+            .unknown
+            .keys()
+            .filter(may_serve)
+            .map(|node| state.membership().node_name(*node))
+            .collect(),
     }
 }
 
@@ -122,7 +128,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
 fn target_addresses(state: &State, target: &Target, here: &LiveTarget) -> [Vec<SocketAddr>; 3] {
     let (mut nvme, mut iscsi) = (here.nvme_addresses.clone(), here.iscsi_addresses.clone());
     let mut rdma = here.rdma_addresses.clone();
-    for node in state.gateways().filter(|node| node.node_id != state.local_node()) {
+    for node in state.membership().gateways().filter(|node| node.node_id != state.local_node()) {
         let profile = &node.profile;
         let of = |recorded| target.addresses_on(profile, recorded).into_iter().map(|(_, address)| address);
         nvme.extend(of(&profile.nvme_addresses));
@@ -137,7 +143,7 @@ fn target_addresses(state: &State, target: &Target, here: &LiveTarget) -> [Vec<S
 }
 
 fn controller_view(state: &State, controller: &super::LiveController) -> ControllerView {
-    let host = state.hosts().values().find(|host| is_host(host, &controller.host_nqn));
+    let host = state.exports().hosts().values().find(|host| is_host(host, &controller.host_nqn));
     ControllerView {
         controller_id: controller.controller_id,
         host_nqn: controller.host_nqn.clone(),
@@ -152,7 +158,7 @@ fn controller_view(state: &State, controller: &super::LiveController) -> Control
 }
 
 fn session_view(state: &State, session: &super::LiveSession) -> SessionView {
-    let host = state.hosts().values().find(|host| is_initiator(host, &session.initiator));
+    let host = state.exports().hosts().values().find(|host| is_initiator(host, &session.initiator));
     SessionView {
         tsih: session.tsih,
         isid: hex::encode(session.isid),
@@ -167,7 +173,7 @@ fn vhost_device_view(state: &State, device: &super::LiveVhostDevice) -> VhostDev
     VhostDeviceView {
         host: device.host.clone(),
         nsid: device.nsid,
-        node: state.node_name(device.gateway),
+        node: state.membership().node_name(device.gateway),
         queues: device.queues,
         age_ms: device.age_ms,
     }
@@ -186,7 +192,7 @@ fn is_host(host: &Host, nqn: &str) -> bool {
 pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
     let controllers = live.targets.values().flat_map(|target| &target.controllers);
     let sessions = live.targets.values().flat_map(|target| &target.sessions);
-    let node = host.node.and_then(|node| state.nodes().get(&node));
+    let node = host.node.and_then(|node| state.membership().nodes().get(&node));
     HostView {
         id: host.id,
         name: host.name.to_string(),
@@ -219,15 +225,18 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
 /// Returns the node's cumulative load counters.
 #[must_use]
 pub fn load_view(state: &State, live: &Live) -> LoadView {
-    let served = state.volumes().values().filter(|volume| state.is_listed(volume)).filter_map(|volume| {
-        let io = live.io_of(volume.id)?;
-        Some(VolumeLoadView {
-            name: volume.name.to_string(),
-            io: io.counters,
-            read_latency: io.read_latency,
-            write_latency: io.write_latency,
-        })
-    });
+    let served =
+        state.catalog().volumes().values().filter(|volume| state.catalog().is_listed(volume)).filter_map(
+            |volume| {
+                let io = live.io_of(volume.id)?;
+                Some(VolumeLoadView {
+                    name: volume.name.to_string(),
+                    io: io.counters,
+                    read_latency: io.read_latency,
+                    write_latency: io.write_latency,
+                })
+            },
+        );
     LoadView { uptime_ms: live.uptime_ms, reactors: live.loads.clone(), volumes: served.collect() }
 }
 
@@ -237,8 +246,8 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
     let member = cluster.and_then(|cluster| cluster.members.get(&id));
     let resolve =
         |addresses: &[SocketAddr]| addresses.iter().map(|address| profile.resolve(*address)).collect();
-    let devices = || state.devices_of(id).filter(|device| device.is_open());
-    let load = state.node_load(id);
+    let devices = || state.devices().of_node(id).filter(|device| device.is_open());
+    let load = state.placer().node_load(id);
     let data_bytes = load.bytes.saturating_add(load.draining_bytes);
     MemberView {
         id: node.id,
@@ -265,9 +274,10 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
         data_bytes,
         utilization_percent: (load.capacity_bytes > 0)
             .then(|| NodeLoad { bytes: data_bytes, ..load }.percent()),
-        volumes: state.usage_of(id).volumes as u64,
-        replicas: state.stored_group_count(id) as u64,
-        owned_groups: state.stored_groups_of(id).filter(|(_, group)| group.owner == id).count() as u64,
+        volumes: state.catalog().usage_of(id).volumes as u64,
+        replicas: state.catalog().stored_group_count(id) as u64,
+        owned_groups: state.catalog().stored_groups_of(id).filter(|(_, group)| group.owner == id).count()
+            as u64,
         created_ms: node.created_ms,
     }
 }
@@ -283,7 +293,8 @@ pub(super) fn member_state(cluster: Option<&ClusterStatus>, node: &Node) -> Memb
 
 /// Returns the views of all nodes, in the order of their names.
 pub fn member_views(state: &State, cluster: Option<&ClusterStatus>) -> Vec<MemberView> {
-    let mut nodes: Vec<_> = state.nodes().values().map(|node| member_view(state, cluster, node)).collect();
+    let mut nodes: Vec<_> =
+        state.membership().nodes().values().map(|node| member_view(state, cluster, node)).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     nodes
 }
@@ -324,16 +335,16 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
             iscsi_listen: live.iscsi_listen.clone(),
             changes: state.applied(),
         },
-        leader: cluster.and_then(|cluster| cluster.leader).map(|leader| state.node_name(leader)),
-        cluster_version: state.cluster_version(),
+        leader: cluster.and_then(|cluster| cluster.leader).map(|leader| state.membership().node_name(leader)),
+        cluster_version: state.membership().cluster_version(),
         nodes: member_views(state, cluster),
         health,
         counts: CountsView {
             volumes: state.catalog().visible_volume_count() as u64,
             snapshots: usage.snapshots as u64,
-            devices: state.devices().values().filter(|device| device.is_open()).count() as u64,
-            targets: state.targets().len() as u64,
-            hosts: state.hosts().len() as u64,
+            devices: state.devices().all().values().filter(|device| device.is_open()).count() as u64,
+            targets: state.exports().targets().len() as u64,
+            hosts: state.exports().hosts().len() as u64,
             connections: live.connections,
             controllers: live.controllers,
             sessions: live.sessions,
@@ -353,14 +364,19 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
 fn warnings(state: &State, live: &Live) -> Vec<String> {
     let mut warnings = fault_warnings(state, live);
     warnings.extend(
-        state.hosts().values().flat_map(|host| state.exports().host_warnings(host)).take(HOST_WARNINGS_MAX),
+        state
+            .exports()
+            .hosts()
+            .values()
+            .flat_map(|host| state.exports().host_warnings(host))
+            .take(HOST_WARNINGS_MAX),
     );
     warnings.extend(dedup_warnings(state));
     warnings.extend(super::erasure::undersized_warnings(state, live));
     warnings.extend(version_warning(state));
     warnings.extend(ashlar_api::master_key_warnings(state));
     warnings.extend(ashlar_api::RotationView::of(state).warnings());
-    for target in state.targets().values() {
+    for target in state.exports().targets().values() {
         let admits_hosts = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
         if !target.namespaces.is_empty() && !admits_hosts {
             let name = &target.name;

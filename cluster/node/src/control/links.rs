@@ -12,14 +12,15 @@ pub(crate) fn bad_links(routes: &Routes, state: &State) -> BTreeSet<(NodeId, Nod
 
 /// Returns a warning for each faulty link from this node.
 pub(crate) fn warnings(routes: &Routes, state: &State) -> Vec<String> {
-    let name = |node: ashlar_peer::NodeId| state.node_name(NodeId(node.0));
+    let name = |node: ashlar_peer::NodeId| state.membership().node_name(NodeId(node.0));
     let warning = |BadLink { peer, symptom, relay }| {
-        let (local, other) = (state.node_name(state.local_node()), name(peer));
+        let (local, other) = (state.membership().node_name(state.local_node()), name(peer));
         let route = match relay {
             Some(relay) => format!("its traffic goes through node {} until it works again", name(relay)),
             None => "no other node offers a better path".to_owned(),
         };
-        let address = state.nodes().get(&NodeId(peer.0)).and_then(|node| node.profile.peer_address);
+        let address =
+            state.membership().nodes().get(&NodeId(peer.0)).and_then(|node| node.profile.peer_address);
         let address = address.map_or_else(|| "its peer address".to_owned(), |address| address.to_string());
         let advice = match symptom {
             Symptom::Unreachable => {

@@ -61,7 +61,7 @@ impl<P: Platform> LoadSampler<P> {
             }
             if let Some(ended) = ended {
                 let state = self.control.state();
-                self.history.borrow_mut().finish(ended, |id| state.volumes().contains_key(&id));
+                self.history.borrow_mut().finish(ended, |id| state.catalog().volumes().contains_key(&id));
             }
             tick = now;
         }

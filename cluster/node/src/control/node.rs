@@ -175,7 +175,7 @@ impl<P: Platform> Node<P> {
     pub async fn start(&self) -> Result<Addresses, CannotListen> {
         let (state, rejected) = self.monitor.locate_all(&self.control.state()).await;
         for (id, cause) in &rejected {
-            if let Some(device) = state.devices().get(id) {
+            if let Some(device) = state.devices().all().get(id) {
                 tracing::error!(path = device.path, "cannot open device: {cause}");
                 self.storage.skip_device(*id, cause.clone());
             }
@@ -297,13 +297,15 @@ impl<P: Platform> Node<P> {
         match action {
             Action::CreateVolume(new) => self.volumes.prepare(new).await?,
             Action::ResizeVolume { volume, size_bytes, .. } => {
-                if let Some(volume) = state.volume(volume).filter(|volume| *size_bytes > volume.size_bytes) {
+                if let Some(volume) =
+                    state.catalog().volume(volume).filter(|volume| *size_bytes > volume.size_bytes)
+                {
                     self.volumes.grow(state, volume, *size_bytes).await?;
                 }
             }
             Action::LoseVolume { volume, failure } => *failure = self.volumes.lose_image(*volume).await,
             Action::ReopenVolume { volume } => {
-                self.volumes.reopen_image(state, &state.volumes()[volume]).await?
+                self.volumes.reopen_image(state, &state.catalog().volumes()[volume]).await?
             }
             _ if action.reassigned_group().is_some() => self.groups.release(state, action).await?,
             Action::FinishOperation { operation, failure: failure @ None } => {
@@ -366,7 +368,8 @@ impl<P: Platform> Node<P> {
         self.exports.update_targets().await;
         for id in self.volumes.open_ids().into_iter().chain(self.volumes.faults().into_keys()) {
             // The task of a group closes its volumes, unless it has ended with the group.
-            let is_log = self.control.state().volumes().get(&id).is_some_and(|it| it.backing.is_log());
+            let is_log =
+                self.control.state().catalog().volumes().get(&id).is_some_and(|it| it.backing.is_log());
             if local_volume(state, id).is_none() && !is_log {
                 self.volumes.close(id).await;
             }
@@ -407,10 +410,12 @@ impl<P: Platform> Node<P> {
             live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
         }
         for group in live.storage.unavailable.keys() {
-            let Some((name, _)) = state.group_by_id(*group) else {
+            let Some((name, _)) = state.catalog().group_by_id(*group) else {
                 continue;
             };
-            for volume in state.volumes_of(name).filter(|volume| self.volumes.info(volume.id).is_none()) {
+            for volume in
+                state.catalog().volumes_of(name).filter(|volume| self.volumes.info(volume.id).is_none())
+            {
                 live.faults.entry(volume.id).or_insert_with(|| format!("group {name} is not open"));
             }
         }
@@ -433,7 +438,7 @@ impl<P: Platform> Node<P> {
             let entry = live.targets.entry(target.name.clone()).or_default();
             (entry.nvme_addresses, entry.iscsi_addresses) = self.exports.announced_addresses(&target.listen);
             entry.rdma_addresses = self.exports.rdma_addresses(&target.listen);
-            let mut others = state.gateways().filter(|node| node.node_id != state.local_node());
+            let mut others = state.membership().gateways().filter(|node| node.node_id != state.local_node());
             let has_address = |node: &ashlar_state::Node| {
                 let lists = [
                     &node.profile.nvme_addresses,
@@ -486,7 +491,7 @@ impl<P: Platform> DataPlane for Node<P> {
             self.volumes.discard_prepared();
             self.groups.resume(state, action);
             if let Action::ResizeVolume { volume, .. } = action
-                && let Some(volume) = state.volume(volume)
+                && let Some(volume) = state.catalog().volume(volume)
             {
                 self.volumes.cancel_growth(volume).await;
             }
@@ -529,14 +534,14 @@ fn is_resident(state: &State, volume: &Volume) -> bool {
 
 /// Returns a volume if it [`is_resident`].
 fn local_volume(state: &State, id: VolumeId) -> Option<&Volume> {
-    state.volumes().get(&id).filter(|volume| is_resident(state, volume))
+    state.catalog().volumes().get(&id).filter(|volume| is_resident(state, volume))
 }
 
 /// Returns false if `event` cannot change the QoS limits, or the names under which their metrics appear.
 fn affects_limits(state: &State, event: &Event) -> bool {
     match event {
         Event::VolumeCreated { volume } | Event::VolumeRenamed { volume, .. } => {
-            state.volumes().get(volume).is_some_and(|volume| !volume.limits.is_none())
+            state.catalog().volumes().get(volume).is_some_and(|volume| !volume.limits.is_none())
         }
         Event::VolumeDeleted { volume, .. } => !volume.limits.is_none(),
         Event::VolumeLimitsChanged { .. }
@@ -554,7 +559,7 @@ fn affects_limits(state: &State, event: &Event) -> bool {
 fn affects_targets(state: &State, event: &Event) -> bool {
     match event {
         Event::VolumeResized { volume, .. } | Event::VolumeRenamed { volume, .. } => {
-            !state.attachments(*volume).is_empty()
+            !state.exports().attachments(*volume).is_empty()
         }
         Event::GroupsReassigned { groups } => groups.iter().any(|group| is_attached(state, *group)),
         Event::VolumeCreated { .. }

@@ -50,7 +50,7 @@ pub(crate) async fn ask_reactors<P: Platform>(
          persists",
         if silent.len() == 1 { "reactor" } else { "reactors" },
         silent.join(", "),
-        state.node_name(state.local_node()),
+        state.membership().node_name(state.local_node()),
         ANSWER_TIMEOUT.as_secs_f32()
     ))
 }
@@ -101,7 +101,7 @@ pub(crate) async fn add_reactor(
 
 /// Adds the controllers, sessions and vhost-user-blk devices of one reactor to their targets in `live`.
 pub(crate) async fn add_hosts(live: &mut Live, state: &State, report: &ReactorReport) {
-    let targets_if = |is_needed: bool| state.targets().values().take_while(move |_| is_needed);
+    let targets_if = |is_needed: bool| state.exports().targets().values().take_while(move |_| is_needed);
     let has_nqns = !report.controllers.is_empty() || !report.vhost_devices.is_empty();
     let by_nqn: BTreeMap<_, _> = slices::collect(targets_if(has_nqns).map(|it| (it.nqn.as_str(), it))).await;
     let by_iqn: BTreeMap<_, _> =

@@ -25,7 +25,8 @@ impl Histories {
 
     /// Drops the histories of the volumes that `state` lacks.
     pub fn forget_deleted(&self, state: &State) {
-        self.table().retain(|key, _| state.volumes().contains_key(&ashlar_state::VolumeId(key.volume.0)));
+        self.table()
+            .retain(|key, _| state.catalog().volumes().contains_key(&ashlar_state::VolumeId(key.volume.0)));
     }
 
     fn table(&self) -> MutexGuard<'_, BTreeMap<PartKey, WriteHistory>> {

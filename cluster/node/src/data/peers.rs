@@ -89,12 +89,14 @@ impl Members {
     fn update(&self, state: &State) {
         let mut keys = self.keys.borrow_mut();
         keys.clear();
-        keys.extend(state.nodes().keys().filter_map(|node| Some((*node, key_in(state, *node)?))));
+        keys.extend(
+            state.membership().nodes().keys().filter_map(|node| Some((*node, key_in(state, *node)?))),
+        );
     }
 }
 
 fn key_in(state: &State, node: NodeId) -> Option<[u8; 32]> {
-    Some(state.nodes().get(&node).filter(|it| !it.removed)?.public_key?.0)
+    Some(state.membership().nodes().get(&node).filter(|it| !it.removed)?.public_key?.0)
 }
 
 impl Membership for Members {
@@ -182,7 +184,7 @@ impl<E: Env> Peers<E> {
 }
 
 fn address_of(state: &State, node: NodeId) -> Option<SocketAddr> {
-    state.nodes().get(&node)?.profile.peer_address
+    state.membership().nodes().get(&node)?.profile.peer_address
 }
 
 fn has_several_devices(state: &State) -> bool {

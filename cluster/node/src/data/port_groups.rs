@@ -39,8 +39,8 @@ impl<C: Clock> PortGroupChanges<C> {
         // Linux asks to optimize a path whenever it fails over to one that forwards. Hosts cannot move a group, so
         // that changes nothing, and the failover must not wait for a commit.
         if let Action::SetAnaState { target, group, state } = &action
-            && current.groups()[group].owner != current.local_node()
-            && current.targets()[target].ana_state(group) == *state
+            && current.catalog().groups()[group].owner != current.local_node()
+            && current.exports().targets()[target].ana_state(group) == *state
         {
             return GroupChange::Applied;
         }
@@ -66,11 +66,11 @@ pub(crate) fn port_group_change(state: &State, iqn: &str, number: u16, to: AluaS
         AluaState::NonOptimized => AnaState::NonOptimized,
         AluaState::Unavailable | AluaState::Transitioning => return None,
     };
-    let target = state.targets().values().find(|target| target.iqn.to_string() == iqn)?;
+    let target = state.exports().targets().values().find(|target| target.iqn.to_string() == iqn)?;
     let numbers = port_group_numbers(state, target, state.local_node());
     let group = target.namespaces.values().find_map(|id| {
-        let group = state.volumes().get(id)?.group();
-        (numbers.get(&state.groups().get(&group)?.ana_group_id) == Some(&number)).then_some(group)
+        let group = state.catalog().volumes().get(id)?.group();
+        (numbers.get(&state.catalog().groups().get(&group)?.ana_group_id) == Some(&number)).then_some(group)
     })?;
     let target_name = target.name.clone();
     served(target.ana_state(&group)).then_some(Action::SetAnaState { target: target_name, group, state: to })
@@ -79,9 +79,10 @@ pub(crate) fn port_group_change(state: &State, iqn: &str, number: u16, to: AluaS
 /// Returns the target port group (1 to 65535) on `node` of each volume group of `target`, by the volume group's
 /// number.
 pub(crate) fn port_group_numbers(state: &State, target: &state::Target, node: NodeId) -> BTreeMap<u32, u16> {
-    let groups = target.namespaces.values().filter_map(|id| state.volumes().get(id));
-    let mut ids: Vec<u32> =
-        groups.filter_map(|volume| Some(state.groups().get(&volume.group())?.ana_group_id)).collect();
+    let groups = target.namespaces.values().filter_map(|id| state.catalog().volumes().get(id));
+    let mut ids: Vec<u32> = groups
+        .filter_map(|volume| Some(state.catalog().groups().get(&volume.group())?.ana_group_id))
+        .collect();
     ids.sort_unstable();
     ids.dedup();
     let offset = target.port_ids.as_ref().map_or(0, |numbers| numbers.port_group_offset_on(node));

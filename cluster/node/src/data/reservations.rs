@@ -106,7 +106,11 @@ impl<E: Env> ControlReservationStore<E> {
 
     fn is_current(&self, volume: VolumeId, epoch: u64) -> bool {
         let state = self.control.state();
-        let group = state.volumes().get(&volume).and_then(|volume| state.groups().get(&volume.group()));
+        let group = state
+            .catalog()
+            .volumes()
+            .get(&volume)
+            .and_then(|volume| state.catalog().groups().get(&volume.group()));
         self.opening.strong_count() > 0 && group.is_some_and(|group| group.epoch == epoch)
     }
 }
@@ -138,7 +142,7 @@ pub(crate) async fn report_power_loss(control: &ControlHandle, state: &State) {
     for volume in state.log_volumes() {
         let restored = [true, false].map(|survives| restore(volume.reservation.as_ref(), survives));
         let [Ok(before), Ok(after)] = restored else { continue };
-        let epoch = control.state().groups().get(&volume.group()).map_or(0, |group| group.epoch);
+        let epoch = control.state().catalog().groups().get(&volume.group()).map_or(0, |group| group.epoch);
         if before != after
             && let Err(error) = control.save_reservation_in_epoch(volume.id, encode(&after), epoch).await
         {

@@ -33,7 +33,7 @@ use crate::platform::Platform;
 
 /// Returns true if the cluster has several members.
 pub(crate) fn has_peers(state: &State) -> bool {
-    state.nodes().values().filter(|node| !node.removed).nth(1).is_some()
+    state.membership().nodes().values().filter(|node| !node.removed).nth(1).is_some()
 }
 
 /// Returns the geometry of a log-structured volume, which every gateway exports whether or not it is open.
@@ -42,7 +42,7 @@ pub(crate) fn routed_info(state: &State, volume: &state::Volume) -> Option<Volum
     let (id, block_size) = (VolumeId(volume.id.0), BlockSize::new(volume.block_size_bytes)?);
     let disk = ashlar_engine::lane::disk_info(volume.size_bytes, volume.block_size_bytes);
     let whole = volume_info(id, block_size, volume.read_only, disk);
-    if state.groups().get(&volume.group())?.policy.lanes <= 1 {
+    if state.catalog().groups().get(&volume.group())?.policy.lanes <= 1 {
         return Some(whole);
     }
     Some(info_of(id, STRIPE_BYTES >> block_size.shift(), &[whole, VolumeInfo { blocks: 0, ..whole }]))
@@ -204,7 +204,7 @@ impl<P: Platform> Routing<P> {
 
     /// Creates the handle of a volume, or returns `None` if it is not log-structured.
     pub fn add_path(&self, state: &State, volume: &state::Volume) -> Option<Routed<P>> {
-        let (info, group) = (routed_info(state, volume)?, state.groups().get(&volume.group())?);
+        let (info, group) = (routed_info(state, volume)?, state.catalog().groups().get(&volume.group())?);
         let Context { env, boot, hosts, access_lease, limits, assembly_pool, .. } = &self.context;
         let stripes = Stripes::of_blocks(group.policy.lanes.max(1).into(), info.block_size);
         // The parts together must not take more of a connection than any other volume.
@@ -404,8 +404,8 @@ impl<P: Platform> Routing<P> {
         // The assignment version covers the owners and epochs of groups, and their lane counts are fixed.
         let is_same = |before: &State| {
             before.assignment_version() == state.assignment_version()
-                && before.volumes().is_clone_of(state.volumes())
-                && before.nodes().is_clone_of(state.nodes())
+                && before.catalog().volumes().is_clone_of(state.catalog().volumes())
+                && before.membership().nodes().is_clone_of(state.membership().nodes())
         };
         let has_changed = !before.as_ref().is_some_and(is_same);
         if has_changed {
@@ -447,23 +447,36 @@ impl<P: Platform> Routing<P> {
 
     fn apply_incarnations(&self, state: &State) {
         let local = state.local_node();
-        if self.incarnations.borrow().get(&local).is_some_and(|it| state.incarnation_of(local) != Some(*it)) {
+        if self
+            .incarnations
+            .borrow()
+            .get(&local)
+            .is_some_and(|it| state.membership().incarnation_of(local) != Some(*it))
+        {
             self.report_lost_reservations(|unit| self.paths.borrow().contains_key(&unit));
             for branch in self.paths.borrow().values().flat_map(|path| &path.branches) {
                 branch.handle.expire_unprovable_sessions();
             }
         }
         self.incarnations.borrow_mut().retain(|node, number| {
-            let is_live = state.incarnation_of(*node) == Some(*number);
+            let is_live = state.membership().incarnation_of(*node) == Some(*number);
             if !is_live {
                 self.owner.expire_confirmations(ashlar_peer::NodeId(node.0));
                 self.owner.release_units(ashlar_peer::NodeId(node.0));
             }
             is_live
         });
-        let live = state.nodes().keys().filter_map(|node| Some((*node, state.incarnation_of(*node)?)));
+        let live = state
+            .membership()
+            .nodes()
+            .keys()
+            .filter_map(|node| Some((*node, state.membership().incarnation_of(*node)?)));
         self.incarnations.borrow_mut().extend(live);
-        let lapsed = state.nodes().keys().filter(|node| state.incarnation_of(**node).is_none());
+        let lapsed = state
+            .membership()
+            .nodes()
+            .keys()
+            .filter(|node| state.membership().incarnation_of(**node).is_none());
         self.owner.suspend_gateways(lapsed.map(|node| ashlar_peer::NodeId(node.0)).collect());
     }
 
@@ -502,8 +515,9 @@ impl<P: Platform> Routing<P> {
     }
 
     fn route(&self, state: &State, id: VolumeId, path: &Path<P>) {
-        let Some(volume) = state.volumes().get(&state::VolumeId(id.0)) else { return };
-        let (Some(info), Some(group)) = (routed_info(state, volume), state.groups().get(&volume.group()))
+        let Some(volume) = state.catalog().volumes().get(&state::VolumeId(id.0)) else { return };
+        let (Some(info), Some(group)) =
+            (routed_info(state, volume), state.catalog().groups().get(&volume.group()))
         else {
             return;
         };
@@ -558,16 +572,16 @@ impl<P: Platform> Routing<P> {
         let Some(client) = peers.connect(node, Destination::Reactor(MANAGER_REACTOR.0)) else { return };
         let (clock, boot, hosts, control) = (env.clone(), *boot, Rc::clone(hosts), control.clone());
         env.spawn(async move {
-            let removed = control.wait_for(|| control.state().is_removed(node).then_some(()));
+            let removed = control.wait_for(|| control.state().membership().is_removed(node).then_some(()));
             or(removed, watch_notices(&clock, &client, boot, &*hosts)).await;
         });
     }
 }
 
 fn epoch_of(state: &State, id: VolumeId) -> Option<u64> {
-    Some(state.groups().get(&state.volumes().get(&state::VolumeId(id.0))?.group())?.epoch)
+    Some(state.catalog().groups().get(&state.catalog().volumes().get(&state::VolumeId(id.0))?.group())?.epoch)
 }
 
 fn is_attached(state: &State, id: VolumeId) -> bool {
-    !state.attachments(state::VolumeId(id.0)).is_empty()
+    !state.exports().attachments(state::VolumeId(id.0)).is_empty()
 }

@@ -74,7 +74,7 @@ impl VolumeSpec {
     /// # Errors
     /// The cause, if its saved reservations cannot be decoded.
     pub fn of(state: &State, volume: &ashlar_state::Volume) -> Result<Self, String> {
-        let (id, group) = (VolumeId(volume.id.0), &state.groups()[&volume.group()]);
+        let (id, group) = (VolumeId(volume.id.0), &state.catalog().groups()[&volume.group()]);
         Ok(Self {
             id,
             block_size: BlockSize::new(volume.block_size_bytes).unwrap_or(BlockSize::B4096),
@@ -416,7 +416,8 @@ impl<P: Platform> VolumeTable<P> {
     /// Applies a new control state to the routes. Returns the formerly routed volumes that it has deleted.
     pub(super) fn update(&self, state: &State) -> Vec<VolumeId> {
         self.routing.update(state);
-        let is_deleted = |id: &VolumeId| !state.volumes().contains_key(&ashlar_state::VolumeId(id.0));
+        let is_deleted =
+            |id: &VolumeId| !state.catalog().volumes().contains_key(&ashlar_state::VolumeId(id.0));
         for (id, _) in self.bases.borrow_mut().extract_if(.., |id, _| is_deleted(id)) {
             self.routing.remove_path(id);
         }
@@ -430,7 +431,7 @@ impl<P: Platform> VolumeTable<P> {
             return Some((routed.clone(), *rank));
         }
         let state = self.control.state();
-        let base = state.volumes().get(&ashlar_state::VolumeId(id.0))?;
+        let base = state.catalog().volumes().get(&ashlar_state::VolumeId(id.0))?;
         let rank = Rank::of_base(state.catalog().ancestors_of(base).count())?;
         let routed = self.routing.add_path(&state, base)?;
         self.bases.borrow_mut().insert(id, (routed.clone(), rank));
@@ -456,7 +457,7 @@ impl<P: Platform> VolumeTable<P> {
             let is_usable = !self.is_direct(id) || self.direct_owners.borrow().contains_key(&id);
             return is_usable.then(|| handle.clone());
         }
-        let volume = state.volumes().get(&ashlar_state::VolumeId(id.0))?;
+        let volume = state.catalog().volumes().get(&ashlar_state::VolumeId(id.0))?;
         let destination = match self.routing.add_path(&state, volume) {
             Some(routed) => Destination::Routed(routed),
             None => Destination::Direct(self.add_direct(id)?),

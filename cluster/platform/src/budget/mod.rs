@@ -123,7 +123,7 @@ impl FeatureUse {
     /// Returns the use by the local node, which may take over any erasure-coded group, or a first block store.
     pub(crate) fn of(state: &State) -> Self {
         let devices = state.local_devices().filter(|device| device.is_open()).count();
-        let has_shards = state.groups().values().any(|group| group.policy.erasure_code.is_some());
+        let has_shards = state.catalog().groups().values().any(|group| group.policy.erasure_code.is_some());
         let block_stores = state.local_groups().filter(|(_, group)| group.is_block_store()).count();
         Self {
             shard_rebuilds: if has_shards { RebuildBudget::streams_for(devices) } else { 0 },

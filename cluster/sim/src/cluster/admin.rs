@@ -42,7 +42,8 @@ pub async fn run(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin]) {
 async fn perform(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin], event: Event) -> Option<()> {
     bed.sleep_below(Duration::from_secs(3)).await;
     let state = bed.state()?;
-    let groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let groups =
+        state.catalog().groups().iter().filter(|(name, _)| state.catalog().volumes_of(name).next().is_some());
     let (name, group) = bed.choose(groups)?;
     let (action, mark) = match event {
         Event::Disk => {

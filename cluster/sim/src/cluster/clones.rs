@@ -63,9 +63,9 @@ pub fn flatten_with_snapshot(test: &str, seed: u64, planted: Planted) -> Result<
 
 /// Returns true if the owner of `volume` has yet to flatten it, or to delete it as an unused base.
 fn is_unsettled(state: &State, volume: &Volume) -> bool {
-    let snapshots = &state.groups()[&volume.group()].snapshots;
+    let snapshots = &state.catalog().groups()[&volume.group()].snapshots;
     let is_needed = volume.origin.is_some_and(|origin| snapshots.contains_key(&origin.snapshot))
-        || state.volumes().values().any(|other| other.parent == Some(volume.id));
+        || state.catalog().volumes().values().any(|other| other.parent == Some(volume.id));
     let awaits_snapshot = snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&volume.id));
     match state.flattening_of(volume.id).map(Operation::state) {
         Some(OperationState::Waiting) => !awaits_snapshot,
@@ -80,7 +80,7 @@ impl Scenario<'_> {
         let bed = self.bed;
         // A disk fault may have stopped a copy.
         let state = bed.state().expect("the cluster is healthy");
-        for operation in state.operations().values() {
+        for operation in state.operations().all().values() {
             let (OperationKind::FlattenVolume { id, .. }, Some(cause)) =
                 (&operation.kind, operation.failure())
             else {
@@ -89,7 +89,7 @@ impl Scenario<'_> {
             if !self.plan.has_disk_events {
                 bed.env.fail("flatten", format!("{}: {cause}", operation.kind.describe()));
             }
-            let Some(volume) = state.volumes().get(id) else { continue };
+            let Some(volume) = state.catalog().volumes().get(id) else { continue };
             bed.in_time("flattening again", self.tenants[0].flatten(&volume.name)).await;
         }
         self.await_none("flattening and deleting bases", is_unsettled).await;
@@ -108,7 +108,7 @@ impl Scenario<'_> {
         let bed = self.bed;
         let pending = || {
             let state = bed.state()?;
-            state.volumes().values().find(|volume| is_pending(&state, volume)).cloned()
+            state.catalog().volumes().values().find(|volume| is_pending(&state, volume)).cloned()
         };
         let deadline = bed.now().plus(SERVICE_TIMEOUT);
         bed.wait_until(|| pending().is_none() || bed.now() > deadline).await;

@@ -56,7 +56,8 @@ pub(super) async fn optimize_at_random(bed: &Testbed, plan: &Plan) {
     let count = if plan.agenda.is_tour { 3 } else { bed.env.random_below(4) };
     for _ in 0..if plan.has_dedup { count } else { 0 } {
         bed.sleep_below(Duration::from_secs(4)).await;
-        let Some(group) = bed.state().and_then(|state| bed.choose(state.groups().keys().cloned())) else {
+        let Some(group) = bed.state().and_then(|state| bed.choose(state.catalog().groups().keys().cloned()))
+        else {
             continue;
         };
         if bed.submit(Action::OptimizeGroup { group }).await.is_some_and(|result| result.is_ok()) {
@@ -69,7 +70,7 @@ pub(super) async fn optimize_at_random(bed: &Testbed, plan: &Plan) {
 pub(super) async fn optimize(bed: &Testbed, group: &Name) {
     let latest = || {
         let state = bed.state()?;
-        let mut operations = state.operations().values().rev();
+        let mut operations = state.operations().all().values().rev();
         let is_this =
             |kind: &_| matches!(kind, OperationKind::OptimizeGroup { group: it, .. } if it == group);
         operations.find(|it| is_this(&it.kind)).cloned()
@@ -112,9 +113,10 @@ impl Scenario<'_> {
     pub(super) async fn audit_dedup(&self) {
         let (bed, marks) = (self.bed, self.bed.env.marks());
         let state = bed.state().expect("the cluster is healthy");
-        for (name, group) in state.groups() {
+        for (name, group) in state.catalog().groups() {
             bed.in_time("optimizing", optimize(bed, name)).await;
-            let is_remote = state.block_store_of(name).is_some_and(|(_, store)| store.owner != group.owner);
+            let is_remote =
+                state.catalog().block_store_of(name).is_some_and(|(_, store)| store.owner != group.owner);
             ashlar_sim::sometimes!(marks, is_remote, "dedup: the store has another owner");
         }
         let spaces = bed.in_time("reporting the space", known_space(bed)).await;

@@ -277,7 +277,7 @@ pub fn command_behind_a_move(test: &str, seed: u64) -> Measured {
             };
             let were_both_queued = Cell::new(false);
             let watch = async {
-                while owner.state().is_none_or(|state| state.intents().len() < 2) {
+                while owner.state().is_none_or(|state| state.intents().all().len() < 2) {
                     bed.sleep(POLL_INTERVAL).await;
                 }
                 were_both_queued.set(true);

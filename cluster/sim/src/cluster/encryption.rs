@@ -190,7 +190,10 @@ pub(super) async fn disturb_keys(bed: &Testbed, plan: &Plan, nemesis: &Nemesis<'
         let is_tour = plan.agenda.is_tour;
         let count = if is_tour { 1 } else { bed.env.random_below(4) };
         for _ in 0..if plan.faults.is_empty() { 0 } else { count } {
-            bed.wait_until(|| !is_tour || bed.state().is_some_and(|state| !state.groups().is_empty())).await;
+            bed.wait_until(|| {
+                !is_tour || bed.state().is_some_and(|state| !state.catalog().groups().is_empty())
+            })
+            .await;
             bed.sleep_below(Duration::from_secs(4)).await;
             let mut victims = bed.members();
             victims.retain(|machine| machine.plan.master_key.is_some());
@@ -215,7 +218,7 @@ async fn rotate(bed: &Testbed, old: u8, may_force: bool) {
     let holders = || bed.machines.iter().filter(|machine| machine.plan.master_key.is_some());
     holders().for_each(|machine| machine.keys.list(&[old, old + 1]));
     let new = KeyId::of(&master_key(old + 1));
-    while bed.state().is_none_or(|state| state.master_key() != Some(new)) {
+    while bed.state().is_none_or(|state| state.master_keys().current() != Some(new)) {
         bed.sleep_below(RETRY_INTERVAL).await;
         let Some(machine) = bed.any_ready() else { continue };
         // A lost node never reports the new key.

@@ -44,7 +44,7 @@ async fn replace(script: &Script, from: &Machine, to: &Machine, cause: MoveCause
     script.submit(replacement(script, node, to, cause)).await;
     await_release(script).await;
     await_empty(script, from).await;
-    let is_cleared = || script.bed.state().is_some_and(|state| state.tombstones_of(node).next().is_none());
+    let is_cleared = || script.bed.state().is_some_and(|state| state.tombstones().of(node).next().is_none());
     script.bed.in_time("clearing the tombstone", script.bed.wait_until(is_cleared)).await;
 }
 
@@ -126,7 +126,7 @@ pub fn interrupted_release(test: &str, seed: u64) -> Measured {
         script.submit(heal).await;
         let is_releasing = || {
             let is_release = |action: &Action| matches!(action, Action::ReleaseDraining { .. });
-            bed.state().is_some_and(|state| state.intents().values().any(|it| is_release(&it.action)))
+            bed.state().is_some_and(|state| state.intents().all().values().any(|it| is_release(&it.action)))
         };
         let release = async {
             while !is_releasing() {

@@ -35,8 +35,9 @@ fn with_three_devices(nodes: &mut [NodePlan], group: &mut GroupPlan) {
 
 /// Commits `layout`, once the nodes have deleted what the previous one left.
 async fn change(script: &Script, (domain, form): Layout) {
-    let is_clear =
-        |state: &State| state.nodes().keys().all(|node| state.tombstones_of(*node).next().is_none());
+    let is_clear = |state: &State| {
+        state.membership().nodes().keys().all(|node| state.tombstones().of(*node).next().is_none())
+    };
     let cleared = script.bed.wait_until(|| script.bed.state().is_some_and(|state| is_clear(&state)));
     script.bed.in_time("clearing the tombstones", cleared).await;
     script

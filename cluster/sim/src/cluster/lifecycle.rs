@@ -185,7 +185,9 @@ pub fn restore_and_deletion(test: &str, seed: u64) -> Measured {
 
         owner.crash(Crash::Power);
         bed.wait_until(|| {
-            gateway.state().is_some_and(|it| it.node_name(it.groups()[&target].owner) != owner.name.as_str())
+            gateway.state().is_some_and(|it| {
+                it.membership().node_name(it.catalog().groups()[&target].owner) != owner.name.as_str()
+            })
         })
         .await;
         script
@@ -243,7 +245,8 @@ pub fn busy_successors(test: &str, seed: u64) -> Measured {
             machine.call(async |control| control.submit(Action::AddDevice(new)).await.map(drop)).await
         }));
         let takeover = async {
-            bed.wait_until(|| bed.state().is_some_and(|state| state.intents().len() == others.len())).await;
+            bed.wait_until(|| bed.state().is_some_and(|state| state.intents().all().len() == others.len()))
+                .await;
             let began = bed.now();
             owner.crash(Crash::Power);
             while open_groups(&others).await < 8 {
@@ -273,8 +276,8 @@ pub fn check_while_degraded(test: &str, seed: u64) -> Measured {
         script.bed.sleep(Duration::from_secs(8)).await;
         let checked = owner.call(async move |control| {
             control.submit(Action::CheckGroups { group }).await.ok()?;
-            let operation = *control.state().operations().last_key_value()?.0;
-            while control.state().operations()[&operation].is_running() {
+            let operation = *control.state().operations().all().last_key_value()?.0;
+            while control.state().operations().all()[&operation].is_running() {
                 sleep(&env, Duration::from_millis(100)).await;
             }
             let scrubs = control.live_without_timeout(&control.state(), Scope::All).await?.storage.scrubs;

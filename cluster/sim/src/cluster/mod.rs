@@ -232,17 +232,24 @@ impl<'a> Scenario<'a> {
     async fn cold_start_with_losses(&self) {
         let bed = self.bed;
         let state = bed.state().expect("the cluster is healthy");
-        let spare_replicas = state.groups().values().map(|group| {
+        let spare_replicas = state.catalog().groups().values().map(|group| {
             // One of the remaining replica nodes must be able to own the group.
-            let keyless =
-                group.replica_nodes.iter().filter(|node| !state.can_open(**node, group)).count() as u8;
+            let keyless = group
+                .replica_nodes
+                .iter()
+                .filter(|node| !state.master_keys().can_open(**node, group))
+                .count() as u8;
             group.policy.replicas.saturating_sub(group.policy.min_replicas.max(keyless + 1))
         });
         let spare_gateways = bed.with_role(NodeRole::Gateway).len() - 1;
         let losses =
             usize::from(spare_replicas.min().unwrap_or(0)).min(bed.planned_voters() / 2).min(spare_gateways);
         let is_owner = |it: &Machine| {
-            state.groups().values().any(|group| state.node_name(group.owner) == it.name.as_str())
+            state
+                .catalog()
+                .groups()
+                .values()
+                .any(|group| state.membership().node_name(group.owner) == it.name.as_str())
         };
         let mut survivors = bed.members();
         for _ in 0..losses {

@@ -64,7 +64,7 @@ impl<'a> Nemesis<'a> {
     pub async fn run(&self, scripted: &[Fault], faults: u64, is_done: &Cell<bool>) {
         if !scripted.is_empty() || self.random_below(5) > 0 {
             let is_in_service =
-                |state: Arc<State>| state.targets().values().any(|it| !it.namespaces.is_empty());
+                |state: Arc<State>| state.exports().targets().values().any(|it| !it.namespaces.is_empty());
             within(
                 &self.bed.env,
                 SERVICE_TIMEOUT,
@@ -167,7 +167,12 @@ impl<'a> Nemesis<'a> {
     /// Returns the number of groups that `machine` owns.
     pub fn groups_of(&self, machine: &Machine) -> usize {
         let Some(state) = self.bed.state() else { return 0 };
-        state.groups().values().filter(|group| state.node_name(group.owner) == machine.name.as_str()).count()
+        state
+            .catalog()
+            .groups()
+            .values()
+            .filter(|group| state.membership().node_name(group.owner) == machine.name.as_str())
+            .count()
     }
 
     /// Returns the holders of the groups that have a draining holder.

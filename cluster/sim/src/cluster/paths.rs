@@ -79,7 +79,8 @@ pub fn rate_limit(test: &str, seed: u64) -> Measured {
         for (host, gateway) in hosts.iter().zip(&bed.machines) {
             links.push(script.link(host, gateway).await);
         }
-        let volume = bed.state().and_then(|state| Some(state.volumes().values().next()?.name.clone()));
+        let volume =
+            bed.state().and_then(|state| Some(state.catalog().volumes().values().next()?.name.clone()));
         let change = QosChange { iops_max: Some(1), iops_burst: Some(1), ..QosChange::default() };
         script.submit(Action::SetVolumeLimits { volume: volume.expect("there is a volume"), change }).await;
         bed.sleep(Duration::from_millis(100)).await;
@@ -117,7 +118,8 @@ pub fn detach(test: &str, seed: u64) -> Measured {
         for (host, gateway) in hosts.iter().zip(script.replicas().iter().cycle()) {
             links.push(script.link(host, gateway).await);
         }
-        let volume = bed.state().and_then(|state| Some(state.volumes().values().next()?.name.clone()));
+        let volume =
+            bed.state().and_then(|state| Some(state.catalog().volumes().values().next()?.name.clone()));
         let volume = volume.expect("there is a volume");
         let change = QosChange { iops_max: Some(2), iops_burst: Some(1), ..QosChange::default() };
         script.submit(Action::SetVolumeLimits { volume: volume.clone(), change }).await;
@@ -152,7 +154,8 @@ pub fn detach_while_paused(test: &str, seed: u64) -> Measured {
         let gateway = script.arrange(Victim::Replica).await;
         let link = script.link(&host, &gateway).await;
         script.write(&link, 0).await;
-        let volume = bed.state().and_then(|state| Some(state.volumes().values().next()?.name.clone()));
+        let volume =
+            bed.state().and_then(|state| Some(state.catalog().volumes().values().next()?.name.clone()));
         let volume = volume.expect("there is a volume");
         bed.pause(&gateway, Duration::from_secs(4));
         let reattached = async {

@@ -302,13 +302,13 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
         }
         let (lane, state) = (script.group().id, || new.state().expect("the node is up"));
         let witness_node = witness.state().expect("the node is up").local_node();
-        while state().incarnation_of(witness_node).is_none() {
+        while state().membership().incarnation_of(witness_node).is_none() {
             bed.sleep(Duration::from_micros(500)).await;
         }
         let epochs =
-            || script.group().lanes().map(|lane| state().lane_writer(lane, 0).epoch).collect::<Vec<_>>();
-        let (before, epoch) = (epochs(), state().lane_writer(lane, 0).epoch);
-        while state().lane_writer(lane, 0).epoch == epoch {
+            || script.group().lanes().map(|lane| state().lanes().writer(lane, 0).epoch).collect::<Vec<_>>();
+        let (before, epoch) = (epochs(), state().lanes().writer(lane, 0).epoch);
+        while state().lanes().writer(lane, 0).epoch == epoch {
             bed.sleep(Duration::from_micros(1)).await;
         }
         // The new owner advances by about one message at a time, until it has fenced the old one.
@@ -366,7 +366,7 @@ pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Resu
         bed.in_time("writing", tenant.probe()).await;
         let _disruption = bed.disrupt();
         let id = bed.group(tenant.name()).expect("the group exists").id;
-        let lane_epoch = || owner.state().map(|state| state.lane_writer(id, 0).epoch);
+        let lane_epoch = || owner.state().map(|state| state.lanes().writer(id, 0).epoch);
         let epoch_before = lane_epoch();
         lagging.hang_control_store();
         // The node receives its replica, and does not store the change.

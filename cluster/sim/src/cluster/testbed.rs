@@ -105,7 +105,10 @@ impl Testbed {
             }
             // A bootstrap node without a master key adopts that of the other nodes.
             for machine in self.members().iter().filter(|_| self.has_master_keys()) {
-                self.wait_until(|| machine.state().is_some_and(|state| state.master_key().is_some())).await;
+                self.wait_until(|| {
+                    machine.state().is_some_and(|state| state.master_keys().current().is_some())
+                })
+                .await;
             }
         };
         self.in_time("forming the cluster", form).await;
@@ -161,11 +164,11 @@ impl Testbed {
     }
 
     pub fn group(&self, name: &Name) -> Option<Group> {
-        self.state()?.groups().get(name).cloned()
+        self.state()?.catalog().groups().get(name).cloned()
     }
 
     pub fn machine_of(&self, node: NodeId) -> Option<Rc<Machine>> {
-        let name = self.state()?.node_name(node);
+        let name = self.state()?.membership().node_name(node);
         self.machines.iter().find(|machine| machine.name.as_str() == name).cloned()
     }
 

@@ -61,7 +61,7 @@ fn run(
     run_adjusted(test, seed, 3, Planted::default(), adjust, async move |script| {
         let host = Name::parse(&format!("host{}", script.host().await.number())).expect("the name is valid");
         let state = script.bed.state().expect("a node is up");
-        let volume = state.volumes().keys().next().expect("the group has a volume");
+        let volume = state.catalog().volumes().keys().next().expect("the group has a volume");
         let socket = Socket { path: vhost_socket_path(DIRECTORY, host.as_str(), volume.0), host };
         steps(script, &socket).await
     })
@@ -109,7 +109,8 @@ pub fn loss_of_the_owner(test: &str, seed: u64, loss: Loss) -> Measured {
 pub fn migration(test: &str, seed: u64) -> Measured {
     run(test, seed, Duration::from_millis(1200), async |script, socket| {
         let (bed, source, destination) = (&script.bed, script.owner(), Rc::clone(&script.replicas()[0]));
-        let node = bed.state().expect("a node is up").groups().values().next().map(|group| group.owner);
+        let node =
+            bed.state().expect("a node is up").catalog().groups().values().next().map(|group| group.owner);
         script.submit(Action::LocateHost { host: socket.host.clone(), node }).await;
         drop(socket.guest(script, &destination).await);
         let guest = socket.guest(script, &source).await;

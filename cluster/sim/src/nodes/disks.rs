@@ -81,7 +81,9 @@ impl DiskAdmin {
     /// Injects the planned number of faults and maintenance tasks, one after the other.
     pub async fn run(&mut self, scripted: &[DiskEvent]) {
         for event in turns(scripted, self.machine.plan.disk_events) {
-            while event.is_some() && self.machine.state().is_none_or(|state| state.volumes().is_empty()) {
+            while event.is_some()
+                && self.machine.state().is_none_or(|state| state.catalog().volumes().is_empty())
+            {
                 sleep(&self.env, POLL_INTERVAL / 10).await;
             }
             let commands = self.operator.commands.wait(2 + self.env.random_below(8));
@@ -267,7 +269,8 @@ impl DiskAdmin {
                 healthy_reports = 0;
                 continue;
             };
-            let failed = self.devices.keys().find(|id| state.devices()[*id].state == DeviceState::Failed);
+            let failed =
+                self.devices.keys().find(|id| state.devices().all()[*id].state == DeviceState::Failed);
             if let Some(&device) = failed {
                 self.replace(device).await;
                 self.env.marks().hit("disks: failed device replaced");
@@ -317,7 +320,7 @@ impl DiskAdmin {
         self.operator.commands.increment();
         let env = self.env.clone();
         let drained = self.machine.call(async move |control| {
-            let state_now = || control.state().devices()[&device].state;
+            let state_now = || control.state().devices().all()[&device].state;
             if matches!(state_now(), DeviceState::Active | DeviceState::Failed) {
                 let started = control.submit(Action::DrainDevice { device }).await;
                 started.map_err(|error| (error.kind != ApiErrorKind::Unavailable).then_some(error.cause))?;
@@ -327,7 +330,7 @@ impl DiskAdmin {
             }
             let state = control.state();
             let mut drains =
-                state.operations().values().filter(|it| it.kind.drained_device() == Some(device));
+                state.operations().all().values().filter(|it| it.kind.drained_device() == Some(device));
             drains
                 .next_back()
                 .and_then(|drain| drain.failure().map(str::to_owned))
@@ -348,10 +351,10 @@ impl DiskAdmin {
                     Event::CheckStarted { operation, .. } => Some(*operation),
                     _ => None,
                 })?;
-                while control.state().operations()[&operation].is_running() {
+                while control.state().operations().all()[&operation].is_running() {
                     sleep(&env, POLL_INTERVAL).await;
                 }
-                let is_complete = control.state().operations()[&operation].failure().is_none();
+                let is_complete = control.state().operations().all()[&operation].failure().is_none();
                 control.check_result(operation).await.ok()?.filter(|_| is_complete)
             });
             let Some(groups) = result.await.flatten() else {
@@ -362,6 +365,7 @@ impl DiskAdmin {
             let Some(state) = self.machine.state() else { continue };
             let is_local = |id| {
                 state
+                    .catalog()
                     .group_by_id(id)
                     .is_some_and(|(_, it)| it.owner == state.local_node() || it.spans_nodes())
             };

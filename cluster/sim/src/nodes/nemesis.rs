@@ -94,7 +94,9 @@ impl Nemesis {
         if self.rng.hits(Rate::percent(75)) {
             let machine = operator.machine();
             let in_service = async {
-                while !machine.is_ready() || machine.state().is_none_or(|state| state.volumes().is_empty()) {
+                while !machine.is_ready()
+                    || machine.state().is_none_or(|state| state.catalog().volumes().is_empty())
+                {
                     sleep(&self.env, Duration::from_millis(100)).await;
                 }
             };

@@ -37,11 +37,11 @@ type Catalog = BTreeMap<Object, u64>;
 
 fn catalog_of(state: &State) -> Catalog {
     let mut catalog = Catalog::new();
-    catalog.extend(state.devices().keys().map(|id| (Object::Device(*id), 0)));
-    let volumes = state.volumes().values().filter(|volume| !volume.is_base());
+    catalog.extend(state.devices().all().keys().map(|id| (Object::Device(*id), 0)));
+    let volumes = state.catalog().volumes().values().filter(|volume| !volume.is_base());
     catalog.extend(volumes.map(|it| (Object::Volume(it.name.clone()), it.size_bytes)));
-    catalog.extend(state.hosts().keys().map(|name| (Object::Host(name.clone()), 0)));
-    for (name, group) in state.groups().iter() {
+    catalog.extend(state.exports().hosts().keys().map(|name| (Object::Host(name.clone()), 0)));
+    for (name, group) in state.catalog().groups().iter() {
         for snapshot in group.snapshots.values() {
             catalog.insert(
                 Object::Snapshot(SnapshotName { group: name.clone(), snapshot: snapshot.name.clone() }),
@@ -49,11 +49,11 @@ fn catalog_of(state: &State) -> Catalog {
             );
         }
     }
-    for (name, target) in state.targets().iter() {
+    for (name, target) in state.exports().targets().iter() {
         catalog.insert(Object::Target(name.clone()), 0);
         for (nsid, volume) in &target.namespaces {
             catalog.insert(
-                Object::Namespace(name.clone(), state.volumes()[volume].name.clone()),
+                Object::Namespace(name.clone(), state.catalog().volumes()[volume].name.clone()),
                 (*nsid).into(),
             );
         }
@@ -163,8 +163,10 @@ impl Operator {
     pub async fn clone_volume(&self, from: SnapshotVolumeName, new: NewVolume, size_bytes: u64) {
         let name = new.name.clone();
         let effects = vec![(Object::Volume(name.clone()), Some(size_bytes))];
-        self.submit(effects, Action::CreateVolume(new), Some(from), |state| state.volume(&name).is_some())
-            .await;
+        self.submit(effects, Action::CreateVolume(new), Some(from), |state| {
+            state.catalog().volume(&name).is_some()
+        })
+        .await;
     }
 
     /// Submits `action`, which is idempotent, until it is acknowledged.
@@ -273,7 +275,7 @@ impl Operator {
         let Some(state) = machine.state() else { return };
         let (found, expected, pending) = (catalog_of(&state), self.expected.borrow(), self.pending.borrow());
         // In a cluster, the objects of the other nodes' operators are checked by those.
-        let is_alone = state.nodes().len() == 1 && matches!(self.site, Site::Node(_));
+        let is_alone = state.membership().nodes().len() == 1 && matches!(self.site, Site::Node(_));
         let changed = self.changed.borrow();
         for object in found.keys().filter(|_| is_alone).chain(changed.iter()) {
             let (found, expected) = (found.get(object).copied(), expected.get(object).copied());

@@ -17,7 +17,7 @@ impl Catalog {
         self.volumes_of(group).filter(|volume| !volume.is_base())
     }
 
-    /// Returns the number of volumes in the cluster that are [listed](crate::State::is_listed).
+    /// Returns the number of volumes in the cluster that are [listed](Self::is_listed).
     pub fn visible_volume_count(&self) -> usize {
         let bases: usize = self.index.bases.keys().map(|node| self.index.bases.count(node)).sum();
         self.volumes.len() - bases - self.index.block_stores.len()

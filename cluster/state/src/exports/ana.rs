@@ -130,7 +130,7 @@ mod tests {
     }
 
     fn id(state: &State, target: &str, group: &str) -> u32 {
-        state.targets()[&name(target)].ana_group_id(&state.groups()[&name(group)])
+        state.exports().targets()[&name(target)].ana_group_id(&state.catalog().groups()[&name(group)])
     }
 
     #[test]

@@ -203,7 +203,7 @@ mod tests {
 
     fn apply(state: &mut State, step: NvmeSecurityAction) -> Result<(), String> {
         let result = state.apply(&Command { time_ms: 0, action: Action::NvmeSecurity { step } });
-        assert_eq!(State::decode(&state.encode()).unwrap().hosts(), state.hosts());
+        assert_eq!(State::decode(&state.encode()).unwrap().exports().hosts(), state.exports().hosts());
         result.map(drop).map_err(|error| error.to_string())
     }
 
@@ -218,7 +218,7 @@ mod tests {
     }
 
     fn accepted(state: &State) -> Vec<Secret<DhchapSecret>> {
-        state.hosts()[&name("h")]
+        state.exports().hosts()[&name("h")]
             .dhchap
             .iter()
             .flat_map(|it| it.keys.accepted())
@@ -252,13 +252,17 @@ mod tests {
         assert!(set(state, 2, Some(3), false).unwrap_err().contains("both the host and"));
         assert!(set(state, 1, Some(3), true).unwrap_err().contains("needs a new host key"));
         set(state, 3, None, false).unwrap();
-        assert_eq!(state.hosts()[&name("h")].dhchap.as_ref().unwrap().keys.current.controller, Some(key(2)));
+        assert_eq!(
+            state.exports().hosts()[&name("h")].dhchap.as_ref().unwrap().keys.current.controller,
+            Some(key(2))
+        );
     }
 
     #[test]
     fn warnings_name_each_protocol_without_a_secret() {
         let state = &mut state();
-        let warnings = |state: &State| state.exports().host_warnings(&state.hosts()[&name("h")]).join("\n");
+        let warnings =
+            |state: &State| state.exports().host_warnings(&state.exports().hosts()[&name("h")]).join("\n");
         assert_eq!(warnings(state), "");
         set(state, 1, None, false).unwrap();
         assert!(warnings(state).contains("over iSCSI") && !warnings(state).contains("over NVMe"));

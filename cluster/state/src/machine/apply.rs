@@ -117,8 +117,11 @@ impl State {
         if self.tenancy().quota_for(&action).is_none() {
             return Ok(());
         }
-        let placement =
-            Placement { node: None, reachable: self.nodes().keys().copied().collect(), spread: true };
+        let placement = Placement {
+            node: None,
+            reachable: self.membership.nodes().keys().copied().collect(),
+            spread: true,
+        };
         let proposal = Proposal { time_ms: 0, actor: None, change: Change::submit(self, action, placement) };
         match self.clone().apply_proposal(self.local_node(), &proposal) {
             Err(error) if error.kind == ApiErrorKind::Limit => {

@@ -90,17 +90,21 @@ impl<'a> Audit<'a> {
             Action::DrainNode { node, .. }
             | Action::SetMaintenance { node, .. }
             | Action::Rotation(RotationAction::RequestKey(node))
-            | Action::UpdateNode { node, .. } => text.replace(&node.to_string(), &state.node_name(*node)),
+            | Action::UpdateNode { node, .. } => {
+                text.replace(&node.to_string(), &state.membership().node_name(*node))
+            }
             Action::MoveGroup { to, .. }
             | Action::PinGroup { node: Some(to), .. }
             | Action::ReplaceHolder { to, .. } => {
-                format!("{text} to node {}", state.node_name(*to))
+                format!("{text} to node {}", state.membership().node_name(*to))
             }
-            Action::LocateHost { node: Some(node), .. } => format!("{text} to {}", state.node_name(*node)),
+            Action::LocateHost { node: Some(node), .. } => {
+                format!("{text} to {}", state.membership().node_name(*node))
+            }
             Action::DrainDevice { device }
             | Action::RemoveDevice { device, .. }
-            | Action::ReopenDevice { device, .. } => match state.devices().get(device) {
-                Some(it) => format!("{text} ({} on node {})", it.path, state.node_name(it.node)),
+            | Action::ReopenDevice { device, .. } => match state.devices().all().get(device) {
+                Some(it) => format!("{text} ({} on node {})", it.path, state.membership().node_name(it.node)),
                 None => text,
             },
             Action::CreateToken(new) => {
@@ -112,8 +116,9 @@ impl<'a> Audit<'a> {
     }
 
     fn node_name(&self, node: NodeId) -> String {
-        let state = if self.after.nodes().contains_key(&node) { self.after } else { self.before };
-        state.node_name(node)
+        let state =
+            if self.after.membership().nodes().contains_key(&node) { self.after } else { self.before };
+        state.membership().node_name(node)
     }
 
     fn push(&mut self, severity: Severity, kind: &str, node: NodeId, message: String) {
@@ -147,7 +152,7 @@ impl<'a> Audit<'a> {
             // A displaced request is submitted again, and logged with that outcome.
             Event::IntentEnded { intent, origin, error, is_displaced: false, .. } => {
                 let (intent, failure) =
-                    (before.intents().get(intent)?, error.as_ref().map(|it| it.cause.as_str()));
+                    (before.intents().all().get(intent)?, error.as_ref().map(|it| it.cause.as_str()));
                 if let Some(actor) = &intent.actor {
                     self.request(*origin, actor, &intent.action, failure);
                 }
@@ -169,11 +174,11 @@ impl<'a> Audit<'a> {
                     Info,
                     "secrets_rewrapped",
                     proposer?,
-                    format!("master key {} wraps all secrets", after.master_key()?),
+                    format!("master key {} wraps all secrets", after.master_keys().current()?),
                 );
             }
             Event::DeviceFailed { device } => {
-                let cause = after.devices().get(device)?.failure.as_deref().unwrap_or_default();
+                let cause = after.devices().all().get(device)?.failure.as_deref().unwrap_or_default();
                 self.device(Error, "device_failed", device, &format!("has failed: {cause}"))?;
             }
             Event::DeviceLost { device } => self.device(Error, "device_missing", device, "is missing")?,
@@ -185,7 +190,7 @@ impl<'a> Audit<'a> {
                     Error,
                     "volume_offline",
                     proposer?,
-                    format!("volume {} is offline", after.volumes().get(volume)?.name),
+                    format!("volume {} is offline", after.catalog().volumes().get(volume)?.name),
                 );
             }
             Event::VolumeReopened { volume } => {
@@ -193,11 +198,11 @@ impl<'a> Audit<'a> {
                     Info,
                     "volume_online",
                     proposer?,
-                    format!("volume {} is back online", after.volumes().get(volume)?.name),
+                    format!("volume {} is back online", after.catalog().volumes().get(volume)?.name),
                 );
             }
             Event::OperationEnded { operation } => {
-                let operation = after.operations().get(operation)?;
+                let operation = after.operations().all().get(operation)?;
                 self.operation(
                     operation,
                     proposer.filter(|it| operation.nodes.contains(it)).unwrap_or(operation.runner()),
@@ -213,7 +218,7 @@ impl<'a> Audit<'a> {
     }
 
     fn device(&mut self, severity: Severity, kind: &str, id: &Uuid, what: &str) -> Option<()> {
-        let device = self.after.devices().get(id)?;
+        let device = self.after.devices().all().get(id)?;
         self.push(severity, kind, device.node, format!("device {} {what}", device.path));
         Some(())
     }
@@ -243,7 +248,7 @@ impl<'a> Audit<'a> {
     /// however many groups there are.
     fn incarnation(&mut self, node: NodeId, events: &[Event]) {
         let (before, after) = (self.before, self.after);
-        match after.incarnation_of(node) {
+        match after.membership().incarnation_of(node) {
             Some(_) => self.node(Info, "node_up", node, "is up"),
             None => self.node(Warning, "node_down", node, "is down: its lease has ended"),
         }
@@ -252,11 +257,16 @@ impl<'a> Audit<'a> {
             _ => &[],
         });
         let (mut moved, mut ownerless) = (Vec::new(), Vec::new());
-        for (name, group) in ids.filter_map(|id| after.group_by_id(*id)) {
-            if !after.has_live_owner(group) {
+        for (name, group) in ids.filter_map(|id| after.catalog().group_by_id(*id)) {
+            if !after.membership().has_live_owner(group) {
                 ownerless.push(name.to_string());
-            } else if before.groups().get(name).is_some_and(|former: &Group| former.owner != group.owner) {
-                moved.push(format!("{name} to node {}", after.node_name(group.owner)));
+            } else if before
+                .catalog()
+                .groups()
+                .get(name)
+                .is_some_and(|former: &Group| former.owner != group.owner)
+            {
+                moved.push(format!("{name} to node {}", after.membership().node_name(group.owner)));
             }
         }
         if !moved.is_empty() {
@@ -306,9 +316,9 @@ mod tests {
         }
         assert!(state.event_log().is_empty());
         state = State::decode(&state.encode()).unwrap();
-        let finish = result_of(&state, state.next_intent(N1).unwrap());
+        let finish = result_of(&state, state.intents().next_of(N1).unwrap());
         commit(&mut state, None, finish);
-        let intent = state.next_intent(N1).unwrap().id;
+        let intent = state.intents().next_of(N1).unwrap().id;
         commit(&mut state, None, Change::Cancel { intent });
         assert_eq!(kinds(&state), ["request_failed", "create_volume"]);
         assert!(state.event_log().before(u64::MAX).all(|(_, entry)| entry.actor == Some(name("alice"))));

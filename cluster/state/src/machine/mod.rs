@@ -58,8 +58,8 @@ impl std::fmt::Display for StateHash {
 
 /// All control-plane metadata of a cluster. A clone takes constant time.
 ///
-/// The domains are read-only to callers. Only [`State::apply`] and [`State::apply_proposal`] change them. The common
-/// queries are methods of this type, and the others those of a domain, such as [`State::backups`].
+/// The domains are read-only to callers. Only [`State::apply`] and [`State::apply_proposal`] change them. A query
+/// that one domain can answer is a method of that domain, which an accessor such as [`State::catalog`] returns.
 ///
 /// Paths and devices belong to one node. Methods that take no node, such as [`State::device_at`],
 /// answer for the *local node*: see [`State::set_local_node`].

@@ -10,21 +10,6 @@ use crate::{
 };
 
 impl State {
-    /// Returns running and recently ended operations by number.
-    pub fn operations(&self) -> &crate::Map<u64, Operation> {
-        self.operations.all()
-    }
-
-    /// Looks up an operation by number. The error tells the operator how to find an existing one.
-    pub fn find_operation(&self, id: u64) -> Result<&Operation, Reason> {
-        self.operations.find(id)
-    }
-
-    /// Returns the operations that have not ended.
-    pub fn running_operations(&self) -> impl Iterator<Item = &Operation> {
-        self.operations.running()
-    }
-
     /// Returns the running operations whose part the local node has not finished.
     pub fn local_operations(&self) -> impl Iterator<Item = &Operation> {
         self.operations.pending_on(self.local_node())
@@ -132,7 +117,7 @@ impl State {
         if draining && !events.is_empty() {
             let kind = OperationKind::DrainNode { name: self.membership.node_name(node) };
             let (operation, load) =
-                (self.operations.start(kind, [node].into(), time_ms), self.node_load(node));
+                (self.operations.start(kind, [node].into(), time_ms), self.placer().node_load(node));
             let total_bytes = load.bytes.saturating_add(load.draining_bytes);
             let progress = OperationProgress { total_bytes, ..OperationProgress::default() };
             self.operations.record(operation, OperationReport { progress, ..OperationReport::default() });

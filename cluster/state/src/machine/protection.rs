@@ -611,7 +611,7 @@ mod tests {
     /// Prunes through a node that is not the owner, and returns the hours of the remaining snapshots.
     fn prune(state: &mut State) -> Vec<u64> {
         submit(state, N3, step(ScheduleAction::Prune)).unwrap();
-        state.groups()[&name("v1")].snapshots.values().map(|it| it.created_ms / HOUR_MS).collect()
+        state.catalog().groups()[&name("v1")].snapshots.values().map(|it| it.created_ms / HOUR_MS).collect()
     }
 
     fn scheduled(retained: u32, hours: RangeInclusive<u64>) -> State {
@@ -629,7 +629,7 @@ mod tests {
         run(&mut state, [hourly(1)]);
         assert!(take(&mut state, 3 * HOUR_MS) && take(&mut state, 4 * HOUR_MS));
         assert_eq!(prune(&mut state), [1, 2, 4]);
-        assert_eq!(state.tombstones_of(N1).count(), 1);
+        assert_eq!(state.tombstones().of(N1).count(), 1);
         assert_eq!(State::decode(&state.encode()).unwrap(), state);
     }
 
@@ -637,7 +637,7 @@ mod tests {
     fn period_gets_one_snapshot_although_clocks_differ() {
         let mut state = scheduled(5, 1..=1);
         assert!(!take(&mut state, 2 * HOUR_MS - 1) && !take(&mut state, HOUR_MS - 30_000));
-        let (_, _, schedule) = state.schedules().next().unwrap();
+        let (_, _, schedule) = state.catalog().schedules().next().unwrap();
         assert_eq!(schedule.next_ms(), 2 * HOUR_MS);
         assert!(!schedule.is_overdue(2 * HOUR_MS + 900_000) && schedule.is_overdue(2 * HOUR_MS + 900_001));
     }

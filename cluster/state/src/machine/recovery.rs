@@ -82,7 +82,7 @@ impl State {
                     "node {} retains data of groups that the recovered control state does not list (lanes: {}), and \
                      unused deduplicated blocks are retained for them. To reach them, recover from a newer state; to \
                      delete them, start the node once with `ashlar serve --drop-newer`",
-                    self.node_name(*node),
+                    self.membership.node_name(*node),
                     lanes.len()
                 )
             };
@@ -98,7 +98,7 @@ impl State {
                 .to_owned()
         }];
         for node in self.awaited_devices().map(|device| device.node).collect::<BTreeSet<_>>() {
-            let name = self.node_name(node);
+            let name = self.membership.node_name(node);
             let paths = self.awaited_devices().filter(|it| it.node == node).map(|it| it.path.clone());
             warnings.push(match self.membership.is_removed(node) {
                 true => format!("waiting for node {name}: start it with `ashlar serve --join-file FILE`"),
@@ -106,7 +106,9 @@ impl State {
             });
         }
         for (node, problems) in &recovery.problems {
-            warnings.extend(problems.iter().map(|it| format!("on node {}, {it}", self.node_name(*node))));
+            warnings.extend(
+                problems.iter().map(|it| format!("on node {}, {it}", self.membership.node_name(*node))),
+            );
         }
         warnings
     }
@@ -122,10 +124,11 @@ impl State {
                 && !group.is_rolled_back
                 && !group.unwritten_lanes.iter().any(|it| group.id.0 + u64::from(*it) == lane.0)
         };
-        let Some((name, group)) = self.group_of_lane(lane).filter(|(_, group)| is_binding(group)) else {
+        let Some((name, group)) = self.catalog.group_of_lane(lane).filter(|(_, group)| is_binding(group))
+        else {
             return Default::default();
         };
-        let volumes = self.volumes_of(name).filter(|it| it.backing.is_log() && it.failure.is_none());
+        let volumes = self.catalog.volumes_of(name).filter(|it| it.backing.is_log() && it.failure.is_none());
         (volumes.map(|it| it.id).collect(), group.snapshots.keys().copied().collect())
     }
 
@@ -236,7 +239,7 @@ impl State {
                 |it: &&Node| it.id == member.id && members.iter().all(|other| other.name != it.name);
             let former = records().find(|it| it.name == member.name).or_else(|| records().find(is_renamed));
             next.seat((*member).clone(), former.map(|it| it.node_id))?;
-            next.membership.set_incarnation(member.node_id, self.incarnation_of(member.node_id));
+            next.membership.set_incarnation(member.node_id, self.membership.incarnation_of(member.node_id));
             if let Some(keys) = self.master_keys.keys_of(member.node_id) {
                 next.master_keys.record(member.node_id, keys)?;
             }
@@ -430,7 +433,7 @@ impl State {
     /// Returns the groups whose cuts `node` has yet to compare with its chunks. That needs all its devices.
     pub fn groups_with_unchecked_cuts(&self, node: NodeId) -> BTreeSet<&Name> {
         let cuts = self.lanes.cuts().filter(|(_, cut)| cut.node == node && !cut.has_diverged);
-        cuts.filter_map(|(lane, _)| Some(self.group_of_lane(lane)?.0)).collect()
+        cuts.filter_map(|(lane, _)| Some(self.catalog.group_of_lane(lane)?.0)).collect()
     }
 
     /// Returns true if the chunks of `lane` on the local node may have writes that its history lacks. They must be
@@ -448,7 +451,7 @@ impl State {
     /// Explains to the operator why `group` is not served, if it has diverged.
     pub fn explain_divergence(&self, name: &Name, group: &Group) -> Option<String> {
         let cut = self.divergence(group)?;
-        let (other, current) = (self.node_name(cut.node), self.node_name(group.owner));
+        let (other, current) = (self.membership.node_name(cut.node), self.membership.node_name(group.owner));
         let choice = match cut.is_mixed {
             false => {
                 format!("choose one with `ashlar group salvage {name} --keep {other}` or `--keep {current}`")
@@ -522,8 +525,10 @@ impl State {
             }
             (Some(cut), _) => {
                 let current = group.replica_nodes.iter().filter(|node| **node != cut.node);
-                let (other, current) =
-                    (self.node_name(cut.node), current.map(|it| self.node_name(*it)).collect());
+                let (other, current) = (
+                    self.membership.node_name(cut.node),
+                    current.map(|it| self.membership.node_name(*it)).collect(),
+                );
                 return Err(conflict(format!(
                     "it has two histories: on {other}, and on {}",
                     list_names(current)

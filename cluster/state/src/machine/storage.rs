@@ -46,7 +46,7 @@ impl State {
         let device = self.devices.remove(new.id);
         let (from, to) = (device.node, self.local_node());
         if device.state == DeviceState::Draining {
-            return Err(conflict(format!("node {} is draining it", self.node_name(from)))
+            return Err(conflict(format!("node {} is draining it", self.membership.node_name(from)))
                 .hint("first cancel that; `ashlar operation list` shows it"));
         }
         self.rerank(from);
@@ -503,7 +503,7 @@ mod tests {
         run(&mut state, [Action::AddDevice(new_device("/a"))]);
         assert_eq!(state.apply(&command(new.clone())).unwrap_err().kind, ApiErrorKind::Exists);
         run(&mut state, [Action::DisplaceDisk { disk: id_of("/a") }, new]);
-        assert_eq!((state.devices().len(), state.device_at("/a").unwrap().id), (2, id_of("new")));
+        assert_eq!((state.devices().all().len(), state.device_at("/a").unwrap().id), (2, id_of("new")));
     }
 
     #[test]

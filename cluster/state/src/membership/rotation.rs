@@ -228,7 +228,13 @@ mod tests {
     }
 
     fn trusted(state: &State) -> Vec<&str> {
-        state.cluster().unwrap().ca_certificates().map(|der| str::from_utf8(der).unwrap()).collect()
+        state
+            .membership()
+            .cluster()
+            .unwrap()
+            .ca_certificates()
+            .map(|der| str::from_utf8(der).unwrap())
+            .collect()
     }
 
     fn change_remote(state: &mut State, change: RemoteChange) -> bool {
@@ -245,7 +251,8 @@ mod tests {
     fn each_phase_of_the_ca_waits_for_all_members_and_remotes() {
         let mut state = cluster_of(3);
         add_remote(&mut state);
-        let (tag_key, switch) = (state.cluster().unwrap().tag_key(), || SwitchCa { force: false });
+        let (tag_key, switch) =
+            (state.membership().cluster().unwrap().tag_key(), || SwitchCa { force: false });
         assert!(step(&mut state, N1, switch()).is_err());
         assert_eq!(step(&mut state, N1, prepare()), Ok(true));
         assert!(step(&mut state, N1, prepare()).is_err() && step(&mut state, N1, RetireCa).is_err());
@@ -260,7 +267,7 @@ mod tests {
         assert_eq!(step(&mut state.clone(), N1, SwitchCa { force: true }), Ok(true));
         let mut cancelled = state.clone();
         assert_eq!((step(&mut cancelled, N1, CancelCa), trusted(&cancelled)), (Ok(true), vec!["cluster"]));
-        let digest = RemoteTrust::digest(state.cluster().unwrap().ca_certificates());
+        let digest = RemoteTrust::digest(state.membership().cluster().unwrap().ca_certificates());
         assert!(change_remote(&mut state, RemoteChange::ConfirmAuthorities(digest)));
         assert!(step(&mut state.without_plain_secrets(), N1, switch()).unwrap_err().contains("was lost"));
         assert_eq!(step(&mut state, N1, switch()), Ok(true));
@@ -273,7 +280,11 @@ mod tests {
         state.remove_node(N2, TIME_MS);
         assert_eq!((step(&mut state, N1, RetireCa), trusted(&state)), (Ok(true), vec!["next"]));
         assert_eq!(state.mirrors().unaware_remotes(state.membership()).count(), 1);
-        assert_eq!(state.cluster().unwrap().tag_key(), tag_key, "an earlier backup recognizes its secrets");
+        assert_eq!(
+            state.membership().cluster().unwrap().tag_key(),
+            tag_key,
+            "an earlier backup recognizes its secrets"
+        );
 
         for (from, is_current) in [([2], false), ([1], true)] {
             let from = RemoteTrust::digest([&from[..]].into_iter());
@@ -288,7 +299,7 @@ mod tests {
     }
 
     fn api(state: &State) -> &ApiIssuers {
-        &state.cluster().unwrap().rotations.api
+        &state.membership().cluster().unwrap().rotations.api
     }
 
     #[test]

@@ -104,10 +104,10 @@ mod tests {
         state.remove_node(N3, TIME_MS);
         assert!(submit(&mut state, N1, announce()).is_err());
         assert!(submit(&mut state, N1, Action::RaiseClusterVersion { to: NEXT_VERSION + 1 }).is_err());
-        assert_eq!(State::decode(&state.encode()).unwrap().cluster_version(), CLUSTER_VERSION);
+        assert_eq!(State::decode(&state.encode()).unwrap().membership().cluster_version(), CLUSTER_VERSION);
         perform(&mut state, N1, raise);
         assert_eq!(perform(&mut state, N1, announce()), [Event::Logged]);
-        assert_eq!(State::decode(&state.encode()).unwrap().cluster_version(), NEXT_VERSION);
+        assert_eq!(State::decode(&state.encode()).unwrap().membership().cluster_version(), NEXT_VERSION);
     }
 
     #[test]
@@ -127,7 +127,7 @@ mod tests {
             (String::new(), [false, false]),
         ] {
             assert_eq!(
-                [&before, &after].map(|it| it.can_all_members_decode(text.as_bytes())),
+                [&before, &after].map(|it| it.membership().can_all_members_decode(text.as_bytes())),
                 expected,
                 "{text}"
             );
@@ -136,6 +136,6 @@ mod tests {
 
     #[test]
     fn new_state_has_the_latest_version() {
-        assert_eq!(State::default().cluster_version(), *CLUSTER_VERSIONS.end());
+        assert_eq!(State::default().membership().cluster_version(), *CLUSTER_VERSIONS.end());
     }
 }

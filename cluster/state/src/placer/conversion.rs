@@ -23,7 +23,7 @@ impl Placer<'_> {
     ///
     /// # Errors
     /// If it would fill nodes beyond [`FULL_PERCENT`]. The error has the space that is needed and available.
-    pub(crate) fn check_conversion_space(
+    pub fn check_conversion_space(
         &self,
         group: &Group,
         replicas: Option<u8>,

@@ -23,19 +23,19 @@ use crate::{Group, NodeId, NodeLoad, Tombstone};
 
 /// A read-only view of the domains that placement depends on.
 #[derive(Clone, Copy)]
-pub(crate) struct Placer<'a> {
-    pub membership: &'a Membership,
-    pub master_keys: &'a MasterKeys,
-    pub tombstones: &'a Tombstones,
-    pub intents: &'a Intents,
-    pub devices: &'a Devices,
-    pub catalog: &'a Catalog,
-    pub lanes: &'a Lanes,
+pub struct Placer<'a> {
+    pub(crate) membership: &'a Membership,
+    pub(crate) master_keys: &'a MasterKeys,
+    pub(crate) tombstones: &'a Tombstones,
+    pub(crate) intents: &'a Intents,
+    pub(crate) devices: &'a Devices,
+    pub(crate) catalog: &'a Catalog,
+    pub(crate) lanes: &'a Lanes,
 }
 
 impl Placer<'_> {
     /// Returns the capacity of `node` and the data that is assigned to it.
-    pub(crate) fn node_load(&self, node: NodeId) -> NodeLoad {
+    pub fn node_load(&self, node: NodeId) -> NodeLoad {
         let stored = self.catalog.stored_load(node);
         NodeLoad {
             capacity_bytes: saturate(self.devices.capacity_bytes(node))
@@ -57,7 +57,7 @@ impl Placer<'_> {
     }
 
     /// Returns the bit mask of the replica indexes whose writable nodes are all up and have a working device.
-    pub(crate) fn working_replicas(&self, group: &Group) -> u8 {
+    pub fn working_replicas(&self, group: &Group) -> u8 {
         let is_working = |index: &usize| group.writable_nodes(*index).all(|node| self.is_working(node));
         (0..group.replica_nodes.len()).filter(is_working).fold(0, |mask, index| mask | 1 << index)
     }
@@ -84,7 +84,7 @@ impl Placer<'_> {
     }
 
     /// Returns true if a node that is up cannot store `group` only until it has deleted its former replica.
-    pub(crate) fn is_deleting_replica_of(&self, group: &Group) -> bool {
+    pub fn is_deleting_replica_of(&self, group: &Group) -> bool {
         let tombstone = Tombstone::of_replicas(group);
         self.membership
             .nodes()

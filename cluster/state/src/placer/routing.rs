@@ -13,7 +13,7 @@ struct Assigned {
 
 impl Placer<'_> {
     /// Returns the node of the existing device or group that `action` is about.
-    pub(crate) fn node_of(&self, action: &Action) -> Option<NodeId> {
+    pub fn node_of(&self, action: &Action) -> Option<NodeId> {
         if let Some(group) = self.catalog.group_of_action(self.devices, action) {
             return self.catalog.groups().get(&group).map(|group| group.owner);
         }
@@ -95,7 +95,7 @@ impl Placer<'_> {
 
     /// Returns true if `new` creates a group, and `node` is a suitable owner of it: it has a lease, enough devices
     /// and a failure domain, and is neither full, draining nor in maintenance.
-    pub(crate) fn is_suitable_owner(&self, node: &Node, new: &NewVolume) -> bool {
+    pub fn is_suitable_owner(&self, node: &Node, new: &NewVolume) -> bool {
         let (id, group) = (node.node_id, new.name.group());
         let devices = self.devices.of_node(id).filter(|device| device.state == DeviceState::Active).count();
         let fits_domain = new.failure_domain.as_ref().is_none_or(|domain| match domain.is_device() {

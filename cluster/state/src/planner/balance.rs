@@ -86,9 +86,9 @@ impl Pass<'_> {
             if let Search::Found(to) = self.search(request, improves) {
                 let reason = format!(
                     "node {} is {} % full, and node {} {} %",
-                    state.node_name(node),
+                    state.membership().node_name(node),
                     source.load.percent(),
-                    state.node_name(to),
+                    state.membership().node_name(to),
                     self.node(to).load.percent()
                 );
                 return self.replace_part(name, request, to, reason);
@@ -105,8 +105,10 @@ impl Pass<'_> {
             .nodes_where(|_, view| view.is_eligible && fewest.is_some_and(|low| is_uneven(view.owned, low)));
         sources.sort_by_key(|node| Reverse(self.node(*node).owned));
         for &node in self.window(&sources) {
-            for (name, group) in
-                state.groups_of(node).filter(|(_, it)| it.can_fail_over() && it.preferred_owner().is_none())
+            for (name, group) in state
+                .catalog()
+                .groups_of(node)
+                .filter(|(_, it)| it.can_fail_over() && it.preferred_owner().is_none())
             {
                 let source = self.node(node);
                 if source.intents >= self.settings.moves_per_node {
@@ -115,18 +117,18 @@ impl Pass<'_> {
                 let others = group.replica_nodes.iter().copied().filter(|to| {
                     is_uneven(source.owned, self.node(*to).owned)
                         && self.may_own(*to)
-                        && state.can_open(*to, group)
+                        && state.master_keys().can_open(*to, group)
                         && !self.lacks_data(group, *to)
                 });
                 if let Some(to) = others.min_by_key(|to| self.node(*to).owned)
                     && self.may_optimise(name, group)
                     && self.is_at_rest(group)
                 {
-                    let (from, owned) = (state.node_name(node), self.node(to).owned);
+                    let (from, owned) = (state.membership().node_name(node), self.node(to).owned);
                     let reason = format!(
                         "node {from} owns {} groups, and node {} {owned}",
                         source.owned,
-                        state.node_name(to)
+                        state.membership().node_name(to)
                     );
                     self.move_owner(name, to, MoveCause::Balance, reason);
                 }

@@ -103,7 +103,7 @@ impl<'a> Pass<'a> {
             }
             has_domain = true;
             if !self.may_join(request, node)
-                || (request.needs_key && !self.state.can_open(node, request.group))
+                || (request.needs_key && !self.state.master_keys().can_open(node, request.group))
             {
                 continue;
             }
@@ -178,7 +178,7 @@ impl<'a> Pass<'a> {
 
     fn is_in(&self, domains: &Domains<'_>, node: NodeId) -> bool {
         let Some(label) = domains.label else { return true };
-        self.state.nodes()[&node].profile.labels.get(label).is_some_and(|own| {
+        self.state.membership().nodes()[&node].profile.labels.get(label).is_some_and(|own| {
             !domains.taken.contains(&own.as_str()) && domains.required.is_none_or(|site| site == own)
         })
     }
@@ -189,7 +189,9 @@ impl<'a> Pass<'a> {
             return Domains { label: None, taken: Vec::new(), required: None };
         };
         let of = |node: NodeId| {
-            Some(&state.nodes()[&node]).filter(|it| !it.removed).and_then(|it| group.failure_domain.of(it))
+            Some(&state.membership().nodes()[&node])
+                .filter(|it| !it.removed)
+                .and_then(|it| group.failure_domain.of(it))
         };
         if request.part == Part::Shard {
             let others = group.shard_nodes.iter().copied().filter(|node| *node != request.from);

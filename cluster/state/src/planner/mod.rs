@@ -132,10 +132,11 @@ impl Observer {
     pub fn observe(&mut self, state: &State, monotonic_ms: u64, now_ms: u64) -> Observations {
         let mut seen = Observations { now_ms, pass: self.passes, ..Observations::default() };
         self.passes += 1;
-        self.nodes.retain(|node, _| state.nodes().contains_key(node));
-        for &node in state.nodes().keys() {
-            let (incarnation, owned) = (state.incarnation_of(node), state.catalog.owned_count(node));
-            let has_device = incarnation.is_some() && state.node_load(node).capacity_bytes > 0;
+        self.nodes.retain(|node, _| state.membership().nodes().contains_key(node));
+        for &node in state.membership().nodes().keys() {
+            let (incarnation, owned) =
+                (state.membership().incarnation_of(node), state.catalog.owned_count(node));
+            let has_device = incarnation.is_some() && state.placer().node_load(node).capacity_bytes > 0;
             let new = History::new(incarnation, has_device, owned, monotonic_ms);
             let history = self.nodes.entry(node).or_insert(new);
             if (history.incarnation, history.has_device) != (incarnation, has_device) {
@@ -152,8 +153,10 @@ impl Observer {
         }
         let unchecked = state.lanes.cuts().filter(|(_, cut)| !cut.has_diverged).map(|(_, cut)| cut.node);
         let since_ms = |node| (node, self.unchecked_since_ms.get(&node).copied().unwrap_or(monotonic_ms));
-        self.unchecked_since_ms =
-            unchecked.filter(|node| state.incarnation_of(*node).is_some()).map(since_ms).collect();
+        self.unchecked_since_ms = unchecked
+            .filter(|node| state.membership().incarnation_of(*node).is_some())
+            .map(since_ms)
+            .collect();
         let elapsed_ms = |(node, since_ms): (&NodeId, &u64)| (*node, monotonic_ms.saturating_sub(*since_ms));
         seen.unchecked_ms = self.unchecked_since_ms.iter().map(elapsed_ms).collect();
         seen

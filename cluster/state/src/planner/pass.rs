@@ -137,14 +137,14 @@ impl<'a> Pass<'a> {
 
     fn view_nodes(&mut self) {
         let (state, seen) = (self.state, self.seen);
-        for (&node, record) in state.nodes() {
+        for (&node, record) in state.membership().nodes() {
             if record.maintenance_until_ms.is_some_and(|until| until <= seen.now_ms) && !record.removed {
                 let reason = format!("the maintenance of node {} has expired", record.name);
                 let (action, cause) = (Action::SetMaintenance { node, until_ms: None }, MoveCause::Drain);
                 self.push(None, Move { action, cause, group: None, from: None, to: None, bytes: 0, reason });
             }
-            let load = state.node_load(node);
-            let is_working = state.incarnation_of(node).is_some() && load.capacity_bytes > 0;
+            let load = state.placer().node_load(node);
+            let is_working = state.membership().incarnation_of(node).is_some() && load.capacity_bytes > 0;
             let is_settled = seen.up_ms.get(&node).is_none_or(|up| *up >= self.settings.settle_ms);
             let view = NodeView {
                 load,
@@ -154,7 +154,7 @@ impl<'a> Pass<'a> {
                     && !state.membership().is_leaving(node)
                     && !seen.excluded.contains(&node),
                 owned: state.catalog.owned_count(node),
-                stored: state.stored_group_count(node),
+                stored: state.catalog().stored_group_count(node),
                 intents: state.intents.count_of(node),
                 ..NodeView::default()
             };
@@ -181,7 +181,7 @@ impl<'a> Pass<'a> {
                 }
             }
         }
-        for intent in state.intents().values() {
+        for intent in state.intents().all().values() {
             match (&intent.action, state.group_of(&intent.action)) {
                 (&Action::ReplaceHolder { from, to, cause, .. }, Some(group)) => {
                     self.count_replacement(self.request(group, from, cause, 0), to);
@@ -232,7 +232,7 @@ impl<'a> Pass<'a> {
 
     /// Returns the groups on `node` whose failure domain lets replicas and shards move to other nodes.
     pub fn movable_groups(&self, node: NodeId) -> impl Iterator<Item = (&'a Name, &'a Group)> + use<'a> {
-        self.state.stored_groups_of(node).filter(|(_, group)| group.spans_nodes())
+        self.state.catalog().stored_groups_of(node).filter(|(_, group)| group.spans_nodes())
     }
 
     /// Returns the nodes that match, ordered by id.
@@ -291,7 +291,12 @@ impl<'a> Pass<'a> {
         cause: MoveCause,
         reason: String,
     ) {
-        self.replace_part(name, self.request(&self.state.groups()[name], from, cause, 0), to, reason);
+        self.replace_part(
+            name,
+            self.request(&self.state.catalog().groups()[name], from, cause, 0),
+            to,
+            reason,
+        );
     }
 
     /// Chooses `to` as the destination of `request`, which the rules must permit.
@@ -319,7 +324,7 @@ impl<'a> Pass<'a> {
 
     /// Chooses to make the primary `to` the owner.
     pub fn move_owner(&mut self, name: &'a Name, to: NodeId, cause: MoveCause, reason: String) {
-        let from = self.state.groups()[name].owner;
+        let from = self.state.catalog().groups()[name].owner;
         self.count_handover(from, to);
         self.update(from, |it| it.intents += 1);
         let action = Action::MoveGroup { group: name.clone(), to };

@@ -31,7 +31,7 @@ impl<'a> Pass<'a> {
         }
         endangered.sort_unstable();
         for (_, name, node) in endangered {
-            let group = &state.groups()[name];
+            let group = &state.catalog().groups()[name];
             let present =
                 (0..group.replica_nodes.len()).filter(|index| self.is_present(group, *index)).count();
             if present == 0 {
@@ -57,7 +57,7 @@ impl<'a> Pass<'a> {
         for (&node, _) in
             seen.unchecked_ms.iter().filter(|(_, it)| settings.heal && **it >= settings.grace_ms)
         {
-            if state.nodes().get(&node).is_none_or(|it| it.maintenance_until_ms.is_some()) {
+            if state.membership().nodes().get(&node).is_none_or(|it| it.maintenance_until_ms.is_some()) {
                 continue;
             }
             for (name, group) in self.movable_groups(node) {
@@ -65,7 +65,10 @@ impl<'a> Pass<'a> {
                     continue;
                 }
                 let reason = |part| {
-                    format!("node {} cannot use its {part} while a device is missing", state.node_name(node))
+                    format!(
+                        "node {} cannot use its {part} while a device is missing",
+                        state.membership().node_name(node)
+                    )
                 };
                 if group.writable_index(node).is_some() && self.is_idle(name) {
                     let request = self.request(group, node, MoveCause::Heal, FULL_PERCENT);
@@ -87,9 +90,9 @@ impl<'a> Pass<'a> {
 
     /// Describes why `node` is not working.
     pub fn loss_reason(&self, node: NodeId) -> String {
-        match self.state.incarnation_of(node) {
-            None => format!("node {} is down", self.state.node_name(node)),
-            Some(_) => format!("node {} has no working device", self.state.node_name(node)),
+        match self.state.membership().incarnation_of(node) {
+            None => format!("node {} is down", self.state.membership().node_name(node)),
+            Some(_) => format!("node {} has no working device", self.state.membership().node_name(node)),
         }
     }
 
@@ -97,8 +100,8 @@ impl<'a> Pass<'a> {
     /// redundancy; or `None` if none may be healed yet.
     pub fn is_lost(&self, node: NodeId) -> Option<bool> {
         // The destination of a queued move may have left the cluster.
-        let (record, settings) = (self.state.nodes().get(&node)?, self.settings);
-        let is_up = self.state.incarnation_of(node).is_some();
+        let (record, settings) = (self.state.membership().nodes().get(&node)?, self.settings);
+        let is_up = self.state.membership().incarnation_of(node).is_some();
         let durations = if is_up { &self.seen.deviceless_ms } else { &self.seen.down_ms };
         let elapsed_ms = durations.get(&node).copied().unwrap_or(0);
         let is_expected = record.maintenance_until_ms.is_some() && !record.removed;
@@ -160,7 +163,7 @@ impl<'a> Pass<'a> {
                     && self.is_idle(name)
                     && self.can_take_back(request, former.node)
                 {
-                    let reason = format!("node {} has returned", state.node_name(former.node));
+                    let reason = format!("node {} has returned", state.membership().node_name(former.node));
                     self.replace(name, (from, former.node), MoveCause::Return, reason);
                 }
             }
@@ -170,9 +173,10 @@ impl<'a> Pass<'a> {
     /// Moves the ownership of groups off the nodes that are in maintenance.
     pub fn hand_over(&mut self) {
         let state = self.state;
-        let is_leaving = |node| state.nodes().get(&node).is_some_and(|it| it.maintenance_until_ms.is_some());
+        let is_leaving =
+            |node| state.membership().nodes().get(&node).is_some_and(|it| it.maintenance_until_ms.is_some());
         for node in self.nodes_where(|node, view| view.owned > 0 && is_leaving(node)) {
-            for (name, group) in state.groups_of(node) {
+            for (name, group) in state.catalog().groups_of(node) {
                 if self.node(node).intents >= HANDOVERS_MAX {
                     break;
                 }
@@ -181,9 +185,9 @@ impl<'a> Pass<'a> {
                     .replica_nodes
                     .iter()
                     .copied()
-                    .filter(|to| self.node(*to).is_eligible && state.can_open(*to, group));
+                    .filter(|to| self.node(*to).is_eligible && state.master_keys().can_open(*to, group));
                 if let Some(to) = others.min_by_key(rank).filter(|_| self.is_idle(name)) {
-                    let reason = format!("node {} is in maintenance", state.node_name(node));
+                    let reason = format!("node {} is in maintenance", state.membership().node_name(node));
                     self.move_owner(name, to, MoveCause::Drain, reason);
                 }
             }
@@ -195,12 +199,16 @@ impl<'a> Pass<'a> {
         let (state, used) = (self.state, self.state.master_keys().used());
         let lacks_key = |node| used.iter().any(|key| !state.master_keys().has_key(node, Some(*key)));
         for node in self.nodes_where(|node, view| view.owned > 0 && lacks_key(node)) {
-            for (name, group) in state.groups_of(node).filter(|(_, group)| !state.can_open(node, group)) {
+            for (name, group) in state
+                .catalog()
+                .groups_of(node)
+                .filter(|(_, group)| !state.master_keys().can_open(node, group))
+            {
                 if self.node(node).intents >= HANDOVERS_MAX || !self.is_idle(name) {
                     continue;
                 }
-                let reason = format!("node {} lacks its master key", state.node_name(node));
-                match state.placer().successor(group).filter(|to| state.can_open(*to, group)) {
+                let reason = format!("node {} lacks its master key", state.membership().node_name(node));
+                match state.placer().successor(group).filter(|to| state.master_keys().can_open(*to, group)) {
                     Some(to) => self.move_owner(name, to, MoveCause::Drain, reason),
                     None if self.settings.heal => self.move_replica_to_key(name, group, reason),
                     None => {}
@@ -232,16 +240,17 @@ impl<'a> Pass<'a> {
 
     /// Returns true if the replica of `node` is being rebuilt, so that an owner there would read remotely.
     pub fn lacks_data(&self, group: &Group, node: NodeId) -> bool {
-        let lacking = group.draining_indexes() | group.usage.incomplete | self.state.stale_replicas(group);
+        let lacking =
+            group.draining_indexes() | group.usage.incomplete | self.state.lanes().stale_replicas(group);
         group.replica_index(node).is_none_or(|index| lacking >> index & 1 == 1)
     }
 
     /// Moves the replicas off the nodes that are being drained.
     pub fn drain(&mut self) {
         let state = self.state;
-        let is_draining = |node| state.nodes().get(&node).is_some_and(|it| it.draining);
+        let is_draining = |node| state.membership().nodes().get(&node).is_some_and(|it| it.draining);
         for node in self.nodes_where(|node, view| view.is_working && view.stored > 0 && is_draining(node)) {
-            let reason = format!("node {} is being drained", state.node_name(node));
+            let reason = format!("node {} is being drained", state.membership().node_name(node));
             // The largest first, while there is still a node on which it fits.
             for (_, name, group) in self.replicas_on(node).into_iter().rev() {
                 if self.is_idle(name) {
@@ -279,7 +288,7 @@ impl<'a> Pass<'a> {
         let full = self.nodes_where(is_full);
         for &node in self.window(&full) {
             let load = self.node(node).load;
-            let reason = format!("node {} is {} % full", state.node_name(node), load.percent());
+            let reason = format!("node {} is {} % full", state.membership().node_name(node), load.percent());
             let mut excess_bytes = load.bytes.saturating_sub(load.bytes_at(FULL_PERCENT));
             let mut replicas = self.replicas_on(node);
             // A replica that is still arriving spills to extensions, which moves no data twice.
@@ -342,9 +351,10 @@ impl<'a> Pass<'a> {
     pub fn follow_preferences(&mut self) {
         let state = self.state;
         for name in state.catalog.displaced_groups() {
-            let group = &state.groups()[name];
-            let Some(to) =
-                group.preferred_owner().filter(|to| self.may_own(*to) && state.can_open(*to, group))
+            let group = &state.catalog().groups()[name];
+            let Some(to) = group
+                .preferred_owner()
+                .filter(|to| self.may_own(*to) && state.master_keys().can_open(*to, group))
             else {
                 continue;
             };
@@ -354,8 +364,8 @@ impl<'a> Pass<'a> {
                 continue;
             }
             let reason = match group.pinned {
-                Some(_) => format!("it is pinned to node {}", state.node_name(to)),
-                None => format!("its I/O comes from node {}", state.node_name(to)),
+                Some(_) => format!("it is pinned to node {}", state.membership().node_name(to)),
+                None => format!("its I/O comes from node {}", state.membership().node_name(to)),
             };
             if let Some(index) = group.replica_nodes.iter().position(|node| *node == to) {
                 // A node whose replica does not catch up may have handed the group over for the same reason.

@@ -40,7 +40,8 @@ impl<'a> Pass<'a> {
         endangered.sort_unstable();
         for (_, name, node) in endangered {
             if self.may_change(name) {
-                let request = self.shard_request(&state.groups()[name], node, MoveCause::Heal, FULL_PERCENT);
+                let request =
+                    self.shard_request(&state.catalog().groups()[name], node, MoveCause::Heal, FULL_PERCENT);
                 self.evacuate_shard(name, request, self.loss_reason(node));
             }
         }

@@ -78,7 +78,7 @@ fn refused(state: &mut State, action: Action, kind: ApiErrorKind) -> ApiError {
 
 /// Returns the report of a measurement that begins now, and finds that the snapshots of `group` hold at most `mib`.
 fn measure(state: &State, group: &str, mib: u64) -> Action {
-    let group = &state.groups()[&name(group)];
+    let group = &state.catalog().groups()[&name(group)];
     let usage = GroupUsage { live_bytes: mib * MIB, held_bytes: Some(mib * MIB), ..GroupUsage::default() };
     let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
     Action::ReportUsage { capacity_bytes: None, groups }
@@ -199,7 +199,7 @@ fn a_lower_quota_stops_only_later_growth() {
     refused(state, create("acme.a/b", 12), ApiErrorKind::Limit);
     // This also finishes the restore, which its node may have performed already.
     perform(state, N1, quota(1));
-    assert_eq!(state.volume(&volume_name("acme.a")).unwrap().size_bytes, 32 * MIB);
+    assert_eq!(state.catalog().volume(&volume_name("acme.a")).unwrap().size_bytes, 32 * MIB);
     perform_all(state, [restore("acme.a@big"), resize("acme.a", 28), rename("acme.a", "acme.b")]);
     refused(state, resize("acme.b", 32), ApiErrorKind::Limit);
     perform_all(state, [quota(0), resize("acme.b", 1000)]);
@@ -283,7 +283,7 @@ fn only_mirrors_and_scheduled_backups_take_snapshots_above_the_quota() {
     perform_all(state, [add_repository(), Action::Backup(set)]);
     for scheduled in [false, true] {
         let state = &mut state.clone();
-        let (backup, group) = (snapshot_name("acme.a@b"), state.groups()[&name("acme.a")].id);
+        let (backup, group) = (snapshot_name("acme.a@b"), state.catalog().groups()[&name("acme.a")].id);
         let task = BackupTask::Create { backup, group, snapshot: None, full: false, scheduled };
         perform(
             state,
@@ -302,7 +302,7 @@ fn nothing_pins_a_replaceable_snapshot_above_the_quota() {
     perform_all(state, [create("acme.a", 4), Action::CreateTarget(new_target("acme.t"))]);
     perform_all(state, ["acme.a@own", "acme.a@backup-1", "acme.a@mirror-1"].map(snapshot));
     perform(state, N1, add_repository());
-    let group = state.groups()[&name("acme.a")].id;
+    let group = state.catalog().groups()[&name("acme.a")].id;
     let pins = |text: &str| {
         let from = SnapshotVolumeName::parse(&format!("acme.a@{text}")).unwrap();
         let (id, backup) = (VolumeId(id_of(text)), snapshot_name("acme.a@b"));
@@ -363,7 +363,7 @@ fn hidden_groups_count_for_their_project() {
     report_usage(state, "dedup.acme.d", 2);
     perform(state, N1, Action::DeleteSnapshot { snapshot: snapshot_name("acme.a@1") });
     perform(state, N1, Action::DeleteVolume { volume: volume_name("acme.a") });
-    assert!(state.find_group(&name("acme.a")).is_err());
+    assert!(state.catalog().find_group(&name("acme.a")).is_err());
     let usage = state.tenancy().usage(&acme());
     assert_eq!(
         (usage.stored_bytes, usage.provisioned_bytes, usage.volumes),
@@ -461,7 +461,7 @@ fn a_project_leaves_scheduled_backups_for_others() {
     perform_all(state, steps.map(Action::Backup));
     let mut back_up = |group: &str| {
         perform(state, N1, create(group, 1));
-        let (backup, id) = (snapshot_name(&format!("{group}@b")), state.groups()[&name(group)].id);
+        let (backup, id) = (snapshot_name(&format!("{group}@b")), state.catalog().groups()[&name(group)].id);
         let task = BackupTask::Create { backup, group: id, snapshot: None, full: false, scheduled: true };
         let start = BackupAction::Start { id: id_of(group), repository: name("r"), task };
         submit(state, N1, Action::Backup(start)).map(drop)
@@ -479,10 +479,11 @@ fn projects_take_turns_in_the_queue_of_a_node() {
     for volume in ["acme.1", "acme.2", "acme.3", "acme.4", "other", "shop.1", "shop.2"] {
         submit(state, N1, create(volume, 1)).unwrap();
     }
-    let order: Vec<_> = state.intents_of(N1).map(|intent| intent.group.as_ref().unwrap().as_str()).collect();
+    let order: Vec<_> =
+        state.intents().of_node(N1).map(|intent| intent.group.as_ref().unwrap().as_str()).collect();
     assert_eq!(order, ["acme.1", "acme.2", "shop.1", "acme.3", "shop.2", "acme.4", "other"]);
     finish_all(state);
-    assert_eq!((state.volumes().len(), state.check()), (7, Ok(())));
+    assert_eq!((state.catalog().volumes().len(), state.check()), (7, Ok(())));
 }
 
 #[test]
@@ -575,7 +576,7 @@ fn a_project_adopts_only_with_consent_and_outlives_its_tokens() {
     refused(state, token(Role::Admin), ApiErrorKind::Invalid);
     refused(state, project(ProjectAction::Delete), ApiErrorKind::InUse);
     perform_all(state, [Action::RevokeToken { token: name("t") }, project(ProjectAction::Delete)]);
-    assert_eq!((state.volumes().len(), state.tenancy().projects().len()), (2, 0));
+    assert_eq!((state.catalog().volumes().len(), state.tenancy().projects().len()), (2, 0));
 }
 
 fn change_remote(change: RemoteChange) -> Action {
@@ -603,7 +604,7 @@ fn mirror(group: &str, is_primary: bool) -> Action {
 fn a_remote_has_a_quota_and_needs_consent_for_a_project() {
     let state = &mut with_quota(128 + 3);
     let receive = |state: &State, group: &str, action: Action| {
-        action.in_import(state.import(&name(group)).unwrap().session)
+        action.in_import(state.imports().get(&name(group)).unwrap().session)
     };
     perform_all(
         state,
@@ -687,7 +688,7 @@ fn confinement_refuses_foreign_names_and_shared_resources() {
 fn errors_within_a_project_name_nothing_outside_it() {
     let state = &mut with_quota(0);
     perform_all(state, [create("acmf.data", 1), Action::CreateHost(new_host("other.h"))]);
-    let hint = |state: &State| state.find_volume(&volume_name("acme.data")).unwrap_err().hint;
+    let hint = |state: &State| state.catalog().find_volume(&volume_name("acme.data")).unwrap_err().hint;
     assert!(!hint(state).contains("acmf"));
     perform(state, N1, create("acme.date", 1));
     assert_eq!(hint(state), "did you mean acme.date?");
@@ -714,8 +715,11 @@ fn the_key_of_a_tenant_opens_no_foreign_target() {
             ],
         );
     }
-    let holders = |target| state.tenancy().key_holders_of(&state.targets()[&name(target)]);
-    assert_eq!([holders("acme.x"), holders("lab.x")], [None, Some(vec![&state.hosts()[&name("lab.x")]])]);
+    let holders = |target| state.tenancy().key_holders_of(&state.exports().targets()[&name(target)]);
+    assert_eq!(
+        [holders("acme.x"), holders("lab.x")],
+        [None, Some(vec![&state.exports().hosts()[&name("lab.x")]])]
+    );
 }
 
 /// Generates submissions, and `None` for the completion of the first intent.
@@ -745,12 +749,12 @@ proptest! {
         for step in steps {
             let before_bytes = state.tenancy().charged_bytes(&acme());
             let is_completion = step.is_none();
-            match (step, state.next_intent(N1).map(|intent| result_of(&state, intent))) {
+            match (step, state.intents().next_of(N1).map(|intent| result_of(&state, intent))) {
                 (Some(action), _) => drop(submit(&mut state, N1, action)),
                 (None, Some(result)) => drop(propose(&mut state, N1, result).unwrap()),
                 (None, None) => {}
             }
-            let own = state.volumes().values().filter(|volume| acme().contains(volume.name.as_str()));
+            let own = state.catalog().volumes().values().filter(|volume| acme().contains(volume.name.as_str()));
             let size_bytes: u64 = own.map(|volume| volume.size_bytes).sum();
             let charged_bytes = state.tenancy().charged_bytes(&acme());
             prop_assert!(u128::from(size_bytes) <= charged_bytes && charged_mib(&state) <= 2 * 128 + 20);

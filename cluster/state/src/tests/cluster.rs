@@ -28,10 +28,10 @@ fn cluster_is_initialized_once_and_hides_its_key() {
     assert_eq!(run(&mut state, [init.clone()]), [Event::ClusterInitialized]);
     assert_eq!(run(&mut state, [init.clone()]), []);
     assert_eq!(expect_error(&mut state, Action::InitCluster(new_cluster("two"))).kind, ApiErrorKind::Exists);
-    let key = state.cluster().unwrap().ca_key.plain().unwrap();
+    let key = state.membership().cluster().unwrap().ca_key.plain().unwrap();
     let shown = format!("{state:?} {init:?} {key:?}");
     assert!(!shown.contains(&format!("{:?}", key.expose())) && !shown.contains(&hex::encode(key.expose())));
-    assert_eq!(State::decode(&state.encode()).unwrap().cluster(), Some(&new_cluster("one")));
+    assert_eq!(State::decode(&state.encode()).unwrap().membership().cluster(), Some(&new_cluster("one")));
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn tokens_are_found_by_hash_until_revoked_or_replaced() {
     let mut state = State::default();
     let find = |state: &State, secret: &str| {
         let state = State::decode(&state.encode()).unwrap();
-        state.token_by_hash(&SecretHash::of(secret.as_bytes())).map(|token| token.name.to_string())
+        state.tokens().by_hash(&SecretHash::of(secret.as_bytes())).map(|token| token.name.to_string())
     };
     run(&mut state, [token("ci", "a", None), token("own", "b", Some(N1))]);
     for (action, kind) in [
@@ -83,7 +83,7 @@ fn join_token_admits_one_key_until_it_expires() {
     assert_eq!(join("s", new_node(N3), 0), refused(JoinError::TokenUsed));
     let same_key = NewNode { public_key: new_node(N2).public_key, ..new_node(N3) };
     assert_eq!(join("t", same_key, 0), refused(JoinError::AlreadyMember));
-    assert_eq!(Vec::from_iter(state.nodes().keys().copied()), [N1, N2]);
+    assert_eq!(Vec::from_iter(state.membership().nodes().keys().copied()), [N1, N2]);
 }
 
 const REUSABLE: SecretHash = SecretHash([9; 32]);
@@ -143,7 +143,7 @@ fn node_updates_are_validated() {
         |roles: &[NodeRole]| NodeChange { roles: Some(roles.iter().copied().collect()), ..label(None) };
     assert_eq!(run(&mut state, [update(N2, label(Some("a")))]), [Event::NodeChanged { node: N2 }]);
     assert_eq!(run(&mut state, [update(N2, label(Some("a")))]), []);
-    assert_eq!(state.find_node(&name("n2")).unwrap().profile.labels[&name("rack")], "a");
+    assert_eq!(state.membership().find_node(&name("n2")).unwrap().profile.labels[&name("rack")], "a");
     for (action, kind) in [
         (update(NodeId(9), label(None)), ApiErrorKind::NotFound),
         (update(N2, label(Some("a\n"))), ApiErrorKind::Invalid),
@@ -158,7 +158,7 @@ fn node_updates_are_validated() {
         assert_eq!(expect_error(&mut state, action).kind, kind);
     }
     run(&mut state, [update(N2, label(None)), update(N3, roles(&[NodeRole::Control]))]);
-    assert!(state.nodes()[&N2].profile.labels.is_empty());
+    assert!(state.membership().nodes()[&N2].profile.labels.is_empty());
     let error = submit(&mut state, N3, Action::AddDevice(new_device("/e"))).unwrap_err();
     assert!(error.cause.contains("storage role"), "{error}");
 }
@@ -181,13 +181,19 @@ fn paths_and_portals_belong_to_a_node() {
     for (node, tag) in [(N1, 1), (N2, 2)] {
         let state = state.seen_from(node);
         assert_eq!(state.device_at("/d").unwrap().node, node);
-        assert_eq!(state.owner_of(state.catalog().image_on(state.local_node(), "/i").unwrap()), node);
+        assert_eq!(
+            state.catalog().owner_of(state.catalog().image_on(state.local_node(), "/i").unwrap()),
+            node
+        );
         assert_eq!((state.disks().count(), state.local_volumes().count()), (2, 1));
         assert_eq!(state.portal_tags(&listen), [tag]);
     }
     let disk = device_on(N2, "/d").id;
     perform(&mut state, N1, Action::LocateDisk { disk, path: "/i".into(), identity: None });
-    assert_eq!(["i1", "i2"].map(|it| state.volume(&volume_name(it)).unwrap().displaced), [false, true]);
+    assert_eq!(
+        ["i1", "i2"].map(|it| state.catalog().volume(&volume_name(it)).unwrap().displaced),
+        [false, true]
+    );
 }
 
 #[test]
@@ -199,12 +205,14 @@ fn check_of_all_groups_ends_with_the_last_report() {
     assert_eq!(submit(&mut state, N3, finish(None)).unwrap_err().kind, ApiErrorKind::Conflict);
     perform(&mut state, N2, finish(Some("bad block")));
     assert_eq!(perform(&mut state, N2, finish(None)), []);
-    assert!(state.operations()[&1].is_running() && state.seen_from(N2).local_operations().next().is_none());
+    assert!(
+        state.operations().all()[&1].is_running() && state.seen_from(N2).local_operations().next().is_none()
+    );
     let mut stopped = state.clone();
     assert_eq!(perform(&mut state, N1, finish(None))[0], Event::OperationEnded { operation: 1 });
-    assert_eq!(state.operations()[&1].failure(), Some("on node n2: bad block"));
+    assert_eq!(state.operations().all()[&1].failure(), Some("on node n2: bad block"));
     submit(&mut stopped, N3, Action::CancelOperation { operation: 1 }).unwrap();
-    assert_eq!(stopped.operations()[&1].state(), OperationState::Failed, "the first outcome is final");
+    assert_eq!(stopped.operations().all()[&1].state(), OperationState::Failed, "the first outcome is final");
 
     // Nodes rebuild independently.
     for (node, operation) in [(N1, 2), (N2, 3)] {
@@ -230,14 +238,14 @@ fn removed_node_keeps_its_data_and_blocks_nothing() {
             ApiErrorKind::NotFound
         );
     }
-    assert!(state.nodes()[&N2].removed && !state.nodes().contains_key(&N3));
+    assert!(state.membership().nodes()[&N2].removed && !state.membership().nodes().contains_key(&N3));
     assert!(
-        state.intents().is_empty()
-            && state.tokens().is_empty()
+        state.intents().all().is_empty()
+            && state.tokens().all().is_empty()
             && state.membership().join_tokens().is_empty()
     );
-    assert!(!state.operations()[&1].is_running());
-    assert_eq!((state.usage_of(N2).volumes, state.devices_of(N2).count()), (1, 1));
+    assert!(!state.operations().all()[&1].is_running());
+    assert_eq!((state.catalog().usage_of(N2).volumes, state.devices().of_node(N2).count()), (1, 1));
     assert_eq!(submit(&mut state, N1, snapshot).unwrap_err().kind, ApiErrorKind::Unavailable);
     assert!(submit(&mut state, N1, Action::CheckGroups { group: Some(name("v2")) }).is_err());
     assert_eq!(submit(&mut state, N1, Action::CheckGroups { group: None }).unwrap().nodes, [N1].into());
@@ -259,5 +267,8 @@ fn bootstrap_node_of_a_restored_cluster_takes_over_its_former_record() {
     );
     assert_eq!(Vec::from_iter(state.local_volumes().map(|volume| volume.name.as_str())), ["v2"]);
     assert_eq!((state.history().revision(), state.local_devices().count()), (revision, 1));
-    assert_eq!((state.cluster().unwrap().id, state.nodes().len()), (id_of("new"), 2));
+    assert_eq!(
+        (state.membership().cluster().unwrap().id, state.membership().nodes().len()),
+        (id_of("new"), 2)
+    );
 }

@@ -219,7 +219,7 @@ fn shared_sample() -> State {
     for text in ["db", "old"] {
         perform(&mut state, N2, Action::CreateVolume(volume_in_domain(text, "node")));
     }
-    let (group, update) = (state.groups()[&name("db")].id, LaneUpdate::IssueEpoch { above: 7 });
+    let (group, update) = (state.catalog().groups()[&name("db")].id, LaneUpdate::IssueEpoch { above: 7 });
     perform(&mut state, N2, Action::UpdateLane { group, lane: 0, update });
     perform(&mut state, N2, Action::DeleteVolume { volume: volume_name("old") });
     state.remove_node(N3, TIME_MS);
@@ -279,5 +279,5 @@ fn stored_proposals_replay() {
         assert_ne!(state.apply_proposal(NodeId(proposer.parse().unwrap()), &proposal).unwrap().events, []);
         state.begin_incarnation(N2, 1);
     }
-    assert_eq!((state.intents().len(), state.tombstones_of(N2).count()), (0, 1));
+    assert_eq!((state.intents().all().len(), state.tombstones().of(N2).count()), (0, 1));
 }

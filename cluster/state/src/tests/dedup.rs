@@ -21,7 +21,7 @@ fn delete(text: &str) -> Action {
 fn maintain(state: &mut State) -> usize {
     for count in 0..10 {
         assert_eq!(state.check(), Ok(()));
-        let id = VolumeId(id_of(&format!("store {}", state.volumes().len())));
+        let id = VolumeId(id_of(&format!("store {}", state.catalog().volumes().len())));
         let Some((action, node)) = state.block_store_changes(|| id).pop() else { return count };
         perform(state, node.unwrap_or(N1), action);
     }
@@ -29,7 +29,7 @@ fn maintain(state: &mut State) -> usize {
 }
 
 fn store(state: &State) -> &Group {
-    state.block_store(&name("vms")).unwrap().1
+    state.catalog().block_store(&name("vms")).unwrap().1
 }
 
 fn refusal(state: &mut State, action: Action) -> ApiError {
@@ -48,7 +48,7 @@ fn an_unshared_store_does_not_cover_a_participant_on_another_node() {
     maintain(&mut state);
     perform(&mut state, N2, Action::CreateVolume(unshared("b")));
     maintain(&mut state);
-    let is_covered = |text| store(&state).is_as_redundant_as(&state.groups()[&name(text)]);
+    let is_covered = |text| store(&state).is_as_redundant_as(&state.catalog().groups()[&name(text)]);
     assert_eq!([is_covered("a"), is_covered("b")], [true, false]);
 }
 
@@ -60,9 +60,9 @@ fn a_block_store_exists_while_its_domain_has_a_participant() {
     create(&mut state, participant("a", 3));
     create(&mut state, participant("b", 2));
     assert_eq!(maintain(&mut state), 1);
-    assert_eq!(state.block_store_of(&name("b")).unwrap().0, &name("dedup.vms.2"));
+    assert_eq!(state.catalog().block_store_of(&name("b")).unwrap().0, &name("dedup.vms.2"));
     assert_eq!(store(&state).replica_nodes.len(), 3);
-    assert_eq!(state.block_store_of(&name("dedup.vms")), None);
+    assert_eq!(state.catalog().block_store_of(&name("dedup.vms")), None);
 
     perform(&mut state, N1, delete("a"));
     assert_eq!(maintain(&mut state), 0);
@@ -78,7 +78,7 @@ fn domains_have_separate_stores_and_that_of_a_local_group_is_on_its_node() {
     let dedup = Some(DedupRole::Participant(name("other")));
     perform(&mut state, N2, Action::CreateVolume(NewVolume { dedup, ..volume_in_domain("b", "device") }));
     assert_eq!(maintain(&mut state), 2);
-    let (store_name, other) = state.block_store_of(&name("b")).unwrap();
+    let (store_name, other) = state.catalog().block_store_of(&name("b")).unwrap();
     assert_eq!((store_name, other.owner, other.spans_nodes()), (&name("dedup.other"), N2, false));
     assert!(store(&state).spans_nodes());
 }
@@ -90,7 +90,7 @@ fn a_block_store_writes_no_single_copy_for_a_participant_that_does_not() {
         create(&mut state, NewVolume { min_replicas: Some(1), ..participant("a", replicas) });
         maintain(&mut state);
         create(&mut state, participant("b", 2));
-        assert_eq!(store(&state).is_as_redundant_as(&state.groups()[&name("b")]), replicas == 2);
+        assert_eq!(store(&state).is_as_redundant_as(&state.catalog().groups()[&name("b")]), replicas == 2);
         maintain(&mut state);
         assert_eq!(store(&state).policy.usual_min_replicas(), 2);
     }
@@ -103,7 +103,7 @@ fn a_block_store_with_single_parity_does_not_cover_three_replicas() {
     create(&mut state, NewVolume { replicas: None, erasure_code, ..participant("a", 3) });
     maintain(&mut state);
     create(&mut state, participant("b", 3));
-    assert!(!store(&state).is_as_redundant_as(&state.groups()[&name("b")]));
+    assert!(!store(&state).is_as_redundant_as(&state.catalog().groups()[&name("b")]));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_block_store_becomes_as_redundant_as_every_participant() {
     for new in participants {
         let group = new.name.group();
         create(&mut state, new);
-        assert!(!store(&state).is_as_redundant_as(&state.groups()[&group]), "{group}");
+        assert!(!store(&state).is_as_redundant_as(&state.catalog().groups()[&group]), "{group}");
         maintain(&mut state);
         assert!(
             state
@@ -220,6 +220,6 @@ fn a_group_has_one_optimization_at_a_time_which_can_be_stopped() {
     };
     assert_eq!(perform(&mut state, N1, optimize()), []);
     perform(&mut state, N1, Action::CancelOperation { operation });
-    assert_eq!(state.operations()[&operation].state(), OperationState::Cancelled);
+    assert_eq!(state.operations().all()[&operation].state(), OperationState::Cancelled);
     assert_eq!(perform(&mut state, N1, optimize()).len(), 1);
 }

@@ -30,7 +30,7 @@ fn finish(operation: u64, failure: Option<&str>) -> Action {
 }
 
 fn state_of(state: &State, path: &str) -> Option<DeviceState> {
-    Some(state.devices().get(&id_of(path))?.state)
+    Some(state.devices().all().get(&id_of(path))?.state)
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn device_is_drained_before_removal() {
     assert_eq!(events, [Event::DeviceRemoved { device: id_of("/a") }]);
     assert_eq!(expect_error(&mut state, remove("/a", false)).kind, ApiErrorKind::NotFound);
     assert_eq!(expect_error(&mut state, drain("/a")).kind, ApiErrorKind::NotFound);
-    let operation = &state.operations()[&1];
+    let operation = &state.operations().all()[&1];
     assert_eq!((operation.started_ms, operation.ended_ms), (TIME_MS, Some(TIME_MS)));
     assert_eq!(operation.state(), OperationState::Done);
 }
@@ -152,7 +152,7 @@ fn removed_disk_can_be_added_again() {
     run(&mut state, [add("/a"), drain("/a"), finish(1, None)]);
     let again = Action::AddDevice(NewDevice { id: id_of("again"), ..new_device("/a") });
     run(&mut state, [again]);
-    assert_eq!(state.devices().keys().copied().collect::<Vec<_>>(), [id_of("again")]);
+    assert_eq!(state.devices().all().keys().copied().collect::<Vec<_>>(), [id_of("again")]);
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn failed_drain_restores_the_device_state() {
     let events = run(&mut state, [finish(1, Some("the others are full"))]);
     assert_eq!(events, [Event::OperationEnded { operation: 1 }]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Active));
-    assert_eq!(state.operations()[&1].failure(), Some("the others are full"));
+    assert_eq!(state.operations().all()[&1].failure(), Some("the others are full"));
     // A device that fails during a drain is in the failed state afterwards.
     run(&mut state, [drain("/a"), fail("/a")]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Draining));
@@ -179,7 +179,7 @@ fn a_device_grows_and_never_shrinks() {
     run(&mut state, [add("/a")]);
     assert_eq!(run(&mut state, [grow(2 << 40)]), [Event::DeviceGrown { device }]);
     assert_eq!(run(&mut state, [grow(2 << 40), grow(1 << 40)]), []);
-    assert_eq!(state.devices()[&device].size_bytes, 2 << 40);
+    assert_eq!(state.devices().all()[&device].size_bytes, 2 << 40);
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn abandoning_a_failed_device_requires_force() {
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db"))]);
     assert_eq!(run(&mut state, [fail("/a")]), [Event::DeviceFailed { device: id_of("/a") }]);
     assert_eq!(run(&mut state, [fail("/a")]), []);
-    assert_eq!(state.devices()[&id_of("/a")].failure.as_deref(), Some("write error"));
+    assert_eq!(state.devices().all()[&id_of("/a")].failure.as_deref(), Some("write error"));
     let error = expect_error(&mut state, remove("/a", false));
     assert!(error.kind == ApiErrorKind::InUse && error.hint.contains("--force"), "{error:?}");
     assert!(error.cause.contains("only replica of data of these groups: db"), "{error:?}");
@@ -199,7 +199,7 @@ fn abandoning_a_failed_device_requires_force() {
 
     let long = Action::FailDevice { device: id_of("/b"), cause: "\u{e4}".repeat(FAILURE_BYTES_MAX) };
     run(&mut state, [long]);
-    assert_eq!(state.devices()[&id_of("/b")].failure.as_ref().unwrap().len(), FAILURE_BYTES_MAX);
+    assert_eq!(state.devices().all()[&id_of("/b")].failure.as_ref().unwrap().len(), FAILURE_BYTES_MAX);
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn failed_device_can_be_reactivated_or_drained() {
     );
     assert_eq!(run(&mut state, [reopen(true)]), [Event::DeviceReopened { device: id_of("/a") }]);
     assert_eq!(
-        (state_of(&state, "/a"), &state.devices()[&id_of("/a")].failure),
+        (state_of(&state, "/a"), &state.devices().all()[&id_of("/a")].failure),
         (Some(DeviceState::Active), &None)
     );
     run(&mut state, [fail("/a"), drain("/a")]);
@@ -234,7 +234,7 @@ fn recent_operations_are_retained() {
     for operation in 2..=ended + 1 {
         run(&mut state, [drain("/a"), finish(operation, Some("stopped"))]);
     }
-    let kept: Vec<u64> = state.operations().keys().copied().collect();
+    let kept: Vec<u64> = state.operations().all().keys().copied().collect();
     assert_eq!(
         (kept[0], kept[1], kept.len()),
         (1, 7, OPERATIONS_ENDED_MAX + 1),

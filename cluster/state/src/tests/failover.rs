@@ -10,7 +10,7 @@ fn create(text: &str) -> Action {
 }
 
 fn group<'a>(state: &'a State, text: &str) -> &'a Group {
-    &state.groups()[&name(text)]
+    &state.catalog().groups()[&name(text)]
 }
 
 /// Returns a cluster in which node 1 owns the group `db`, on the nodes 1 to 3.
@@ -53,7 +53,7 @@ fn refusal(state: &mut State, action: Action) -> String {
 }
 
 fn tombstones(state: &State, node: NodeId) -> Vec<Tombstone> {
-    state.tombstones_of(node).copied().collect()
+    state.tombstones().of(node).copied().collect()
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn placement_follows_capacity_and_avoids_nodes_that_are_down() {
         submit(&mut state, N1, pair(&format!("g{number}"))).unwrap();
     }
     finish_all(&mut state);
-    assert_eq!([N1, N2, N3, N4].map(|node| state.stored_group_count(node)), [40, 10, 10, 20]);
+    assert_eq!([N1, N2, N3, N4].map(|node| state.catalog().stored_group_count(node)), [40, 10, 10, 20]);
     state.end_incarnation(N2);
     perform(&mut state, N1, create("db"));
     assert!(!group(&state, "db").replica_nodes.contains(&N2));
@@ -115,9 +115,9 @@ fn nodes_are_committed_before_the_first_volume_and_released_if_it_fails() {
     assert!(state.seen_from(N3).stores_lane(id) && State::decode(&state.encode()).is_ok());
     assert_eq!(update_lane(&mut state, N1, epoch, LaneUpdate::IssueEpoch { above: 0 }), Ok(()));
 
-    let intent = state.next_intent(N1).unwrap().id;
+    let intent = state.intents().next_of(N1).unwrap().id;
     propose(&mut state, N2, Change::Cancel { intent }).unwrap();
-    assert!(state.groups().is_empty() && state.intents().is_empty());
+    assert!(state.catalog().groups().is_empty() && state.intents().all().is_empty());
     for node in [N1, N2, N3] {
         assert_eq!(tombstones(&state, node), [Tombstone::Replicas { group: id, lanes: 1 }]);
     }
@@ -137,7 +137,7 @@ fn failover_spreads_the_groups_in_one_event() {
         matches!(&events[..], [_, Event::GroupsReassigned { groups }] if groups.len() == 7),
         "{events:?}"
     );
-    assert_eq!([N1, N2, N3].map(|node| state.usage_of(node).volumes), [1, 3, 3]);
+    assert_eq!([N1, N2, N3].map(|node| state.catalog().usage_of(node).volumes), [1, 3, 3]);
     let groups = vec![group(&state, "local").id];
     assert_eq!(
         state.begin_incarnation(N1, 2),
@@ -158,7 +158,7 @@ fn failover_avoids_a_stale_replica_and_fences_the_former_owner() {
         assert_eq!(update_lane(&mut state, node, epoch, LaneUpdate::Written), Err(ApiErrorKind::Conflict));
     }
     update_lane(&mut state, N3, epoch + 1, LaneUpdate::IssueEpoch { above: 0 }).unwrap();
-    assert_eq!((state.lane_writer(id, 0).epoch, state.lanes()[&id][&0].epoch), (6, 5));
+    assert_eq!((state.lanes().writer(id, 0).epoch, state.lanes().records()[&id][&0].epoch), (6, 5));
     for update in [LaneUpdate::Seal { segment: 2, seal }, LaneUpdate::ReserveSegments { epoch: 5, first: 0 }]
     {
         assert_eq!(update_lane(&mut state, N3, epoch + 1, update), Err(ApiErrorKind::Conflict));
@@ -171,7 +171,7 @@ fn group_without_a_candidate_goes_to_the_first_node_that_returns() {
     for node in [N2, N3, N1] {
         state.end_incarnation(node);
     }
-    assert!(group(&state, "db").owner == N1 && !state.has_live_owner(group(&state, "db")));
+    assert!(group(&state, "db").owner == N1 && !state.membership().has_live_owner(group(&state, "db")));
     let snapshot = Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: None };
     assert!(refusal(&mut state, snapshot).contains("are down"));
     let epoch = group(&state, "db").epoch;
@@ -188,7 +188,7 @@ fn restart_of_a_single_node_is_not_a_change() {
     let mut state = storage_cluster_of(1);
     let applied = state.applied();
     assert_eq!((state.end_incarnation(N1), state.begin_incarnation(N1, 2)), (vec![], vec![]));
-    assert_eq!((state.applied(), state.incarnation_of(N1)), (applied, Some(2)));
+    assert_eq!((state.applied(), state.membership().incarnation_of(N1)), (applied, Some(2)));
 }
 
 #[test]
@@ -200,10 +200,10 @@ fn failover_ends_intents_and_checks_and_hands_over_tombstones() {
     perform(&mut state, N2, Action::CheckGroups { group: None });
     submit(&mut state, N2, create("db/started")).unwrap();
     submit(&mut state, N2, create("db/waiting")).unwrap();
-    let finish = result_of(&state, state.next_intent(N1).unwrap());
+    let finish = result_of(&state, state.intents().next_of(N1).unwrap());
     state.end_incarnation(N1);
-    assert!(state.intents().is_empty() && propose(&mut state, N1, finish).is_err());
-    assert!(state.operations()[&1].failure().is_some_and(|cause| cause.contains("repeat the check")));
+    assert!(state.intents().all().is_empty() && propose(&mut state, N1, finish).is_err());
+    assert!(state.operations().all()[&1].failure().is_some_and(|cause| cause.contains("repeat the check")));
     let mut expected =
         ["db/old", "db/started"].map(|it| Tombstone::Volume { group: id, volume: VolumeId(id_of(it)) });
     expected.sort();
@@ -217,15 +217,18 @@ fn move_needs_a_live_replica_node_when_it_commits() {
     assert!(refusal(&mut state, to(N4)).contains("has no replica"));
     assert_eq!(submit(&mut state, N2, to(N1)).unwrap().events, []);
     submit(&mut state, N2, to(N3)).unwrap();
-    let finish = result_of(&state, state.next_intent(N1).unwrap());
+    let finish = result_of(&state, state.intents().next_of(N1).unwrap());
     let mut failed = state.clone();
     failed.end_incarnation(N3);
     propose(&mut failed, N1, finish.clone()).unwrap();
-    assert_eq!((group(&failed, "db"), failed.intents().len()), (group(&state, "db"), 0));
+    assert_eq!((group(&failed, "db"), failed.intents().all().len()), (group(&state, "db"), 0));
 
     submit(&mut state, N2, create("db/waiting")).unwrap();
     propose(&mut state, N1, finish).unwrap();
-    assert_eq!((group(&state, "db").owner, state.intents().len(), state.volumes().len()), (N3, 0, 1));
+    assert_eq!(
+        (group(&state, "db").owner, state.intents().all().len(), state.catalog().volumes().len()),
+        (N3, 0, 1)
+    );
 }
 
 #[test]
@@ -243,7 +246,7 @@ fn only_a_change_of_placement_displaces_waiting_intents() {
         let events = finish_all(&mut state);
         let displaced =
             events.iter().filter(|it| matches!(it, Event::IntentEnded { is_displaced: true, .. }));
-        assert_eq!((displaced.count(), state.volumes().len()), (expected, 2), "{events:?}");
+        assert_eq!((displaced.count(), state.catalog().volumes().len()), (expected, 2), "{events:?}");
     }
 }
 
@@ -303,7 +306,7 @@ fn removed_node_is_replaced_only_on_request() {
         (&group(&state, "db").replica_nodes[..], group(&state, "db").epoch),
         (&[N4, N2, N3][..], epoch + 1)
     );
-    assert!(!state.nodes().contains_key(&N1) && state.devices().len() == 3);
+    assert!(!state.membership().nodes().contains_key(&N1) && state.devices().all().len() == 3);
 }
 
 #[test]

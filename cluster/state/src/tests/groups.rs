@@ -17,7 +17,7 @@ fn set(group: &str, compression: Option<Compression>) -> Action {
 fn policy_is_set_by_the_first_volume_and_changes_online() {
     let mut state = State::default();
     run(&mut state, [Action::AddDevice(new_device("/d")), compressed("vm/boot", Compression::Lz4)]);
-    let compression = |state: &State, group: &str| state.groups()[&name(group)].policy.compression;
+    let compression = |state: &State, group: &str| state.catalog().groups()[&name(group)].policy.compression;
     assert_eq!(compression(&state, "vm"), Compression::Lz4);
     let error = expect_error(&mut state, compressed("vm/data", Compression::None));
     assert_eq!(error.kind, ApiErrorKind::Conflict);
@@ -46,7 +46,7 @@ fn only_log_structured_volumes_have_a_policy() {
 fn group_id_is_unique_and_stable() {
     let mut state = State::default();
     run(&mut state, [Action::CreateVolume(new_volume("a/x")), Action::CreateVolume(new_volume("b"))]);
-    let id = |state: &State, group: &str| state.groups()[&name(group)].id;
+    let id = |state: &State, group: &str| state.catalog().groups()[&name(group)].id;
     let (a, b) = (id(&state, "a"), id(&state, "b"));
     assert!(a != b && a.0 != 0 && b.0 != 0);
     let rename =
@@ -74,7 +74,7 @@ fn replica_count_is_fixed_at_creation_and_needs_enough_devices() {
     assert_eq!(error.kind, ApiErrorKind::Conflict);
     assert!(error.cause.contains("2 requested, 1 available"), "{error:?}");
     run(&mut state, [Action::AddDevice(new_device("/e")), replicated("vm/boot", 2)]);
-    assert_eq!(state.groups()[&name("vm")].policy.replicas, 2);
+    assert_eq!(state.catalog().groups()[&name("vm")].policy.replicas, 2);
     for replicas in [0, 5] {
         assert_eq!(expect_error(&mut state, replicated("x", replicas)).kind, ApiErrorKind::Invalid);
     }
@@ -84,13 +84,13 @@ fn replica_count_is_fixed_at_creation_and_needs_enough_devices() {
     run(&mut state, [replicated("vm/data", 2), Action::CreateVolume(log_volume("vm/more"))]);
     run(&mut state, [set("vm", Some(Compression::Lz4))]);
     assert_eq!(
-        state.groups()[&name("vm")].policy,
+        state.catalog().groups()[&name("vm")].policy,
         Policy { compression: Compression::Lz4, replicas: 2, ..Policy::default() }
     );
     let memory = NewVolume { replicas: Some(1), ..new_volume("ram") };
     assert_eq!(expect_error(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);
     run(&mut state, [Action::CreateVolume(log_volume("one"))]);
-    assert_eq!(state.groups()[&name("one")].policy, Policy::default());
+    assert_eq!(state.catalog().groups()[&name("one")].policy, Policy::default());
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn lane_count_is_fixed_at_creation_and_volumes_span_all_lanes() {
     };
     let mut state = State::default();
     run(&mut state, [Action::AddDevice(new_device("/d")), spread("vm/boot", Some(4), 8 << 20)]);
-    let group = &state.groups()[&name("vm")];
+    let group = &state.catalog().groups()[&name("vm")];
     let first = group.id.0;
     assert_eq!(Vec::from_iter(group.lanes()), [first, first + 1, first + 2, first + 3].map(GroupId));
     for lanes in [0, 17] {
@@ -143,7 +143,7 @@ fn labels_come_with_a_volume_and_change_one_by_one() {
     assert_eq!(expect_error(&mut state, change("a b", None)).kind, ApiErrorKind::Invalid);
     assert_eq!(run(&mut state, [change("app", Some("db")), change("unknown", None)]), []);
     run(&mut state, [change("site", Some("a")), change("app", None)]);
-    let labels: Vec<_> = state.groups()[&name("vm")].labels.iter().collect();
+    let labels: Vec<_> = state.catalog().groups()[&name("vm")].labels.iter().collect();
     assert_eq!(labels, [("site", "a"), ("tier", "gold")]);
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
 }

@@ -24,7 +24,7 @@ fn bench() -> State {
 }
 
 fn may_connect(state: &State, nqn: &str) -> bool {
-    state.exports().may_connect(&state.targets()[&name("t")], nqn)
+    state.exports().may_connect(&state.exports().targets()[&name("t")], nqn)
 }
 
 #[test]
@@ -119,7 +119,7 @@ const SECOND: &str = "second-secret-2";
 fn chap_can_be_set_updated_and_cleared() {
     let mut state = bench();
     run(&mut state, [Action::CreateHost(chap_host("win1", FIRST))]);
-    let chap = |state: &State| state.hosts()[&name("win1")].chap.clone();
+    let chap = |state: &State| state.exports().hosts()[&name("win1")].chap.clone();
     assert_eq!(chap(&state).unwrap(), Chap { secret: secret(FIRST).unwrap(), mutual: None, user: None });
 
     let changed = [Event::HostChanged { host: name("win1") }];
@@ -188,12 +188,14 @@ fn login_follows_the_allow_list() {
     let mut state = bench();
     run(&mut state, [Action::CreateHost(chap_host("win1", FIRST))]);
     let may = |state: &State| {
-        state.exports().may_log_in(&state.targets()[&name("t")], "iqn.1998-01.com.vmware:win1")
+        state.exports().may_log_in(&state.exports().targets()[&name("t")], "iqn.1998-01.com.vmware:win1")
     };
     assert!(!may(&state));
     run(&mut state, [allow("t", "win1")]);
     assert!(may(&state));
-    assert!(!state.exports().may_log_in(&state.targets()[&name("t")], "iqn.1998-01.com.vmware:win2"));
+    assert!(
+        !state.exports().may_log_in(&state.exports().targets()[&name("t")], "iqn.1998-01.com.vmware:win2")
+    );
 }
 
 #[test]
@@ -207,7 +209,7 @@ fn missing_nqn_or_iqn_can_be_added() {
     };
     let events = run(&mut state, [give("esx1", None, Some(&iqn))]);
     assert_eq!(events[0], Event::HostChanged { host: name("esx1") });
-    assert_eq!(state.hosts()[&name("esx1")].iqn.as_ref(), Some(&iqn));
+    assert_eq!(state.exports().hosts()[&name("esx1")].iqn.as_ref(), Some(&iqn));
     assert_eq!(run(&mut state, [give("esx1", Some(ESX1), Some(&iqn))]), [], "both names are already set");
     assert!(expect_error(&mut state, give("esx2", None, Some(&iqn))).cause.contains("host esx1 has the IQN"));
     let other = expect_error(&mut state, give("esx1", Some("nqn.2014-08.org.example:other"), None));
@@ -225,7 +227,7 @@ fn host_is_declared_only_on_a_member() {
     let located = Event::HostLocated { host: name("kvm") };
     for node in [Some(N2), None, Some(N3)] {
         assert!(perform(&mut state, N1, locate("kvm", node)).contains(&located));
-        assert_eq!(state.hosts()[&name("kvm")].node, node);
+        assert_eq!(state.exports().hosts()[&name("kvm")].node, node);
         assert_eq!(perform(&mut state, N1, locate("kvm", node)), []);
     }
     state.remove_node(N3, TIME_MS);
@@ -244,5 +246,8 @@ fn host_stays_on_a_node_that_is_reinstalled() {
     }
     let node = NewNode { name: new_node(N2).name, ..new_node(reinstalled) };
     perform(&mut state, reinstalled, Action::JoinNode { token: hash, node });
-    assert_eq!(["a", "b"].map(|host| state.hosts()[&name(host)].node), [Some(reinstalled), Some(N3)]);
+    assert_eq!(
+        ["a", "b"].map(|host| state.exports().hosts()[&name(host)].node),
+        [Some(reinstalled), Some(N3)]
+    );
 }

@@ -100,7 +100,7 @@ fn import_reserves_the_name_of_its_group() {
         assert_eq!(refusal(&mut state, action), ApiErrorKind::InUse);
     }
     perform(&mut state, N2, create.in_import(1));
-    assert!(state.groups()[&name("db")].spans_nodes());
+    assert!(state.catalog().groups()[&name("db")].spans_nodes());
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn every_rollback_suspends_imports_until_an_operator_decides() {
         }
         perform(&mut state.clone(), N1, end(1));
         perform(&mut state, N1, Action::Import(ImportAction::Resume { group: name("v1") }));
-        let session = state.imports()[&name("v1")].session;
+        let session = state.imports().all()[&name("v1")].session;
         assert!(session > 1 << 32, "the lost history may have issued the next numbers");
         perform(&mut state, N1, restore().in_import(session));
     }

@@ -4,7 +4,7 @@ use crate::testing::*;
 use crate::*;
 
 fn owner(state: &State, group: &str) -> NodeId {
-    state.groups()[&name(group)].owner
+    state.catalog().groups()[&name(group)].owner
 }
 
 fn create_snapshot(text: &str) -> Action {
@@ -16,7 +16,7 @@ fn delete(volume: &str) -> Action {
 }
 
 fn tombstones(state: &State, node: NodeId) -> Vec<Tombstone> {
-    state.tombstones_of(node).copied().collect()
+    state.tombstones().of(node).copied().collect()
 }
 
 /// Returns the kind of error with which the intent in `effects` has ended.
@@ -36,7 +36,7 @@ fn new_group_goes_to_the_least_provisioned_node_with_enough_devices() {
     for number in 0..6 {
         submit(&mut state, N3, Action::CreateVolume(log_volume(&format!("v{number}")))).unwrap();
     }
-    assert_eq!(Vec::from_iter(state.intents().values().map(|it| it.node)), [N1, N2, N2, N1, N2, N2]);
+    assert_eq!(Vec::from_iter(state.intents().all().values().map(|it| it.node)), [N1, N2, N2, N1, N2, N2]);
     finish_all(&mut state);
 
     let replicated =
@@ -64,7 +64,7 @@ fn every_gateway_exports_a_target_with_volumes_of_several_nodes() {
     let mut state = cluster_with_volumes();
     let attach = |volume| Action::AttachVolume { target: name("t"), volume: volume_name(volume), nsid: None };
     let exporters = |state: &State| [N1, N2, N3].map(|node| state.seen_from(node).local_targets().count());
-    let owner = |state: &State| state.catalog().node_of_target(&state.targets()[&name("t")]);
+    let owner = |state: &State| state.catalog().node_of_target(&state.exports().targets()[&name("t")]);
     perform(&mut state, N3, Action::CreateTarget(new_target("t")));
     perform(&mut state, N3, attach("v2"));
     assert_eq!(owner(&state), Some(N2));
@@ -105,7 +105,7 @@ fn placement_respects_the_named_node_the_group_and_reachability() {
 #[test]
 fn reports_are_refused_from_other_nodes_and_old_epochs() {
     let mut state = cluster_with_volumes();
-    let (group, volume) = (state.groups()[&name("v2")].id, VolumeId(id_of("v2")));
+    let (group, volume) = (state.catalog().groups()[&name("v2")].id, VolumeId(id_of("v2")));
     let update = LaneUpdate::Checkpoint { epoch: 1, checkpoint: 1, start_segment: 0 };
     let of_group = [
         Action::UpdateLane { group, lane: 0, update: update.clone() },
@@ -122,12 +122,12 @@ fn reports_are_refused_from_other_nodes_and_old_epochs() {
         assert!(submit(&mut state, N1, action.clone()).unwrap_err().cause.contains("belongs to node n2"));
         assert_eq!(submit(&mut state, N2, action).unwrap().events.len(), 1);
     }
-    assert_eq!(state.volumes()[&volume].reservation.as_ref().unwrap().generation, 1);
+    assert_eq!(state.catalog().volumes()[&volume].reservation.as_ref().unwrap().generation, 1);
 
     perform(&mut state, N1, delete("v2"));
     let late = submit(&mut state, N2, Action::UpdateLane { group, lane: 0, update });
     assert_eq!(late.unwrap_err().kind, ApiErrorKind::Conflict);
-    assert!(state.lanes().is_empty());
+    assert!(state.lanes().records().is_empty());
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn only_the_responsible_node_finishes_its_intents_and_in_order() {
 #[test]
 fn refused_result_leaves_a_tombstone() {
     let mut base = cluster_with_volumes();
-    let (group, action) = (base.groups()[&name("v2")].id, Action::CreateVolume(log_volume("v2/x")));
+    let (group, action) = (base.catalog().groups()[&name("v2")].id, Action::CreateVolume(log_volume("v2/x")));
     submit(&mut base, N1, action.clone()).unwrap();
     let intent = base.intents.last_id();
     let mut failed = base.clone();
@@ -171,7 +171,7 @@ fn refused_result_leaves_a_tombstone() {
         (failed, 1, action, ApiErrorKind::Conflict),
     ] {
         let effects = propose(&mut state, N2, Change::Finish { intent, epoch, result: Ok(result) }).unwrap();
-        assert_eq!((failure(&effects), state.volumes().len()), (Some(kind), 2));
+        assert_eq!((failure(&effects), state.catalog().volumes().len()), (Some(kind), 2));
         assert_eq!(tombstones(&state, N2), [Tombstone::Volume { group, volume: VolumeId(id_of("v2/x")) }]);
     }
 }
@@ -179,7 +179,7 @@ fn refused_result_leaves_a_tombstone() {
 #[test]
 fn cancellation_leaves_a_tombstone_only_if_work_may_have_started() {
     let base = cluster_with_volumes();
-    let (group, volume) = (base.groups()[&name("v2")].id, VolumeId(id_of("v2")));
+    let (group, volume) = (base.catalog().groups()[&name("v2")].id, VolumeId(id_of("v2")));
     let resize =
         |size_bytes| Action::ResizeVolume { volume: volume_name("v2"), size_bytes, allow_shrink: true };
     for (action, tombstone) in [
@@ -241,7 +241,7 @@ fn group_cannot_be_renamed_to_one_that_is_being_created() {
 #[test]
 fn ids_under_a_tombstone_are_not_reused() {
     let mut state = cluster_with_volumes();
-    let (group, volume) = (state.groups()[&name("v2")].id, VolumeId(id_of("v2")));
+    let (group, volume) = (state.catalog().groups()[&name("v2")].id, VolumeId(id_of("v2")));
     perform(&mut state, N1, create_snapshot("v2@a"));
     perform(&mut state, N1, Action::DeleteSnapshot { snapshot: snapshot_name("v2@a") });
     let reuse = Action::CreateSnapshot { snapshot: snapshot_name("v2@b"), id: Some(1) };
@@ -286,5 +286,5 @@ fn queues_are_bounded_per_node() {
         submit(&mut state, N1, Action::AddDevice(NewDevice { identity, ..new_device("/e") })).unwrap_err();
     assert_eq!(error.kind, ApiErrorKind::Invalid);
     state.discard_pending_work();
-    assert_eq!((state.next_intent(N2), state.check()), (None, Ok(())));
+    assert_eq!((state.intents().next_of(N2), state.check()), (None, Ok(())));
 }

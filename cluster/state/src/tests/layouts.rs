@@ -28,7 +28,7 @@ fn set(domain: &str, form: &str) -> Action {
 }
 
 fn db(state: &State) -> &Group {
-    &state.groups()[&name("db")]
+    &state.catalog().groups()[&name("db")]
 }
 
 fn draining(holders: &[Holder]) -> Vec<(NodeId, u8)> {
@@ -60,7 +60,7 @@ fn mirrored_group_spreads_and_its_node_deletes_only_the_index_that_left() {
 
     perform(&mut state, N1, Action::ReleaseDraining { group: name("db"), index: 1 });
     assert!(!db(&state).is_spreading() && db(&state).replica_indexes(N1) == 0b1);
-    assert!(state.tombstones_of(N1).eq([&Tombstone::of_replicas(db(&state))]));
+    assert!(state.tombstones().of(N1).eq([&Tombstone::of_replicas(db(&state))]));
 }
 
 #[test]
@@ -128,7 +128,10 @@ fn replica_count_on_one_node_follows_its_devices() {
     let mut state = cluster("1");
     assert!(refusal(&mut state, set("device", "4")).contains("4 requested, 3 available"));
     perform(&mut state, N1, set("device", "3"));
-    assert_eq!((&db(&state).replica_nodes[..], state.stale_replicas(db(&state))), (&[N1; 3][..], 0b110));
+    assert_eq!(
+        (&db(&state).replica_nodes[..], state.lanes().stale_replicas(db(&state))),
+        (&[N1; 3][..], 0b110)
+    );
     perform(&mut state, N1, set("device", "2"));
     assert!(refusal(&mut state, set("device", "3")).contains("still deleting"));
 }

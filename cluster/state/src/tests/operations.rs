@@ -73,7 +73,7 @@ fn busy_cluster() -> State {
     ] {
         perform(&mut state, N1, action);
     }
-    let group = state.groups()[&name("db")].id;
+    let group = state.catalog().groups()[&name("db")].id;
     for action in [
         Action::DrainDevice { device: spare.id },
         Action::DrainNode { node: N3, draining: true },
@@ -105,22 +105,22 @@ fn busy_cluster() -> State {
 
 /// Returns the newest operation with `label`.
 fn newest<'a>(state: &'a State, label: &str) -> &'a Operation {
-    state.operations().values().rfind(|it| it.kind.label() == label).unwrap()
+    state.operations().all().values().rfind(|it| it.kind.label() == label).unwrap()
 }
 
 fn cancel(state: &mut State, label: &str) -> Result<OperationState, ApiErrorKind> {
     let operation = newest(state, label).id;
     submit(state, N2, Action::CancelOperation { operation }).map_err(|error| error.kind)?;
-    Ok(state.operations()[&operation].state())
+    Ok(state.operations().all()[&operation].state())
 }
 
 #[test]
 fn one_operation_of_each_kind_is_listed() {
     let state = busy_cluster();
-    let mut labels: Vec<_> = state.running_operations().map(|it| it.kind.label()).collect();
+    let mut labels: Vec<_> = state.operations().running().map(|it| it.kind.label()).collect();
     labels.sort_unstable();
     assert_eq!(labels, OperationKind::LABELS);
-    assert!(state.operations().keys().copied().eq(1..=11));
+    assert!(state.operations().all().keys().copied().eq(1..=11));
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
 }
 
@@ -129,7 +129,7 @@ fn work_leaves_a_dead_runner_unless_it_needs_that_node() {
     let mut state = busy_cluster();
     state.end_incarnation(N1);
     let runner = |state: &State, label| (newest(state, label).runner(), newest(state, label).epoch);
-    let owner = state.groups()[&name("db")].owner;
+    let owner = state.catalog().groups()[&name("db")].owner;
     for (labels, expected) in [
         (&["drain_device", "rebuild"][..], (N1, 1)),
         (&["flatten", "optimize", "backup"], (owner, 2)),
@@ -167,17 +167,20 @@ fn cancellation_waits_only_for_the_cleanup_of_a_backup_job() {
     for label in ["drain_node", "check", "optimize", "flatten"] {
         assert_eq!(cancel(&mut state, label), Ok(OperationState::Cancelled), "{label}");
     }
-    assert!(!state.nodes()[&N3].draining);
+    assert!(!state.membership().nodes()[&N3].draining);
     let finish = |state: &mut State, label| {
         let operation = newest(state, label).id;
         perform(state, N1, Action::FinishOperation { operation, failure: None });
-        state.operations()[&operation].state()
+        state.operations().all()[&operation].state()
     };
     assert_eq!(finish(&mut state, "flatten"), OperationState::Cancelled);
-    assert!(state.volumes()[&VolumeId(id_of("clone"))].origin.is_some(), "a late report releases nothing");
+    assert!(
+        state.catalog().volumes()[&VolumeId(id_of("clone"))].origin.is_some(),
+        "a late report releases nothing"
+    );
     assert_eq!(cancel(&mut state, "restore"), Ok(OperationState::Running));
     assert_eq!(finish(&mut state, "restore"), OperationState::Cancelled);
-    assert!(state.import(&name("new")).is_none());
+    assert!(state.imports().get(&name("new")).is_none());
 }
 
 #[test]
@@ -204,7 +207,7 @@ fn a_renamed_group_is_optimized_once() {
         perform(&mut state, N1, action);
     }
     let is_optimization = |it: &&Operation| matches!(it.kind, OperationKind::OptimizeGroup { .. });
-    assert_eq!(state.operations().values().filter(is_optimization).count(), 1);
+    assert_eq!(state.operations().all().values().filter(is_optimization).count(), 1);
 }
 
 #[test]
@@ -216,21 +219,21 @@ fn transfer_follows_its_mirror() {
     assert_eq!(first.report.progress, progress);
     for (is_paused, expected) in [(true, OperationState::Waiting), (false, OperationState::Running)] {
         perform(&mut state, N1, mirror(MirrorChange::SetPaused(is_paused)));
-        assert_eq!(state.operations()[&first.id].state(), expected);
+        assert_eq!(state.operations().all()[&first.id].state(), expected);
     }
     record(&mut state, MirrorProgress { failure: Some("the pool is full".into()), ..receiving("second") });
-    assert_eq!(state.operations()[&first.id].state(), OperationState::Cancelled);
+    assert_eq!(state.operations().all()[&first.id].state(), OperationState::Cancelled);
     assert_eq!(newest(&state, "mirror").failure(), Some("the pool is full"));
 
     let (session, snapshot) =
-        (state.import(&name("replica")).unwrap().session, snapshot_name("replica@second"));
+        (state.imports().get(&name("replica")).unwrap().session, snapshot_name("replica@second"));
     for action in [
         Action::CreateVolume(log_volume("replica")),
         Action::CreateSnapshot { snapshot: snapshot.clone(), id: None },
     ] {
         perform(&mut state, N1, action.in_import(session));
     }
-    let snapshot = state.find_snapshot(&snapshot).unwrap().1.id;
+    let snapshot = state.catalog().find_snapshot(&snapshot).unwrap().1.id;
     let points = vec![RecoveryPoint { name: name("second"), snapshot, time_ms: 0, volume_count: 1 }];
     record(&mut state, MirrorProgress { points, ..MirrorProgress::default() });
     assert_eq!(
@@ -250,7 +253,7 @@ fn long_operation_is_found_after_its_end_however_many_have_ended_meanwhile() {
         perform(&mut state, N2, Action::FinishOperation { operation, failure: None });
     }
     perform(&mut state, N1, Action::FinishOperation { operation: long, failure: None });
-    assert_eq!(state.find_operation(long).unwrap().state(), OperationState::Done);
+    assert_eq!(state.operations().find(long).unwrap().state(), OperationState::Done);
     assert_eq!(newest(&state, "check").state(), OperationState::Cancelled);
     assert_eq!(state.check(), Ok(()));
 }

@@ -22,7 +22,7 @@ fn listen(last: &[u8]) -> Action {
 
 /// Returns a target's port identifiers by address, and its port group offset.
 fn numbers(state: &State, text: &str) -> (Vec<(u8, u16)>, u16) {
-    let numbers = state.targets()[&name(text)].port_ids.as_ref().unwrap();
+    let numbers = state.exports().targets()[&name(text)].port_ids.as_ref().unwrap();
     let last = |address: &SocketAddr| address.to_string().split(['.', ':']).nth(3).unwrap().parse().unwrap();
     let mut ports: Vec<_> =
         state.exports().portals().iter().map(|(tag, address)| (last(address), numbers.ports[tag])).collect();

@@ -19,13 +19,13 @@ fn bench() -> State {
 }
 
 fn limits(state: &State) -> QosLimits {
-    state.volume(&volume_name("db")).unwrap().limits
+    state.catalog().volume(&volume_name("db")).unwrap().limits
 }
 
 #[test]
 fn omitted_limits_are_unchanged_and_zero_clears() {
     let mut state = bench();
-    let id = state.volume(&volume_name("db")).unwrap().id;
+    let id = state.catalog().volume(&volume_name("db")).unwrap().id;
     let both = QosChange { bandwidth_max_bytes: Some(1 << 20), iops_burst: Some(50), ..iops(10) };
     let events = state.apply(&command(set("db", both))).unwrap();
     assert_eq!(events, [Event::VolumeLimitsChanged { volume: id }]);
@@ -78,6 +78,6 @@ fn hosts_have_separate_limits() {
     let limit = Action::SetHostLimits { host: name("esx1"), change: iops(500) };
     let events = state.apply(&command(limit)).unwrap();
     assert_eq!(events, [Event::HostLimitsChanged { host: name("esx1") }]);
-    assert_eq!(state.hosts()[&name("esx1")].limits.iops(), Some((500, 500)));
+    assert_eq!(state.exports().hosts()[&name("esx1")].limits.iops(), Some((500, 500)));
     assert!(limits(&state).is_none());
 }

@@ -299,115 +299,125 @@ pub(super) fn actions() -> impl Strategy<Value = Action> {
 
 /// Returns true if `event` is consistent with the objects that exist, or no longer exist, in `state`.
 pub(super) fn event_fits(state: &State, event: &Event) -> bool {
-    let target = |name: &Name| state.targets().get(name);
+    let target = |name: &Name| state.exports().targets().get(name);
     match event {
         Event::AccessChanged { target: name }
         | Event::TargetCreated { target: name }
         | Event::TargetMoved { target: name } => target(name).is_some(),
         Event::AnaStateChanged { target: name, group, ana_group_id, state: ana } => {
             target(name).unwrap().ana_state(group) == *ana
-                && target(name).unwrap().ana_group_id(&state.groups()[group]) == *ana_group_id
+                && target(name).unwrap().ana_group_id(&state.catalog().groups()[group]) == *ana_group_id
         }
-        Event::ClusterInitialized => state.cluster().is_some(),
-        Event::ClusterVersionRaised { version } => state.cluster_version() == *version,
+        Event::ClusterInitialized => state.membership().cluster().is_some(),
+        Event::ClusterVersionRaised { version } => state.membership().cluster_version() == *version,
         Event::JoinTokenRevoked { hash } => !state.membership().join_tokens().contains_key(hash),
         Event::JoinTokenCreated => !state.membership().join_tokens().is_empty(),
-        Event::NodeJoined { node } | Event::NodeChanged { node } => state.nodes().contains_key(node),
+        Event::NodeJoined { node } | Event::NodeChanged { node } => {
+            state.membership().nodes().contains_key(node)
+        }
         Event::NodeRemoved { node } => state.membership.check_member(*node).is_err(),
-        Event::TokenCreated { token } => state.tokens().contains_key(token),
+        Event::TokenCreated { token } => state.tokens().all().contains_key(token),
         // A node's new token may have the name of the one that it replaces.
-        Event::TokenRevoked { token } => state.tokens().get(token).is_none_or(|token| token.node.is_some()),
-        Event::IntentQueued { intent, node } => state.intents()[intent].node == *node,
-        Event::IntentEnded { intent, .. } => !state.intents().contains_key(intent),
-        Event::TombstoneAdded { node } => state.tombstones_of(*node).next().is_some(),
+        Event::TokenRevoked { token } => {
+            state.tokens().all().get(token).is_none_or(|token| token.node.is_some())
+        }
+        Event::IntentQueued { intent, node } => state.intents().all()[intent].node == *node,
+        Event::IntentEnded { intent, .. } => !state.intents().all().contains_key(intent),
+        Event::TombstoneAdded { node } => state.tombstones().of(*node).next().is_some(),
         Event::TombstonesCleared { node } => state.membership.is_member(*node),
-        Event::OperationChanged { operation } => state.operations().contains_key(operation),
+        Event::OperationChanged { operation } => state.operations().all().contains_key(operation),
         Event::ProjectChanged => true,
         Event::Logged => !state.event_log().is_empty(),
-        Event::ScheduleChanged { group } => state.groups().contains_key(group),
-        Event::RecoveryAdvanced => state.cluster().is_some(),
-        Event::DeviceAdded { device } => state.devices()[device].state == DeviceState::Active,
+        Event::ScheduleChanged { group } => state.catalog().groups().contains_key(group),
+        Event::RecoveryAdvanced => state.membership().cluster().is_some(),
+        Event::DeviceAdded { device } => state.devices().all()[device].state == DeviceState::Active,
         Event::DeviceClosed { device } => {
-            state.devices().get(device).is_none_or(|device| device.state == DeviceState::Removed)
+            state.devices().all().get(device).is_none_or(|device| device.state == DeviceState::Removed)
         }
         Event::DeviceDraining { device, operation } => {
-            state.devices()[device].state == DeviceState::Draining
-                && state.operations()[operation].is_running()
+            state.devices().all()[device].state == DeviceState::Draining
+                && state.operations().all()[operation].is_running()
         }
-        Event::DeviceFailed { device } => state.devices()[device].failure.is_some(),
-        Event::DeviceReopened { device } => state.devices()[device].is_open(),
-        Event::DeviceLost { device } | Event::DeviceGrown { device } => state.devices().contains_key(device),
+        Event::DeviceFailed { device } => state.devices().all()[device].failure.is_some(),
+        Event::DeviceReopened { device } => state.devices().all()[device].is_open(),
+        Event::DeviceLost { device } | Event::DeviceGrown { device } => {
+            state.devices().all().contains_key(device)
+        }
         Event::DiskLocated { disk } => {
-            state.devices().contains_key(disk) || state.volumes().contains_key(&VolumeId(*disk))
+            state.devices().all().contains_key(disk)
+                || state.catalog().volumes().contains_key(&VolumeId(*disk))
         }
-        Event::DeviceMoved { device, from } => state.devices()[device].node != *from,
-        Event::DeviceRemoved { device } => !state.devices().contains_key(device),
+        Event::DeviceMoved { device, from } => state.devices().all()[device].node != *from,
+        Event::DeviceRemoved { device } => !state.devices().all().contains_key(device),
         Event::GroupsReassigned { groups } => !groups.is_empty(),
         Event::IncarnationChanged { .. } => true,
         Event::GroupLabelsChanged { group } | Event::GroupPolicyChanged { group } => {
-            state.groups().contains_key(group)
+            state.catalog().groups().contains_key(group)
         }
         Event::LaneUpdated { group, lane } => {
-            let record = state.lanes().get(group).and_then(|lanes| lanes.get(lane));
+            let record = state.lanes().records().get(group).and_then(|lanes| lanes.get(lane));
             record.is_none_or(|record| record.seals.len() <= LANE_SEALS_MAX && record.epoch > 0)
         }
-        Event::CheckStarted { operation, group } => match &state.operations()[operation].kind {
+        Event::CheckStarted { operation, group } => match &state.operations().all()[operation].kind {
             OperationKind::CheckGroups { group: name } => {
-                *group == name.as_ref().map(|name| state.groups()[name].id)
+                *group == name.as_ref().map(|name| state.catalog().groups()[name].id)
             }
             _ => false,
         },
-        Event::DedupDomainJoined { group } => state.groups()[group].dedup.is_some(),
+        Event::DedupDomainJoined { group } => state.catalog().groups()[group].dedup.is_some(),
         Event::RebuildStarted { operation } => {
-            state.operations()[operation].kind == OperationKind::RebuildReplicas {}
+            state.operations().all()[operation].kind == OperationKind::RebuildReplicas {}
         }
         Event::PortalsChanged => !state.exports().portals().is_empty(),
-        Event::OperationEnded { operation } => !state.operations()[operation].is_running(),
+        Event::OperationEnded { operation } => !state.operations().all()[operation].is_running(),
         Event::SnapshotCreated { group, snapshot } => {
-            state.groups()[group].snapshots.last_key_value().unwrap().0 == snapshot
+            state.catalog().groups()[group].snapshots.last_key_value().unwrap().0 == snapshot
         }
-        Event::SnapshotDeleted { group_id, snapshot, .. } => {
-            state.group_by_id(*group_id).is_none_or(|(_, group)| !group.snapshots.contains_key(snapshot))
-        }
+        Event::SnapshotDeleted { group_id, snapshot, .. } => state
+            .catalog()
+            .group_by_id(*group_id)
+            .is_none_or(|(_, group)| !group.snapshots.contains_key(snapshot)),
         Event::SnapshotRestored { group, snapshot, volumes } => {
-            let snapshot = &state.groups()[group].snapshots[snapshot];
-            let as_held = |id: &VolumeId| state.volumes()[id].size_bytes == snapshot.volumes[id];
+            let snapshot = &state.catalog().groups()[group].snapshots[snapshot];
+            let as_held = |id: &VolumeId| state.catalog().volumes()[id].size_bytes == snapshot.volumes[id];
             volumes.iter().all(as_held) && (volumes.len() == 1 || snapshot.volumes.keys().eq(volumes))
         }
         Event::DiscoveryChanged { generation } => state.exports().discovery_generation() == *generation,
-        Event::HostChanged { host } => state.hosts().contains_key(host),
-        Event::HostLimitsChanged { host } | Event::HostLocated { host } => state.hosts().contains_key(host),
-        Event::VolumeLimitsChanged { volume } => state.volumes().contains_key(volume),
-        Event::HostCreated { host } => state.hosts().contains_key(host),
-        Event::HostDeleted { host } => !state.hosts().contains_key(host),
+        Event::HostChanged { host } => state.exports().hosts().contains_key(host),
+        Event::HostLimitsChanged { host } | Event::HostLocated { host } => {
+            state.exports().hosts().contains_key(host)
+        }
+        Event::VolumeLimitsChanged { volume } => state.catalog().volumes().contains_key(volume),
+        Event::HostCreated { host } => state.exports().hosts().contains_key(host),
+        Event::HostDeleted { host } => !state.exports().hosts().contains_key(host),
         Event::NamespaceAttached { target: name, nsid, volume } => {
             target(name).unwrap().namespaces.get(nsid) == Some(volume)
         }
         Event::NamespaceDetached { target: name, nsid, .. } => {
             target(name).is_none_or(|target| !target.namespaces.contains_key(nsid))
         }
-        Event::GroupPreferenceChanged { group } => state.groups().contains_key(group),
-        Event::UsageReported { node } => state.nodes().contains_key(node),
-        Event::NodeNamed { name } => state.find_node(name).is_ok(),
+        Event::GroupPreferenceChanged { group } => state.catalog().groups().contains_key(group),
+        Event::UsageReported { node } => state.membership().nodes().contains_key(node),
+        Event::NodeNamed { name } => state.membership().find_node(name).is_ok(),
         Event::ReservationSaved { volume, generation } => {
-            state.volumes()[volume].reservation.as_ref().unwrap().generation == *generation
+            state.catalog().volumes()[volume].reservation.as_ref().unwrap().generation == *generation
         }
         Event::TargetDeleted { target: name, .. } => target(name).is_none(),
         Event::TemporariesChanged => true,
         Event::BackupsChanged | Event::MirrorChanged | Event::MasterKeysChanged | Event::RotationChanged => {
             true
         }
-        Event::ImportChanged { group } => state.import(group).is_some(),
-        Event::ImportEnded { group } => state.import(group).is_none(),
-        Event::VolumeCreated { volume } => state.volumes().contains_key(volume),
-        Event::VolumeDeleted { volume, .. } => !state.volumes().contains_key(&volume.id),
+        Event::ImportChanged { group } => state.imports().get(group).is_some(),
+        Event::ImportEnded { group } => state.imports().get(group).is_none(),
+        Event::VolumeCreated { volume } => state.catalog().volumes().contains_key(volume),
+        Event::VolumeDeleted { volume, .. } => !state.catalog().volumes().contains_key(&volume.id),
         Event::VolumeLost { volume } => {
-            matches!(state.volumes()[volume].backing, Backing::Image { .. })
+            matches!(state.catalog().volumes()[volume].backing, Backing::Image { .. })
         }
-        Event::VolumeReopened { volume } => state.volumes()[volume].failure.is_none(),
-        Event::VolumeRenamed { volume, from } => state.volumes()[volume].name != *from,
+        Event::VolumeReopened { volume } => state.catalog().volumes()[volume].failure.is_none(),
+        Event::VolumeRenamed { volume, from } => state.catalog().volumes()[volume].name != *from,
         Event::VolumeResized { volume, size_bytes, size_bytes_before, .. } => {
-            state.volumes()[volume].size_bytes == *size_bytes && size_bytes != size_bytes_before
+            state.catalog().volumes()[volume].size_bytes == *size_bytes && size_bytes != size_bytes_before
         }
     }
 }
@@ -420,7 +430,7 @@ fn nth<T>(pick: usize, all: impl Iterator<Item = T>) -> Option<T> {
 }
 
 fn some_snapshot(state: &State, pick: usize) -> Option<SnapshotName> {
-    let all = state.groups().iter().flat_map(|(group, of)| {
+    let all = state.catalog().groups().iter().flat_map(|(group, of)| {
         let name =
             |snapshot: &Snapshot| SnapshotName { group: group.clone(), snapshot: snapshot.name.clone() };
         of.snapshots.values().map(name).collect::<Vec<_>>()
@@ -430,8 +440,8 @@ fn some_snapshot(state: &State, pick: usize) -> Option<SnapshotName> {
 
 fn some_member(state: &State, pick: usize) -> Option<SnapshotVolumeName> {
     let snapshot = some_snapshot(state, pick)?;
-    let held = &state.find_snapshot(&snapshot).ok()?.1.volumes;
-    let volume = &state.volumes()[nth(pick / 5, held.keys())?].name;
+    let held = &state.catalog().find_snapshot(&snapshot).ok()?.1.volumes;
+    let volume = &state.catalog().volumes()[nth(pick / 5, held.keys())?].name;
     Some(SnapshotVolumeName { snapshot, volume: Some(name(name_in_group(volume))) })
 }
 
@@ -443,8 +453,8 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
     }
     let fresh = Uuid::from_u128(u128::from(state.applied()) + 1000);
     let a_volume = || nth(pick, state.catalog().volume_names().keys()).cloned();
-    let a_target = || nth(pick, state.targets().keys()).cloned();
-    let a_host = || nth(pick / 7, state.hosts().keys()).cloned();
+    let a_target = || nth(pick, state.exports().targets().keys()).cloned();
+    let a_host = || nth(pick / 7, state.exports().hosts().keys()).cloned();
     match action {
         Action::AddDevice(new) => {
             (new.id, new.size_bytes) = (fresh, Some(1 << 40));
@@ -462,20 +472,21 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
         | Action::ReopenDevice { device, .. }
         | Action::LoseDevice { device }
         | Action::FailDevice { device, .. } => {
-            *device = *nth(pick, state.devices().keys())?;
+            *device = *nth(pick, state.devices().all().keys())?;
         }
         Action::RemoveDevice { device, .. } => {
             let over = |device: &&Device| device.state != DeviceState::Active;
-            *device = nth(pick, state.devices().values().filter(over))?.id;
+            *device = nth(pick, state.devices().all().values().filter(over))?.id;
         }
         Action::FinishOperation { operation, .. } => {
-            *operation = nth(pick, state.operations().values().filter(|o| o.is_running()))?.id;
+            *operation = nth(pick, state.operations().all().values().filter(|o| o.is_running()))?.id;
         }
         Action::CreateSnapshot { snapshot, id } => {
             snapshot.group = nth(pick, state.log_volumes())?.group();
-            let last = state.groups()[&snapshot.group].snapshots.last_key_value();
+            let last = state.catalog().groups()[&snapshot.group].snapshots.last_key_value();
             // An engine never reuses the number of a deleted snapshot, to which clones may still refer.
-            let origins = state.volumes_of(&snapshot.group).filter_map(|it| Some(it.origin?.snapshot));
+            let origins =
+                state.catalog().volumes_of(&snapshot.group).filter_map(|it| Some(it.origin?.snapshot));
             *id = Some(origins.fold(last.map_or(0, |(last, _)| *last), u64::max) + 1 + pick as u64 % 3);
         }
         Action::DeleteSnapshot { snapshot } => *snapshot = some_snapshot(state, pick)?,
@@ -488,7 +499,7 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
         }
         Action::DetachSnapshot { target, from } => {
             let (to, attachment) =
-                nth(pick, state.groups().keys().flat_map(|it| state.attached_snapshots(it)))?;
+                nth(pick, state.catalog().groups().keys().flat_map(|it| state.attached_snapshots(it)))?;
             (*target, *from) = (to.clone(), state.catalog().exported_name(attachment).parse().unwrap());
         }
         Action::DeleteGroup { group, .. } => *group = a_volume()?.group(),
@@ -510,31 +521,34 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
             (*target, *volume, *nsid) = (a_target()?, a_volume()?, None);
         }
         Action::DetachVolume { target, volume } => {
-            let attached = state.targets().values().filter(|target| !target.namespaces.is_empty());
+            let attached = state.exports().targets().values().filter(|target| !target.namespaces.is_empty());
             let found = nth(pick, attached)?;
             *target = found.name.clone();
-            *volume = state.volumes()[nth(pick / 5, found.namespaces.values())?].name.clone();
+            *volume = state.catalog().volumes()[nth(pick / 5, found.namespaces.values())?].name.clone();
         }
         Action::SetChap { host, .. } | Action::ClearChap { host } => *host = a_host()?,
         Action::AllowHost { target, host } => (*target, *host) = (a_target()?, a_host()?),
         Action::DenyHost { target, host } => {
-            let found = nth(pick, state.targets().values().filter(|target| !target.access.hosts.is_empty()))?;
+            let found = nth(
+                pick,
+                state.exports().targets().values().filter(|target| !target.access.hosts.is_empty()),
+            )?;
             *target = found.name.clone();
             *host = nth(pick / 5, found.access.hosts.iter())?.clone();
         }
         Action::SetAnyHost { target, .. } | Action::SetListen { target, .. } => *target = a_target()?,
         Action::SetAnaState { target, group, .. } => {
-            let attached = state.targets().values().filter(|target| !target.namespaces.is_empty());
+            let attached = state.exports().targets().values().filter(|target| !target.namespaces.is_empty());
             let found = nth(pick, attached)?;
             *target = found.name.clone();
-            *group = state.volumes()[nth(pick / 5, found.namespaces.values())?].group();
+            *group = state.catalog().volumes()[nth(pick / 5, found.namespaces.values())?].group();
         }
         Action::UpdateLane { group, .. } => *group = nth(pick, state.log_groups())?.1.id,
         Action::JoinDedupDomain { group, .. } => *group = nth(pick, state.log_volumes())?.group(),
         Action::SetReservation { volume, .. } => *volume = state.catalog().volume_names()[&a_volume()?],
         Action::LoseVolume { volume, .. } | Action::ReopenVolume { volume } => {
             let is_image = |volume: &&Volume| matches!(volume.backing, Backing::Image { .. });
-            *volume = nth(pick, state.volumes().values().filter(is_image))?.id;
+            *volume = nth(pick, state.catalog().volumes().values().filter(is_image))?.id;
         }
         _ => {}
     }

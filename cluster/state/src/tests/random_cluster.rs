@@ -25,8 +25,8 @@ impl Engine {
     /// Returns the contents that `state` lists for `node`.
     fn listed(state: &State, node: NodeId) -> Self {
         let mut engine = Self::default();
-        for (name, group) in state.groups().iter().filter(|(_, group)| group.owner == node) {
-            let volumes = state.volumes_of(name).filter(|volume| volume.backing.is_log());
+        for (name, group) in state.catalog().groups().iter().filter(|(_, group)| group.owner == node) {
+            let volumes = state.catalog().volumes_of(name).filter(|volume| volume.backing.is_log());
             engine.volumes.extend(volumes.map(|volume| (group.id, volume.id)));
             engine.snapshots.extend(group.snapshots.keys().map(|id| (group.id, *id)));
         }
@@ -95,7 +95,7 @@ impl Bench {
             return true;
         }
         let (engine, listed) = (self.engines.entry(node).or_default(), Engine::listed(&self.state, node));
-        let tombstones: Vec<_> = self.state.tombstones_of(node).copied().collect();
+        let tombstones: Vec<_> = self.state.tombstones().of(node).copied().collect();
         if !tombstones.is_empty() {
             for tombstone in &tombstones {
                 match *tombstone {
@@ -106,7 +106,9 @@ impl Bench {
                     Tombstone::UnlistedSnapshots { group } => {
                         engine.snapshots.retain(|it| it.0 != group || listed.snapshots.contains(it));
                     }
-                    Tombstone::Replicas { group, .. } if self.state.group_by_id(group).is_none() => {
+                    Tombstone::Replicas { group, .. }
+                        if self.state.catalog().group_by_id(group).is_none() =>
+                    {
                         engine.volumes.retain(|it| it.0 != group);
                         engine.snapshots.retain(|it| it.0 != group);
                     }
@@ -119,12 +121,12 @@ impl Bench {
             self.propose(node, Change::ClearTombstones { tombstones });
             return true;
         }
-        let Some(intent) = self.state.next_intent(node) else { return false };
+        let Some(intent) = self.state.intents().next_of(node) else { return false };
         let mut finish = result_of(&self.state, intent);
         if let Change::Finish { result: Ok(Action::CreateSnapshot { snapshot, id }), .. } = &mut finish {
             self.last_snapshot += 1;
             *id = Some(self.last_snapshot);
-            engine.snapshots.insert((self.state.groups()[&snapshot.group].id, self.last_snapshot));
+            engine.snapshots.insert((self.state.catalog().groups()[&snapshot.group].id, self.last_snapshot));
         } else if let Ok(preview) = self.state.preview(intent) {
             let after = Engine::listed(&preview.after, node);
             engine.volumes.extend(after.volumes);
@@ -136,18 +138,19 @@ impl Bench {
 
     /// Submits an action that conflicts with the intents of a group, if there is such a group.
     fn interfere(&mut self, node: NodeId, pick: usize) -> Option<()> {
-        let group = self.state.intents().values().find_map(|intent| intent.group.clone())?;
-        let volume = self.state.volumes_of(&group).last()?.name.clone();
+        let group = self.state.intents().all().values().find_map(|intent| intent.group.clone())?;
+        let volume = self.state.catalog().volumes_of(&group).last()?.name.clone();
         let action = match pick % 9 {
             0 => Action::DeleteVolume { volume },
             1 => Action::RenameVolume { volume, to: volume_name("renamed") },
             2 => Action::AttachVolume {
-                target: self.state.targets().first_key_value()?.0.clone(),
+                target: self.state.exports().targets().first_key_value()?.0.clone(),
                 volume,
                 nsid: None,
             },
             3 | 4 => {
-                let snapshot = self.state.groups()[&group].snapshots.last_key_value()?.1.name.clone();
+                let snapshot =
+                    self.state.catalog().groups()[&group].snapshots.last_key_value()?.1.name.clone();
                 Action::DeleteSnapshot { snapshot: SnapshotName { group, snapshot } }
             }
             _ => return None,
@@ -161,7 +164,7 @@ impl Bench {
         let node = NODES[pick / 11 % 3];
         steer(&self.state.seen_from(node), &mut action, pick);
         // Mostly the right node, or nearly all reports would be refused.
-        let proposer = self.state.node_of(&action).filter(|_| pick % 5 < 3).unwrap_or(node);
+        let proposer = self.state.placer().node_of(&action).filter(|_| pick % 5 < 3).unwrap_or(node);
         let placement =
             Placement { node: (pick % 7 == 1).then_some(node), reachable: NODES.into(), spread: false };
         self.propose(proposer, Change::submit(&self.state, action, placement));
@@ -172,7 +175,7 @@ impl Bench {
             }
         }
         if pick % 13 < 2
-            && let Some((&intent, _)) = self.state.intents().first_key_value()
+            && let Some((&intent, _)) = self.state.intents().all().first_key_value()
         {
             self.propose(node, Change::Cancel { intent });
         }

@@ -66,10 +66,10 @@ impl Bench {
         let is_named = |id| {
             events.iter().any(|it| matches!(it, Event::GroupsReassigned { groups } if groups.contains(&id)))
         };
-        for group in state.groups().values().filter(|group| group.has_lanes()) {
+        for group in state.catalog().groups().values().filter(|group| group.has_lanes()) {
             let ownership = (
                 group.owner,
-                state.incarnation_of(group.owner),
+                state.membership().incarnation_of(group.owner),
                 group.replica_nodes.clone(),
                 group.holders.clone(),
             );
@@ -77,12 +77,14 @@ impl Bench {
                 *self.ownerships.entry((group.id, group.epoch)).or_insert(ownership.clone()),
                 ownership
             );
-            let earlier = before.group_by_id(group.id).map(|(_, group)| group.epoch);
+            let earlier = before.catalog().group_by_id(group.id).map(|(_, group)| group.epoch);
             assert!(earlier <= Some(group.epoch) && (earlier == Some(group.epoch) || is_named(group.id)));
-            let has_candidate = group.replica_nodes.iter().any(|node| state.incarnation_of(*node).is_some());
-            assert_eq!(state.has_live_owner(group), has_candidate);
+            let has_candidate =
+                group.replica_nodes.iter().any(|node| state.membership().incarnation_of(*node).is_some());
+            assert_eq!(state.membership().has_live_owner(group), has_candidate);
             let mut domains = BTreeMap::new();
-            for node in group.nodes().map(|node| &state.nodes()[&node]).filter(|it| !it.removed) {
+            for node in group.nodes().map(|node| &state.membership().nodes()[&node]).filter(|it| !it.removed)
+            {
                 let Some(index) = group.writable_index(node.node_id) else { continue };
                 assert_eq!(*domains.entry(group.failure_domain.of(node).unwrap()).or_insert(index), index);
             }
@@ -90,42 +92,52 @@ impl Bench {
                 let former = self.chunks.entry((node, group.id)).or_default();
                 *former |= indexes(group, node);
             }
-            if let Some((_, earlier)) =
-                before.group_by_id(group.id).filter(|(_, it)| it.spans_nodes() != group.spans_nodes())
+            if let Some((_, earlier)) = before
+                .catalog()
+                .group_by_id(group.id)
+                .filter(|(_, it)| it.spans_nodes() != group.spans_nodes())
             {
                 self.seen.insert(if earlier.spans_nodes() { "gathered" } else { "spread" });
             }
         }
-        for intent in state.intents().values() {
+        for intent in state.intents().all().values() {
             assert!(
                 state.group_of(&intent.action).is_none_or(|it| !it.has_lanes() || it.owner == intent.node)
             );
         }
-        for (node, tombstone) in
-            state.nodes().keys().flat_map(|node| state.tombstones_of(*node).map(move |it| (node, it)))
+        for (node, tombstone) in state
+            .membership()
+            .nodes()
+            .keys()
+            .flat_map(|node| state.tombstones().of(*node).map(move |it| (node, it)))
         {
             if let Tombstone::Volume { group, .. } | Tombstone::Snapshot { group, .. } = tombstone {
-                assert!(state.group_by_id(*group).is_none_or(|(_, group)| group.owner == *node));
+                assert!(state.catalog().group_by_id(*group).is_none_or(|(_, group)| group.owner == *node));
             }
         }
     }
 
     /// Lets `node` take one step. Returns false if it has nothing to do.
     fn work(&mut self, node: NodeId) -> bool {
-        let tombstones: Vec<_> = self.state.tombstones_of(node).copied().collect();
+        let tombstones: Vec<_> = self.state.tombstones().of(node).copied().collect();
         if let Some(finish) = self.prepared.remove(&node) {
             self.propose(node, finish);
         } else if !tombstones.is_empty() {
             for tombstone in &tombstones {
                 if let Tombstone::Replicas { group, .. } | Tombstone::Shards { group, .. } = tombstone {
-                    match self.state.group_by_id(*group).map_or(0, |(_, group)| indexes(group, node)) {
+                    match self
+                        .state
+                        .catalog()
+                        .group_by_id(*group)
+                        .map_or(0, |(_, group)| indexes(group, node))
+                    {
                         0 => self.chunks.remove(&(node, *group)),
                         kept => self.chunks.insert((node, *group), kept),
                     };
                 }
             }
             self.propose(node, Change::ClearTombstones { tombstones });
-        } else if let Some(intent) = self.state.next_intent(node) {
+        } else if let Some(intent) = self.state.intents().next_of(node) {
             self.prepared.insert(node, result_of(&self.state, intent));
         } else {
             return false;
@@ -210,9 +222,10 @@ impl Bench {
 
     /// Returns an action that pins, unpins or deletes a random base, or renames `group`.
     fn action_with_base(&mut self, volume: VolumeName, group: Name) -> Action {
-        let bases: Vec<_> = self.state.volumes().values().filter(|it| it.is_base()).cloned().collect();
+        let bases: Vec<_> =
+            self.state.catalog().volumes().values().filter(|it| it.is_base()).cloned().collect();
         let base = bases.get(self.pick(bases.len().max(1) as u64) as usize);
-        match (self.pick(6), base, self.state.volume(&volume).cloned()) {
+        match (self.pick(6), base, self.state.catalog().volume(&volume).cloned()) {
             (0 | 1, Some(base), _) => Action::CreateVolume(NewVolume {
                 id: VolumeId(Uuid::from_u128(self.number().into())),
                 parent: Some(base.id),
@@ -231,16 +244,16 @@ impl Bench {
 
     fn step(&mut self) {
         let (node, before) = (NodeId(1 + self.pick(NODES)), self.state.clone());
-        let is_member = before.nodes().get(&node).is_some_and(|node| !node.removed);
+        let is_member = before.membership().nodes().get(&node).is_some_and(|node| !node.removed);
         let events = match self.pick(100) {
             0..=5 => self.state.end_incarnation(node),
-            6..=19 if is_member && before.incarnation_of(node).is_none() => {
+            6..=19 if is_member && before.membership().incarnation_of(node).is_none() => {
                 let number = self.number();
                 self.state.begin_incarnation(node, number + 1)
             }
             20 if node > N3 => self.state.remove_node(node, TIME_MS),
             21..=23 => {
-                let Some((&intent, _)) = before.intents().first_key_value() else { return };
+                let Some((&intent, _)) = before.intents().all().first_key_value() else { return };
                 return self.propose(node, Change::Cancel { intent });
             }
             24..=59 => {
@@ -276,9 +289,12 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
         let mut bench = Bench { state, rng, last_number: 0, prepared, chunks, ownerships, seen };
         (0..800).for_each(|_| bench.step());
         while (1..=NODES).any(|node| bench.work(NodeId(node))) {}
-        for node in bench.state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id) {
+        for node in
+            bench.state.membership().nodes().values().filter(|node| !node.removed).map(|node| node.node_id)
+        {
             let stored: BTreeMap<_, _> = bench
                 .state
+                .catalog()
                 .stored_groups_of(node)
                 .map(|(_, it)| ((node, it.id), indexes(it, node)))
                 .collect();

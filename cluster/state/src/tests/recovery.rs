@@ -19,7 +19,7 @@ fn cluster_with_db() -> State {
 }
 
 fn db(state: &State) -> &Group {
-    &state.groups()[&name("db")]
+    &state.catalog().groups()[&name("db")]
 }
 
 /// Returns the reinstalled machine of node `former`, with the id `id`.
@@ -87,9 +87,9 @@ fn recovery_waits_for_all_devices_and_the_newest_copy_wins() {
     }
     let state = State::decode(&state.encode()).unwrap();
     assert!(!state.history().is_recovering() && state.history().includes(&new.position()));
-    assert_eq!((&db(&state).replica_nodes[..], state.groups().len()), (&NEW[..], 2));
+    assert_eq!((&db(&state).replica_nodes[..], state.catalog().groups().len()), (&NEW[..], 2));
     assert_eq!(state.history().cluster(), old.history().cluster());
-    let writer = state.lane_writer(db(&state).id, 0);
+    let writer = state.lanes().writer(db(&state).id, 0);
     // The engine takes a lane with an epoch of 2^31 or more for corrupt.
     assert!((1 << 20..1 << 30).contains(&writer.epoch) && writer.segments_end > 1 << 20, "{writer:?}");
     assert_eq!(writer.doubt, Some(LaneDoubt::Outdated { min_replicas: 2, lost_replicas: 0 }));
@@ -154,9 +154,9 @@ fn recovered_state_orders_no_deletion_and_lists_what_it_lacked() {
         state.remove_node(node, TIME_MS);
     }
     state.end_incarnation(N2);
-    assert_ne!(state.tombstones_of(N2).count(), 0);
+    assert_ne!(state.tombstones().of(N2).count(), 0);
     recover_alone(&mut state, N2);
-    assert_eq!((state.tombstones_of(N2).count(), state.check()), (0, Ok(())));
+    assert_eq!((state.tombstones().of(N2).count(), state.check()), (0, Ok(())));
     let (lane, volume) = (GroupId(1 << 40), VolumeId(id_of("db/second")));
     assert!(db(&state).is_unconfirmed && state.history().retains_unlisted(N2, lane));
 
@@ -172,7 +172,8 @@ fn recovered_state_orders_no_deletion_and_lists_what_it_lacked() {
     let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
     step(&mut state, N2, confirm).unwrap();
     assert!(
-        state.volumes()[&volume].name.as_str().starts_with("db/lost-found-") && !db(&state).is_unconfirmed
+        state.catalog().volumes()[&volume].name.as_str().starts_with("db/lost-found-")
+            && !db(&state).is_unconfirmed
     );
 }
 
@@ -184,9 +185,12 @@ fn reinstalled_node_takes_its_place_once_that_has_no_lease() {
     let foreign = NewNode { former_cluster: Some(id_of("foreign")), ..reinstalled(N2, NEW[1]) };
     assert!(join(&mut state.clone(), N1, foreign).is_err());
     join(&mut state, N1, reinstalled(N2, NEW[1])).unwrap();
-    assert_eq!((&db(&state).replica_nodes[..], state.stale_replicas(db(&state))), (&[N1, NEW[1], N3][..], 0));
-    assert_eq!((state.devices_of(NEW[1]).count(), state.nodes().len()), (1, 3));
-    assert_eq!(state.nodes()[&NEW[1]].id, new_node(N2).id);
+    assert_eq!(
+        (&db(&state).replica_nodes[..], state.lanes().stale_replicas(db(&state))),
+        (&[N1, NEW[1], N3][..], 0)
+    );
+    assert_eq!((state.devices().of_node(NEW[1]).count(), state.membership().nodes().len()), (1, 3));
+    assert_eq!(state.membership().nodes()[&NEW[1]].id, new_node(N2).id);
 }
 
 #[test]
@@ -203,7 +207,7 @@ fn moved_disk_keeps_its_secret() {
     let new = NewDevice { secret_hash: Some(SecretHash::of(b"formatted")), ..device_on(N1, "/e") };
     perform(&mut state, N1, Action::AddDevice(new.clone()));
     perform(&mut state, N2, Action::AddDevice(NewDevice { secret_hash: None, ..new.clone() }));
-    let device = &state.devices()[&new.id];
+    let device = &state.devices().all()[&new.id];
     assert_eq!((device.node, device.secret_hash), (N2, new.secret_hash));
 }
 
@@ -217,7 +221,7 @@ fn moved_disk_makes_its_new_node_a_holder() {
     let moved =
         |path: &str| Action::AddDevice(NewDevice { path: format!("/moved{path}"), ..device_on(N1, path) });
     let places = |state: &State, text: &str| {
-        let group = &state.groups()[&name(text)];
+        let group = &state.catalog().groups()[&name(text)];
         (
             group.owner,
             group.replica_nodes.clone(),
@@ -232,7 +236,7 @@ fn moved_disk_makes_its_new_node_a_holder() {
         perform(&mut state, to, moved("/e"));
         assert_eq!(places(&state, "db"), (owner, vec![primary, N2, N3], holders));
         assert_eq!(places(&state, "local"), (to, vec![to], vec![]));
-        assert_eq!((state.devices_of(to).count(), state.stale_replicas(db(&state))), (3, 0));
+        assert_eq!((state.devices().of_node(to).count(), state.lanes().stale_replicas(db(&state))), (3, 0));
     }
 }
 
@@ -247,7 +251,7 @@ fn volume_that_is_deleted_before_its_group_opens_is_not_found_again() {
     let unlisted = Unlisted { volumes: [(VolumeId(id_of("db/b")), 1 << 20)].into(), ..Unlisted::default() };
     let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
     step(&mut state, N1, confirm).unwrap();
-    assert_eq!((state.volumes().len(), db(&state).is_unconfirmed), (1, false));
+    assert_eq!((state.catalog().volumes().len(), db(&state).is_unconfirmed), (1, false));
 }
 
 #[test]
@@ -261,8 +265,8 @@ fn found_attachment_is_listed_but_joins_no_snapshot() {
     step(&mut state, N1, confirm).unwrap();
     let snapshot = snapshot_name("db@next");
     state.catalog.add_snapshot(&snapshot, 1, false, false, TIME_MS);
-    let members = &state.find_snapshot(&snapshot).unwrap().1.volumes;
-    assert!(state.volumes()[&id].read_only && members.keys().eq([&VolumeId(id_of("db/a"))]));
+    let members = &state.catalog().find_snapshot(&snapshot).unwrap().1.volumes;
+    assert!(state.catalog().volumes()[&id].read_only && members.keys().eq([&VolumeId(id_of("db/a"))]));
 }
 
 #[test]
@@ -274,9 +278,12 @@ fn uncommitted_changes_do_not_outrank_a_copy() {
     deposed.begin_recovery(Some(committed.position()));
     let mut state = begin(deposed);
     offer(&mut state, NEW[0], &committed);
-    assert!(state.find_group(&name("b")).is_ok(), "the changes may have been committed");
+    assert!(state.catalog().find_group(&name("b")).is_ok(), "the changes may have been committed");
     offer(&mut state, NEW[0], &copy);
-    assert!(state.find_group(&name("acknowledged")).is_ok() && state.find_group(&name("b")).is_err());
+    assert!(
+        state.catalog().find_group(&name("acknowledged")).is_ok()
+            && state.catalog().find_group(&name("b")).is_err()
+    );
 }
 
 #[test]
@@ -296,7 +303,7 @@ fn salvage_is_bound_to_its_replicas_and_drops_the_snapshots_that_they_lack() {
     let salvage = |replicas| RecoveryAction::Salvage { group: name("db"), keep: None, replicas };
     assert!(step(&mut state, N1, salvage(0)).is_err());
     step(&mut state, N1, salvage(0b101)).unwrap();
-    assert_eq!(state.lane_writer(db(&state).id, 0).doubt, Some(LaneDoubt::Salvaged { replicas: 0b101 }));
+    assert_eq!(state.lanes().writer(db(&state).id, 0).doubt, Some(LaneDoubt::Salvaged { replicas: 0b101 }));
     let absent_snapshots = db(&state).snapshots.keys().copied().collect();
     let unlisted = Unlisted { absent_snapshots, ..Unlisted::default() };
     let confirm = RecoveryAction::ConfirmGroup { group: db(&state).id, unlisted };
@@ -309,7 +316,7 @@ fn a_lane_must_have_what_the_state_lists_until_its_loss_is_accepted() {
     let mut state = cluster_with_db();
     perform(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot_name("db@s"), id: None });
     let lane = db(&state).id;
-    let volumes: Vec<_> = state.volumes().keys().copied().collect();
+    let volumes: Vec<_> = state.catalog().volumes().keys().copied().collect();
     let snapshots: Vec<_> = db(&state).snapshots.keys().copied().collect();
     assert_eq!(state.required_in_lane(lane), (volumes.clone(), snapshots.clone()));
     step(&mut state, N1, RecoveryAction::Salvage { group: name("db"), keep: None, replicas: 1 }).unwrap();
@@ -319,7 +326,7 @@ fn a_lane_must_have_what_the_state_lists_until_its_loss_is_accepted() {
     assert_eq!(state.required_in_lane(lane), (vec![], snapshots));
 
     perform(&mut state, N1, Action::CreateVolume(NewVolume { lazy: true, ..log_volume("new") }));
-    assert_eq!(state.required_in_lane(state.groups()[&name("new")].id), (vec![], vec![]));
+    assert_eq!(state.required_in_lane(state.catalog().groups()[&name("new")].id), (vec![], vec![]));
 }
 
 #[test]
@@ -350,7 +357,7 @@ fn a_recovered_state_binds_the_lanes_unless_the_operator_drops_a_newer_one() {
     assert!(db(&state).is_unconfirmed);
     assert_eq!(state.required_in_lane(lane), listed);
 
-    let device = state.devices_of(N1).next().unwrap().id;
+    let device = state.devices().of_node(N1).next().unwrap().id;
     step(&mut state, N1, RecoveryAction::ReportDevice { device, finding: DeviceFinding::Ahead }).unwrap();
     step(&mut state, N1, RecoveryAction::DropNewer).unwrap();
     assert_eq!(state.required_in_lane(lane), (vec![], vec![]));

@@ -92,7 +92,8 @@ fn cost_of_commands_is_independent_of_the_number_of_objects() {
         assert!(large <= 2 * small, "{label}: {small} allocations with 100 volumes, {large} with 8000");
     }
     assert_eq!(allocation_counter::measure(|| drop(state.seen_from(N2))).count_total, 1, "the certificate");
-    let scan = allocation_counter::measure(|| assert!(state.volumes().values().all(|it| !it.read_only)));
+    let scan =
+        allocation_counter::measure(|| assert!(state.catalog().volumes().values().all(|it| !it.read_only)));
     assert!(scan.count_total >= 8000, "the measure must detect a scan");
 }
 
@@ -125,7 +126,7 @@ fn a_failover_changes_only_the_index_entries_of_the_owners() {
     }
     let published = state.clone();
     let cost = allocation_counter::measure(|| drop(state.end_incarnation(N1))).count_total / GROUPS;
-    assert_eq!([&published, &state].map(|it| it.groups_of(N1).count() as u64), [GROUPS, 0]);
+    assert_eq!([&published, &state].map(|it| it.catalog().groups_of(N1).count() as u64), [GROUPS, 0]);
     assert_eq!(state.check(), Ok(()));
     assert!(cost <= 50, "{cost} allocations per group");
 }

@@ -83,7 +83,7 @@ impl Site {
 
     fn run(&mut self, actions: impl IntoIterator<Item = Action>) {
         for mut action in actions {
-            if let Some(key) = self.0.master_key() {
+            if let Some(key) = self.0.master_keys().current() {
                 action.wrap_secrets(&ring(&[1, 2]), key).unwrap();
             }
             perform(&mut self.0, N1, action);
@@ -107,7 +107,7 @@ impl Site {
 
     /// Changes the role as the worker does.
     fn assume(&mut self, group: &str, role: MirrorRole) {
-        let snapshot = self.0.groups()[&name(group)].snapshot(&name("p")).unwrap().id;
+        let snapshot = self.0.catalog().groups()[&name(group)].snapshot(&name("p")).unwrap().id;
         let points = vec![RecoveryPoint { name: name("p"), snapshot, time_ms: 0, volume_count: 1 }];
         let (epoch, progress) = (self.mirror(group).epoch, MirrorProgress { points, ..Default::default() });
         self.run([on_mirror(group, MirrorChange::Record { epoch, role, progress: Box::new(progress) })]);
@@ -116,7 +116,8 @@ impl Site {
     fn step_down(&mut self) {
         for group in ["a", "b"] {
             self.run([on_exports(group, ExportChange::RememberAttachments)]);
-            let attached = self.0.attachments(VolumeId(id_of(group))).into_iter().map(|it| it.0.clone());
+            let attached =
+                self.0.exports().attachments(VolumeId(id_of(group))).into_iter().map(|it| it.0.clone());
             let detach = |target| Action::DetachVolume { target, volume: volume_name(group) };
             let actions: Vec<_> = attached.map(detach).collect();
             self.run(actions);
@@ -157,18 +158,21 @@ impl Site {
     }
 
     fn target(&self) -> &Target {
-        &self.0.targets()[&name("t")]
+        &self.0.exports().targets()[&name("t")]
     }
 
     /// Returns the namespaces and hosts of target `t`.
     fn exported(&self) -> String {
-        let volumes =
-            self.target().namespaces.iter().map(|(nsid, id)| format!("{nsid}:{}", self.0.volumes()[id].name));
+        let volumes = self
+            .target()
+            .namespaces
+            .iter()
+            .map(|(nsid, id)| format!("{nsid}:{}", self.0.catalog().volumes()[id].name));
         volumes.chain(self.target().access.hosts.iter().map(Name::to_string)).collect::<Vec<_>>().join(" ")
     }
 
     fn secret(&self, keys: &[u8]) -> Option<String> {
-        let chap = self.0.hosts()[&name("h")].chap.as_ref().unwrap();
+        let chap = self.0.exports().hosts()[&name("h")].chap.as_ref().unwrap();
         ring(keys).reveal(&chap.secret).ok().map(String::from)
     }
 }
@@ -180,7 +184,7 @@ fn only_an_operator_of_the_destination_activates_the_copy() {
     // The source can cause this much by a planned failover.
     west.assume("a", Promoting);
     west.assume("a", Primary);
-    assert!(west.0.targets().is_empty() && west.0.hosts().is_empty());
+    assert!(west.0.exports().targets().is_empty() && west.0.exports().hosts().is_empty());
     let (epoch, description) = (west.mirror("a").epoch, Box::new(east.describe("a")));
     assert!(submit(&mut west.0, N1, on_exports("a", ExportChange::Receive { epoch, description })).is_err());
     assert_eq!(State::decode(&west.0.encode()).unwrap(), west.0);
@@ -222,7 +226,7 @@ fn node_of_a_host_belongs_to_one_cluster() {
     assert_eq!(copy.hosts.get_mut(&name("h")).unwrap().node.replace(N1), None);
     assert!(copy.check().is_err());
     west.take_over(&mut east);
-    assert_eq!(west.0.hosts()[&name("h")].node, None);
+    assert_eq!(west.0.exports().hosts()[&name("h")].node, None);
 
     // The next failover updates the copy, and leaves its node alone.
     west.run([locate()]);
@@ -230,7 +234,7 @@ fn node_of_a_host_belongs_to_one_cluster() {
     east.run([set_secret("h", "a-newer-secret")]);
     west.take_over(&mut east);
     assert_eq!(west.secret(&[]).as_deref(), Some("a-newer-secret"));
-    assert_eq!(west.0.hosts()[&name("h")].node, Some(N1));
+    assert_eq!(west.0.exports().hosts()[&name("h")].node, Some(N1));
 }
 
 #[test]
@@ -247,13 +251,19 @@ fn own_targets_and_hosts_are_neither_changed_nor_used() {
         let conflicts = west.promote("a");
         assert!(conflicts.contains(cause), "{conflicts}");
         assert!(west.mirror("a").role == Primary && west.target().access.hosts.is_empty());
-        assert_eq!(west.0.hosts(), before.hosts());
-        assert!(before.targets().values().all(|own| own == west.target()));
+        assert_eq!(west.0.exports().hosts(), before.exports().hosts());
+        assert!(before.exports().targets().values().all(|own| own == west.target()));
 
         // The rest follows once the obstacle is gone, even if the target is in use by then.
         west.promote("b");
-        west.run(before.hosts().keys().map(|host| Action::DeleteHost { host: host.clone() }));
-        west.run(before.targets().keys().map(|it| Action::DeleteTarget { target: it.clone(), force: false }));
+        west.run(before.exports().hosts().keys().map(|host| Action::DeleteHost { host: host.clone() }));
+        west.run(
+            before
+                .exports()
+                .targets()
+                .keys()
+                .map(|it| Action::DeleteTarget { target: it.clone(), force: false }),
+        );
         assert_eq!([west.promote("a"), west.promote("b")], ["", ""]);
         assert_eq!((west.exported().as_str(), west.secret(&[]).as_deref()), ("3:a 7:b h", Some(SECRET)));
     }
@@ -359,8 +369,9 @@ fn copied_tls_key_opens_no_other_target() {
         Action::CreateTarget(NewTarget { any_host: true, ..new_target("open") }),
         step(NvmeSecurityAction::SetTlsPolicy(name("open"), TlsPolicy::Required)),
     ]);
-    let admitted =
-        |site: &Site| site.0.tenancy().key_holders_of(&site.0.targets()[&name("open")]).map(|it| it.len());
+    let admitted = |site: &Site| {
+        site.0.tenancy().key_holders_of(&site.0.exports().targets()[&name("open")]).map(|it| it.len())
+    };
     west.take_over(&mut east);
     assert_eq!(admitted(&west), Some(0));
     west.run([allow("open", "k")]);
@@ -371,12 +382,12 @@ fn copied_tls_key_opens_no_other_target() {
 fn failback_restores_the_original_and_a_second_failover_follows_its_changes() {
     let (mut east, mut west) = Site::pair(true);
     east.run([Action::CreateHost(new_host("old")), allow("t", "old")]);
-    let (target, hosts) = (east.target().clone(), east.0.hosts().clone());
+    let (target, hosts) = (east.target().clone(), east.0.exports().hosts().clone());
     west.take_over(&mut east);
     assert_eq!(west.exported(), "3:a 7:b h old");
     let nqn = west.target().nqn.clone();
     east.take_over(&mut west);
-    assert_eq!((east.exported().as_str(), east.0.hosts()), ("1:local 3:a 7:b h old", &hosts));
+    assert_eq!((east.exported().as_str(), east.0.exports().hosts()), ("1:local 3:a 7:b h old", &hosts));
     assert_eq!((&east.target().nqn, east.record("a").notes.len()), (&target.nqn, 0));
 
     let deny = Action::DenyHost { target: name("t"), host: name("old") };
@@ -388,7 +399,7 @@ fn failback_restores_the_original_and_a_second_failover_follows_its_changes() {
     ]);
     west.take_over(&mut east);
     assert_eq!((west.exported().as_str(), &west.target().nqn), ("3:a 7:b h new", &nqn));
-    assert_eq!((west.secret(&[]).as_deref(), west.0.hosts().len()), (Some("a-rotated-secret"), 2));
+    assert_eq!((west.secret(&[]).as_deref(), west.0.exports().hosts().len()), (Some("a-rotated-secret"), 2));
 }
 
 #[test]
@@ -399,7 +410,7 @@ fn replica_has_the_labels_of_its_primary_but_no_target_of_a_driver() {
     let lock = format!("exclusive-{}-1-2", id_of("a").simple());
     east.run([label(), Action::CreateTarget(new_target(&lock)), attach(&lock, "a", 1)]);
     west.fetch(&east);
-    assert_eq!(west.0.groups()[&name("a")].labels.get("app"), Some("db"));
+    assert_eq!(west.0.catalog().groups()[&name("a")].labels.get("app"), Some("db"));
     assert_eq!(submit(&mut west.0, N1, label()).unwrap_err().kind, ApiErrorKind::Conflict);
     assert_eq!(west.record("a").copy.unwrap().targets.len(), 1);
 }
@@ -411,7 +422,7 @@ fn master_key_wraps_and_rewraps_the_inactive_secrets() {
     assert!(is_plain(&west.0) && !is_plain(&west.0.without_plain_secrets()));
     west.run([Action::MasterKey(KeyAction::Report(ring(&[1, 2]).report()))]);
     for number in [1, 2] {
-        let (from, to) = (west.0.master_key(), KeyId::of(&MasterKey::new([number; 32])));
+        let (from, to) = (west.0.master_keys().current(), KeyId::of(&MasterKey::new([number; 32])));
         west.run([Action::MasterKey(KeyAction::Rotate { from, to, force: true })]);
         let prepare = |(holder, _)| west.0.prepare_rewrap(&holder, &ring(&[1, 2]), to).unwrap();
         let batch = west.0.secret_holders().into_iter().map(prepare).collect();
@@ -429,10 +440,10 @@ fn recovery_point_notices_a_deleted_volume() {
     let (mut site, snapshot) = (Site::new(), snapshot_name("vm@q"));
     site.run(["vm/data", "vm/log"].map(|volume| Action::CreateVolume(log_volume(volume))));
     site.run([Action::CreateSnapshot { snapshot: snapshot.clone(), id: None }]);
-    let point = RecoveryPoint::new(site.0.find_snapshot(&snapshot).unwrap().1, 0);
-    assert!(point.has_all_volumes(site.0.find_snapshot(&snapshot).unwrap().1));
+    let point = RecoveryPoint::new(site.0.catalog().find_snapshot(&snapshot).unwrap().1, 0);
+    assert!(point.has_all_volumes(site.0.catalog().find_snapshot(&snapshot).unwrap().1));
     site.run([Action::DeleteVolume { volume: volume_name("vm/log") }]);
-    assert!(!point.has_all_volumes(site.0.find_snapshot(&snapshot).unwrap().1));
+    assert!(!point.has_all_volumes(site.0.catalog().find_snapshot(&snapshot).unwrap().1));
 }
 
 #[test]

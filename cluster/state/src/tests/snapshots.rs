@@ -60,7 +60,7 @@ fn snapshot_contains_all_volumes_of_the_group() {
     let mut state = volumes();
     let events = run(&mut state, [resize("vm/data", 2 << 20), create_snapshot("vm@a", 5)]);
     assert_eq!(events, [Event::SnapshotCreated { group: name("vm"), snapshot: 5 }]);
-    let snapshot = state.groups()[&name("vm")].snapshot(&name("a")).unwrap();
+    let snapshot = state.catalog().groups()[&name("vm")].snapshot(&name("a")).unwrap();
     let expected = Snapshot {
         id: 5,
         name: name("a"),
@@ -69,7 +69,7 @@ fn snapshot_contains_all_volumes_of_the_group() {
         is_scheduled: false,
     };
     assert_eq!(*snapshot, expected);
-    assert!(state.groups()[&name("db")].snapshots.is_empty());
+    assert!(state.catalog().groups()[&name("db")].snapshots.is_empty());
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn snapshots_per_group_are_limited() {
         volumes: [(id("db"), 1 << 20)].into(),
         is_scheduled: false,
     };
-    let mut group = state.groups()[&name("db")].clone();
+    let mut group = state.catalog().groups()[&name("db")].clone();
     for number in 1..=SNAPSHOTS_PER_GROUP_MAX as u64 {
         let snapshot = Snapshot { id: number, name: name(&format!("s{number}")), ..base.clone() };
         group.snapshots.insert(number, snapshot);
@@ -127,7 +127,7 @@ fn snapshots_per_group_are_limited() {
 
 /// Returns the number of volumes in each snapshot of `group`.
 fn sizes_of_snapshots(state: &State, group: &str) -> Vec<usize> {
-    state.groups()[&name(group)].snapshots.values().map(|it| it.volumes.len()).collect()
+    state.catalog().groups()[&name(group)].snapshots.values().map(|it| it.volumes.len()).collect()
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn deleted_volume_leaves_its_snapshots() {
     assert!(matches!(run(&mut state, [delete("vm/boot")])[..], [Event::VolumeDeleted { .. }]));
     assert_eq!(sizes_of_snapshots(&state, "vm"), [1, 2]);
     let events = run(&mut state, [delete("vm/data")]);
-    let group_id = state.groups()[&name("vm")].id;
+    let group_id = state.catalog().groups()[&name("vm")].id;
     assert_eq!(events[0], Event::SnapshotDeleted { group: name("vm"), group_id, snapshot: 1 });
     assert_eq!(sizes_of_snapshots(&state, "vm"), [1]);
     run(&mut state, [delete("vm/later")]);
@@ -176,8 +176,8 @@ fn restore_resets_the_volumes_of_the_snapshot() {
     let mut restored = volumes.clone();
     restored.sort();
     assert_eq!(events, [Event::SnapshotRestored { group: name("vm"), snapshot: 1, volumes: restored }]);
-    assert!(volumes.iter().all(|volume| state.volumes()[volume].size_bytes == 1 << 20));
-    assert_eq!(state.volumes()[&id("vm/later")].size_bytes, 8 << 20, "it is not in the snapshot");
+    assert!(volumes.iter().all(|volume| state.catalog().volumes()[volume].size_bytes == 1 << 20));
+    assert_eq!(state.catalog().volumes()[&id("vm/later")].size_bytes, 8 << 20, "it is not in the snapshot");
 
     assert_fails(&mut state, restore("vm@x", true), ApiErrorKind::NotFound, "no snapshot vm@x", "");
     run(&mut state, [create_snapshot("vm@b", 2), restore("vm@a", false)]);
@@ -206,7 +206,7 @@ fn clone_stays_in_its_group() {
     run(&mut state, [create_snapshot("vm@a", 1), resize("vm/boot", 4 << 20)]);
     let events = run(&mut state, [clone("vm@a/boot", "vm/test")]);
     assert_eq!(events, [Event::VolumeCreated { volume: id("vm/test") }]);
-    let made = state.volume(&volume_name("vm/test")).unwrap();
+    let made = state.catalog().volume(&volume_name("vm/test")).unwrap();
     assert_eq!(made.origin, Some(Origin { snapshot: 1, volume: id("vm/boot") }));
     assert_eq!((made.size_bytes, &made.backing), (1 << 20, &Backing::Log { thick: false }));
     assert_eq!(state.catalog().clones_of(&name("vm"), 1).count(), 1);
@@ -251,7 +251,7 @@ fn inherit(base: &str, to: &str) -> Action {
 }
 
 fn delete_base(state: &State, base: &str) -> Action {
-    Action::DeleteVolume { volume: state.volumes()[&id(base)].name.clone() }
+    Action::DeleteVolume { volume: state.catalog().volumes()[&id(base)].name.clone() }
 }
 
 #[test]
@@ -260,14 +260,14 @@ fn any_snapshot_is_restored_and_deleted() {
     run(&mut state, [create_snapshot("db@a", 1), resize("db", 2 << 20), create_snapshot("db@b", 2)]);
     for (snapshot, size_bytes) in [("db@a", 1 << 20), ("db@b", 2 << 20)] {
         run(&mut state, [restore(snapshot, false)]);
-        assert_eq!(state.volumes()[&id("db")].size_bytes, size_bytes);
+        assert_eq!(state.catalog().volumes()[&id("db")].size_bytes, size_bytes);
     }
     run(
         &mut state,
         [clone("db@a", "db/copy"), delete_snapshot("db@a"), delete_snapshot("db@b"), delete("db")],
     );
     assert_eq!(
-        state.catalog().source_of(&state.volumes()[&id("db/copy")]).unwrap(),
+        state.catalog().source_of(&state.catalog().volumes()[&id("db/copy")]).unwrap(),
         "a deleted snapshot of db"
     );
 }
@@ -281,19 +281,19 @@ fn a_base_outlives_its_snapshot_and_its_group_until_its_last_clone_is_gone() {
     let deletion = delete_base(&state, "base");
     assert_fails(&mut state, deletion, InUse, "together with its snapshot", "");
     run(&mut state, [inherit("base", "one"), inherit("base", "vm/two"), create_snapshot("db@b", 2)]);
-    assert_eq!(state.find_snapshot(&snapshot_name("db@b")).unwrap().1.volumes.len(), 1);
+    assert_eq!(state.catalog().find_snapshot(&snapshot_name("db@b")).unwrap().1.volumes.len(), 1);
     assert_eq!(
         (state.catalog().clones_of(&name("db"), 1).count(), state.catalog().visible_volume_count()),
         (2, 5)
     );
-    assert!(state.find_volume(&state.volumes()[&id("base")].name).is_err());
+    assert!(state.catalog().find_volume(&state.catalog().volumes()[&id("base")].name).is_err());
 
     run(&mut state, [delete_snapshot("db@a"), delete_snapshot("db@b"), delete("db")]);
     assert_fails(&mut state, inherit("base", "late"), NotFound, "has been deleted", "");
-    let hidden = state.volumes()[&id("base")].group();
-    assert!(hidden.as_str().starts_with("deleted-") && state.find_group(&name("db")).is_err());
+    let hidden = state.catalog().volumes()[&id("base")].group();
+    assert!(hidden.as_str().starts_with("deleted-") && state.catalog().find_group(&name("db")).is_err());
     assert_eq!(
-        state.catalog().source_of(&state.volumes()[&id("one")]),
+        state.catalog().source_of(&state.catalog().volumes()[&id("one")]),
         Some(format!("{hidden}@a (deleted)"))
     );
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
@@ -316,7 +316,7 @@ fn a_base_outlives_its_snapshot_and_its_group_until_its_last_clone_is_gone() {
     assert_eq!(recovered.unused_bases().count(), 0, "an unlisted group may be its clone");
     let deletion = delete_base(&state, "base");
     run(&mut state, [deletion]);
-    assert!(state.find_group(&hidden).is_err());
+    assert!(state.catalog().find_group(&hidden).is_err());
 }
 
 #[test]
@@ -345,9 +345,10 @@ fn a_group_is_renamed_with_its_volumes_snapshots_and_bases() {
     );
     assert_fails(&mut state, rename("vm", "db"), ApiErrorKind::Exists, "group db already exists", "");
     run(&mut state, [rename("vm", "template"), rename("db", "prod"), restore("template@a", false)]);
-    let names = ["vm/boot", "db", "db/copy"].map(|volume| state.volumes()[&id(volume)].name.as_str());
+    let names =
+        ["vm/boot", "db", "db/copy"].map(|volume| state.catalog().volumes()[&id(volume)].name.as_str());
     assert_eq!(names, ["template/boot", "prod", "prod/copy"]);
-    assert_eq!(state.catalog().source_of(&state.volumes()[&id("db/copy")]).unwrap(), "template@a");
+    assert_eq!(state.catalog().source_of(&state.catalog().volumes()[&id("db/copy")]).unwrap(), "template@a");
 }
 
 #[test]
@@ -399,7 +400,10 @@ fn one_volume_is_restored_while_the_others_are_attached() {
         events,
         [Event::SnapshotRestored { group: name("vm"), snapshot: 1, volumes: vec![id("vm/boot")] }]
     );
-    assert_eq!(["vm/boot", "vm/data"].map(|it| state.volumes()[&id(it)].size_bytes), [1 << 20, 2 << 20]);
+    assert_eq!(
+        ["vm/boot", "vm/data"].map(|it| state.catalog().volumes()[&id(it)].size_bytes),
+        [1 << 20, 2 << 20]
+    );
 }
 
 #[test]
@@ -426,8 +430,8 @@ fn attached_snapshot_is_held_hidden_and_leaves_nothing() {
         &mut state,
         [Action::CreateTarget(new_target("t")), attach_snapshot("vm@a/boot"), create_snapshot("vm@b", 2)],
     );
-    let attachment = state.volumes()[&id("vm@a/boot")].clone();
-    assert!(attachment.read_only && !state.is_listed(&attachment));
+    let attachment = state.catalog().volumes()[&id("vm@a/boot")].clone();
+    assert!(attachment.read_only && !state.catalog().is_listed(&attachment));
     assert_eq!(state.catalog().exported_name(&attachment), "vm@a/boot");
     assert_eq!((sizes_of_snapshots(&state, "vm"), state.unused_bases().count()), (vec![2, 2], 0));
     assert_fails(&mut state, attach_snapshot("vm@a/boot"), Exists, "already attached", "");
@@ -464,9 +468,12 @@ fn group_is_deleted_at_once_and_its_clones_survive() {
     assert_fails(&mut state, delete_group("vm", false), InUse, "vm@a/data is attached", "--force");
     assert_fails(&mut state, delete_group("db", false), InUse, "volume db is attached", "--force");
     run(&mut state, [attach("vm/boot"), delete_group("vm", true), delete_group("db", true)]);
-    assert!(state.targets()[&name("t")].namespaces.is_empty() && state.schedules().next().is_none());
-    let hidden = state.volumes()[&id("base")].group();
-    assert_eq!(state.groups().keys().collect::<Vec<_>>(), [&hidden, &name("one")]);
+    assert!(
+        state.exports().targets()[&name("t")].namespaces.is_empty()
+            && state.catalog().schedules().next().is_none()
+    );
+    let hidden = state.catalog().volumes()[&id("base")].group();
+    assert_eq!(state.catalog().groups().keys().collect::<Vec<_>>(), [&hidden, &name("one")]);
     assert_fails(&mut state, delete_group(hidden.as_str(), true), InUse, "clones", "flattened");
 }
 
@@ -500,7 +507,11 @@ fn temporary_objects_expire_unless_they_are_renewed() {
     assert_eq!(run(&mut state, [temporaries("t", TemporariesStep::Expire { renewals: 0 })]), []);
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
     run(&mut state, [temporaries("t", TemporariesStep::Expire { renewals: 1 })]);
-    assert!(state.targets().is_empty() && state.hosts().is_empty() && state.temporaries().is_empty());
+    assert!(
+        state.exports().targets().is_empty()
+            && state.exports().hosts().is_empty()
+            && state.temporaries().is_empty()
+    );
     assert_eq!((state.catalog().visible_volume_count(), sizes_of_snapshots(&state, "db")), (3, vec![]));
     assert_fails(&mut state, temporaries("t", TemporariesStep::Renew), ApiErrorKind::NotFound, "expired", "");
 }
@@ -517,7 +528,7 @@ fn expiry_spares_what_is_not_temporary() {
             None => drop(state.suspend_imports()),
         }
         run(&mut state, [expire()]);
-        assert!(state.volumes().contains_key(&id("db/t.partial")));
+        assert!(state.catalog().volumes().contains_key(&id("db/t.partial")));
     }
 
     let (mut state, begin) = (volumes(), TemporariesStep::Begin { lifetime_seconds: 60 });

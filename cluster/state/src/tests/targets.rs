@@ -50,7 +50,7 @@ fn new_target_has_default_names_and_admits_no_host() {
         events,
         [Event::TargetCreated { target: name("vmware") }, Event::DiscoveryChanged { generation: 1 }]
     );
-    let target = &state.targets()[&name("vmware")];
+    let target = &state.exports().targets()[&name("vmware")];
     assert_eq!(target.nqn.as_str(), "nqn.2026-11.io.ashlar:vmware");
     assert_eq!(target.iqn.as_str(), "iqn.2026-11.io.ashlar:vmware");
     assert_eq!(target.serial.len(), SERIAL_CHARS);
@@ -89,7 +89,8 @@ fn target_names_and_ids_are_unique() {
 fn nsids_default_to_the_lowest_free_and_are_stable() {
     let mut state = bench();
     run(&mut state, [attach("t", "a", None), attach("t", "b", None), attach("t", "c", Some(7))]);
-    let numbers = |state: &State| state.targets()[&name("t")].namespaces.keys().copied().collect::<Vec<_>>();
+    let numbers =
+        |state: &State| state.exports().targets()[&name("t")].namespaces.keys().copied().collect::<Vec<_>>();
     assert_eq!(numbers(&state), [1, 2, 7]);
     let events = run(&mut state, [detach("t", "a")]);
     let volume = VolumeId(id_of("a"));
@@ -97,13 +98,13 @@ fn nsids_default_to_the_lowest_free_and_are_stable() {
     assert_eq!(numbers(&state), [2, 7]);
     let events = run(&mut state, [attach("t", "a", None)]);
     assert_eq!(events, [Event::NamespaceAttached { target: name("t"), nsid: 1, volume }]);
-    assert_eq!(state.attachments(volume), [(&name("t"), 1)]);
+    assert_eq!(state.exports().attachments(volume), [(&name("t"), 1)]);
 }
 
 #[test]
 fn freed_nsid_is_not_reused_immediately() {
     let mut state = bench();
-    let next = |state: &State| state.targets()[&name("t")].next_nsid().unwrap();
+    let next = |state: &State| state.exports().targets()[&name("t")].next_nsid().unwrap();
     let mut step = |action, expected| {
         run(&mut state, [action]);
         assert_eq!(next(&state), expected);
@@ -124,7 +125,8 @@ fn volatile_cache_stays_off_once_reported_off() {
     let mut state = bench();
     let image = NewVolume { backing: Backing::Image { path: "/srv/a.raw".into() }, ..new_volume("image") };
     run(&mut state, [Action::CreateVolume(image), create("other")]);
-    let reports = |state: &State, target: &str| state.has_volatile_cache(&state.targets()[&name(target)]);
+    let reports =
+        |state: &State, target: &str| state.has_volatile_cache(&state.exports().targets()[&name(target)]);
     // No host can have seen a volume yet.
     assert!(reports(&state, "t"));
     run(&mut state, [attach("t", "a", None)]);
@@ -146,7 +148,7 @@ fn volatile_cache_stays_off_once_reported_off() {
 fn recreated_target_continues_its_nsids() {
     let mut state = bench();
     let delete = |text: &str| Action::DeleteTarget { target: name(text), force: true };
-    let next = |state: &State, text: &str| state.targets()[&name(text)].next_nsid().unwrap();
+    let next = |state: &State, text: &str| state.exports().targets()[&name(text)].next_nsid().unwrap();
     run(&mut state, [attach("t", "a", Some(1)), attach("t", "b", Some(2)), delete("t"), create("t")]);
     assert_eq!(next(&state, "t"), 3);
     // The numbering also survives an incarnation without any attachment.
@@ -154,7 +156,7 @@ fn recreated_target_continues_its_nsids() {
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
     run(&mut state, [create("t"), create("u")]);
     assert_eq!((next(&state, "t"), next(&state, "u")), (3, 1));
-    let reports_cache = |text: &str| state.has_volatile_cache(&state.targets()[&name(text)]);
+    let reports_cache = |text: &str| state.has_volatile_cache(&state.exports().targets()[&name(text)]);
     assert!(!reports_cache("t") && reports_cache("u"));
 
     // Only the most recently deleted targets are remembered.
@@ -194,7 +196,7 @@ fn deleting_a_target_with_volumes_requires_force() {
     let error = expect_error(&mut state, Action::DeleteTarget { target: name("t"), force: false });
     assert_eq!(error.kind, ApiErrorKind::InUse);
     assert!(error.cause.contains("volume a and 1 more are"), "{error:?}");
-    let nqn = state.targets()[&name("t")].nqn.clone();
+    let nqn = state.exports().targets()[&name("t")].nqn.clone();
     let before = state.exports().discovery_generation();
     let events = run(&mut state, [Action::DeleteTarget { target: name("t"), force: true }]);
     assert_eq!(
@@ -226,12 +228,12 @@ fn ana_states_apply_only_to_attached_groups() {
                 state: ana_state
             }]
         );
-        assert_eq!(state.targets()[&name("t")].ana_state(&name("a")), ana_state);
+        assert_eq!(state.exports().targets()[&name("t")].ana_state(&name("a")), ana_state);
     }
     assert_eq!(run(&mut state, [ana("t", "a", AnaState::Optimized)]), []);
     // The ANA state is reset when the group's last volume is detached.
     run(&mut state, [ana("t", "a", AnaState::Change), detach("t", "a"), attach("t", "a", None)]);
-    assert_eq!(state.targets()[&name("t")].ana_state(&name("a")), AnaState::Optimized);
+    assert_eq!(state.exports().targets()[&name("t")].ana_state(&name("a")), AnaState::Optimized);
 }
 
 #[test]

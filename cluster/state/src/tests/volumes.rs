@@ -61,10 +61,10 @@ fn create_sets_every_field() {
         identity: DiskIdentity::default(),
         displaced: false,
     };
-    assert_eq!(state.volume(&volume_name("shop/db")), Some(&expected));
-    assert_eq!(state.groups().keys().collect::<Vec<_>>(), [&name("shop")]);
+    assert_eq!(state.catalog().volume(&volume_name("shop/db")), Some(&expected));
+    assert_eq!(state.catalog().groups().keys().collect::<Vec<_>>(), [&name("shop")]);
     run(&mut state, [create("plain")]);
-    assert_eq!(state.volume(&volume_name("plain")).unwrap().block_size_bytes, 512);
+    assert_eq!(state.catalog().volume(&volume_name("plain")).unwrap().block_size_bytes, 512);
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn shrinking_requires_allow_shrink() {
     assert_eq!(error.kind, ApiErrorKind::Conflict);
     assert!(error.hint.contains("--shrink"), "{error:?}");
     run(&mut state, [resize("db", 1 << 20, true)]);
-    assert_eq!(state.volumes()[&id].size_bytes, 1 << 20);
+    assert_eq!(state.catalog().volumes()[&id].size_bytes, 1 << 20);
     assert_eq!(expect_error(&mut state, resize("db", 1000, true)).kind, ApiErrorKind::Invalid);
     assert_eq!(expect_error(&mut state, resize("none", 1024, true)).kind, ApiErrorKind::NotFound);
 }
@@ -145,7 +145,7 @@ fn shrinking_requires_allow_shrink() {
 fn a_volume_is_renamed_within_its_group() {
     let mut state = State::default();
     run(&mut state, [create("db"), create("shop/a"), create("shop/b")]);
-    let ana_group_id = state.groups()[&name("db")].ana_group_id;
+    let ana_group_id = state.catalog().groups()[&name("db")].ana_group_id;
 
     let events = run(&mut state, [rename("shop/a", "shop/c")]);
     assert_eq!(
@@ -160,8 +160,8 @@ fn a_volume_is_renamed_within_its_group() {
 
     // Renaming a group's only volume renames the group. Hosts see the same ANA group.
     run(&mut state, [rename("db", "prod")]);
-    assert!(!state.groups().contains_key(&name("db")));
-    assert_eq!(state.groups()[&name("prod")].ana_group_id, ana_group_id);
+    assert!(!state.catalog().groups().contains_key(&name("db")));
+    assert_eq!(state.catalog().groups()[&name("prod")].ana_group_id, ana_group_id);
 }
 
 #[test]
@@ -178,8 +178,8 @@ fn renaming_a_group_keeps_its_path_state() {
             rename("db", "prod"),
         ],
     );
-    assert_eq!(state.targets()[&name("t")].ana_state(&name("prod")), AnaState::Inaccessible);
-    assert_eq!(state.targets()[&name("t")].nsid_of(VolumeId(id_of("db"))), Some(1));
+    assert_eq!(state.exports().targets()[&name("t")].ana_state(&name("prod")), AnaState::Inaccessible);
+    assert_eq!(state.exports().targets()[&name("t")].nsid_of(VolumeId(id_of("db"))), Some(1));
 }
 
 #[test]
@@ -208,8 +208,9 @@ fn group_is_deleted_with_its_last_volume_and_its_number_reused() {
     let mut state = State::default();
     // Names that sort next to each other but belong to three groups.
     run(&mut state, [create("db"), create("db-2"), create("db/x"), create("db.3")]);
-    let number =
-        |state: &State, group: &str| state.groups().get(&name(group)).map(|group| group.ana_group_id);
+    let number = |state: &State, group: &str| {
+        state.catalog().groups().get(&name(group)).map(|group| group.ana_group_id)
+    };
     assert_eq!(number(&state, "db"), Some(1));
     assert_eq!(number(&state, "db-2"), Some(2));
     assert_eq!(number(&state, "db.3"), Some(3));
@@ -236,7 +237,7 @@ fn a_reservation_is_saved_once_per_generation() {
     let too_large = vec![0; RESERVATION_BYTES_MAX + 1];
     assert_eq!(expect_error(&mut state, save(8, &too_large)).kind, ApiErrorKind::Limit);
     run(&mut state, [save(8, &too_large[1..]), rename("db", "prod")]);
-    assert_eq!(state.volumes()[&volume].reservation.as_ref().unwrap().generation, 8);
+    assert_eq!(state.catalog().volumes()[&volume].reservation.as_ref().unwrap().generation, 8);
     run(&mut state, [delete("prod")]);
     assert_eq!(expect_error(&mut state, save(9, b"e")).kind, ApiErrorKind::NotFound);
 }
@@ -249,7 +250,7 @@ fn lost_writes_are_recorded_until_the_volume_is_reopened() {
     let [img, ram] = ["img", "ram"].map(|name| VolumeId(id_of(name)));
     let lose =
         |failure: Option<&str>| Action::LoseVolume { volume: img, failure: failure.map(str::to_owned) };
-    let failure = |state: &State| state.volumes()[&img].failure.clone();
+    let failure = |state: &State| state.catalog().volumes()[&img].failure.clone();
     assert_eq!(run(&mut state, [lose(None)]), [Event::VolumeLost { volume: img }]);
     assert_eq!(failure(&state), None);
     run(&mut state, [lose(Some("lost")), lose(None)]);

@@ -245,9 +245,9 @@ impl Job {
             }
             // After a rollback the session is suspended, and the volumes may hold the writes of hosts.
             BackupTask::Restore { to, .. }
-                if !is_done && state.check_session(to, self.record.session).is_ok() =>
+                if !is_done && state.imports().check_session(to, self.record.session).is_ok() =>
             {
-                for volume in state.visible_volumes_of(to) {
+                for volume in state.catalog().visible_volumes_of(to) {
                     self.submit(
                         Action::DeleteVolume { volume: volume.name.clone() }.in_import(self.record.session),
                     )
@@ -282,7 +282,7 @@ impl Job {
     async fn delete_snapshots(&self, group: GroupId, is_done: bool) -> Result<()> {
         let state = self.control.state();
         let prefix = state.backups().find_repository(&self.record.repository)?.snapshot_prefix();
-        let Some((name, group)) = state.group_by_id(group) else { return Ok(()) };
+        let Some((name, group)) = state.catalog().group_by_id(group) else { return Ok(()) };
         for snapshot in group.snapshots.values() {
             let job =
                 snapshot.name.as_str().strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());

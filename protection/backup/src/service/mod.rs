@@ -88,8 +88,9 @@ async fn run_jobs(control: &ControlHandle) {
             tasks.insert(key, previous.remove(&key).filter(|task| !task.is_finished()).unwrap_or_else(start));
         }
         previous.values().for_each(JoinHandle::abort);
-        let changed =
-            control.wait_for_state(|now| (!now.operations().is_clone_of(state.operations())).then_some(()));
+        let changed = control.wait_for_state(|now| {
+            (!now.operations().all().is_clone_of(state.operations().all())).then_some(())
+        });
         let _ = tokio::time::timeout(TICK, changed).await;
     }
 }
@@ -98,8 +99,8 @@ async fn run_jobs(control: &ControlHandle) {
 /// the group that has waited longest goes first.
 fn due_tasks(state: &State, repository: &BackupRepository, time_ms: u64) -> [Vec<BackupTask>; 2] {
     let candidates: Vec<_> = match repository.selectors.is_empty() {
-        true => repository.series.keys().filter_map(|id| state.group_by_id(*id)).collect(),
-        false => state.groups().iter().collect(),
+        true => repository.series.keys().filter_map(|id| state.catalog().group_by_id(*id)).collect(),
+        false => state.catalog().groups().iter().collect(),
     };
     let (mut backups, mut verifications) = (Vec::new(), Vec::new());
     for (name, group) in candidates.into_iter().filter(|(_, group)| group.owner == state.local_node()) {

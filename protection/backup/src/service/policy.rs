@@ -42,7 +42,7 @@ pub(crate) struct Blueprint {
 impl Blueprint {
     pub fn new(state: &State, manifest: &Manifest, to: &Name, options: &RestoreOptions) -> Result<Self> {
         let encrypt = options.encrypt.unwrap_or(manifest.encrypted);
-        if manifest.encrypted && encrypt && state.master_key().is_none() {
+        if manifest.encrypted && encrypt && state.master_keys().current().is_none() {
             let cause = "the original group was encrypted, but this cluster has no master key; \
                          configure one, or restore with --no-encrypt";
             return Err(Error::Refused(ApiErrorKind::Conflict, cause.into()));
@@ -79,7 +79,7 @@ impl Blueprint {
         let mut labels = if options.no_labels { Labels::default() } else { manifest.labels.clone() }.to_map();
         // Drivers recognize their groups by such labels, and must not take a copy for the original.
         if *to != manifest.group
-            || state.group_by_id(manifest.summary.origin.group).is_some_and(|(name, _)| name != to)
+            || state.catalog().group_by_id(manifest.summary.origin.group).is_some_and(|(name, _)| name != to)
         {
             let count = labels.len();
             labels.retain(|key, _| !key.contains('/'));

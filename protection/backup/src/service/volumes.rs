@@ -36,12 +36,16 @@ fn deleted(what: &str) -> Error {
 }
 
 fn find_group(state: &State, id: GroupId) -> Result<(&Name, &Group)> {
-    state.group_by_id(id).ok_or_else(|| deleted("group"))
+    state.catalog().group_by_id(id).ok_or_else(|| deleted("group"))
 }
 
 /// Looks up a volume of a snapshot. A deleted one leaves the snapshot before the next attempt, but a lost one stays.
 pub(crate) fn readable_volume(state: &State, id: VolumeId) -> Result<&ashlar_state::Volume> {
-    let volume = state.volumes().get(&id).ok_or_else(|| Error::Unavailable("a volume was deleted".into()))?;
+    let volume = state
+        .catalog()
+        .volumes()
+        .get(&id)
+        .ok_or_else(|| Error::Unavailable("a volume was deleted".into()))?;
     if volume.failure.is_some() {
         let cause =
             format!("volume {} of the snapshot was lost; delete it, or back up a new snapshot", volume.name);
@@ -130,7 +134,10 @@ impl<'a> SnapshotSource<'a> {
 impl Source for SnapshotSource<'_> {
     fn has_base(&self, origin: &Origin) -> bool {
         let state = self.control.state();
-        let base = state.group_by_id(self.group).and_then(|(_, group)| group.snapshots.get(&origin.snapshot));
+        let base = state
+            .catalog()
+            .group_by_id(self.group)
+            .and_then(|(_, group)| group.snapshots.get(&origin.snapshot));
         !self.is_full
             && origin.group == self.group
             && base.is_some_and(|it| it.created_ms == origin.created_ms)
@@ -138,7 +145,7 @@ impl Source for SnapshotSource<'_> {
 
     fn is_in_base(&self, volume: Uuid, base: u64) -> bool {
         let state = self.control.state();
-        let base = state.group_by_id(self.group).and_then(|(_, group)| group.snapshots.get(&base));
+        let base = state.catalog().group_by_id(self.group).and_then(|(_, group)| group.snapshots.get(&base));
         base.is_some_and(|it| it.volumes.contains_key(&VolumeId(volume)))
     }
 
@@ -200,7 +207,7 @@ impl<'a> ImportSink<'a> {
 
     /// Makes a suspended restore wait for the operator, who alone knows whether the group was in use.
     pub fn check_session(&self) -> Result<()> {
-        self.control.state().check_session(self.group, self.session).map_err(|reason| {
+        self.control.state().imports().check_session(self.group, self.session).map_err(|reason| {
             Error::Unavailable(format!(
                 "{}. Cancel the operation to open the group as it is, which may be incomplete",
                 reason.cause
@@ -221,16 +228,16 @@ impl Sink for ImportSink<'_> {
             for volume in &mut manifest.volumes {
                 volume.name = moved(&volume.name, self.group)?;
                 let (state, name) = (self.control.state(), volume.name.clone());
-                if state.volume(&name).is_none() {
-                    let new = blueprint.volume(volume, !state.groups().contains_key(self.group));
+                if state.catalog().volume(&name).is_none() {
+                    let new = blueprint.volume(volume, !state.catalog().groups().contains_key(self.group));
                     let created =
                         create(self.control, Action::CreateVolume(new.clone()).in_import(self.session)).await;
                     created.map_err(|error| Blueprint::explain(&new, error))?;
                 }
                 let state = self.control.state();
                 let ids = (
-                    state.find_group(self.group)?.id,
-                    state.volume(&name).ok_or_else(|| deleted("volume"))?.id,
+                    state.catalog().find_group(self.group)?.id,
+                    state.catalog().volume(&name).ok_or_else(|| deleted("volume"))?.id,
                 );
                 self.volumes.borrow_mut().insert(volume.id, ids);
             }

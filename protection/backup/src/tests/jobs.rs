@@ -62,7 +62,7 @@ fn scheduled_job_starts_once_holds_its_snapshot_and_fences_its_former_runner() {
     let schedule = every(3600);
     apply(&mut state, BackupAction::SetSchedule { repository: name("r"), group: name("vm"), schedule })
         .unwrap();
-    let (backup, group) = (snapshot_name("vm@b"), state.groups()[&name("vm")].id);
+    let (backup, group) = (snapshot_name("vm@b"), state.catalog().groups()[&name("vm")].id);
     let create = start(BackupTask::Create { backup, group, snapshot: None, full: false, scheduled: true });
     apply(&mut state, create.clone()).unwrap();
     assert_eq!(apply(&mut state, create.clone()), Err(ApiErrorKind::InUse));
@@ -93,7 +93,7 @@ fn partial_restore_is_opened_only_after_a_rollback() {
     };
     assert_eq!(apply(&mut state, restore("vm")), Err(ApiErrorKind::Exists));
     apply(&mut state, restore("new")).unwrap();
-    let session = state.operations()[&1].kind.backup().unwrap().session;
+    let session = state.operations().all()[&1].kind.backup().unwrap().session;
     perform(&mut state, N1, Action::CreateVolume(log_volume("new/a")).in_import(session));
     apply_as(&mut state, N2, Action::CancelOperation { operation: 1 }).unwrap();
     assert_eq!(apply_as(&mut state, N1, END), Err(ApiErrorKind::Conflict));
@@ -103,7 +103,7 @@ fn partial_restore_is_opened_only_after_a_rollback() {
         perform(&mut state, N1, Action::Recovery(step));
     }
     apply_as(&mut state, N1, END).unwrap();
-    assert!(state.imports().is_empty() && state.groups().contains_key(&name("new")));
+    assert!(state.imports().all().is_empty() && state.catalog().groups().contains_key(&name("new")));
 }
 
 #[test]
@@ -125,13 +125,13 @@ fn backup_belongs_to_the_matching_schedules_that_are_due() {
     let labels = ashlar_state::Labels::default().changed([("app", Some("db"))]).unwrap();
     perform(&mut state, N1, Action::CreateVolume(NewVolume { labels, ..log_volume("db/a") }));
     let mut run = |group: &str, hour: u64, is_backup: bool, outcome: OperationState| {
-        let (backup, id) = (snapshot_name(&format!("{group}@b")), state.groups()[&name(group)].id);
+        let (backup, id) = (snapshot_name(&format!("{group}@b")), state.catalog().groups()[&name(group)].id);
         let task = match is_backup {
             true => BackupTask::Create { backup, group: id, snapshot: None, full: false, scheduled: true },
             false => BackupTask::VerifyOldest { group: name(group), of: id },
         };
         state.apply(&Command { time_ms: hour * HOUR_MS, action: Action::Backup(start(task)) }).ok()?;
-        let job = state.operations().values().next_back().unwrap().clone();
+        let job = state.operations().all().values().next_back().unwrap().clone();
         let report =
             OperationReport { state: outcome, message: Some("why".into()), ..OperationReport::default() };
         perform(&mut state, job.runner(), Action::ReportOperation { operation: job.id, epoch: 1, report });
@@ -157,12 +157,12 @@ fn removing_the_schedule_of_a_group_makes_no_other_schedule_due() {
     let selector = "!excluded".parse().unwrap();
     let all = BackupAction::SetSelectorSchedule { repository: name("r"), selector, schedule: every(86_400) };
     let own = |schedule| BackupAction::SetSchedule { repository: name("r"), group: name("vm"), schedule };
-    let (backup, group) = (snapshot_name("vm@b"), state.groups()[&name("vm")].id);
+    let (backup, group) = (snapshot_name("vm@b"), state.catalog().groups()[&name("vm")].id);
     let create = start(BackupTask::Create { backup, group, snapshot: None, full: false, scheduled: true });
     for action in [all, own(every(3600)), create.clone()] {
         apply(&mut state, action).unwrap();
     }
-    let runner = state.operations()[&1].runner();
+    let runner = state.operations().all()[&1].runner();
     let report = OperationReport { state: OperationState::Done, ..OperationReport::default() };
     perform(&mut state, runner, Action::ReportOperation { operation: 1, epoch: 1, report });
     perform(&mut state, runner, END);
@@ -180,7 +180,8 @@ fn lost_volume_fails_a_backup_for_good() {
     let mut state = storage_cluster_of(1);
     perform(&mut state, N1, Action::CreateVolume(log_volume("vm/a")));
     recover_alone(&mut state, N1);
-    let (id, group) = (*state.volumes().keys().next().unwrap(), state.groups()[&name("vm")].id);
+    let (id, group) =
+        (*state.catalog().volumes().keys().next().unwrap(), state.catalog().groups()[&name("vm")].id);
     assert!(readable_volume(&state, id).is_ok());
     let unlisted = Unlisted { absent_volumes: [id].into(), ..Unlisted::default() };
     submit(&mut state, N1, Action::Recovery(RecoveryAction::ConfirmGroup { group, unlisted })).unwrap();
@@ -193,11 +194,11 @@ fn vanished_backups_warn_and_make_a_backup_due() {
     let schedule = every(86_400);
     apply(&mut state, BackupAction::SetSchedule { repository: name("r"), group: name("vm"), schedule })
         .unwrap();
-    let (backup, of) = (snapshot_name("vm@b"), state.groups()[&name("vm")].id);
+    let (backup, of) = (snapshot_name("vm@b"), state.catalog().groups()[&name("vm")].id);
     let create =
         start(BackupTask::Create { backup, group: of, snapshot: None, full: false, scheduled: true });
     apply(&mut state, create.clone()).unwrap();
-    let runner = state.operations()[&1].runner();
+    let runner = state.operations().all()[&1].runner();
     let report = OperationReport { state: OperationState::Done, ..OperationReport::default() };
     perform(&mut state, runner, Action::ReportOperation { operation: 1, epoch: 1, report });
     perform(&mut state, runner, END);

@@ -127,7 +127,7 @@ impl<'a> Worker<'a> {
     async fn change(&mut self, change: MirrorChange) -> Result<(), Reason> {
         let state = self.service.change(self.group, change).await.map_err(failed_step)?;
         self.own = state.mirrors().find(self.group)?.clone();
-        self.session = state.import(self.group).map(|import| import.session);
+        self.session = state.imports().get(self.group).map(|import| import.session);
         Ok(())
     }
 
@@ -163,7 +163,7 @@ impl<'a> Worker<'a> {
     }
 
     fn group_id(&self) -> Result<GroupId, Reason> {
-        Ok(self.service.control.state().find_group(self.group)?.id)
+        Ok(self.service.control.state().catalog().find_group(self.group)?.id)
     }
 
     fn snapshot_name(&self, name: &Name) -> SnapshotName {
@@ -182,16 +182,16 @@ impl<'a> Worker<'a> {
     /// Takes the snapshot `name` unless an earlier attempt has, and returns it.
     async fn ensure_snapshot(&self, name: &Name) -> Result<Snapshot, Reason> {
         let snapshot = self.snapshot_name(name);
-        if self.service.control.state().find_snapshot(&snapshot).is_err() {
+        if self.service.control.state().catalog().find_snapshot(&snapshot).is_err() {
             self.submit(Action::CreateSnapshot { snapshot: snapshot.clone(), id: None }).await?;
         }
-        Ok(self.service.control.state().find_snapshot(&snapshot)?.1.clone())
+        Ok(self.service.control.state().catalog().find_snapshot(&snapshot)?.1.clone())
     }
 
     /// Deletes the snapshots that were recovery points, or were about to become one.
     async fn delete_unused_snapshots(&self) -> Result<(), Reason> {
         let state = self.service.control.state();
-        let Some(group) = state.groups().get(self.group) else { return Ok(()) };
+        let Some(group) = state.catalog().groups().get(self.group) else { return Ok(()) };
         let current = state.mirrors().find(self.group)?;
         let pinned = current.pin.as_ref().filter(|(_, until_ms)| self.service.runtime.now_ms() < *until_ms);
         for snapshot in group.snapshots.values().filter(|it| point_suffix(&it.name).is_some()) {

@@ -79,7 +79,7 @@ impl Worker<'_> {
         }
         self.delete_unused_snapshots().await?;
         let state = self.service.control.state();
-        if state.find_snapshot(&self.snapshot_name(name)).is_ok() {
+        if state.catalog().find_snapshot(&self.snapshot_name(name)).is_ok() {
             return Err(Reason::new(
                 ApiErrorKind::InUse,
                 format!("an earlier snapshot {name} is still in use"),
@@ -114,7 +114,7 @@ impl Worker<'_> {
     /// Checks that this side will encrypt the data that it receives.
     fn check_encryption(&self) -> Result<(), Reason> {
         let state = self.service.control.state();
-        if state.groups().get(self.group).is_some_and(|group| !group.is_encrypted()) {
+        if state.catalog().groups().get(self.group).is_some_and(|group| !group.is_encrypted()) {
             let cause = "the primary is encrypted, but its replica is not; mirror it to a new group";
             return Err(Reason::new(ApiErrorKind::Conflict, cause));
         }
@@ -122,7 +122,7 @@ impl Worker<'_> {
     }
 
     fn volumes(&self) -> Vec<Volume> {
-        self.service.control.state().visible_volumes_of(self.group).cloned().collect()
+        self.service.control.state().catalog().visible_volumes_of(self.group).cloned().collect()
     }
 
     /// Returns a name that only the volume `id` can have.
@@ -137,8 +137,12 @@ impl Worker<'_> {
             let (id, size_bytes) = (self.own.volume_id(wanted.key), wanted.size_bytes);
             let Some(volume) = existing.iter().find(|volume| volume.id == id) else {
                 let (state, name) = (self.service.control.state(), wanted.name_in(self.group));
-                let name = if state.volume(&name).is_some() { self.spare_name("incoming", id) } else { name };
-                let is_first = !state.groups().contains_key(self.group);
+                let name = if state.catalog().volume(&name).is_some() {
+                    self.spare_name("incoming", id)
+                } else {
+                    name
+                };
+                let is_first = !state.catalog().groups().contains_key(self.group);
                 let new = NewVolume {
                     size_bytes: Some(size_bytes),
                     block_size_bytes: Some(wanted.block_size_bytes),
@@ -182,8 +186,10 @@ impl Worker<'_> {
         self.delete_volumes_except(&is_wanted).await?;
         for (id, to) in names {
             let state = self.service.control.state();
-            let Some(volume) = state.volumes().get(&id).filter(|volume| volume.name != to) else { continue };
-            if let Some(holder) = state.volume(&to) {
+            let Some(volume) = state.catalog().volumes().get(&id).filter(|volume| volume.name != to) else {
+                continue;
+            };
+            if let Some(holder) = state.catalog().volume(&to) {
                 self.submit(Action::RenameVolume {
                     volume: to.clone(),
                     to: self.spare_name("renamed", holder.id),
@@ -209,7 +215,7 @@ impl Worker<'_> {
         let pinned =
             pin.filter(|(_, until_ms)| self.service.runtime.now_ms() < *until_ms).map(|(name, _)| name);
         let mut snapshots =
-            state.groups().get(self.group).into_iter().flat_map(|group| group.snapshots_of(id));
+            state.catalog().groups().get(self.group).into_iter().flat_map(|group| group.snapshots_of(id));
         let mut attached = state.attached_snapshots(self.group).filter_map(|(_, it)| it.origin);
         snapshots.any(|it| it.name.as_str().starts_with(DISCARDED_PREFIX) || pinned == Some(&it.name))
             || attached.any(|origin| origin.volume == id)

@@ -97,7 +97,7 @@ impl Worker<'_> {
 
     /// Takes the final point, and becomes a replica once that loses nothing, or nothing that is not discarded.
     pub(super) async fn step_down(&mut self) -> Result<(), Reason> {
-        if !self.service.control.state().groups().contains_key(self.group) {
+        if !self.service.control.state().catalog().groups().contains_key(self.group) {
             // A suspended replica that had received nothing.
             return self.assume(MirrorRole::Replica, MirrorProgress::default()).await;
         }
@@ -151,7 +151,7 @@ impl MirrorService {
         to: Option<u64>,
     ) -> Result<bool, Reason> {
         let volumes: BTreeMap<_, _> =
-            state.visible_volumes_of(group).map(|it| (it.id, it.size_bytes)).collect();
+            state.catalog().visible_volumes_of(group).map(|it| (it.id, it.size_bytes)).collect();
         if volumes.is_empty() || self.has_bug(PlantedBug::IgnoreSplitBrain) {
             return Ok(false);
         }
@@ -162,7 +162,7 @@ impl MirrorService {
         let Some(from) = base.filter(|base| base.volumes == volumes).map(|base| base.id) else {
             return Ok(true);
         };
-        let group = state.groups()[group].id;
+        let group = state.catalog().groups()[group].id;
         for volume in volumes.into_keys().filter(|_| to != Some(from)) {
             let mut next = Some(0);
             while let Some(offset_bytes) = next {

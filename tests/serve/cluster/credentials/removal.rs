@@ -76,7 +76,7 @@ fn clients_and_paired_clusters_stop_trusting_the_key_of_the_ca_after_a_removal()
     west.stop();
     let [east, west] = [&dirs[0], &dirs[3]]
         .map(|dir| ashlar_control::store::read_state(&dir.data().join("control.redb")).unwrap());
-    let issuer = east.cluster().unwrap().rotations.api.current.as_ref().unwrap();
+    let issuer = east.membership().cluster().unwrap().rotations.api.current.as_ref().unwrap();
     let trusted: Vec<_> = west.mirrors().remotes().values().flat_map(|it| it.ca_certificates()).collect();
     assert_eq!((issuer.generation, trusted), (2, vec![issuer.certificate.as_slice()]));
 }

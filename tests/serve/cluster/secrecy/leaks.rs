@@ -412,10 +412,11 @@ fn no_output_contains_a_secret() {
     ring.set(Ok(Vec::from(keys.map(MasterKey::new))));
     for dir in [&dir, &remote_dir] {
         let state = read_state(&dir.data().join(FILE_NAME)).unwrap();
-        audit.secret("a CA key", ring.reveal(&state.cluster().unwrap().ca_key).unwrap().expose());
+        audit
+            .secret("a CA key", ring.reveal(&state.membership().cluster().unwrap().ca_key).unwrap().expose());
         audit.secret(
             "a data key",
-            ring.reveal(state.groups()[&db].data_key.as_ref().unwrap()).unwrap().expose(),
+            ring.reveal(state.catalog().groups()[&db].data_key.as_ref().unwrap()).unwrap().expose(),
         );
         audit.secret(
             "the pair secret",

@@ -50,7 +50,7 @@ fn remote_reaches_only_its_own_mirrors() {
         (state.mirrors().all().values().next().unwrap(), state.mirrors().remotes().values().next().unwrap());
     let (point, of_b) = (own.progress.points[0].name.as_str(), of_b.secret.plain().unwrap().0.expose());
     let read = |point: &str, volume: &str, length_bytes: u64| {
-        let volume = own.volume_key(state.volume(&VolumeName::parse(volume).unwrap()).unwrap().id);
+        let volume = own.volume_key(state.catalog().volume(&VolumeName::parse(volume).unwrap()).unwrap().id);
         let extents = json!([{ "offset_bytes": 0, "length_bytes": length_bytes }]);
         json!({ "read": { "id": own.id, "point": point, "volume": volume, "extents": extents } })
     };

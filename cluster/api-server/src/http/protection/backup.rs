@@ -233,7 +233,11 @@ async fn set_selector_schedule(
     let record = state.backups().find_repository(&name).map_err(|reason| reason.into_error(what))?;
     if !request.allow_empty
         && !record.selectors.contains_key(&ScheduleId::of(&selector))
-        && !state.groups().values().any(|group| !group.is_block_store() && selector.matches(&group.labels))
+        && !state
+            .catalog()
+            .groups()
+            .values()
+            .any(|group| !group.is_block_store() && selector.matches(&group.labels))
     {
         let error =
             ApiError::new(ApiErrorKind::NotFound, what, format!("no group matches the selector {selector}"));
@@ -317,7 +321,8 @@ async fn resolve(
                 group: parse(Name::parse(group), what)?,
                 snapshot: snapshot.clone().unwrap_or_else(ashlar_backup::default_name),
             };
-            let group = state.find_group(&backup.group).map_err(|reason| reason.into_error(what))?.id;
+            let group =
+                state.catalog().find_group(&backup.group).map_err(|reason| reason.into_error(what))?.id;
             if ask_store(what, repository.backup_id(&backup)).await.is_ok() {
                 return Err(ApiError::new(
                     ApiErrorKind::Exists,

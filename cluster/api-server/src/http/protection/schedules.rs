@@ -24,7 +24,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 }
 
 fn view(state: &state::State, name: &Name) -> Option<ScheduleView> {
-    let group = state.groups().get(name)?;
+    let group = state.catalog().groups().get(name)?;
     let (schedule, last) = (group.schedule.as_ref()?, group.scheduled_snapshots().next_back());
     let paused = state.is_schedule_paused(name);
     Some(ScheduleView {
@@ -43,12 +43,12 @@ fn view(state: &state::State, name: &Name) -> Option<ScheduleView> {
 
 /// Returns the warnings about schedules that are overdue or failing.
 pub fn warnings(state: &state::State, now_ms: u64) -> Vec<String> {
-    let mut late = state.schedules().filter(|(name, _, schedule)| {
+    let mut late = state.catalog().schedules().filter(|(name, _, schedule)| {
         (schedule.failure.is_some() || schedule.is_overdue(now_ms)) && !state.is_schedule_paused(name)
     });
     let mut warnings = Vec::new();
     for (name, group, schedule) in late.by_ref().take(WARNINGS_MAX) {
-        let unknown = || format!("check node {} and its clock", state.node_name(group.owner));
+        let unknown = || format!("check node {} and its clock", state.membership().node_name(group.owner));
         let (due, cause) = (format_utc(schedule.next_ms()), schedule.failure.clone().unwrap_or_else(unknown));
         warnings
             .push(format!("the snapshot of group {name} that was scheduled for {due} is overdue: {cause}"));
@@ -77,7 +77,7 @@ async fn list(
 ) -> Result<(TotalCount, Json<ScheduleList>), HttpError> {
     let state = control.state();
     let mut groups: Vec<_> =
-        state.schedules().map(|(name, ..)| name).filter(|it| tenant.sees(it.as_str())).collect();
+        state.catalog().schedules().map(|(name, ..)| name).filter(|it| tenant.sees(it.as_str())).collect();
     groups.sort();
     let (total, page) = params.page("list schedules")?.select(groups.into_iter(), ToString::to_string);
     let schedules = page.into_iter().filter_map(|name| view(&state, name)).collect();

@@ -20,13 +20,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn is_due(state: &State) -> bool {
-    state.cluster().is_some_and(|cluster| cluster.rotations.api.is_due())
+    state.membership().cluster().is_some_and(|cluster| cluster.rotations.api.is_due())
 }
 
 /// Returns this node's place among the members that can create an issuer, if one is due.
 fn rank(state: &State) -> Option<u32> {
-    let ca_key = &state.cluster().filter(|_| is_due(state))?.ca_key;
-    let members = state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id);
+    let ca_key = &state.membership().cluster().filter(|_| is_due(state))?.ca_key;
+    let members = state.membership().nodes().values().filter(|node| !node.removed).map(|node| node.node_id);
     let mut creators = members.filter(|node| state.master_keys().can_reveal(*node, ca_key));
     creators.position(|node| node == state.local_node())?.try_into().ok()
 }

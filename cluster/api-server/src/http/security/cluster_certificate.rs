@@ -102,7 +102,7 @@ impl ClusterCertificate {
 
     fn has_outdated_issuer(&self, served: &Served) -> bool {
         let state = self.control.state();
-        let issuer = state.cluster().and_then(|cluster| cluster.rotations.api.current.as_ref());
+        let issuer = state.membership().cluster().and_then(|cluster| cluster.rotations.api.current.as_ref());
         issuer.is_some_and(|issuer| served.chain.get(1).is_none_or(|der| der[..] != issuer.certificate[..]))
     }
 
@@ -148,8 +148,9 @@ impl ClusterCertificate {
     /// Reports the expiry and, once the CA's key is wrapped, loads and renews the stored certificate. Never returns.
     pub async fn maintain(&self) {
         loop {
-            let wrapped =
-                self.control.wait_for_state(|state| state.cluster()?.ca_key.plain().is_none().then_some(()));
+            let wrapped = self
+                .control
+                .wait_for_state(|state| state.membership().cluster()?.ca_key.plain().is_none().then_some(()));
             let expires_at_ms = self.issue(Ipv4Addr::LOCALHOST.into()).map(|it| it.expires_at_ms);
             self.control.metrics().credentials().set_certificate("api", expires_at_ms, None);
             if timeout(self.lifetime.check_interval(), wrapped).await.is_ok() {
@@ -215,5 +216,5 @@ fn serve(chain: Vec<Certificate>, key: &PrivateKey) -> io::Result<Arc<Served>> {
 
 /// Returns the certificate of the authority that must issue the API's certificates.
 fn issuer_of(state: &State) -> &[u8] {
-    state.cluster().map_or(&[], |cluster| cluster.api_issuer_certificate())
+    state.membership().cluster().map_or(&[], |cluster| cluster.api_issuer_certificate())
 }

@@ -94,7 +94,7 @@ async fn check_previous_keys_unused(control: &ControlHandle, name: &Name) -> Res
     let live = report(control, &state, Scope::NONE).await;
     let controllers = live.targets.values().flat_map(|target| &target.controllers);
     let count = controllers.filter(|it| it.uses_previous_key && it.host_nqn == nqn.as_str()).count();
-    let cause = match state.gateways().find(|node| live.unknown.contains_key(&node.node_id)) {
+    let cause = match state.membership().gateways().find(|node| live.unknown.contains_key(&node.node_id)) {
         _ if count > 0 => format!("a previous key is still in use on {count} of its controllers"),
         Some(node) => format!("node {} did not report which keys are in use", node.name),
         None => return Ok(()),

@@ -108,7 +108,7 @@ impl Tenant {
     /// Returns true if the caller may know `entry`. A project gets the requests of its tokens. A revoked token may have
     /// had the same name as one of them.
     pub fn sees_event(&self, state: &state::State, entry: &LogEntry) -> bool {
-        let token = entry.actor.as_ref().and_then(|actor| state.tokens().get(actor));
+        let token = entry.actor.as_ref().and_then(|actor| state.tokens().all().get(actor));
         self.0.is_none()
             || token.is_some_and(|it| it.project == self.0 && entry.time_ms >= Some(it.created_ms))
     }

@@ -167,10 +167,10 @@ impl DataPlane for FakeDataPlane {
                 controllers: 1,
                 iscsi_listen: vec!["127.0.0.1:3260".parse().unwrap()],
                 sessions: 1,
-                targets: state.targets().keys().map(target).collect(),
+                targets: state.exports().targets().keys().map(target).collect(),
                 io: match scope {
                     Scope::Summary => Default::default(),
-                    Scope::All => state.volumes().keys().map(io).collect(),
+                    Scope::All => state.catalog().volumes().keys().map(io).collect(),
                     Scope::Objects { volumes, .. } => volumes.iter().map(io).collect(),
                 },
                 loads: vec![ReactorLoadView { busy_ns: 5, connections: 5, ..ReactorLoadView::default() }],

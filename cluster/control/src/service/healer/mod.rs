@@ -163,9 +163,9 @@ impl<'a, E: Env> Healer<'a, E> {
         let voters: Vec<_> = self.replica.member().members().voters().map(node_id).collect();
         let is_replaced = |node: &NodeId| {
             term.lost_in_ms[node] == 0
-                && state.incarnation_of(*node).is_none()
+                && state.membership().incarnation_of(*node).is_none()
                 && !voters.contains(node)
-                && state.stored_group_count(*node) + state.usage_of(*node).volumes == 0
+                && state.catalog().stored_group_count(*node) + state.catalog().usage_of(*node).volumes == 0
         };
         Some(HealingReport {
             lost_in_ms: term.lost_in_ms.clone(),
@@ -221,7 +221,7 @@ impl<'a, E: Env> Healer<'a, E> {
         let mut seen = term.observer.observe(state, millis(now.since(Instant(0))), env.wall_ms());
         outages.correct(&mut seen, now);
         let reachable = self.replica.reachable_nodes();
-        seen.excluded.extend(state.nodes().keys().filter(|node| !reachable.contains(node)));
+        seen.excluded.extend(state.membership().nodes().keys().filter(|node| !reachable.contains(node)));
         term.lost_in_ms = self.lost_in_ms(state, &seen);
         let config = self.replica.handle().healing_config();
         let settled_ms = config.planner_settings().settle_ms + millis(LINGER);
@@ -240,7 +240,7 @@ impl<'a, E: Env> Healer<'a, E> {
     fn lost_in_ms(&self, state: &State, seen: &Observations) -> BTreeMap<NodeId, u64> {
         let Some(grace) = self.replica.handle().healing_config().grace else { return BTreeMap::new() };
         let down = seen.down_ms.iter().filter_map(|(node, down_ms)| {
-            let maintenance = state.nodes().get(node)?.maintenance_until_ms;
+            let maintenance = state.membership().nodes().get(node)?.maintenance_until_ms;
             let maintenance_ms = maintenance.map_or(0, |until_ms| until_ms.saturating_sub(seen.now_ms));
             Some((*node, millis(grace).saturating_sub(*down_ms).max(maintenance_ms)))
         });
@@ -277,9 +277,9 @@ impl<'a, E: Env> Healer<'a, E> {
         let mut wanted = Vec::new();
         let mut successors = 0;
         for (id, current) in members.iter() {
-            let Some(node) = state.nodes().get(&node_id(id)) else { continue };
+            let Some(node) = state.membership().nodes().get(&node_id(id)) else { continue };
             let profile = voter_profile(&node.profile);
-            let is_up = state.incarnation_of(node.node_id).is_some();
+            let is_up = state.membership().incarnation_of(node.node_id).is_some();
             let lost_in_ms =
                 self.term.borrow().as_ref().and_then(|it| it.lost_in_ms.get(&node.node_id).copied());
             // After a restart of all voters, the time of the outage is unknown, and the earlier decision stands.

@@ -105,8 +105,11 @@ impl<'a> Faults<'a> {
     fn claim(&mut self, nodes: &[NodeId], is_storage: bool) -> Consequences<'a> {
         let (state, live, mut found) = (self.state, self.live, Consequences::default());
         for &node in nodes {
-            let owned = state.groups_of(node).filter(|(name, _)| !is_storage || state.has_log_volume(name));
-            for (name, group) in state.stored_groups_of(node).chain(owned) {
+            let owned = state
+                .catalog()
+                .groups_of(node)
+                .filter(|(name, _)| !is_storage || state.catalog().has_log_volume(name));
+            for (name, group) in state.catalog().stored_groups_of(node).chain(owned) {
                 let (health, placement) =
                     (own_health(state, live, name, group), placement_health(state, live, name, group));
                 let depends_on_node = group.owner == node && (!is_storage || !group.spans_nodes());
@@ -152,16 +155,19 @@ impl<'a> Faults<'a> {
         if !names.is_empty() {
             let reason = self.reported_reasons(&consequences.unavailable);
             parts.push(format!("{} unavailable{reason}", groups_are(&names)));
-            let volumes = names.iter().flat_map(|name| state.volumes_of(name));
-            let closed: Vec<_> =
-                volumes.filter(|it| live.faults.contains_key(&it.id) && state.is_listed(it)).collect();
+            let volumes = names.iter().flat_map(|name| state.catalog().volumes_of(name));
+            let closed: Vec<_> = volumes
+                .filter(|it| live.faults.contains_key(&it.id) && state.catalog().is_listed(it))
+                .collect();
             parts.extend(
                 (!closed.is_empty()).then(|| format!("{} cannot be served", volume_listing(&closed))),
             );
         }
         let names: Vec<_> = consequences.degraded.keys().copied().collect();
         let has_one_copy = |it: &&&Group| {
-            it.spans_nodes() && it.policy.min_replicas == 1 && state.working_replicas(it).count_ones() == 1
+            it.spans_nodes()
+                && it.policy.min_replicas == 1
+                && state.placer().working_replicas(it).count_ones() == 1
         };
         let single = match consequences.degraded.values().filter(has_one_copy).count() {
             0 => String::new(),
@@ -174,21 +180,21 @@ impl<'a> Faults<'a> {
     fn add_nodes(&mut self) {
         let (state, live) = (self.state, self.live);
         let has_faulty_device =
-            |node| state.devices_of(node).any(|it| it.is_open() && live.device_fault(it).is_some());
+            |node| state.devices().of_node(node).any(|it| it.is_open() && live.device_fault(it).is_some());
         let is_down = |node: &NodeId| {
             live.unknown.contains_key(node)
                 || has_failed_replicas(state, live, *node) && !has_faulty_device(*node)
         };
-        let down: Vec<_> = state.nodes().keys().copied().filter(is_down).collect();
+        let down: Vec<_> = state.membership().nodes().keys().copied().filter(is_down).collect();
         let is_local_fault = live.unknown.len() > 1
             && live.unknown.values().all(|it| Some(it) == live.unknown.get(&state.local_node()));
         let together = if down.len() > NODE_WARNINGS_MAX || is_local_fault { down.len() } else { 1 };
         for nodes in down.chunks(together) {
-            let (node, name) = (nodes[0], state.node_name(nodes[0]));
+            let (node, name) = (nodes[0], state.membership().node_name(nodes[0]));
             let cause = live.unknown.get(&node).cloned();
             let mut cause = cause.unwrap_or_else(|| format!("the replicas on node {name} cannot be used"));
             if nodes.len() > 1 {
-                let names = listing("node", nodes.iter().map(|node| state.node_name(*node)));
+                let names = listing("node", nodes.iter().map(|node| state.membership().node_name(*node)));
                 cause = format!("{names} cannot be used; for example, {cause}");
             }
             let consequences = self.claim(nodes, false);
@@ -198,7 +204,7 @@ impl<'a> Faults<'a> {
                 nodes.iter().filter(|it| **it != state.local_node() && live.unknown.contains_key(*it));
             parts
                 .extend(others.filter_map(|node| stale_access_warning(state, *node)).take(NODE_WARNINGS_MAX));
-            if state.nodes().len() > 1 {
+            if state.membership().nodes().len() > 1 {
                 parts.push(self.node_remedy(nodes, &consequences));
             }
             self.warnings.push(sentences(parts));
@@ -220,7 +226,7 @@ impl<'a> Faults<'a> {
             return unreadable;
         }
         let &[node] = nodes else { return "restore the nodes and the network between them".to_owned() };
-        let record = &state.nodes()[&node];
+        let record = &state.membership().nodes()[&node];
         let name = &record.name;
         if record.abandoned && consequences.unavailable.values().any(|it| it.spans_nodes()) {
             "a group gets a new replica only while it has its minimum; see `ashlar group set --min-replicas`"
@@ -239,7 +245,7 @@ impl<'a> Faults<'a> {
             format!("restore node {name}: no other node has all that data")
         } else if live.healing.as_ref().is_some_and(|leader| leader.lost_in_ms.contains_key(&node)) {
             format!("the node is down; {}", live.outlook(node))
-        } else if state.incarnation_of(node).is_some() {
+        } else if state.membership().incarnation_of(node).is_some() {
             LEASE_REMEDY.into()
         } else {
             format!(
@@ -250,14 +256,14 @@ impl<'a> Faults<'a> {
 
     fn add_devices(&mut self) {
         let (state, live, mut seen) = (self.state, self.live, BTreeSet::new());
-        for device in state.devices().values().filter(|device| device.is_open()) {
+        for device in state.devices().all().values().filter(|device| device.is_open()) {
             // If a failed device has gone missing since, the current fault has the remedy that still applies.
             let Some(fault) = live.storage.faults.get(&device.id).or(device.failure.as_ref()) else {
                 continue;
             };
-            let node = match state.nodes().len() {
+            let node = match state.membership().nodes().len() {
                 1 => String::new(),
-                _ => format!("node {}: ", state.node_name(device.node)),
+                _ => format!("node {}: ", state.membership().node_name(device.node)),
             };
             let mut parts = vec![format!("{node}device {} cannot be used: {fault}", device.path)];
             // The report does not tell which device of a node has the data of a group.
@@ -286,8 +292,10 @@ impl<'a> Faults<'a> {
         let (state, storage) = (self.state, &self.live.storage);
         let Some(percent) = storage.low_space_percent else { return };
         let low = &storage.low_space_nodes;
-        let place = match state.nodes().len() > 1 && !low.is_empty() {
-            true => format!(" on {}", listing("node", low.iter().map(|node| state.node_name(*node)))),
+        let place = match state.membership().nodes().len() > 1 && !low.is_empty() {
+            true => {
+                format!(" on {}", listing("node", low.iter().map(|node| state.membership().node_name(*node))))
+            }
             false => String::new(),
         };
         let mut parts = vec![format!("space is low{place}: {percent} % of the capacity is free")];
@@ -324,7 +332,7 @@ impl<'a> Faults<'a> {
 
         let mut unavailable = BTreeMap::<_, Vec<_>>::new();
         for (id, reason) in &storage.unavailable {
-            if let Some((name, _)) = state.group_by_id(*id).filter(|_| self.blocked.insert(*id)) {
+            if let Some((name, _)) = state.catalog().group_by_id(*id).filter(|_| self.blocked.insert(*id)) {
                 unavailable.entry(reason).or_default().push(name);
             }
         }
@@ -336,7 +344,7 @@ impl<'a> Faults<'a> {
 
         let mut degraded = BTreeMap::<_, (Vec<_>, u64)>::new();
         for (id, bytes) in &storage.degraded {
-            let Some((name, group)) = state.group_by_id(*id) else { continue };
+            let Some((name, group)) = state.catalog().group_by_id(*id) else { continue };
             if self.affected.contains(id) || self.blocked.contains(id) || spreading.contains(name) {
                 continue;
             }
@@ -365,7 +373,7 @@ impl<'a> Faults<'a> {
         for (id, fault) in &live.faults {
             let is_explained =
                 |it: &&Volume| it.backing.is_log() && self.blocked.contains(&self.group_of(it));
-            if let Some(volume) = state.volumes().get(id).filter(|it| !is_explained(it)) {
+            if let Some(volume) = state.catalog().volumes().get(id).filter(|it| !is_explained(it)) {
                 by_fault.entry(fault).or_default().push(volume);
             }
         }
@@ -383,7 +391,8 @@ impl<'a> Faults<'a> {
             let has_ended = symptom < IoSymptom::Stuck;
             volumes.retain(|volume| {
                 let needed = state.catalog().dependencies(&volume.group()).into_keys();
-                let mut groups = needed.map(|name| state.groups()[&name].id).chain([self.group_of(volume)]);
+                let mut groups =
+                    needed.map(|name| state.catalog().groups()[&name].id).chain([self.group_of(volume)]);
                 !groups.any(|id| self.blocked.contains(&id) || has_ended && self.affected.contains(&id))
             });
             let Some((first, others)) = volumes.split_first() else { continue };
@@ -394,7 +403,7 @@ impl<'a> Faults<'a> {
     }
 
     fn group_of(&self, volume: &Volume) -> GroupId {
-        self.state.groups()[&volume.group()].id
+        self.state.catalog().groups()[&volume.group()].id
     }
 
     fn add_bounded(&mut self, warnings: Vec<String>, rest: &str) {

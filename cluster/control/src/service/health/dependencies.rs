@@ -10,8 +10,8 @@ use ashlar_state::{Dependency, FailureDomain, Group, Name, State, Volume};
 /// Describes the groups that the group `name` needs and that are not ok.
 pub(in crate::service) fn dependency_warnings(state: &State, live: &Live, name: &Name) -> Vec<String> {
     let warning = |(other, dependency): (Name, Dependency)| {
-        let health =
-            Some(own_health(state, live, &other, &state.groups()[&other])).filter(|it| *it != Health::Ok)?;
+        let health = Some(own_health(state, live, &other, &state.catalog().groups()[&other]))
+            .filter(|it| *it != Health::Ok)?;
         let blocks = if dependency == Dependency::Base { "inherited" } else { "deduplicated" };
         Some(format!("it reads {blocks} blocks from group {other}, which is {}", health.as_str()))
     };
@@ -23,11 +23,11 @@ pub(super) fn dependents_warning(state: &State, live: &Live) -> Option<String> {
     let mut is_down = BTreeMap::new();
     let mut needs_one = |name: &&Name| {
         state.catalog().dependencies(name).into_keys().any(|other| {
-            let health = |it: &Name| own_health(state, live, it, &state.groups()[it]);
+            let health = |it: &Name| own_health(state, live, it, &state.catalog().groups()[it]);
             *is_down.entry(other).or_insert_with_key(|it| health(it) == Health::Unavailable)
         })
     };
-    let dependents: Vec<_> = state.groups().keys().filter(|name| needs_one(name)).collect();
+    let dependents: Vec<_> = state.catalog().groups().keys().filter(|name| needs_one(name)).collect();
     let causes = is_down.iter().filter(|(_, is_down)| **is_down).map(|(name, _)| name);
     (!dependents.is_empty()).then(|| {
         let (dependents, causes) = (listing("group", &dependents), listing("group", causes));
@@ -54,10 +54,10 @@ fn weakness(group: &Group, other: &Group) -> Option<String> {
 
 /// Warns if the clone `volume` inherits blocks from a group that survives fewer failures than its own.
 pub(in crate::service) fn weak_base_warning(state: &State, volume: &Volume) -> Option<String> {
-    let group = &state.groups()[&volume.group()];
+    let group = &state.catalog().groups()[&volume.group()];
     state.catalog().ancestors_of(volume).find_map(|base| {
         let name = base.group();
-        let loss = weakness(group, &state.groups()[&name])?;
+        let loss = weakness(group, &state.catalog().groups()[&name])?;
         Some(format!(
             "volume {0} inherits blocks from group {name}, which is less redundant: the loss of {loss} can make \
              them unreadable. `ashlar volume flatten {0}` copies them",

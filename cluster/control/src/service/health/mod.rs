@@ -62,12 +62,12 @@ fn is_faulty(live: &Live, device: &Device) -> bool {
 }
 
 fn usable_devices(state: &State, live: &Live, node: NodeId) -> usize {
-    state.devices_of(node).filter(|device| device.is_open() && !is_faulty(live, device)).count()
+    state.devices().of_node(node).filter(|device| device.is_open() && !is_faulty(live, device)).count()
 }
 
 /// Returns true if the replicas on `node` can be written.
 fn has_usable_replicas(state: &State, live: &Live, node: NodeId) -> bool {
-    state.incarnation_of(node).is_some() && usable_devices(state, live, node) > 0
+    state.membership().incarnation_of(node).is_some() && usable_devices(state, live, node) > 0
 }
 
 /// Returns the health of a group as far as its nodes and devices tell. A group that is idle or was never
@@ -76,13 +76,13 @@ fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> H
     let (is_available, is_full) = if group.spans_nodes() {
         let redundancy = Redundancy::of(state, live, group);
         (redundancy.outage().is_none(), redundancy.is_full() && !group.is_spreading())
-    } else if state.has_log_volume(name) {
+    } else if state.catalog().has_log_volume(name) {
         let usable = usable_devices(state, live, group.owner);
         (usable >= group.policy.min_replicas.into(), usable >= group.policy.width().into())
     } else {
         return Health::Ok;
     };
-    match is_available && state.can_open(group.owner, group) {
+    match is_available && state.master_keys().can_open(group.owner, group) {
         false => Health::Unavailable,
         true if is_full => Health::Ok,
         true => Health::Degraded,
@@ -93,8 +93,8 @@ fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> H
 /// it depends on.
 pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
     let needed = state.catalog().dependencies(name).into_keys();
-    let needed = needed.map(|name| own_health(state, live, &name, &state.groups()[&name]));
-    let observed = state.volumes_of(name).map(|volume| io_health(state, live, volume));
+    let needed = needed.map(|name| own_health(state, live, &name, &state.catalog().groups()[&name]));
+    let observed = state.catalog().volumes_of(name).map(|volume| io_health(state, live, volume));
     needed.chain(observed).fold(own_health(state, live, name, group), Health::max)
 }
 
@@ -102,17 +102,17 @@ pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Grou
 pub(super) fn explain_outage(state: &State, live: &Live, name: &Name, group: &Group) -> Option<String> {
     let outage = group.spans_nodes().then(|| Redundancy::of(state, live, group).explain_outage(name));
     outage.flatten().or_else(|| {
-        let owner = state.node_name(group.owner);
-        (!state.can_open(group.owner, group))
+        let owner = state.membership().node_name(group.owner);
+        (!state.master_keys().can_open(group.owner, group))
             .then(|| format!("node {owner} lacks its master key; see `ashlar master-key status`"))
     })
 }
 
 /// Returns the warnings about one group: why it is not ok, and which of its clones have less redundant bases.
 pub(super) fn warnings_of_group(state: &State, live: &Live, name: &Name, group: &Group) -> Vec<String> {
-    let volumes = || state.volumes_of(name);
+    let volumes = || state.catalog().volumes_of(name);
     let observed = volumes().filter_map(|volume| io_warning(state, live, volume)).take(NAMES_MAX);
-    let clones = volumes().filter(|volume| state.is_listed(volume));
+    let clones = volumes().filter(|volume| state.catalog().is_listed(volume));
     let weak = clones.filter_map(|volume| weak_base_warning(state, volume)).take(NAMES_MAX);
     let outage = explain_outage(state, live, name, group).into_iter();
     outage.chain(observed).chain(dependency_warnings(state, live, name)).chain(weak).collect()
@@ -120,7 +120,7 @@ pub(super) fn warnings_of_group(state: &State, live: &Live, name: &Name, group: 
 
 fn own_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
     if live.storage.unavailable.contains_key(&group.id)
-        || state.volumes_of(name).any(|volume| is_down(state, live, volume))
+        || state.catalog().volumes_of(name).any(|volume| is_down(state, live, volume))
     {
         return Health::Unavailable;
     }
@@ -132,7 +132,7 @@ fn own_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health 
 
 /// Returns the groups that have replicas on `node` and on other nodes. The warnings about devices stand for the rest.
 fn spanning_groups(state: &State, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
-    state.stored_groups_of(node).filter(|(_, group)| group.spans_nodes())
+    state.catalog().stored_groups_of(node).filter(|(_, group)| group.spans_nodes())
 }
 
 /// Returns the groups whose data has yet to reach the nodes of their new failure domain.
@@ -146,16 +146,22 @@ fn has_failed_replicas(state: &State, live: &Live, node: NodeId) -> bool {
 }
 
 fn failed_replica_nodes<'a>(state: &'a State, live: &'a Live) -> impl Iterator<Item = NodeId> + 'a {
-    state.nodes().keys().copied().filter(|node| has_failed_replicas(state, live, *node))
+    state.membership().nodes().keys().copied().filter(|node| has_failed_replicas(state, live, *node))
 }
 
 /// Returns true if the owner of a group lacks its master key.
 fn has_locked_group(state: &State) -> bool {
     let keys = state.master_keys().used();
     let lacks_key = |node: &&NodeId| keys.iter().any(|key| !state.master_keys().has_key(**node, Some(*key)));
-    let is_locked =
-        |(name, group): (&Name, &Group)| !state.can_open(group.owner, group) && state.has_log_volume(name);
-    state.nodes().keys().filter(lacks_key).any(|node| state.groups_of(*node).any(is_locked))
+    let is_locked = |(name, group): (&Name, &Group)| {
+        !state.master_keys().can_open(group.owner, group) && state.catalog().has_log_volume(name)
+    };
+    state
+        .membership()
+        .nodes()
+        .keys()
+        .filter(lacks_key)
+        .any(|node| state.catalog().groups_of(*node).any(is_locked))
 }
 
 /// Returns the groups on `node` that lack an owner, or the replicas or shards that they need.
@@ -169,22 +175,25 @@ fn blocked_groups<'a>(state: &'a State, live: &'a Live, node: NodeId) -> impl It
 /// unusable, a node is impaired, or a node does not answer and has not been replaced.
 pub(super) fn node_health(state: &State, live: &Live) -> Health {
     let storage = &live.storage;
-    let devices = || state.devices().values().filter(|it| it.is_open() && !live.is_replaced(it.node));
+    let devices = || state.devices().all().values().filter(|it| it.is_open() && !live.is_replaced(it.node));
     let lacks_devices = |node: &NodeId| {
         usable_devices(state, live, *node) == 0
-            && state.usage_of(*node).log_volumes > 0
-            && state.groups_of(*node).any(|(name, group)| !group.spans_nodes() && state.has_log_volume(name))
+            && state.catalog().usage_of(*node).log_volumes > 0
+            && state
+                .catalog()
+                .groups_of(*node)
+                .any(|(name, group)| !group.spans_nodes() && state.catalog().has_log_volume(name))
     };
     let observed = suspects(state, live).map(|volume| io_health(state, live, volume)).max();
     if observed == Some(Health::Unavailable)
-        || storage.unavailable.keys().any(|group| state.group_by_id(*group).is_some())
+        || storage.unavailable.keys().any(|group| state.catalog().group_by_id(*group).is_some())
         || has_locked_group(state)
-        || live.faults.keys().any(|volume| state.volumes().contains_key(volume))
-        || live.unknown.keys().any(|node| state.usage_of(*node).volumes > 0)
+        || live.faults.keys().any(|volume| state.catalog().volumes().contains_key(volume))
+        || live.unknown.keys().any(|node| state.catalog().usage_of(*node).volumes > 0)
         || (storage.is_incomplete
             && !live.unknown.contains_key(&state.local_node())
             && state.usage().log_volumes > 0)
-        || state.nodes().keys().any(lacks_devices)
+        || state.membership().nodes().keys().any(lacks_devices)
         || failed_replica_nodes(state, live).any(|node| blocked_groups(state, live, node).next().is_some())
     {
         Health::Unavailable

@@ -13,14 +13,17 @@ use ashlar_state::{NodeId, State};
 /// neither draining nor in maintenance.
 pub fn sole_paths(state: &State, live: &Live, node: NodeId) -> SolePathList {
     let in_service: BTreeSet<_> = state
+        .membership()
         .gateways()
         .map(|gateway| gateway.node_id)
         .filter(|it| {
-            *it != node && state.incarnation_of(*it).is_some() && !state.membership().is_leaving(*it)
+            *it != node
+                && state.membership().incarnation_of(*it).is_some()
+                && !state.membership().is_leaving(*it)
         })
         .collect();
     let host_of = |initiator: &str| {
-        let host = state.hosts().values().find(|host| {
+        let host = state.exports().hosts().values().find(|host| {
             host.nqn.as_ref().is_some_and(|it| it.as_str() == initiator)
                 || host.iqn.as_ref().is_some_and(|it| it.as_str().eq_ignore_ascii_case(initiator))
         });
@@ -28,7 +31,9 @@ pub fn sole_paths(state: &State, live: &Live, node: NodeId) -> SolePathList {
     };
     let mut paths = Vec::new();
     for (name, hosts) in &live.targets {
-        let Some(target) = state.targets().get(name).filter(|it| !it.namespaces.is_empty()) else { continue };
+        let Some(target) = state.exports().targets().get(name).filter(|it| !it.namespaces.is_empty()) else {
+            continue;
+        };
         // A controller without I/O queues cannot take over.
         let controllers = hosts.controllers.iter().filter(|it| it.io_queues > 0 || it.gateway == node);
         let connections: Vec<_> = controllers
@@ -39,9 +44,9 @@ pub fn sole_paths(state: &State, live: &Live, node: NodeId) -> SolePathList {
             connections.iter().filter(|it| is_wanted(it.1)).map(|it| it.0).collect()
         };
         let (working, others) = (through(&|it| in_service.contains(&it)), through(&|it| it != node));
-        let volumes = target.namespaces.values().map(|id| &state.volumes()[id]);
+        let volumes = target.namespaces.values().map(|id| &state.catalog().volumes()[id]);
         let bound: Vec<_> =
-            volumes.filter(|it| state.bound_node(it) == Some(node)).map(|it| &it.name).collect();
+            volumes.filter(|it| state.catalog().bound_node(it) == Some(node)).map(|it| &it.name).collect();
         for initiator in through(&|it| it == node) {
             let reason = if !others.contains(initiator) {
                 "it has no other known path".to_owned()
@@ -61,7 +66,8 @@ pub fn sole_paths(state: &State, live: &Live, node: NodeId) -> SolePathList {
             paths.push(SolePathView { target, initiator: host.clone(), host: Some(host.clone()), reason });
         }
     }
-    let unreported = state.gateways().filter(|gateway| live.unknown.contains_key(&gateway.node_id));
+    let unreported =
+        state.membership().gateways().filter(|gateway| live.unknown.contains_key(&gateway.node_id));
     let unreported_nodes = unreported.map(|gateway| gateway.name.to_string()).collect();
-    SolePathList { node: state.node_name(node), paths, unreported_nodes }
+    SolePathList { node: state.membership().node_name(node), paths, unreported_nodes }
 }

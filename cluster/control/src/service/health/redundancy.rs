@@ -37,7 +37,7 @@ impl<'a> Redundancy<'a> {
         let is_complete = is_open
             && !storage.degraded.contains_key(&group.id)
             && !storage.unavailable.contains_key(&group.id);
-        let stale = if is_complete { 0 } else { state.stale_replicas(group) };
+        let stale = if is_complete { 0 } else { state.lanes().stale_replicas(group) };
         let lacking = if is_complete { 0 } else { stale | group.usage.incomplete };
         let is_usable =
             |index: &usize| group.writable_nodes(*index).all(|it| has_usable_replicas(state, live, it));
@@ -122,7 +122,7 @@ impl<'a> Redundancy<'a> {
         } else if is_below_minimum {
             Some(Outage::BelowMinimum)
         } else {
-            (!self.state.has_live_owner(self.group)).then_some(Outage::NoOwner)
+            (!self.state.membership().has_live_owner(self.group)).then_some(Outage::NoOwner)
         }
     }
 
@@ -130,8 +130,9 @@ impl<'a> Redundancy<'a> {
     pub fn explain_outage(&self, name: &Name) -> Option<String> {
         let (state, group) = (self.state, self.group);
         let remedy = |nodes: Vec<NodeId>| {
-            let can_return = nodes.into_iter().filter(|it| !self.can_use(*it) && !state.is_removed(*it));
-            match can_return.map(|node| state.node_name(node)).collect::<Vec<_>>() {
+            let can_return =
+                nodes.into_iter().filter(|it| !self.can_use(*it) && !state.membership().is_removed(*it));
+            match can_return.map(|node| state.membership().node_name(node)).collect::<Vec<_>>() {
                 names if names.is_empty() => {
                     "The nodes that have the missing data have left the cluster".into()
                 }

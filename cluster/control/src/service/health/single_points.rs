@@ -60,7 +60,7 @@ type Exposures = BTreeMap<NodeId, Exposure>;
 fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Exposures {
     if !group.spans_nodes() {
         let exposure = match group.policy.replicas {
-            _ if !state.has_log_volume(name) => Exposure::NotLogStructured,
+            _ if !state.catalog().has_log_volume(name) => Exposure::NotLogStructured,
             1 => Exposure::OneReplica,
             _ => Exposure::OneNode,
         };
@@ -81,7 +81,8 @@ fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Expo
         found.extend(nodes.map(|node| (node, Exposure::LastShards)));
     }
     let primaries = redundancy.usable_replicas().map(|index| group.replica_nodes[index]);
-    if let [node] = primaries.filter(|node| state.can_open(*node, group)).collect::<Vec<_>>()[..]
+    if let [node] =
+        primaries.filter(|node| state.master_keys().can_open(*node, group)).collect::<Vec<_>>()[..]
         && group.is_encrypted()
     {
         found.push((node, Exposure::MasterKey));
@@ -96,7 +97,8 @@ fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Expo
 
 /// Returns the exposures of all groups that have any, including those through the groups that they need.
 fn exposures<'a>(state: &'a State, live: &Live) -> Vec<(&'a Name, Exposures)> {
-    let own = state.groups().iter().map(|(name, group)| (name, own_exposures(state, live, name, group)));
+    let own =
+        state.catalog().groups().iter().map(|(name, group)| (name, own_exposures(state, live, name, group)));
     let own: BTreeMap<_, _> = own.collect();
     let with_dependencies = |(name, exposures): (&&'a Name, &Exposures)| {
         let mut all = exposures.clone();
@@ -114,14 +116,17 @@ fn exposures<'a>(state: &'a State, live: &Live) -> Vec<(&'a Name, Exposures)> {
 /// Returns the nodes that alone can relay the traffic of a faulty link, each with a description of one such link.
 /// Nodes in maintenance are no alternative.
 pub fn sole_relays(state: &State, live: &Live) -> BTreeMap<NodeId, String> {
-    let is_up = |node: NodeId| state.incarnation_of(node).is_some();
+    let is_up = |node: NodeId| state.membership().incarnation_of(node).is_some();
     let is_bad = |a, b| a == b || live.bad_links.contains(&(a, b)) || live.bad_links.contains(&(b, a));
     let sole_relay = |&(from, to): &(NodeId, NodeId)| {
-        let nodes =
-            state.nodes().values().filter(|it| is_up(it.node_id) && it.maintenance_until_ms.is_none());
+        let nodes = state
+            .membership()
+            .nodes()
+            .values()
+            .filter(|it| is_up(it.node_id) && it.maintenance_until_ms.is_none());
         let mut relays = nodes.map(|it| it.node_id).filter(|node| !is_bad(from, *node) && !is_bad(*node, to));
         let relay = relays.next().filter(|_| relays.next().is_none())?;
-        let [from, to] = [from.min(to), from.max(to)].map(|node| state.node_name(node));
+        let [from, to] = [from.min(to), from.max(to)].map(|node| state.membership().node_name(node));
         Some((relay, format!("the only path between nodes {from} and {to}")))
     };
     live.bad_links.iter().filter(|(from, to)| is_up(*from) && is_up(*to)).filter_map(sole_relay).collect()
@@ -129,7 +134,8 @@ pub fn sole_relays(state: &State, live: &Live) -> BTreeMap<NodeId, String> {
 
 /// Returns the roles that the cluster cannot lose, each with the nodes that have it.
 fn critical_roles(state: &State, live: &Live, cluster: Option<&ClusterStatus>) -> Vec<(String, Vec<NodeId>)> {
-    let members = || state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id);
+    let members =
+        || state.membership().nodes().values().filter(|node| !node.removed).map(|node| node.node_id);
     if members().count() == 1 {
         return vec![("the only node".to_owned(), members().collect())];
     }
@@ -141,8 +147,8 @@ fn critical_roles(state: &State, live: &Live, cluster: Option<&ClusterStatus>) -
         }
     }
     roles.extend(sole_relays(state, live).into_iter().map(|(node, path)| (path, vec![node])));
-    let is_up = |node: &NodeId| state.incarnation_of(*node).is_some();
-    let gateways: Vec<_> = state.gateways().map(|node| node.node_id).filter(is_up).collect();
+    let is_up = |node: &NodeId| state.membership().incarnation_of(*node).is_some();
+    let gateways: Vec<_> = state.membership().gateways().map(|node| node.node_id).filter(is_up).collect();
     if gateways.len() == 1 {
         roles.push(("the only gateway that is up".to_owned(), gateways));
     }
@@ -171,7 +177,10 @@ pub fn single_points_of_failure(state: &State, live: &Live, cluster: Option<&Clu
         (format!("{} {}", exposure.subject(), listing("group", groups)), Vec::from_iter(nodes))
     });
     let line = |(subject, nodes): (String, Vec<NodeId>)| {
-        format!("{}: {subject}", listing("node", nodes.into_iter().map(|node| state.node_name(node))))
+        format!(
+            "{}: {subject}",
+            listing("node", nodes.into_iter().map(|node| state.membership().node_name(node)))
+        )
     };
     critical_roles(state, live, cluster).into_iter().chain(of_groups).map(line).collect()
 }
@@ -185,7 +194,7 @@ pub(in crate::service) fn consequences_of_loss(
     node: NodeId,
 ) -> (Vec<RiskView>, Vec<String>) {
     let risk = |(name, exposures): (&Name, Exposures)| {
-        let (group, reason) = (&state.groups()[name], exposures.get(&node)?.risk().to_owned());
+        let (group, reason) = (&state.catalog().groups()[name], exposures.get(&node)?.risk().to_owned());
         let redundancy = Redundancy::of(state, live, group);
         let survives = |index: &usize| redundancy.replica_nodes(*index).all(|it| it != node);
         let replicas_left = match group.spans_nodes() {

@@ -41,9 +41,9 @@ fn symptoms<'a>(
     volume: &'a Volume,
 ) -> impl Iterator<Item = (IoSymptom, NodeId)> + 'a {
     let has_limits =
-        move || !volume.limits.is_none() || state.hosts().values().any(|it| !it.limits.is_none());
+        move || !volume.limits.is_none() || state.exports().hosts().values().any(|it| !it.limits.is_none());
     let is_explained = move |(symptom, node): &(IoSymptom, NodeId)| match symptom {
-        _ if *node == state.owner_of(volume) => false,
+        _ if *node == state.catalog().owner_of(volume) => false,
         IoSymptom::Stuck => live.throttled.contains(&volume.id),
         IoSymptom::Slow => has_limits(),
         _ => false,
@@ -58,15 +58,15 @@ pub(super) fn io_health(state: &State, live: &Live, volume: &Volume) -> Health {
 
 /// Returns the volumes for which a node has reported a symptom.
 pub(super) fn suspects<'a>(state: &'a State, live: &'a Live) -> impl Iterator<Item = &'a Volume> {
-    live.symptoms.keys().filter_map(|id| state.volumes().get(id))
+    live.symptoms.keys().filter_map(|id| state.catalog().volumes().get(id))
 }
 
 /// Describes the worst symptom of `volume`, if it has any.
 pub(in crate::service) fn io_warning(state: &State, live: &Live, volume: &Volume) -> Option<String> {
     let (worst, _) = symptoms(state, live, volume).last()?;
     let nodes = symptoms(state, live, volume).filter(|(symptom, _)| *symptom == worst);
-    let nodes = listing("node", nodes.map(|(_, node)| state.node_name(node)));
-    let subject = match state.is_listed(volume) {
+    let nodes = listing("node", nodes.map(|(_, node)| state.membership().node_name(node)));
+    let subject = match state.catalog().is_listed(volume) {
         true => format!("volume {}", volume.name),
         false => format!("the shared blocks of group {}", volume.group()),
     };

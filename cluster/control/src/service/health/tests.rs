@@ -7,8 +7,11 @@ use ashlar_state::testing::*;
 use ashlar_state::*;
 
 fn create(state: &mut State, node: NodeId, new: NewVolume) {
-    let placement =
-        Placement { node: Some(node), reachable: state.nodes().keys().copied().collect(), spread: false };
+    let placement = Placement {
+        node: Some(node),
+        reachable: state.membership().nodes().keys().copied().collect(),
+        spread: false,
+    };
     let change = Change::submit(state, Action::CreateVolume(new), placement);
     propose(state, node, change).unwrap();
     finish_all(state);
@@ -31,18 +34,21 @@ fn cluster_with_clone() -> State {
     create(&mut state, N3, replicated("image", 1));
     perform(&mut state, N3, Action::CreateSnapshot { snapshot: snapshot_name("image@a"), id: None });
     perform(&mut state, N3, Action::CloneVolume(NewClone::base(base, "image@a".parse().unwrap())));
-    let block_size_bytes = Some(state.volumes()[&base].block_size_bytes);
+    let block_size_bytes = Some(state.catalog().volumes()[&base].block_size_bytes);
     create(&mut state, N1, NewVolume { parent: Some(base), block_size_bytes, ..replicated("copy", 3) });
     state
 }
 
 fn volume<'a>(state: &'a State, text: &str) -> &'a Volume {
-    state.volume(&volume_name(text)).unwrap()
+    state.catalog().volume(&volume_name(text)).unwrap()
 }
 
 /// Returns the health of a group and of the cluster.
 fn health(state: &State, live: &Live, group: &str) -> [Health; 2] {
-    [group_health(state, live, &name(group), &state.groups()[&name(group)]), node_health(state, live)]
+    [
+        group_health(state, live, &name(group), &state.catalog().groups()[&name(group)]),
+        node_health(state, live),
+    ]
 }
 
 fn warnings(state: &State, live: &Live) -> String {
@@ -59,7 +65,7 @@ fn with_symptom(state: &State, symptom: IoSymptom, node: NodeId) -> Live {
 
 /// Continues the log of `db` on the replica of its owner alone.
 fn leave_others_behind(state: &mut State) {
-    let group = state.groups()[&name("db")].clone();
+    let group = state.catalog().groups()[&name("db")].clone();
     let next_replicas = 1 << group.replica_nodes.iter().position(|node| *node == group.owner).unwrap();
     let seal = LaneSeal { epoch: 5, length: 0, stale_replicas: 7 & !next_replicas, next: 2, next_replicas };
     for update in [LaneUpdate::IssueEpoch { above: 4 }, LaneUpdate::Seal { segment: 1, seal }] {
@@ -129,7 +135,7 @@ fn stale_replica_is_neither_complete_nor_a_way_out() {
 
     // An owner that has the group open knows better.
     let mut repaired = Live::default();
-    repaired.storage.groups.insert(state.groups()[&name("db")].id, SpaceView::ZERO);
+    repaired.storage.groups.insert(state.catalog().groups()[&name("db")].id, SpaceView::ZERO);
     assert!(single_points_of_failure(&state, &repaired, None).is_empty());
 
     state.end_incarnation(N1);
@@ -179,7 +185,7 @@ fn stripes_with_too_few_shards_are_unavailable() {
     let (mut state, live) = (storage_cluster_of(6), Live::default());
     let erasure_code = Some(ErasureCode::parse("5+1").unwrap());
     create(&mut state, N1, NewVolume { erasure_code, ..volume_in_domain("db", "node") });
-    let group = state.groups()[&name("db")].clone();
+    let group = state.catalog().groups()[&name("db")].clone();
     let usage = GroupUsage { shard_bytes: 1 << 20, ..GroupUsage::default() };
     let reports = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
     perform(&mut state, group.owner, Action::ReportUsage { capacity_bytes: None, groups: reports });
@@ -200,7 +206,7 @@ fn clone_depends_on_its_base() {
     let weak = volume_view(&state, &live, volume(&state, "copy")).warnings.concat();
     assert!(weak.contains("group image, which is less redundant: the loss of one node"), "{weak}");
     assert_eq!(
-        group_view(&state, &live, &name("copy"), &state.groups()[&name("copy")]).warnings.concat(),
+        group_view(&state, &live, &name("copy"), &state.catalog().groups()[&name("copy")]).warnings.concat(),
         weak
     );
     assert!(reasons(&state, &live, "copy").contains(&weak));
@@ -227,7 +233,7 @@ fn participant_of_a_dedup_domain_depends_on_the_block_store() {
     for (action, _) in state.block_store_changes(|| VolumeId(id_of("store"))) {
         perform(&mut state, N1, action);
     }
-    let store = state.block_store(&name("vms")).unwrap().1.id;
+    let store = state.catalog().block_store(&name("vms")).unwrap().1.id;
     let scope = Scope::volume(volume(&state, "db").id).with_dependencies(&state);
     assert!(matches!(scope, Scope::Objects { groups, .. } if groups == [store]));
     live.storage.unavailable.insert(store, "it is corrupt".into());
@@ -333,9 +339,10 @@ fn busy_cluster() -> State {
 /// Returns a report in which all groups but `solo` lack a replica, and their volumes have `symptom`.
 fn all_degraded(state: &State, symptom: IoSymptom) -> Live {
     let mut live = Live::default();
-    for (name, group) in state.groups_of(N1) {
+    for (name, group) in state.catalog().groups_of(N1) {
         live.storage.degraded.insert(group.id, 1 << 20);
-        live.symptoms.extend(state.volumes_of(name).map(|volume| (volume.id, [(symptom, N1)].into())));
+        live.symptoms
+            .extend(state.catalog().volumes_of(name).map(|volume| (volume.id, [(symptom, N1)].into())));
     }
     live
 }
@@ -361,7 +368,7 @@ fn dead_node_gives_one_warning_that_hides_no_other_fault() {
     ];
     assert_one_warning(&state, &live, &parts);
 
-    live.storage.unavailable.insert(state.groups()[&name("v07")].id, "it is corrupt".into());
+    live.storage.unavailable.insert(state.catalog().groups()[&name("v07")].id, "it is corrupt".into());
     live.symptoms.insert(volume(&state, "v08").id, [(IoSymptom::MediumErrors, N1)].into());
     let text = warnings(&state, &live);
     let others =
@@ -374,10 +381,10 @@ fn dead_nodes_hide_no_second_cause_of_a_group_that_they_block() {
     let (mut state, mut live) = (busy_cluster(), Live::default());
     state.end_incarnation(N2);
     state.end_incarnation(N3);
-    for (_, group) in state.groups_of(N1) {
+    for (_, group) in state.catalog().groups_of(N1) {
         live.storage.unavailable.insert(group.id, "writes wait".into());
     }
-    live.storage.unavailable.insert(state.groups()[&name("v07")].id, "it is corrupt".into());
+    live.storage.unavailable.insert(state.catalog().groups()[&name("v07")].id, "it is corrupt".into());
     let text = warnings(&state, &live);
     assert!(text.contains("are unavailable (v07: it is corrupt; v00: writes wait)"), "{text}");
 }
@@ -387,7 +394,7 @@ fn failed_device_gives_one_warning() {
     let state = busy_cluster();
     let mut live = all_degraded(&state, IoSymptom::Slow);
     live.storage.faults.insert(device_on(N3, "/d").id, "it is missing".into());
-    live.storage.unavailable.insert(state.groups()[&name("solo")].id, "it has 1 replica".into());
+    live.storage.unavailable.insert(state.catalog().groups()[&name("solo")].id, "it has 1 replica".into());
     live.faults.insert(volume(&state, "solo").id, "group solo is not open".into());
     let parts = [
         "node n3: device /d cannot be used",
@@ -400,13 +407,13 @@ fn failed_device_gives_one_warning() {
 #[test]
 fn missing_device_that_keeps_a_replica_from_writes_is_explained() {
     let mut state = cluster();
-    let group = state.groups()[&name("db")].clone();
+    let group = state.catalog().groups()[&name("db")].clone();
     let replicas = 1 << group.replica_index(N3).unwrap();
     let update = LaneUpdate::Cut { epoch: 5, replicas, compared: 0, segment: 3, length: 512, sequence: 9 };
     let action = Action::UpdateLane { group: group.id, lane: 0, update };
     let change = Change::Submit { action, epoch: group.epoch, placement: Placement::default() };
     propose(&mut state, group.owner, change).unwrap();
-    let (device, mut live) = (state.devices_of(N3).next().unwrap().id, Live::default());
+    let (device, mut live) = (state.devices().of_node(N3).next().unwrap().id, Live::default());
     live.storage.faults.insert(device, "it is missing".into());
     let warnings = warnings(&state, &live);
     assert!(warnings.contains("takes no writes for group db"), "{warnings}");

@@ -58,7 +58,9 @@ pub(in crate::service) async fn run_schedules<E: Env>(
 /// space that the snapshot needs.
 async fn visit<E: Env>(replica: &Replica<E>, storage: &dyn Storage, name: &Name, progress: &mut Progress) {
     let (state, control, env) = (replica.state(), replica.handle(), replica.env());
-    let Some(group) = state.groups().get(name).filter(|group| group.owner == replica.id()) else { return };
+    let Some(group) = state.catalog().groups().get(name).filter(|group| group.owner == replica.id()) else {
+        return;
+    };
     let Some(schedule) = group.schedule.as_deref() else { return };
     if control.phase() != Phase::Ready || state.is_schedule_paused(name) || group.is_unconfirmed {
         return;

@@ -81,8 +81,9 @@ impl ImportWrite {
     /// [`ApiErrorKind::Conflict`] if its session is fenced.
     pub fn authorize<'a>(&self, state: &'a State, group: GroupId) -> Result<&'a Volume, Reason> {
         let (name, _) = owned_group(state, group)?;
-        state.check_session(name, self.session)?;
-        let volume = state.volumes().get(&self.volume).filter(|it| it.group() == *name && !it.is_base());
+        state.imports().check_session(name, self.session)?;
+        let volume =
+            state.catalog().volumes().get(&self.volume).filter(|it| it.group() == *name && !it.is_base());
         volume.ok_or_else(|| not_found(format!("group {name} has no volume {}", self.volume)))
     }
 }
@@ -191,8 +192,11 @@ pub(in crate::service) async fn execute<E: Env>(
 ) -> Result<Response, Reason> {
     let (state, phase) = (replica.state(), replica.handle().phase());
     let unavailable = |what: String| {
-        Reason::new(ApiErrorKind::Unavailable, format!("node {} {what}", state.node_name(replica.id())))
-            .hint("see `ashlar status`, then retry")
+        Reason::new(
+            ApiErrorKind::Unavailable,
+            format!("node {} {what}", state.membership().node_name(replica.id())),
+        )
+        .hint("see `ashlar status`, then retry")
     };
     if phase != Phase::Ready {
         return Err(unavailable(format!("is {}", phase.as_str())));
@@ -207,7 +211,7 @@ pub(in crate::service) async fn execute<E: Env>(
             Transfer::Changes(query) => changes(engine, found, query).await.map(Response::Diff),
             Transfer::Read(read) => {
                 let size_bytes = size_in(find_snapshot(found, read.snapshot)?, read.volume)?;
-                let block_bytes = state.volumes()[&read.volume].block_size_bytes;
+                let block_bytes = state.catalog().volumes()[&read.volume].block_size_bytes;
                 check_extents(&read.extents, block_bytes, size_bytes, TRANSFER_BYTES_MAX as u64)?;
                 engine.read(group, read).await.map(Response::Data)
             }
@@ -247,9 +251,10 @@ fn not_found(cause: String) -> Reason {
 }
 
 fn owned_group(state: &State, id: GroupId) -> Result<(&Name, &Group), Reason> {
-    let (name, group) = state.group_by_id(id).ok_or_else(|| not_found("the group was deleted".to_owned()))?;
+    let (name, group) =
+        state.catalog().group_by_id(id).ok_or_else(|| not_found("the group was deleted".to_owned()))?;
     if group.owner != state.local_node() {
-        let cause = format!("group {name} has moved to node {}", state.node_name(group.owner));
+        let cause = format!("group {name} has moved to node {}", state.membership().node_name(group.owner));
         return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry"));
     }
     Ok((name, group))

@@ -176,7 +176,7 @@ impl ControlHandle {
     /// # Errors
     /// If a rotation of the authority is in progress.
     pub async fn prepare_ca(&self, secret: [u8; 32]) -> Result<Applied, ApiError> {
-        let id = self.state().cluster().map_or(0, |cluster| cluster.id.as_u128());
+        let id = self.state().membership().cluster().map_or(0, |cluster| cluster.id.as_u128());
         let ca = ClusterCa::create_successor(PeerClusterId(id), PrivateKey::from_secret_bytes(secret));
         let (certificate, key) = (ca.certificate().0.clone(), SecretKey::new(secret).into());
         self.submit(Action::Rotation(RotationAction::PrepareCa { certificate, key })).await
@@ -190,7 +190,7 @@ impl ControlHandle {
     pub async fn certify(&self, subject: Subject, lifetime: Lifetime) -> Result<Vec<Certificate>, Reason> {
         let (state, status) = (self.state(), self.cluster_status().await?);
         let is_issuer = |node: &NodeId| {
-            state.cluster().is_some_and(|it| state.master_keys().can_reveal(*node, &it.ca_key))
+            state.membership().cluster().is_some_and(|it| state.master_keys().can_reveal(*node, &it.ca_key))
         };
         let mut issuers: Vec<_> = status.members.keys().copied().filter(is_issuer).collect();
         issuers.retain(|node| *node != state.local_node());
@@ -213,8 +213,11 @@ impl ControlHandle {
     /// Returns the members that do not confirm, within about 2 s, that they have this node's state.
     pub async fn unconfirmed_nodes(&self) -> Vec<NodeId> {
         let state = self.state();
-        let others =
-            state.nodes().values().filter(|node| !node.removed && node.node_id != state.local_node());
+        let others = state
+            .membership()
+            .nodes()
+            .values()
+            .filter(|node| !node.removed && node.node_id != state.local_node());
         let others: Vec<_> = others.map(|node| node.node_id).collect();
         let mut probes = Vec::new();
         for node in others {
@@ -231,7 +234,7 @@ impl ControlHandle {
 }
 
 fn cluster_of(state: &State) -> Result<&Cluster, Reason> {
-    state.cluster().ok_or_else(no_valid_ca)
+    state.membership().cluster().ok_or_else(no_valid_ca)
 }
 
 fn no_valid_ca() -> Reason {

@@ -49,9 +49,14 @@ pub(in crate::service) async fn create<E: Env>(
 /// Returns true if a token that was generated from `before` must not be valid in `after`.
 fn has_revoked_tokens(before: &State, after: &State) -> bool {
     let is_unchanged = |node: &Node| {
-        after.nodes().get(&node.node_id).is_some_and(|now| !now.removed && now.public_key == node.public_key)
+        after
+            .membership()
+            .nodes()
+            .get(&node.node_id)
+            .is_some_and(|now| !now.removed && now.public_key == node.public_key)
     };
     before.membership().cluster_version() != after.membership().cluster_version()
-        || before.cluster().map(|it| &it.ca_certificate) != after.cluster().map(|it| &it.ca_certificate)
-        || !before.nodes().values().filter(|node| !node.removed).all(is_unchanged)
+        || before.membership().cluster().map(|it| &it.ca_certificate)
+            != after.membership().cluster().map(|it| &it.ca_certificate)
+        || !before.membership().nodes().values().filter(|node| !node.removed).all(is_unchanged)
 }

@@ -31,7 +31,7 @@ impl ControlHandle {
     /// Without `force`, if a node that needs the key lacks it.
     pub async fn rotate_master_key(&self, to: Option<KeyId>, force: bool) -> Result<Applied, ApiError> {
         let (state, request) = (self.state(), "rotate the master key");
-        let from = state.master_key();
+        let from = state.master_keys().current();
         let newest = state.newest_master_key().filter(|key| !state.master_keys().used().contains(key));
         let to = to.or(newest).ok_or_else(|| {
             ApiError::new(ApiErrorKind::Conflict, request, "no node has reported a new key").hint(
@@ -50,7 +50,7 @@ pub(in crate::service) async fn protect<E: Env>(
     action: Action,
 ) -> Result<Action, Reason> {
     let state = replica.state();
-    let Some(key) = state.master_key() else { return Ok(action) };
+    let Some(key) = state.master_keys().current() else { return Ok(action) };
     let needs_data_key = matches!(action.without_session(), Action::CreateVolume(new) if new.encrypt);
     if !needs_data_key && action.wrapping_keys().is_empty() {
         return Ok(action);
@@ -80,7 +80,7 @@ pub(in crate::service) async fn wrap<E: Env>(
     mut action: Action,
 ) -> Result<Action, Reason> {
     let (state, keys, env) = (replica.state(), replica.handle().keys(), replica.env());
-    let Some(key) = state.master_key() else { return Ok(action) };
+    let Some(key) = state.master_keys().current() else { return Ok(action) };
     if let Action::CreateVolume(new) = action.without_session_mut() {
         let mut bytes = [0; 32];
         bytes.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&env.random_u64().to_le_bytes()));
@@ -116,7 +116,7 @@ pub(in crate::service) async fn report_keys<E: Env>(replica: &Replica<E>) -> Res
     let (state, keys) = (replica.state(), replica.handle().keys());
     keys.forget_unused(&state.master_keys().used());
     let report = keys.report();
-    let first = report.listed.last().copied().filter(|_| state.master_key().is_none());
+    let first = report.listed.last().copied().filter(|_| state.master_keys().current().is_none());
     if state.master_keys().keys_of(replica.id()).cloned().unwrap_or_default() != report {
         commit(replica, KeyAction::Report(report)).await?;
     }
@@ -130,10 +130,11 @@ pub(in crate::service) async fn report_keys<E: Env>(replica: &Replica<E>) -> Res
 /// Returns the node that rewraps: a live one with the `current` key and the most earlier ones.
 fn rewrapping_node(state: &State, current: KeyId) -> Option<NodeId> {
     let used = state.master_keys().used();
-    let is_live = |node: NodeId| node == state.local_node() || state.incarnation_of(node).is_some();
+    let is_live =
+        |node: NodeId| node == state.local_node() || state.membership().incarnation_of(node).is_some();
     let count =
         |node: NodeId| used.iter().filter(|key| state.master_keys().has_key(node, Some(**key))).count();
-    let nodes = state.nodes().keys().copied();
+    let nodes = state.membership().nodes().keys().copied();
     nodes
         .filter(|node| is_live(*node) && state.master_keys().has_key(*node, Some(current)))
         .min_by_key(|node| Reverse(count(*node)))
@@ -146,7 +147,7 @@ async fn pass<E: Env>(replica: &Replica<E>) -> Result<bool, ApiError> {
     let is_due = |key: &KeyId| {
         state.master_keys().is_rewrapping() && rewrapping_node(&state, *key) == Some(replica.id())
     };
-    let Some(current) = state.master_key().filter(is_due) else { return Ok(true) };
+    let Some(current) = state.master_keys().current().filter(is_due) else { return Ok(true) };
     let mut holders = state.secret_holders();
     holders.retain(|(_, key)| *key != Some(current) && state.master_keys().has_key(replica.id(), *key));
     let holders: Vec<_> = holders.into_iter().map(|(holder, _)| holder).collect();

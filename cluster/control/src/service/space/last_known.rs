@@ -38,11 +38,17 @@ impl SpaceHistory {
     pub fn record(&self, state: &State, live: &Live, now_ms: u64) {
         let (mut figures, new) = (self.figures(), &live.storage);
         *figures = Arc::new(Figures {
-            volumes: merge(&figures.volumes, &new.volumes, now_ms, |id| state.volumes().contains_key(id)),
-            groups: merge(&figures.groups, &new.groups, now_ms, |id| state.group_by_id(*id).is_some()),
-            devices: merge(&figures.devices, &new.devices, now_ms, |id| state.devices().contains_key(id)),
+            volumes: merge(&figures.volumes, &new.volumes, now_ms, |id| {
+                state.catalog().volumes().contains_key(id)
+            }),
+            groups: merge(&figures.groups, &new.groups, now_ms, |id| {
+                state.catalog().group_by_id(*id).is_some()
+            }),
+            devices: merge(&figures.devices, &new.devices, now_ms, |id| {
+                state.devices().all().contains_key(id)
+            }),
             free_bytes: merge(&figures.free_bytes, &new.free_bytes, now_ms, |id| {
-                state.nodes().contains_key(id)
+                state.membership().nodes().contains_key(id)
             }),
             recorded_ms: now_ms,
         });
@@ -55,7 +61,8 @@ impl SpaceHistory {
 
     /// Returns the figures, with their ages at `now_ms`.
     pub fn at(&self, state: &State, now_ms: u64) -> LastKnown {
-        let down = state.nodes().keys().filter_map(|node| Some((*node, down_since_ms(state, *node)?)));
+        let down =
+            state.membership().nodes().keys().filter_map(|node| Some((*node, down_since_ms(state, *node)?)));
         LastKnown { figures: self.figures().clone(), down_since_ms: down.collect(), now_ms }
     }
 }
@@ -73,7 +80,12 @@ fn merge<K: Ord + Copy, V: Copy>(
 
 /// Returns when the lease of `node` ended, if it has none and the event log tells.
 pub(in crate::service) fn down_since_ms(state: &State, node: NodeId) -> Option<u64> {
-    let name = &state.nodes().get(&node).filter(|_| state.incarnation_of(node).is_none())?.name;
+    let name = &state
+        .membership()
+        .nodes()
+        .get(&node)
+        .filter(|_| state.membership().incarnation_of(node).is_none())?
+        .name;
     let mut entries = state.event_log().before(u64::MAX).map(|(_, entry)| entry);
     entries.find(|entry| entry.kind == "node_down" && entry.node == name.as_str())?.time_ms
 }
@@ -132,7 +144,7 @@ impl LastKnown {
         if let Some((bytes, age_ms)) = self.recall(&self.figures.free_bytes, &node) {
             return (bytes, Some(age_ms));
         }
-        let load = state.node_load(node);
+        let load = state.placer().node_load(node);
         let data_bytes = load.bytes.saturating_add(load.draining_bytes);
         (load.capacity_bytes.saturating_sub(data_bytes), self.state_age_ms(node))
     }

@@ -14,14 +14,14 @@ use ashlar_api::{CapacityView, LastKnownClusterSpaceView, SpaceView, usable_byte
 use ashlar_state::{Device, DeviceState, NodeId, State};
 
 fn active_devices<'a>(state: &'a State, live: &'a Live) -> impl Iterator<Item = &'a Device> {
-    state.devices().values().filter(|it| it.state == DeviceState::Active && !live.is_replaced(it.node))
+    state.devices().all().values().filter(|it| it.state == DeviceState::Active && !live.is_replaced(it.node))
 }
 
 /// Returns the nodes that new replicas go to. As in the placer, a draining node counts only for lack of others.
 fn storage_nodes(state: &State, live: &Live) -> Vec<NodeId> {
     let works = |it: &Device| it.state == DeviceState::Active && !live.storage.faults.contains_key(&it.id);
-    let nodes = state.nodes().values().filter(|node| {
-        !node.removed && !live.is_replaced(node.node_id) && state.devices_of(node.node_id).any(works)
+    let nodes = state.membership().nodes().values().filter(|node| {
+        !node.removed && !live.is_replaced(node.node_id) && state.devices().of_node(node.node_id).any(works)
     });
     let mut nodes: Vec<_> = nodes.collect();
     if nodes.iter().filter(|node| !node.draining).count() >= state.default_replica_counts().0.into() {
@@ -40,8 +40,9 @@ fn usable_on(state: &State, free_bytes: &[u64]) -> u64 {
 /// Returns the capacity and usage of the cluster, from present figures alone.
 pub(super) fn capacity_view(state: &State, live: &Live) -> CapacityView {
     let nodes = storage_nodes(state, live);
-    let free =
-        nodes.iter().filter_map(|node| Some((state.node_name(*node), *live.storage.free_bytes.get(node)?)));
+    let free = nodes
+        .iter()
+        .filter_map(|node| Some((state.membership().node_name(*node), *live.storage.free_bytes.get(node)?)));
     let node_free_bytes: BTreeMap<_, _> = free.collect();
     let free_bytes: Vec<_> = node_free_bytes.values().copied().collect();
     CapacityView {
@@ -90,7 +91,7 @@ fn recall_used_bytes(
         *sum = sum.zip(space.and_then(|it| it.used_bytes)).map(|(sum, bytes)| sum.saturating_add(bytes));
     }
     let from_state = |node| {
-        let load = state.node_load(node);
+        let load = state.placer().node_load(node);
         live.unknown.contains_key(&node).then_some(load.bytes.saturating_add(load.draining_bytes))
     };
     let used = by_node.into_iter().map(|(node, bytes)| {

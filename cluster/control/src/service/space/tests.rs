@@ -12,8 +12,11 @@ const GIB: u64 = 1 << 30;
 fn cluster(count: u64) -> State {
     let mut state = storage_cluster_of(count);
     let new = NewVolume { replicas: Some(1), ..volume_in_domain("db", "node") };
-    let placement =
-        Placement { node: Some(N3), reachable: state.nodes().keys().copied().collect(), spread: false };
+    let placement = Placement {
+        node: Some(N3),
+        reachable: state.membership().nodes().keys().copied().collect(),
+        spread: false,
+    };
     let change = Change::submit(&state, Action::CreateVolume(new), placement);
     propose(&mut state, N3, change).unwrap();
     finish_all(&mut state);
@@ -30,10 +33,10 @@ fn report(state: &State, free_gib: &[Option<u64>]) -> Live {
         };
         live.storage.free_bytes.insert(node, free * GIB);
         let used = DeviceSpaceView { used_bytes: Some(GIB), ..DeviceSpaceView::default() };
-        live.storage.devices.extend(state.devices_of(node).map(|device| (device.id, used)));
-        for (name, group) in state.groups_of(node) {
+        live.storage.devices.extend(state.devices().of_node(node).map(|device| (device.id, used)));
+        for (name, group) in state.catalog().groups_of(node) {
             live.storage.groups.insert(group.id, space);
-            live.storage.volumes.extend(state.volumes_of(name).map(|volume| (volume.id, space)));
+            live.storage.volumes.extend(state.catalog().volumes_of(name).map(|volume| (volume.id, space)));
         }
     }
     live
@@ -77,13 +80,14 @@ fn last_known_figures_have_an_age_and_leave_the_present_ones_alone() {
     );
     assert_eq!((last.space.physical_bytes, status.space.physical_bytes), (Some(GIB), None));
     assert_eq!((status.health, in_gib(status.capacity.usable_free_bytes)), (Health::Unavailable, Some(20)));
-    let volume = volume_view(&state, &live, state.volume(&volume_name("db")).unwrap());
-    let group = group_view(&state, &live, &name("db"), &state.groups()[&name("db")]);
+    let volume = volume_view(&state, &live, state.catalog().volume(&volume_name("db")).unwrap());
+    let group = group_view(&state, &live, &name("db"), &state.catalog().groups()[&name("db")]);
     for (space, last) in [(volume.space, volume.last_known), (group.space, group.last_known)] {
         assert_eq!((space, last.unwrap().age_ms), (SpaceView::default(), Some(7000)));
     }
     let ages = state
         .devices()
+        .all()
         .values()
         .filter_map(|it| Some((it.node, device_view(&state, &live, it).last_known?.age_ms)));
     assert_eq!(ages.collect::<Vec<_>>(), [(N3, 7000)]);
@@ -92,7 +96,7 @@ fn last_known_figures_have_an_age_and_leave_the_present_ones_alone() {
 #[test]
 fn the_control_state_stands_in_after_a_restart() {
     let mut state = cluster(3);
-    let group = &state.groups()[&name("db")];
+    let group = &state.catalog().groups()[&name("db")];
     let usage = GroupUsage { bytes: 5 * GIB, ..GroupUsage::default() };
     let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
     perform(&mut state, N3, Action::ReportUsage { capacity_bytes: Some(15 * GIB), groups });

@@ -44,11 +44,12 @@ pub(super) fn snapshot(text: &str) -> Action {
 fn any_node_accepts_commands_and_reports_for_all() {
     simulate(1, async |cluster| {
         let state = create(&cluster, 0, 1, "db").await.unwrap().state;
-        let (volume, group) = (state.volume(&volume_name("db")).unwrap(), state.groups()[&name("db")].id);
+        let (volume, group) =
+            (state.catalog().volume(&volume_name("db")).unwrap(), state.catalog().groups()[&name("db")].id);
         assert!(cluster.process(1).model.open.borrow().contains(&volume.id), "served before the response");
         let control = cluster.process(2).control;
         let state = control.submit(snapshot("db@a")).await.unwrap().state;
-        let from = state.find_snapshot(&snapshot_name("db@a")).unwrap().1.id;
+        let from = state.catalog().find_snapshot(&snapshot_name("db@a")).unwrap().1.id;
         let query = DiffQuery { group, volume: volume.id, from, to: None, offset_bytes: 0, extents_max: 1 };
         assert_eq!(control.diff(query).await.unwrap().next_offset_bytes, Some(7));
 
@@ -72,7 +73,7 @@ fn any_node_accepts_commands_and_reports_for_all() {
 fn isolated_node_fails_requests_and_is_reported_as_unreachable() {
     simulate(2, async |cluster| {
         let state = create(&cluster, 0, 2, "db").await.unwrap().state;
-        let volume = state.volume(&volume_name("db")).unwrap();
+        let volume = state.catalog().volume(&volume_name("db")).unwrap();
         let (majority, minority) = (cluster.process(0).control, cluster.process(2).control);
         cluster.isolate(2, true);
         let start = cluster.env.now();
@@ -86,7 +87,7 @@ fn isolated_node_fails_requests_and_is_reported_as_unreachable() {
         let live = majority.live(&state, Scope::All).await;
         assert!(volume_view(&state, &live, volume).fault.unwrap().contains("node c is unreachable"));
         assert_eq!(
-            group_view(&state, &live, &name("db"), &state.groups()[&name("db")]).health,
+            group_view(&state, &live, &name("db"), &state.catalog().groups()[&name("db")]).health,
             Health::Unavailable
         );
         let status = status_view(&state, &live, None, Phase::Ready);
@@ -100,7 +101,7 @@ fn isolated_node_fails_requests_and_is_reported_as_unreachable() {
         }
         assert_eq!(cluster.machines[2].objects.borrow().volumes.len(), 1);
         cluster.isolate(2, false);
-        assert_eq!(cluster.converge().await.hosts().len(), 100);
+        assert_eq!(cluster.converge().await.exports().hosts().len(), 100);
         assert!(cluster.process(2).model.resyncs.get() > 0);
     });
 }
@@ -125,7 +126,11 @@ fn revocation_succeeds_only_if_no_gateway_can_still_admit_the_host() {
         let isolated = node_id(&cluster, 2);
         cluster.isolate(2, true);
         deny("shared").await.unwrap();
-        assert_eq!(control.state().incarnation_of(isolated), None, "it can no longer reach a group");
+        assert_eq!(
+            control.state().membership().incarnation_of(isolated),
+            None,
+            "it can no longer reach a group"
+        );
         // The second changes nothing.
         let close = || control.submit(Action::SetAnyHost { target: name("local"), any_host: false });
         for error in [deny("local").await.unwrap_err(), close().await.unwrap_err()] {
@@ -153,8 +158,8 @@ fn intent_of_a_node_that_becomes_unreachable_is_cancelled_and_undone() {
             let objects = &cluster.machines[2].objects;
             wait_until(&cluster.env, "the snapshot exists", || !objects.borrow().snapshots.is_empty()).await;
             // Neither a save nor another node's intent waits for the hung one.
-            let volume = control.state().volume(&volume_name("db")).unwrap().id;
-            let epoch = control.state().groups()[&name("db")].epoch;
+            let volume = control.state().catalog().volume(&volume_name("db")).unwrap().id;
+            let epoch = control.state().catalog().groups()[&name("db")].epoch;
             cluster.process(2).control.save_reservation_in_epoch(volume, vec![1], epoch).await.unwrap();
             create(&cluster, 0, 1, "other").await.unwrap();
             cluster.isolate(2, true);
@@ -163,7 +168,7 @@ fn intent_of_a_node_that_becomes_unreachable_is_cancelled_and_undone() {
         let error = zip(control.submit(snapshot("db@a")), isolate).await.0.unwrap_err();
         assert!(error.cause == "node c lost its lease" && error.impact != OUTCOME_UNKNOWN, "{error:?}");
         cluster.isolate(2, false);
-        assert!(cluster.converge().await.groups()[&name("db")].snapshots.is_empty());
+        assert!(cluster.converge().await.catalog().groups()[&name("db")].snapshots.is_empty());
     });
 }
 
@@ -176,7 +181,7 @@ fn intent_of_a_node_with_a_full_disk_fails_in_bounded_time() {
         assert!(error.cause.contains("node c") && error.impact != OUTCOME_UNKNOWN, "{error:?}");
         assert!(cluster.env.now().since(start) < ANSWER_TIME_MAX);
         cluster.machines[2].disk.borrow().set_fault(None);
-        assert!(cluster.converge().await.volumes().is_empty());
+        assert!(cluster.converge().await.catalog().volumes().is_empty());
     });
 }
 
@@ -228,7 +233,7 @@ fn node_without_a_quorum_does_not_open_its_storage() {
         sleep_ms(&cluster.env, 30_000).await;
         assert_eq!(cluster.process(2).control.phase(), Phase::Starting);
         (0..2).for_each(|index| cluster.start(index, Startup::Normal));
-        assert_eq!(cluster.converge().await.volumes().len(), 1);
+        assert_eq!(cluster.converge().await.catalog().volumes().len(), 1);
     });
 }
 
@@ -253,7 +258,7 @@ fn duplicate_names_foreign_nodes_and_copied_directories_are_refused() {
         assert!(cluster.error(3).await.cause.contains("copied"));
         assert_eq!(cluster.process(3).control.phase(), Phase::Starting);
         create(&cluster, 0, 1, "db").await.unwrap();
-        assert_eq!(cluster.converge().await.nodes().len(), 3);
+        assert_eq!(cluster.converge().await.membership().nodes().len(), 3);
     });
 }
 
@@ -303,7 +308,8 @@ fn lost_quorum_is_rebuilt_from_a_survivor_or_a_backup() {
             let state = control.submit(snapshot("kept@a")).await.unwrap().state;
             assert_eq!(cluster.machines[1].objects.borrow().volumes.len(), 1);
             let live = control.live(&state, Scope::All).await;
-            let fault = |text| volume_view(&state, &live, state.volume(&volume_name(text)).unwrap()).fault;
+            let fault =
+                |text| volume_view(&state, &live, state.catalog().volume(&volume_name(text)).unwrap()).fault;
             assert!(fault("kept").is_none() && fault("offline").is_some());
             cluster.start(3, Startup::Join(cluster.token(1).await));
             cluster.ready(3).await;
@@ -354,7 +360,7 @@ async fn run_client(cluster: &Cluster, client: u32, ledger: &Ledger, is_done: &C
             };
             if async { reader.control.read_barrier().await.is_ok() }.or(crashed).await {
                 assert!(
-                    reader.control.state().volume(&volume_name(&volume)).is_some(),
+                    reader.control.state().catalog().volume(&volume_name(&volume)).is_some(),
                     "stale read of {volume}"
                 );
             }
@@ -414,8 +420,8 @@ fn answers_hold_and_data_planes_converge_under_random_faults() {
             let state = cluster.converge().await;
             for (name, expected) in ledger.take() {
                 let exists = match name.contains('@') {
-                    true => state.find_snapshot(&snapshot_name(&name)).is_ok(),
-                    false => state.volume(&volume_name(&name)).is_some(),
+                    true => state.catalog().find_snapshot(&snapshot_name(&name)).is_ok(),
+                    false => state.catalog().volume(&volume_name(&name)).is_some(),
                 };
                 assert!(expected.is_none_or(|expected| expected == exists), "{name}: expected {expected:?}");
                 acknowledged.set(acknowledged.get() + u64::from(expected == Some(true)));

@@ -71,7 +71,11 @@ fn nodes_without_the_master_key_outlive_their_certificates_and_then_renew() {
 
         cluster.start(3, Startup::Join(cluster.token(1).await));
         sleep_ms(&cluster.env, 5000).await;
-        assert_eq!(keyless.state().nodes().len(), 3, "a node that cannot be certified is not recorded");
+        assert_eq!(
+            keyless.state().membership().nodes().len(),
+            3,
+            "a node that cannot be certified is not recorded"
+        );
         cluster.isolate(0, false);
         cluster.ready(3).await;
         wait_until_fresh(&cluster).await;
@@ -83,11 +87,11 @@ fn nodes_without_the_master_key_outlive_their_certificates_and_then_renew() {
 fn no_join_token_that_names_a_node_outlasts_its_removal() {
     simulate(4, async |cluster| {
         let (remover, issuer) = (cluster.process(0).control, cluster.process(1).control);
-        let has_left = || issuer.state().nodes().get(&NodeId(3)).is_none_or(|node| node.removed);
+        let has_left = || issuer.state().membership().nodes().get(&NodeId(3)).is_none_or(|node| node.removed);
         // The removal of a node without a lease takes only a few ticks, and thus few tokens.
         cluster.crash(2);
         wait_until(&cluster.env, "its lease has ended", || {
-            issuer.state().incarnation_of(NodeId(3)).is_none()
+            issuer.state().membership().incarnation_of(NodeId(3)).is_none()
         })
         .await;
         let overlapping_count = Cell::new(0);
@@ -137,7 +141,7 @@ fn a_node_without_the_master_key_obtains_the_chain_of_the_latest_api_issuer() {
             holder.remove_node(NodeId(node.into()), true).await.unwrap();
             assert!(keyless.replace_api_issuer([0; 32]).await.is_err());
             let state = holder.replace_api_issuer([node; 32]).await.unwrap().state;
-            let issuer = state.cluster().unwrap().rotations.api.current.clone().unwrap();
+            let issuer = state.membership().cluster().unwrap().rotations.api.current.clone().unwrap();
             assert_eq!(issuer.key.plain(), None, "the master key wraps the issuer's key");
             let chain = keyless.certify(subject.clone(), Lifetime::default()).await.unwrap();
             assert_eq!((chain.len(), &chain[1].0), (chain_length, &issuer.certificate));

@@ -17,13 +17,13 @@ use ashlar_state::{Action, ApiError, ApiErrorKind, Group, LaneUpdate, RESERVED_S
 /// Creates the group `db`, which the node `owner` owns.
 async fn create(cluster: &Cluster, owner: usize) -> Group {
     let applied = cluster.process(owner).control.submit(Action::CreateVolume(log_volume("db"))).await;
-    let group = applied.unwrap().state.groups()[&name("db")].clone();
+    let group = applied.unwrap().state.catalog().groups()[&name("db")].clone();
     assert_eq!((group.owner, group.replica_nodes.len()), (node_id(cluster, owner), 3));
     group
 }
 
 fn group(control: &ControlHandle) -> Group {
-    control.state().groups()[&name("db")].clone()
+    control.state().catalog().groups()[&name("db")].clone()
 }
 
 /// Returns the health of `db` and of the cluster.
@@ -60,7 +60,7 @@ fn deposed_writer_is_refused_on_the_same_node_too() {
     simulate(2, async |cluster| {
         let Group { id, epoch, owner, .. } = create(&cluster, 0).await;
         let control = cluster.process(0).control;
-        let volume = control.state().volume(&volume_name("db")).unwrap().id;
+        let volume = control.state().catalog().volume(&volume_name("db")).unwrap().id;
         assert_eq!(control.issue_lane_epoch(id, 0, 6, epoch).await, Ok(7));
         assert_eq!(control.reserve_segments(id, 0, 7, 5, epoch).await, Ok(5..5 + RESERVED_SEGMENTS));
         control.save_reservation_in_epoch(volume, vec![1], epoch).await.unwrap();
@@ -107,7 +107,7 @@ async fn submit_at(
     control: &ControlHandle,
     action: Action,
 ) -> Option<ApiError> {
-    wait_until(&cluster.env, "its turn has come", || control.state().intents().len() >= position).await;
+    wait_until(&cluster.env, "its turn has come", || control.state().intents().all().len() >= position).await;
     control.submit(action).await.err()
 }
 
@@ -121,7 +121,8 @@ async fn queue(
     process.model.hangs.set(true);
     let hung = submit_at(cluster, 0, &process.control, snapshot(&format!("db@hung{owner}")));
     let release = async {
-        wait_until(&cluster.env, "all are queued", || process.control.state().intents().len() > count).await;
+        wait_until(&cluster.env, "all are queued", || process.control.state().intents().all().len() > count)
+            .await;
         process.model.hangs.set(false);
     };
     let requests = requests.into_iter().enumerate();
@@ -152,11 +153,13 @@ fn commands_that_wait_behind_a_move_reach_the_new_owner() {
             assert_eq!(queue(&cluster, 0, requests).await, [None, None, None, None]);
 
             let state = control.state();
-            assert_eq!((group(&control).owner, state.volumes().len()), (to, 2));
+            assert_eq!((group(&control).owner, state.catalog().volumes().len()), (to, 2));
             assert!(
-                state.targets()[&name("t")].nsid_of(state.volume(&volume_name("db")).unwrap().id).is_some()
+                state.exports().targets()[&name("t")]
+                    .nsid_of(state.catalog().volume(&volume_name("db")).unwrap().id)
+                    .is_some()
             );
-            assert!(state.find_snapshot(&snapshot_name("db@a")).is_ok());
+            assert!(state.catalog().find_snapshot(&snapshot_name("db@a")).is_ok());
             let logged = state.event_log().before(u64::MAX).filter(|(_, entry)| entry.actor.is_some());
             let mut kinds: Vec<_> = logged.map(|(_, entry)| entry.kind.as_str()).collect();
             kinds.sort_unstable();
@@ -236,7 +239,7 @@ fn io_statistics_are_summed_over_the_gateways() {
         create(&cluster, 0).await;
         let control = cluster.process(1).control;
         let state = control.state();
-        let volume = state.volume(&volume_name("db")).unwrap();
+        let volume = state.catalog().volume(&volume_name("db")).unwrap();
         (1..3).for_each(|index| _ = cluster.process(index).model.open.borrow_mut().insert(volume.id));
         let live = control.live(&state, Scope::All).await;
         assert_eq!(load_view(&state, &live).volumes[0].io.reads, 9);

@@ -65,7 +65,7 @@ fn maintenance_postpones_healing_until_it_expires() {
         cluster.process(2).control.submit(Action::CreateVolume(log_volume("db"))).await.unwrap();
         let (node, (control, spare)) = (node_id(&cluster, 2), join_spare(&cluster).await);
         control.add_device("/dev/x".into(), None, false).await.unwrap();
-        let group = || control.state().groups()[&name("db")].clone();
+        let group = || control.state().catalog().groups()[&name("db")].clone();
         let until_ms = Some(cluster.env.wall_ms() + 2 * GRACE_MS);
         control.submit(Action::SetMaintenance { node, until_ms }).await.unwrap();
         wait_until(&cluster.env, "the group is handed over", || group().owner != node).await;

@@ -31,7 +31,8 @@ pub struct Objects {
 impl Objects {
     /// Returns the objects that `state` lists for its local node.
     pub fn of(state: &State) -> Self {
-        let volumes = state.log_volumes().map(|volume| (&state.groups()[&volume.group()], volume.id));
+        let volumes =
+            state.log_volumes().map(|volume| (&state.catalog().groups()[&volume.group()], volume.id));
         let volumes = volumes.filter(|(group, _)| !group.spans_nodes()).map(|(group, id)| (group.id, id));
         let groups = state.local_groups().map(|(_, group)| group).filter(|group| !group.spans_nodes());
         let snapshots = groups.flat_map(|group| group.snapshots.keys().map(|id| (group.id, *id)));
@@ -64,7 +65,7 @@ pub struct Model {
 impl Model {
     fn follow(&self, state: &State) {
         self.open.replace(state.local_volumes().map(|volume| volume.id).collect());
-        self.hosts.replace(state.hosts().keys().cloned().collect());
+        self.hosts.replace(state.exports().hosts().keys().cloned().collect());
     }
 
     /// Runs `effect` between two random delays, so that crashes occur before and after it.
@@ -97,7 +98,7 @@ impl DataPlane for Model {
     fn changed<'a>(&'a self, state: &'a Arc<State>, events: &'a [Event]) -> LocalBoxFuture<'a, ()> {
         for event in events {
             match event {
-                Event::VolumeCreated { volume } if state.is_local(&state.volumes()[volume]) => {
+                Event::VolumeCreated { volume } if state.is_local(&state.catalog().volumes()[volume]) => {
                     self.open.borrow_mut().insert(*volume);
                 }
                 Event::VolumeDeleted { volume, .. } => _ = self.open.borrow_mut().remove(&volume.id),
@@ -301,7 +302,7 @@ impl Cluster {
         while first.cluster_status().await.unwrap().members.values().any(|member| !member.is_voter) {
             sleep_ms(&self.env, 50).await;
         }
-        for node in first.state().nodes().keys() {
+        for node in first.state().membership().nodes().keys() {
             first.add_device_on(Some(*node), "/dev/x".into(), None, false).await.unwrap();
         }
     }
@@ -416,8 +417,8 @@ impl Cluster {
         let is_idle = |(process, machine): (&Process, &Rc<Machine>)| {
             let state = process.control.state();
             state.applied() == processes[0].control.state().applied()
-                && state.intents().is_empty()
-                && state.tombstones_of(state.local_node()).next().is_none()
+                && state.intents().all().is_empty()
+                && state.tombstones().of(state.local_node()).next().is_none()
                 && *machine.objects.borrow() == Objects::of(&state)
                 && process
                     .model
@@ -426,7 +427,7 @@ impl Cluster {
                     .iter()
                     .copied()
                     .eq(state.local_volumes().map(|it| it.id).collect::<BTreeSet<_>>())
-                && process.model.hosts.borrow().iter().eq(state.hosts().keys())
+                && process.model.hosts.borrow().iter().eq(state.exports().hosts().keys())
         };
         wait_until(&self.env, "the data planes match the state", || {
             processes.iter().zip(&self.machines).all(is_idle)

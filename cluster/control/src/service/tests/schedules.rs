@@ -30,7 +30,7 @@ async fn create(cluster: &Cluster, retained: u32) -> ControlHandle {
 }
 
 fn group(control: &ControlHandle) -> Group {
-    control.state().groups()[&name("db")].clone()
+    control.state().catalog().groups()[&name("db")].clone()
 }
 
 /// Returns the period of each scheduled snapshot.
@@ -52,7 +52,7 @@ fn every_period_gets_one_snapshot_while_owners_and_leaders_fail() {
                 let victim = if round % 2 == 0 { group(&control).owner } else { leader };
                 let victim = (0..3).find(|index| node_id(&cluster, *index) == victim).unwrap();
                 control = cluster.process((victim + 1) % 3).control;
-                control.wait_for_state(|state| (!state.intents().is_empty()).then_some(())).await;
+                control.wait_for_state(|state| (!state.intents().all().is_empty()).then_some(())).await;
                 let count = periods(&control).len();
                 if round < 2 {
                     cluster.crash(victim)
@@ -69,7 +69,8 @@ fn every_period_gets_one_snapshot_while_owners_and_leaders_fail() {
                 // Not `converge`: the model does not open the volumes of a group that it takes over.
                 let returned = cluster.ready(victim).await.control;
                 while returned.read_barrier().await.is_err() {}
-                let has_lease = || control.state().incarnation_of(node_id(&cluster, victim)).is_some();
+                let has_lease =
+                    || control.state().membership().incarnation_of(node_id(&cluster, victim)).is_some();
                 wait_until(&cluster.env, "the node has a lease again", has_lease).await;
             }
             let all = periods(&control);
@@ -132,7 +133,7 @@ fn held_snapshot_expires_only_after_its_release() {
         sleep_ms(env, INTERVAL_MS).await;
         wait_until(env, "a later one is pruned", || periods(&control) == [first, first + 2, first + 3]).await;
         let operation =
-            control.state().operations().values().rfind(|it| it.kind.backup().is_some()).unwrap().id;
+            control.state().operations().all().values().rfind(|it| it.kind.backup().is_some()).unwrap().id;
         control.submit(Action::CancelOperation { operation }).await.unwrap();
         wait_until(env, "it is pruned", || periods(&control) == [first + 2, first + 3]).await;
     });
@@ -153,9 +154,9 @@ fn temporary_objects_last_while_they_are_renewed_and_expire_under_another_leader
             sleep_ms(&cluster.env, 8000).await;
             submit(TemporariesStep::Renew).await.unwrap();
         }
-        assert_eq!(control.state().volumes().len(), 1);
+        assert_eq!(control.state().catalog().volumes().len(), 1);
         cluster.crash(leader);
-        control.wait_for_state(|state| state.volumes().is_empty().then_some(())).await;
+        control.wait_for_state(|state| state.catalog().volumes().is_empty().then_some(())).await;
         assert_eq!(logged(&control.state(), "temporaries_expired"), 1);
     });
 }

@@ -193,7 +193,8 @@ impl Bench {
     /// Makes the disk writable again, and waits until no intent is left.
     async fn free_space(&self) {
         self.node.disk.set_fault(None);
-        wait_until(&self.env, "all intents have ended", || self.control.state().intents().is_empty()).await;
+        wait_until(&self.env, "all intents have ended", || self.control.state().intents().all().is_empty())
+            .await;
     }
 
     async fn start(env: SimEnv, node: Recorder) -> Self {
@@ -237,7 +238,7 @@ fn full_disk_refuses_changes_and_preserves_the_state() {
         }
         bench.node.disk.set_fault(None);
         bench.create("b").await.unwrap();
-        assert_eq!(bench.control.state().volumes().len(), 2);
+        assert_eq!(bench.control.state().catalog().volumes().len(), 2);
     });
 }
 
@@ -249,7 +250,7 @@ fn only_operators_are_refused_while_the_reserve_is_incomplete() {
         let done = bench.create("a").await.unwrap();
         let error = operator.submit(Action::CreateVolume(new_volume("b"))).await.unwrap_err();
         assert_eq!((error.kind, &*error.request), (ApiErrorKind::NoSpace, "create volume b"));
-        let volume: VolumeId = *done.state.volumes().keys().next().unwrap();
+        let volume: VolumeId = *done.state.catalog().volumes().keys().next().unwrap();
         bench.control.submit(Action::SetReservation { volume, generation: 1, blob: vec![9] }).await.unwrap();
         bench.node.disk.set_reserve_short(false);
         operator.submit(Action::CreateVolume(new_volume("b"))).await.unwrap();
@@ -278,14 +279,17 @@ fn reservation_saves_bypass_the_data_plane() {
     simulate(async |bench| {
         let done = bench.create("a").await.unwrap();
         bench.node.take();
-        let volume: VolumeId = *done.state.volumes().keys().next().unwrap();
+        let volume: VolumeId = *done.state.catalog().volumes().keys().next().unwrap();
         let save = |generation| Action::SetReservation { volume, generation, blob: vec![9] };
         bench.control.submit(save(1)).await.unwrap();
         assert_eq!(bench.node.take(), Vec::<&str>::new());
         bench.node.disk.set_fault(DISK_FULL);
         assert_eq!(bench.control.submit(save(2)).await.unwrap_err().kind, ApiErrorKind::NoSpace);
         assert_eq!(bench.node.take(), Vec::<&str>::new());
-        assert_eq!(bench.control.state().volumes()[&volume].reservation.as_ref().unwrap().generation, 1);
+        assert_eq!(
+            bench.control.state().catalog().volumes()[&volume].reservation.as_ref().unwrap().generation,
+            1
+        );
     });
 }
 
@@ -293,7 +297,7 @@ fn reservation_saves_bypass_the_data_plane() {
 fn last_save_wins_even_if_earlier_futures_are_dropped() {
     simulate(async |bench| {
         let done = bench.create("a").await.unwrap();
-        let volume: VolumeId = *done.state.volumes().keys().next().unwrap();
+        let volume: VolumeId = *done.state.catalog().volumes().keys().next().unwrap();
         for blob in 1..=5 {
             let mut save = Box::pin(bench.control.save_reservation(volume, vec![blob]));
             // Enters the queue, and is dropped before it is done.
@@ -301,7 +305,7 @@ fn last_save_wins_even_if_earlier_futures_are_dropped() {
         }
         bench.control.save_reservation(volume, vec![6]).await.unwrap();
         let state = bench.control.state();
-        let saved = state.volumes()[&volume].reservation.as_ref().unwrap();
+        let saved = state.catalog().volumes()[&volume].reservation.as_ref().unwrap();
         assert_eq!((saved.generation, saved.blob.as_slice()), (6, &[6][..]));
         let missing = VolumeId(Uuid::from_u128(77));
         assert_eq!(
@@ -315,12 +319,12 @@ fn last_save_wins_even_if_earlier_futures_are_dropped() {
 fn data_plane_can_wait_for_a_save() {
     simulate(async |bench| {
         let done = bench.create("a").await.unwrap();
-        let volume: VolumeId = *done.state.volumes().keys().next().unwrap();
+        let volume: VolumeId = *done.state.catalog().volumes().keys().next().unwrap();
         *bench.node.saves.borrow_mut() = Some((bench.control.clone(), volume));
         bench.create("b").await.unwrap();
         let state = bench.control.state();
-        assert_eq!(state.volumes().len(), 2);
-        let saved = state.volumes()[&volume].reservation.as_ref().unwrap();
+        assert_eq!(state.catalog().volumes().len(), 2);
+        let saved = state.catalog().volumes()[&volume].reservation.as_ref().unwrap();
         assert_eq!((saved.generation, saved.blob.as_slice()), (2, &b"changed"[..]));
     });
 }
@@ -338,7 +342,7 @@ fn stop_drains_the_queue() {
         for outcome in submitted {
             outcome.await.unwrap();
         }
-        assert_eq!(bench.control.state().volumes().len(), 20);
+        assert_eq!(bench.control.state().catalog().volumes().len(), 20);
         let late = bench.control.submit(Action::CreateVolume(new_volume("late"))).await;
         assert_eq!(late.unwrap_err().kind, ApiErrorKind::Unavailable);
     });
@@ -409,9 +413,12 @@ fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
             assert_eq!(bench.node.take(), ["prepare", done, "abandoned"]);
             // The restore that could not be undone has advanced the revision.
             let objects = |state: &State| {
-                let groups =
-                    state.groups().values().map(|it| ashlar_state::Group { revision: 0, ..it.clone() });
-                (state.volumes().clone(), Vec::from_iter(groups), state.devices().clone())
+                let groups = state
+                    .catalog()
+                    .groups()
+                    .values()
+                    .map(|it| ashlar_state::Group { revision: 0, ..it.clone() });
+                (state.catalog().volumes().clone(), Vec::from_iter(groups), state.devices().all().clone())
             };
             assert_eq!(objects(&bench.control.state()), objects(&before));
             bench.node.engine_refuses.set(false);
@@ -424,8 +431,8 @@ fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
         }
         let state = bench.control.state();
         // Two numbers went to snapshots that were not committed.
-        assert_eq!(state.groups()[&name("db")].snapshots.keys().copied().collect::<Vec<_>>(), [12]);
-        assert_eq!(state.devices()[&id_of("/d1")].size_bytes, 1 << 40);
+        assert_eq!(state.catalog().groups()[&name("db")].snapshots.keys().copied().collect::<Vec<_>>(), [12]);
+        assert_eq!(state.devices().all()[&id_of("/d1")].size_bytes, 1 << 40);
     });
 }
 
@@ -492,10 +499,10 @@ fn action_that_failed_on_a_full_disk_is_not_performed_after_a_restart() {
     simulate(async |bench| {
         bench.node.fills_disk.set(Some("prepare"));
         assert_eq!(bench.create("a").await.unwrap_err().kind, ApiErrorKind::NoSpace);
-        assert_eq!(bench.control.state().intents().len(), 1);
+        assert_eq!(bench.control.state().intents().all().len(), 1);
         let bench = bench.restart(Recorder::default()).await;
         bench.free_space().await;
-        assert!(bench.control.state().volumes().is_empty());
+        assert!(bench.control.state().catalog().volumes().is_empty());
         assert_eq!(bench.node.take(), Vec::<&str>::new());
     });
 }
@@ -509,7 +516,8 @@ fn tombstones_survive_a_restart() {
         bench.control.submit(Action::DeleteVolume { volume: volume_name("db") }).await.unwrap();
         let bench = bench.restart(Recorder::default()).await;
         bench.free_space().await;
-        let is_cleared = || bench.control.state().tombstones_of(ashlar_state::NodeId::FIRST).next().is_none();
+        let is_cleared =
+            || bench.control.state().tombstones().of(ashlar_state::NodeId::FIRST).next().is_none();
         wait_until(&bench.env, "the tombstone is cleared", is_cleared).await;
         assert_eq!(bench.node.take(), ["delete_replicas"]);
     });

@@ -36,7 +36,7 @@ fn version_rises_with_the_last_node_and_then_keeps_older_ones_out() {
         let error = control.submit(announce.clone()).await.unwrap_err();
         assert!(error.cause.contains("node c does not support"), "{error:?}");
         upgrade(&cluster, 2).await;
-        assert_eq!(cluster.converge().await.cluster_version(), NEXT_VERSION);
+        assert_eq!(cluster.converge().await.membership().cluster_version(), NEXT_VERSION);
         control.submit(announce).await.unwrap();
         let state = cluster.converge().await;
         assert_eq!(
@@ -47,7 +47,7 @@ fn version_rises_with_the_last_node_and_then_keeps_older_ones_out() {
         cluster.start(3, Startup::Join(cluster.token(0).await));
         let error = cluster.error(3).await;
         assert!(error.cause.contains("no common protocol version"), "{error:?}");
-        assert_eq!(control.state().nodes().len(), 3);
+        assert_eq!(control.state().membership().nodes().len(), 3);
         restart(&cluster, 2, CLUSTER_VERSION);
         let error = cluster.error(2).await;
         assert!(error.cause.contains("version"), "{error:?}");
@@ -67,7 +67,7 @@ fn node_that_missed_the_rise_cannot_return_with_the_old_version() {
         upgrade(&cluster, 0).await;
         let control = cluster.process(0).control;
         wait_until(&cluster.env, "the version has risen", || {
-            control.state().cluster_version() == NEXT_VERSION
+            control.state().membership().cluster_version() == NEXT_VERSION
         })
         .await;
         control.submit(Action::CreateHost(new_host("h"))).await.unwrap();
@@ -75,6 +75,6 @@ fn node_that_missed_the_rise_cannot_return_with_the_old_version() {
         cluster.machines[3].version_max.set(CLUSTER_VERSION);
         cluster.start(3, Startup::Normal);
         assert!(cluster.error(3).await.cause.contains("later version than this node supports"));
-        assert!(cluster.process(3).control.state().hosts().is_empty(), "it has received no entry");
+        assert!(cluster.process(3).control.state().exports().hosts().is_empty(), "it has received no entry");
     });
 }

@@ -32,7 +32,7 @@ pub(crate) async fn admit<P: Platform>(
         },
         Action::DisplaceDisk { disk } => admission.check_not_in_use(*disk),
         Action::LocateDisk { disk, path, identity } => {
-            let volume = state.volumes().get(&VolumeId(*disk));
+            let volume = state.catalog().volumes().get(&VolumeId(*disk));
             let is_first_identity =
                 identity.is_some() && volume.is_some_and(|volume| volume.identity.is_unknown());
             if !is_first_identity {
@@ -108,7 +108,7 @@ impl<P: Platform> Admission<'_, P> {
             && !self.storage.missing_devices().is_empty()
             && let DiskContents::Device { device, .. } = self.storage.inspect(path).await
         {
-            check_not_member(self.state.devices().get(&device))?;
+            check_not_member(self.state.devices().all().get(&device))?;
         }
         let contents = probe.as_ref().map_or(Contents::Unread, |probe| probe.contents);
         if let Contents::Device(claim) = contents {

@@ -140,7 +140,7 @@ impl<P: Platform> ConfiguredDevices<P> {
             // A volume that this machine connects can get the kernel name of a disk that is absent.
             if let Some(bits) = probe.disk.identity.names.iter().find_map(|name| wwid_bits(name))
                 && let Some(volume) =
-                    state.volumes().values().find(|it| it.id.0.as_u128() & WWID_MASK == bits)
+                    state.catalog().volumes().values().find(|it| it.id.0.as_u128() & WWID_MASK == bits)
             {
                 let cause = format!("it is volume {} of this cluster", volume.name);
                 return conflict(cause, "name the disk by its path in /dev/disk/by-id".to_owned());

@@ -138,11 +138,12 @@ impl<P: Platform> Monitor<P> {
 
     async fn reopen_missing(&self) {
         let state = self.control.state();
-        let devices = self.storage.missing_devices().into_iter().filter_map(|id| state.devices().get(&id));
+        let devices =
+            self.storage.missing_devices().into_iter().filter_map(|id| state.devices().all().get(&id));
         let devices = devices.filter(|device| device.is_open() && !self.storage.is_device_hung(device.id));
         let devices = devices.map(RecordedDisk::Device);
         let volumes = self.volumes.missing_images().into_iter();
-        let volumes = volumes.filter_map(|id| state.volumes().get(&ashlar_state::VolumeId(id.0)));
+        let volumes = volumes.filter_map(|id| state.catalog().volumes().get(&ashlar_state::VolumeId(id.0)));
         let wanted: Vec<_> = devices.chain(volumes.filter_map(RecordedDisk::image)).collect();
         for (&disk, location) in wanted.iter().zip(self.locator.locate(&state, &wanted).await) {
             let is_present = matches!(location, Location::At { .. } | Location::Unverified);

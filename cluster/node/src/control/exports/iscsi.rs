@@ -53,15 +53,15 @@ fn target(
     let numbers = port_group_numbers(state, target, state.local_node());
     let units = target.namespaces.iter().filter_map(|(&number, id)| {
         let volume = super::exported(target, volumes.get(&VolumeId(id.0))?);
-        let stored = state.volumes().get(id)?;
-        let port_group = *numbers.get(&state.groups().get(&stored.group())?.ana_group_id)?;
+        let stored = state.catalog().volumes().get(id)?;
+        let port_group = *numbers.get(&state.catalog().groups().get(&stored.group())?.ana_group_id)?;
         let shares_space = matches!(stored.backing, Backing::Log { thick: false });
         let unit = Unit { volume, name: stored.name.to_string(), port_group, shares_space };
         Some((u16::try_from(number).ok()?, unit))
     });
     let port_groups = target.namespaces.values().filter_map(|id| {
-        let group = state.volumes().get(id)?.group();
-        let known = state.groups().get(&group)?;
+        let group = state.catalog().volumes().get(id)?.group();
+        let known = state.catalog().groups().get(&group)?;
         let number = *numbers.get(&known.ana_group_id)?;
         let path = target.path_state(&group, known, state.local_node());
         Some((number, alua_state(super::path_state(path, offline.contains(&known.id)))))
@@ -92,13 +92,14 @@ fn remote_node(
     let addresses = target.addresses_on(profile, &profile.iscsi_addresses).into_iter();
     let portals = addresses.filter_map(|(index, address)| Some((*profile.portal_tags.get(index)?, address)));
     let numbers = port_group_numbers(state, target, node.node_id);
-    let volumes = target.namespaces.values().filter_map(|id| state.volumes().get(id));
-    let port_groups = volumes.filter(|volume| state.bound_node(volume).is_none()).filter_map(|volume| {
-        let name = volume.group();
-        let group = state.groups().get(&name)?;
-        let path = alua_state(target.path_state(&name, group, node.node_id));
-        Some((*local.get(&group.ana_group_id)?, (*numbers.get(&group.ana_group_id)?, path)))
-    });
+    let volumes = target.namespaces.values().filter_map(|id| state.catalog().volumes().get(id));
+    let port_groups =
+        volumes.filter(|volume| state.catalog().bound_node(volume).is_none()).filter_map(|volume| {
+            let name = volume.group();
+            let group = state.catalog().groups().get(&name)?;
+            let path = alua_state(target.path_state(&name, group, node.node_id));
+            Some((*local.get(&group.ana_group_id)?, (*numbers.get(&group.ana_group_id)?, path)))
+        });
     RemoteNode { portals: portals.collect(), port_groups: port_groups.collect() }
 }
 
@@ -119,7 +120,7 @@ impl<'a> OptionalChap<'a> {
     fn of(state: &'a State, keys: &'a KeyRing) -> Self {
         let mut outside_projects = BTreeMap::new();
         let mut by_project = BTreeMap::<_, Vec<_>>::new();
-        for host in state.hosts().values().filter(|host| host.chap.is_some()) {
+        for host in state.exports().hosts().values().filter(|host| host.chap.is_some()) {
             match state.tenancy().number_of(host.name.as_str()) {
                 Some(project) => by_project.entry(project).or_default().push(host),
                 None => outside_projects.extend(initiator(host, keys, "")),
@@ -283,7 +284,7 @@ mod tests {
             let null = ashlar_volume::Null::new(VolumeId(id.0), BlockSize::B512, 2048).unwrap();
             (VolumeId(id.0), ashlar_env::Volume::info(&null))
         };
-        state.volumes().keys().map(info).collect()
+        state.catalog().volumes().keys().map(info).collect()
     }
 
     #[test]
@@ -308,7 +309,7 @@ mod tests {
         let groups = [(10, AluaState::Optimized), (11, AluaState::Unavailable)];
         assert_eq!(target.port_groups, groups.into());
         // An offline group remains visible, as unavailable.
-        let offline = state.groups().values().map(|group| group.id).collect();
+        let offline = state.catalog().groups().values().map(|group| group.id).collect();
         let gone = block_on(self::targets(
             &state,
             &KeyRing::default(),
@@ -434,7 +435,7 @@ mod tests {
             block_on(targets(&state, &KeyRing::default(), &BTreeMap::new(), &BTreeSet::new(), false, &[]));
         let has_secret = |host: &str| {
             OPEN_TARGETS.map(|text| {
-                let target = &view.targets[state.targets()[&name(text)].iqn.as_str()];
+                let target = &view.targets[state.exports().targets()[&name(text)].iqn.as_str()];
                 target.credentials_of(&format!("iqn.1998-01.com.vmware:{host}")).is_some()
             })
         };

@@ -85,11 +85,11 @@ struct Inputs {
 impl Inputs {
     fn is_same(&self, other: &Self) -> bool {
         let Self { state, key_generation, open, offline, ports, portals } = self;
-        state.targets().is_clone_of(other.state.targets())
-            && state.hosts().is_clone_of(other.state.hosts())
-            && state.volumes().is_clone_of(other.state.volumes())
-            && state.groups().is_clone_of(other.state.groups())
-            && state.nodes().is_clone_of(other.state.nodes())
+        state.exports().targets().is_clone_of(other.state.exports().targets())
+            && state.exports().hosts().is_clone_of(other.state.exports().hosts())
+            && state.catalog().volumes().is_clone_of(other.state.catalog().volumes())
+            && state.catalog().groups().is_clone_of(other.state.catalog().groups())
+            && state.membership().nodes().is_clone_of(other.state.membership().nodes())
             && state.tenancy().projects().is_clone_of(other.state.tenancy().projects())
             && (key_generation, open, offline) == (&other.key_generation, &other.open, &other.offline)
             && (ports, portals) == (&other.ports, &other.portals)
@@ -252,12 +252,14 @@ impl<P: Platform> Exports<P> {
     /// nodes acknowledge a revocation without this one's reconciler, which may be waiting for a disk.
     pub async fn watch_access(self: Rc<Self>) {
         let state = self.control.state();
-        let mut known = (state.targets().clone(), state.hosts().clone());
+        let mut known = (state.exports().targets().clone(), state.exports().hosts().clone());
         drop(state);
         loop {
             let changed = self.control.wait_for_state(|state| {
-                let is_same = known.0.is_clone_of(state.targets()) && known.1.is_clone_of(state.hosts());
-                (!is_same && has_peers(state)).then(|| (state.targets().clone(), state.hosts().clone()))
+                let is_same = known.0.is_clone_of(state.exports().targets())
+                    && known.1.is_clone_of(state.exports().hosts());
+                (!is_same && has_peers(state))
+                    .then(|| (state.exports().targets().clone(), state.exports().hosts().clone()))
             });
             known = changed.await;
             self.update_targets().await;
@@ -278,7 +280,7 @@ impl<P: Platform> Exports<P> {
             if known.map(|lease| lease.incarnation) != applied {
                 self.access_lease.publish(Instant(0));
                 let state = self.control.state();
-                applied = state.incarnation_of(state.local_node());
+                applied = state.membership().incarnation_of(state.local_node());
                 if has_peers(&state) {
                     self.update_targets().await;
                 }
@@ -293,7 +295,7 @@ impl<P: Platform> Exports<P> {
         let mut offline = self.storage.lanes().offline();
         offline.extend(self.volumes.offline_groups(state));
         if self.is_isolated.get() {
-            let groups = state.groups().values();
+            let groups = state.catalog().groups().values();
             offline
                 .extend(groups.filter(|it| it.has_lanes() || it.owner != state.local_node()).map(|it| it.id));
         }
@@ -304,7 +306,8 @@ impl<P: Platform> Exports<P> {
         let offline = self.offline_groups(state);
         self.offline.borrow_mut().extend(&offline);
         let attached = state.local_targets().flat_map(|target| target.namespaces.values());
-        let info = |id| routed_info(state, state.volumes().get(id)?).or_else(|| self.volumes.info(*id));
+        let info =
+            |id| routed_info(state, state.catalog().volumes().get(id)?).or_else(|| self.volumes.info(*id));
         let open: BTreeMap<_, _> =
             slices::collect(attached.filter_map(|id| Some((VolumeId(id.0), info(id)?)))).await;
         let (ports, portals) = (self.ports.borrow().clone(), self.portals.borrow().clone());
@@ -322,8 +325,11 @@ impl<P: Platform> Exports<P> {
             Rollout::plan(current, self.derive(&inputs).await, names).await
         };
         let controllers_max = self.settings.targets.nvmeof.controllers_max;
-        let cntlids =
-            identifiers::controller_ids(local_slot(state), state.nodes().len() <= 1, controllers_max);
+        let cntlids = identifiers::controller_ids(
+            local_slot(state),
+            state.membership().nodes().len() <= 1,
+            controllers_max,
+        );
         self.sockets.restrict(&self.reactors).await;
         for step in rollout {
             self.configuration.replace(step.clone());
@@ -347,9 +353,9 @@ impl<P: Platform> Exports<P> {
     /// update of the targets.
     pub fn inaccessible_volumes(&self, state: &State) -> Vec<ashlar_state::VolumeId> {
         let (reported, current) = (self.offline.borrow(), self.offline_groups(state));
-        let groups = reported.difference(&current).filter_map(|id| state.group_by_id(*id));
-        let volumes = groups.flat_map(|(name, _)| state.volumes_of(name)).map(|volume| volume.id);
-        volumes.filter(|id| !state.attachments(*id).is_empty()).collect()
+        let groups = reported.difference(&current).filter_map(|id| state.catalog().group_by_id(*id));
+        let volumes = groups.flat_map(|(name, _)| state.catalog().volumes_of(name)).map(|volume| volume.id);
+        volumes.filter(|id| !state.exports().attachments(*id).is_empty()).collect()
     }
 
     /// Gives all reactors the QoS limits of `state`.
@@ -422,7 +428,7 @@ fn local_slot(state: &State) -> u16 {
 
 /// Returns the gateways other than the local node.
 fn remote_gateways(state: &State) -> impl Iterator<Item = &Node> {
-    state.gateways().filter(|node| node.node_id != state.local_node())
+    state.membership().gateways().filter(|node| node.node_id != state.local_node())
 }
 
 /// Returns the bound and the advertised address of each port on `fabric`.

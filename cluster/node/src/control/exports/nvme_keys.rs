@@ -18,7 +18,7 @@ pub(super) fn credentials(
         let keys = reveal(host, ring).unwrap_or_else(unavailable);
         Some((nqn, HostCredentials { scope: scope(state, host, open_to_all), ..keys }))
     };
-    state.hosts().values().filter(|host| host.has_nvme_keys()).filter_map(entry).collect()
+    state.exports().hosts().values().filter(|host| host.has_nvme_keys()).filter_map(entry).collect()
 }
 
 fn scope(state: &State, host: &Host, open_to_all: bool) -> Option<Scope> {
@@ -99,7 +99,7 @@ pub(super) mod tests {
             run(&mut state, [Action::NvmeSecurity { step }]);
         }
         let all = credentials(&state, &KeyRing::default(), false);
-        let listed_by = [state.targets()[&name("listing")].nqn.to_string()].into();
+        let listed_by = [state.exports().targets()[&name("listing")].nqn.to_string()].into();
         let project = state.tenancy().number_of("acme.t").unwrap();
         assert_eq!(all["nqn.2014-08.org.example:acme.h"].scope, Some(Scope { project, listed_by }));
         assert_eq!(all["nqn.2014-08.org.example:h"].scope, None);

@@ -33,13 +33,13 @@ pub(super) async fn targets(
     let subsystems = state.local_targets().map(|target| {
         let namespaces = target.namespaces.iter().filter_map(|(&nsid, id)| {
             let volume = super::exported(target, volumes.get(&VolumeId(id.0))?);
-            let group = state.volumes().get(id)?.group();
-            let ana_group = target.ana_group_id(state.groups().get(&group)?);
+            let group = state.catalog().volumes().get(id)?.group();
+            let ana_group = target.ana_group_id(state.catalog().groups().get(&group)?);
             Some((nsid, Namespace { volume, ana_group }))
         });
         let groups = target.namespaces.values().filter_map(|id| {
-            let group = state.volumes().get(id)?.group();
-            let known = state.groups().get(&group)?;
+            let group = state.catalog().volumes().get(id)?.group();
+            let known = state.catalog().groups().get(&group)?;
             let ana = target.path_state(&group, known, state.local_node());
             let ana = super::path_state(ana, offline.contains(&known.id));
             Some((target.ana_group_id(known), ana_state(ana)))
@@ -49,7 +49,7 @@ pub(super) async fn targets(
         } else if open_to_all || target.access.any_host {
             Access::AnyHost
         } else {
-            let allowed = target.access.hosts.iter().filter_map(|name| state.hosts().get(name));
+            let allowed = target.access.hosts.iter().filter_map(|name| state.exports().hosts().get(name));
             Access::Hosts(allowed.filter_map(|host| Some(host.nqn.as_ref()?.to_string())).collect())
         };
         let subsystem = Subsystem {

@@ -57,11 +57,11 @@ fn keys_of(host: &Host) -> Vec<InitiatorKey> {
 
 /// Returns the volumes of the targets that admit any host.
 fn open_volumes(state: &State, open_to_all: bool) -> BTreeMap<VolumeId, OpenVolume> {
-    let open = state.targets().values().filter(|target| open_to_all || target.access.any_host);
+    let open = state.exports().targets().values().filter(|target| open_to_all || target.access.any_host);
     let ids = open.flat_map(|target| target.namespaces.values());
     let mut volumes: BTreeMap<_, _> = ids.map(|id| (VolumeId(id.0), OpenVolume::default())).collect();
     // An operation does not tell its target, so the other targets of such a volume count too.
-    for target in state.targets().values() {
+    for target in state.exports().targets().values() {
         for id in target.namespaces.values() {
             let Some(volume) = volumes.get_mut(&VolumeId(id.0)) else { continue };
             volume.projects.extend(state.tenancy().number_of(target.name.as_str()));
@@ -107,7 +107,7 @@ mod tests {
         }
         let (table, _) = limits(&state, false, &Limits::default(), Instant(0));
         let is_limited = |host: &str| -> Vec<bool> {
-            let key = keys_of(&state.hosts()[&name(host)])[0];
+            let key = keys_of(&state.exports().hosts()[&name(host)])[0];
             volumes.iter().map(|volume| table.of_host(key, *volume).is_some()).collect()
         };
         assert_eq!(is_limited("acme.h"), [true, true, false, false, true]);

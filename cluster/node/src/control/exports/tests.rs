@@ -48,8 +48,11 @@ fn cluster() -> State {
 
 fn views(state: &State, node: NodeId) -> (ashlar_nvmeof::view::Targets, ashlar_iscsi::view::Targets) {
     let state = state.seen_from(node);
-    let exported =
-        state.volumes().values().filter(|it| state.bound_node(it).is_none_or(|bound| bound == node));
+    let exported = state
+        .catalog()
+        .volumes()
+        .values()
+        .filter(|it| state.catalog().bound_node(it).is_none_or(|bound| bound == node));
     let null = |id| ashlar_env::Volume::info(&ashlar_volume::Null::new(id, BlockSize::B512, 8).unwrap());
     let infos = exported.map(|volume| VolumeId(volume.id.0)).map(|id| (id, null(id))).collect();
     let offline = BTreeSet::new();

@@ -82,8 +82,8 @@ fn offers(target: &Target, volume: &Volume) -> bool {
 fn grant(state: &State, volume: &Volume, host: &Host, before: Option<&Grant>) -> Option<Grant> {
     // Either name leads to the host's rate limit.
     let name = host.nqn.as_ref().map(|it| it.as_str()).or_else(|| host.iqn.as_ref().map(|it| it.as_str()))?;
-    let grants = state.attachments(volume.id).into_iter().filter_map(|(target, nsid)| {
-        let target = state.targets().get(target)?;
+    let grants = state.exports().attachments(volume.id).into_iter().filter_map(|(target, nsid)| {
+        let target = state.exports().targets().get(target)?;
         (target.access.hosts.contains(&host.name) && offers(target, volume)).then(|| Grant {
             volume: VolumeId(volume.id.0),
             target: target.nqn.to_string(),
@@ -129,8 +129,9 @@ async fn derive(
     current: &[Arc<Sockets>],
 ) -> Table {
     let Some(directory) = &config.directory else { return Table::default() };
-    let open_volume =
-        |id: VolumeId| state.volumes().get(&ashlar_state::VolumeId(id.0)).filter(|_| open.contains_key(&id));
+    let open_volume = |id: VolumeId| {
+        state.catalog().volumes().get(&ashlar_state::VolumeId(id.0)).filter(|_| open.contains_key(&id))
+    };
     let reactor_of = |volume: &Volume| (volume.id.0.as_u128() % reactors as u128) as usize;
     let project_of = |volume: &Volume| state.tenancy().number_of(volume.name.as_str());
     let mut wanted = vec![Sockets::new(); reactors];
@@ -139,7 +140,7 @@ async fn derive(
     for sockets in current {
         for (path, before) in sockets.iter() {
             pacer.step().await;
-            let host = Name::parse(&before.host).ok().and_then(|name| state.hosts().get(&name));
+            let host = Name::parse(&before.host).ok().and_then(|name| state.exports().hosts().get(&name));
             if let (Some(volume), Some(host)) = (open_volume(before.volume), host)
                 && let Some(grant) = grant(state, volume, host, Some(before))
             {
@@ -232,7 +233,7 @@ mod tests {
     fn table(state: &State, max_sockets: u32, before: &Table) -> Table {
         let config = Vhost { directory: Some("/run/v".into()), max_sockets, ..Vhost::default() };
         let info = |id| (id, ashlar_volume::Null::new(id, BlockSize::B512, 1).unwrap().info());
-        let open = state.volumes().keys().map(|id| info(VolumeId(id.0))).collect();
+        let open = state.catalog().volumes().keys().map(|id| info(VolumeId(id.0))).collect();
         block_on(derive(&config, state, &open, 1, &before.by_reactor))
     }
 

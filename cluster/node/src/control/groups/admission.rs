@@ -116,9 +116,12 @@ impl<P: Platform> Admission<P> {
         while !self.queue.borrow().is_empty() {
             let volumes = self.reactors.awaited_volumes().await;
             let state = self.control.state();
-            let names = volumes.iter().filter_map(|id| Some(state.volumes().get(&VolumeId(id.0))?.group()));
-            let of_intent = state.next_intent(state.local_node()).and_then(|intent| intent.group.clone());
-            let groups = names.chain(of_intent).filter_map(|name| Some(state.groups().get(&name)?.id));
+            let names =
+                volumes.iter().filter_map(|id| Some(state.catalog().volumes().get(&VolumeId(id.0))?.group()));
+            let of_intent =
+                state.intents().next_of(state.local_node()).and_then(|intent| intent.group.clone());
+            let groups =
+                names.chain(of_intent).filter_map(|name| Some(state.catalog().groups().get(&name)?.id));
             self.queue.borrow_mut().set_awaited(groups.collect(), self.env.now());
             drop(state);
             self.env.sleep_until(self.env.now().plus(POLL_INTERVAL)).await;

@@ -43,8 +43,9 @@ impl<P: Platform> Groups<P> {
     /// If the change must not be committed. The group is then served as before.
     pub async fn release(&self, state: &State, action: &Action) -> Result<(), Reason> {
         let Some((name, group)) = group_of(state, action) else { return Ok(()) };
-        let preview = state.next_intent(state.local_node()).and_then(|intent| state.preview(intent).ok());
-        let after = preview.as_ref().and_then(|preview| preview.after.groups().get(name));
+        let preview =
+            state.intents().next_of(state.local_node()).and_then(|intent| state.preview(intent).ok());
+        let after = preview.as_ref().and_then(|preview| preview.after.catalog().groups().get(name));
         let Some(after) = after.filter(|after| after.epoch != group.epoch) else {
             return Ok(());
         };
@@ -182,12 +183,16 @@ impl<P: Platform> Groups<P> {
             self.host.control.cluster_status().await.map(|status| status.members).unwrap_or_default();
         let state = self.host.control.state();
         let is_up = |node: &NodeId| {
-            state.incarnation_of(*node).is_some()
+            state.membership().incarnation_of(*node).is_some()
                 && members.get(node).is_some_and(|it| it.unreachable.is_none())
         };
         let others = group.replica_nodes.iter().copied().filter(|node| *node != state.local_node());
         let is_staying = |node: &NodeId| {
-            state.nodes().get(node).is_some_and(|it| !it.draining && it.maintenance_until_ms.is_none())
+            state
+                .membership()
+                .nodes()
+                .get(node)
+                .is_some_and(|it| !it.draining && it.maintenance_until_ms.is_none())
         };
         let (staying, leaving): (BTreeSet<_>, _) = others.filter(is_up).partition(is_staying);
         if staying.is_empty() { leaving } else { staying }
@@ -197,7 +202,7 @@ impl<P: Platform> Groups<P> {
 /// Returns the group that `action` moves or reconfigures.
 fn group_of<'a>(state: &'a State, action: &'a Action) -> Option<(&'a Name, &'a Group)> {
     let group = action.reassigned_group()?;
-    Some((group, state.groups().get(group)?))
+    Some((group, state.catalog().groups().get(group)?))
 }
 
 fn unavailable(cause: &str) -> Reason {

@@ -60,8 +60,8 @@ impl<'a> Tally<'a> {
     fn add(&mut self, volume: VolumeId, source: Source, count: u64) {
         let state = self.state;
         // The reads of clones must not draw a group away from its own host.
-        let Some(volume) = state.volumes().get(&volume).filter(|it| !it.is_base()) else { return };
-        let group = &state.groups()[&volume.group()];
+        let Some(volume) = state.catalog().volumes().get(&volume).filter(|it| !it.is_base()) else { return };
+        let group = &state.catalog().groups()[&volume.group()];
         let gateway = source.gateway.map_or(state.local_node(), |node| NodeId(node.0));
         let declared = match source.is_on_gateway {
             true => Some(gateway),
@@ -82,7 +82,7 @@ impl<'a> Tally<'a> {
     /// with the same key, and so move foreign groups.
     fn declared_node(&mut self, volume: VolumeId, initiator: InitiatorKey) -> Option<NodeId> {
         let state = self.state;
-        state.attachments(volume).into_iter().find_map(|(target, _)| {
+        state.exports().attachments(volume).into_iter().find_map(|(target, _)| {
             let hosts = self.declarations.entry(target).or_insert_with(|| declared_hosts(state, target));
             hosts.get(&initiator).copied()
         })
@@ -92,7 +92,7 @@ impl<'a> Tally<'a> {
 /// Returns the nodes of the declared hosts on the allow list of `target`.
 fn declared_hosts(state: &State, target: &Name) -> BTreeMap<InitiatorKey, NodeId> {
     let mut nodes = BTreeMap::new();
-    for host in state.exports().hosts_of(&state.targets()[target]) {
+    for host in state.exports().hosts_of(&state.exports().targets()[target]) {
         let Some(node) = host.node else { continue };
         let names = [host.nqn.as_ref().map(|nqn| nqn.as_str()), host.iqn.as_ref().map(|iqn| iqn.as_str())];
         nodes.extend(names.into_iter().flatten().map(|name| (InitiatorKey::from_name(name), node)));
@@ -121,7 +121,7 @@ impl Tracker {
 
     /// Returns the tracker of a group that has come to this node since the state `previous`.
     fn on_arrival(previous: &State, state: &State, group: &Group) -> Self {
-        let before = previous.group_by_id(group.id).map(|(_, before)| before);
+        let before = previous.catalog().group_by_id(group.id).map(|(_, before)| before);
         if !has_moved(previous, state, group) {
             Self::default()
         } else if group.follows.is_some() || before.is_some_and(|it| it.follows.is_some()) {
@@ -191,7 +191,8 @@ impl<P: Platform> Groups<P> {
         let window = follow_after / STREAK_WINDOWS as u32;
         let operations_min = window.as_secs().max(OPERATIONS_MIN);
         let mut trackers = BTreeMap::<GroupId, Tracker>::new();
-        let mut previous = control.wait_for_state(|it| (it.nodes().len() > 1).then(|| it.clone())).await;
+        let mut previous =
+            control.wait_for_state(|it| (it.membership().nodes().len() > 1).then(|| it.clone())).await;
         loop {
             env.sleep_until(env.now().plus(window)).await;
             let state = control.state();
@@ -237,9 +238,11 @@ impl<P: Platform> Groups<P> {
 /// failover. The move may be an operator's, which must not be undone at once.
 fn has_moved(previous: &State, state: &State, group: &Group) -> bool {
     // A group with lanes is created with epoch 2.
-    let Some((_, before)) = previous.group_by_id(group.id) else { return group.epoch > 2 };
-    let incarnation = previous.incarnation_of(before.owner);
-    before.owner != group.owner && incarnation.is_some() && incarnation == state.incarnation_of(before.owner)
+    let Some((_, before)) = previous.catalog().group_by_id(group.id) else { return group.epoch > 2 };
+    let incarnation = previous.membership().incarnation_of(before.owner);
+    before.owner != group.owner
+        && incarnation.is_some()
+        && incarnation == state.membership().incarnation_of(before.owner)
 }
 
 #[cfg(test)]
@@ -334,7 +337,7 @@ mod tests {
             perform(&mut previous, N1, Action::FollowHost { group: name("db"), node });
             let mut state = previous.clone();
             perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N2 });
-            let tracker = || Tracker::on_arrival(&previous, &state, &state.groups()[&name("db")]);
+            let tracker = || Tracker::on_arrival(&previous, &state, &state.catalog().groups()[&name("db")]);
             [0, 100].map(|declared| windows_to_follow(tracker(), N2, N1, declared))
         };
         assert_eq!(windows(None), [Some(CONTESTED_STREAK_WINDOWS), Some(STREAK_WINDOWS)]);

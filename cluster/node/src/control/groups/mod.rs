@@ -125,18 +125,20 @@ impl<P: Platform> Groups<P> {
 
     /// Applies committed `events`, which led to `state`. Waits at most 5 s for the groups that they concern.
     pub async fn apply(&self, state: &State, events: &[Event]) {
-        let of_name = |name: &Name| state.groups().get(name).map(|group| group.id);
+        let of_name = |name: &Name| state.catalog().groups().get(name).map(|group| group.id);
         let mut groups = BTreeSet::new();
         for event in events {
             match event {
                 Event::VolumeCreated { volume } | Event::VolumeResized { volume, .. } => {
-                    groups.extend(state.volumes().get(volume).and_then(|volume| of_name(&volume.group())));
+                    groups.extend(
+                        state.catalog().volumes().get(volume).and_then(|volume| of_name(&volume.group())),
+                    );
                 }
                 Event::VolumeDeleted { group_id, .. } => drop(groups.insert(*group_id)),
                 Event::SnapshotRestored { group, .. } => groups.extend(of_name(group)),
                 // A deleted group is closed before its tombstone is handled. No change waits for a takeover.
                 Event::GroupsReassigned { groups: reassigned } => {
-                    groups.extend(reassigned.iter().filter(|id| state.group_by_id(**id).is_none()));
+                    groups.extend(reassigned.iter().filter(|id| state.catalog().group_by_id(**id).is_none()));
                 }
                 Event::DeviceAdded { .. }
                 | Event::DeviceClosed { .. }
@@ -190,11 +192,11 @@ impl<P: Platform> Groups<P> {
         loop {
             let OwnershipChanges { all, groups } = self.host.control.ownership().next_changes().await;
             let state = self.host.control.state();
-            let mut affects_paths = all && state.nodes().len() > 1;
+            let mut affects_paths = all && state.membership().nodes().len() > 1;
             let mut lanes = BTreeSet::new();
             slices::for_each(groups, |id| {
                 self.wake(id);
-                let Some((_, group)) = state.group_by_id(id) else { return };
+                let Some((_, group)) = state.catalog().group_by_id(id) else { return };
                 affects_paths = affects_paths || is_attached(&state, id);
                 if group.is_stored_on(state.local_node()) {
                     self.host.storage.count_replicas(group);
@@ -263,6 +265,7 @@ impl<P: Platform> Groups<P> {
 
 /// Returns true if a target exports a volume of the group.
 pub(crate) fn is_attached(state: &State, id: GroupId) -> bool {
-    let mut volumes = state.group_by_id(id).into_iter().flat_map(|(name, _)| state.volumes_of(name));
-    volumes.any(|volume| !state.attachments(volume.id).is_empty())
+    let mut volumes =
+        state.catalog().group_by_id(id).into_iter().flat_map(|(name, _)| state.catalog().volumes_of(name));
+    volumes.any(|volume| !state.exports().attachments(volume.id).is_empty())
 }

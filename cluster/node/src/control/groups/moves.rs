@@ -58,7 +58,7 @@ impl<P: Platform> Moves<P> {
     pub async fn start_queued(self: &Rc<Self>, task_of: impl Fn(GroupId) -> Option<Rc<Task>>) -> Infallible {
         loop {
             let state = self.host.control.state();
-            for intent in state.intents_of(state.local_node()).take(CONCURRENT_MOVES_MAX) {
+            for intent in state.intents().of_node(state.local_node()).take(CONCURRENT_MOVES_MAX) {
                 if self.running.borrow().contains_key(&intent.id) {
                     continue;
                 }
@@ -70,7 +70,7 @@ impl<P: Platform> Moves<P> {
                 self.running.borrow_mut().insert(intent.id, (group.id, Stage::Started));
                 self.host.env.spawn(Rc::clone(self).run(intent.id, group.id, group.epoch, task));
             }
-            let has_changed = |new: &State| !new.intents().is_clone_of(state.intents());
+            let has_changed = |new: &State| !new.intents().all().is_clone_of(state.intents().all());
             self.host.control.wait_for_state(|new| has_changed(new).then_some(())).await;
         }
     }
@@ -120,8 +120,11 @@ impl<P: Platform> Moves<P> {
             }
             std::future::pending().await
         };
-        or(control.wait_for_state(|state| (!state.intents().contains_key(&intent)).then_some(())), close)
-            .await;
+        or(
+            control.wait_for_state(|state| (!state.intents().all().contains_key(&intent)).then_some(())),
+            close,
+        )
+        .await;
         task.set_early_hold(None);
         self.running.borrow_mut().remove(&intent);
         self.changed.notify();
@@ -154,6 +157,6 @@ fn moved_group<'a>(state: &'a State, intent: &Intent) -> Option<&'a Group> {
         | Action::ReplaceShard { group, .. } => group,
         _ => return None,
     };
-    let epoch_after = state.preview(intent).ok()?.after.groups().get(name)?.epoch;
-    state.groups().get(name).filter(|group| group.epoch != epoch_after)
+    let epoch_after = state.preview(intent).ok()?.after.catalog().groups().get(name)?.epoch;
+    state.catalog().groups().get(name).filter(|group| group.epoch != epoch_after)
 }

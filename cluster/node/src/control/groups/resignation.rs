@@ -164,7 +164,7 @@ impl<P: Platform> Groups<P> {
                 || cut_ticks >= CUT_TIMEOUT_TICKS
                 || slow_ticks >= SLOW_TIMEOUT_TICKS;
             if standing.has_resigned {
-                let has_lease = state.incarnation_of(state.local_node()).is_some();
+                let has_lease = state.membership().incarnation_of(state.local_node()).is_some();
                 let is_needed = || is_needed(&state, &live_peers(&state));
                 standing.wait(problem.is_some() || (are_links_slow && !is_needed()), has_lease, is_needed);
             } else if (is_blocked || (is_due && cooldown == 0))
@@ -205,8 +205,8 @@ fn holds_for_most_peers(state: &State, condition: impl Fn(ashlar_peer::NodeId) -
 
 /// Returns the other nodes that have an incarnation.
 fn live_peers(state: &State) -> BTreeSet<NodeId> {
-    let others = state.nodes().keys().copied().filter(|node| *node != state.local_node());
-    others.filter(|node| state.incarnation_of(*node).is_some()).collect()
+    let others = state.membership().nodes().keys().copied().filter(|node| *node != state.local_node());
+    others.filter(|node| state.membership().incarnation_of(*node).is_some()).collect()
 }
 
 /// Returns true if `others` are none, or too few for a group that this node stores.
@@ -218,7 +218,7 @@ fn is_needed(state: &State, others: &BTreeSet<NodeId>) -> bool {
 fn suffice(state: &State, group: &Group, nodes: &BTreeSet<NodeId>) -> bool {
     let present = present(group, nodes);
     match group.policy.min_replicas {
-        1 => present & !state.stale_replicas(group) != 0,
+        1 => present & !state.lanes().stale_replicas(group) != 0,
         // Each lane has that many current replicas, but not necessarily the same.
         min => present.count_ones() >= min.into(),
     }

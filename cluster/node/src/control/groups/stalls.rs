@@ -89,9 +89,9 @@ impl Attempts {
 
 /// Returns a number that changes with each commit of a recovery of the group.
 fn commit_mark(state: &State, id: GroupId) -> Option<u64> {
-    let lanes = state.group_by_id(id)?.1.lanes().flat_map(|lane| {
+    let lanes = state.catalog().group_by_id(id)?.1.lanes().flat_map(|lane| {
         let (writer, record) =
-            (state.lane_writer(lane, 0), state.lanes().get(&lane).and_then(|it| it.get(&0)));
+            (state.lanes().writer(lane, 0), state.lanes().records().get(&lane).and_then(|it| it.get(&0)));
         let (checkpoint, seals) = record.map_or((0, 0), |it| (it.checkpoint, it.seals.len() as u64));
         [writer.epoch, writer.segments_end, checkpoint, seals]
     });
@@ -135,9 +135,9 @@ impl Streaks {
             streak.idle <= STUCK_POLLS && epoch_of(state, *id) == Some(*epoch)
         });
         for (part, Progress { reads, writes }) in progress {
-            let Some(volume) = state.volumes().get(&VolumeId(part.volume.0)) else { continue };
+            let Some(volume) = state.catalog().volumes().get(&VolumeId(part.volume.0)) else { continue };
             let name = volume.group();
-            let group = &state.groups()[&name];
+            let group = &state.catalog().groups()[&name];
             for (is_write, flow) in [(false, reads), (true, writes)] {
                 let key = (group.id, group.epoch, part, is_write);
                 if flow == Flow::Stuck && could_others_serve(state, &name, is_write) {
@@ -166,7 +166,8 @@ impl<P: Platform> Groups<P> {
         loop {
             control
                 .wait_for_state(|state| {
-                    (has_peers(state) && state.stored_group_count(state.local_node()) > 0).then_some(())
+                    (has_peers(state) && state.catalog().stored_group_count(state.local_node()) > 0)
+                        .then_some(())
                 })
                 .await;
             env.sleep_until(env.now().plus(POLL_INTERVAL)).await;
@@ -220,10 +221,12 @@ impl<P: Platform> Groups<P> {
     ) -> BTreeSet<GroupId> {
         let (tasks, now) = (self.tasks.borrow(), self.host.env.now());
         let closed = tasks.iter().filter_map(|(id, task)| {
-            let (attempts, (name, group)) = (task.attempts(&self.host)?, state.group_by_id(*id)?);
+            let (attempts, (name, group)) = (task.attempts(&self.host)?, state.catalog().group_by_id(*id)?);
             let size_bytes = match group.is_block_store() {
                 true => group.usage.bytes,
-                false => state.volumes_of(name).fold(0, |sum, it| it.size_bytes.saturating_add(sum)),
+                false => {
+                    state.catalog().volumes_of(name).fold(0, |sum, it| it.size_bytes.saturating_add(sum))
+                }
             };
             attempts.is_stalled(now, self.host.last_opened(), size_bytes, handovers(*id)).then_some(*id)
         });
@@ -235,10 +238,10 @@ impl<P: Platform> Groups<P> {
 
     /// Submits the move of a group to its next owner, if it has one.
     fn hand_over(&self, state: &State, id: GroupId) -> Option<Handover> {
-        let (name, group) = state.group_by_id(id)?;
+        let (name, group) = state.catalog().group_by_id(id)?;
         let (to, task) = (next_owner(state, group)?, self.tasks.borrow().get(&id).cloned()?);
         let cause = if task.is_open() { "I/O is stuck" } else { "cannot open group" };
-        tracing::warn!(group = %name, to = state.node_name(to), "{cause}, handing the group over");
+        tracing::warn!(group = %name, to = state.membership().node_name(to), "{cause}, handing the group over");
         let (host, action) = (Rc::clone(&self.host), Action::MoveGroup { group: name.clone(), to });
         let has_ended = Rc::<Cell<bool>>::default();
         let handover = Handover { epoch: group.epoch, has_ended: Rc::clone(&has_ended) };
@@ -258,14 +261,15 @@ impl<P: Platform> Groups<P> {
 /// Returns true if the other nodes of the open group `name` should be able to do what its owner cannot. Otherwise a
 /// handover could only lose what still works, because the next owner might not open the group.
 fn could_others_serve(state: &State, name: &Name, is_write: bool) -> bool {
-    let group = &state.groups()[name];
-    let is_working =
-        |node: NodeId| state.incarnation_of(node).is_some() && state.node_load(node).capacity_bytes > 0;
+    let group = &state.catalog().groups()[name];
+    let is_working = |node: NodeId| {
+        state.membership().incarnation_of(node).is_some() && state.placer().node_load(node).capacity_bytes > 0
+    };
     let others = group.replica_nodes.iter().filter(|node| **node != group.owner && is_working(**node));
     // The data that a read waits for may be on any node. A write to part of a block reads it too.
     let is_intact = |other: &Name| {
-        let other = &state.groups()[other];
-        other.nodes().chain([other.owner]).all(is_working) && state.can_open(other.owner, other)
+        let other = &state.catalog().groups()[other];
+        other.nodes().chain([other.owner]).all(is_working) && state.master_keys().can_open(other.owner, other)
     };
     others.count() >= group.policy.min_replicas.into()
         && (is_write || group.nodes().all(|node| node == group.owner || is_working(node)))
@@ -273,23 +277,21 @@ fn could_others_serve(state: &State, name: &Name, is_write: bool) -> bool {
 }
 
 fn epoch_of(state: &State, id: GroupId) -> Option<u64> {
-    Some(state.group_by_id(id)?.1.epoch)
+    Some(state.catalog().group_by_id(id)?.1.epoch)
 }
 
 /// Returns the number of the committed checkpoint of a group's first lane.
 fn checkpoint_of(state: &State, id: GroupId) -> Option<u64> {
-    Some(state.lanes().get(&id)?.get(&0)?.checkpoint)
+    Some(state.lanes().records().get(&id)?.get(&0)?.checkpoint)
 }
 
 /// Returns the first live replica node after the owner, in cyclic order, that has the keys of the group.
 fn next_owner(state: &State, group: &Group) -> Option<NodeId> {
     let nodes = &group.replica_nodes;
     let (before, after) = nodes.split_at(nodes.iter().position(|node| *node == group.owner)?);
-    after[1..]
-        .iter()
-        .chain(before)
-        .copied()
-        .find(|node| state.incarnation_of(*node).is_some() && state.can_open(*node, group))
+    after[1..].iter().chain(before).copied().find(|node| {
+        state.membership().incarnation_of(*node).is_some() && state.master_keys().can_open(*node, group)
+    })
 }
 
 #[cfg(test)]

@@ -111,7 +111,7 @@ impl<P: Platform> Host<P> {
         let previous = self.storage.lanes().set_status(id, status);
         let state = self.control.state();
         if is_offline != previous.as_ref().is_some_and(Status::is_offline)
-            && state.group_by_id(id).is_some_and(|(_, group)| !group.can_fail_over())
+            && state.catalog().group_by_id(id).is_some_and(|(_, group)| !group.can_fail_over())
             && super::is_attached(&state, id)
         {
             self.change_paths();
@@ -142,18 +142,18 @@ impl<P: Platform> Host<P> {
     pub fn owns(&self, id: GroupId) -> bool {
         let state = self.control.state();
         !self.is_stopping.get()
-            && state
-                .group_by_id(id)
-                .is_some_and(|(name, group)| group.owner == state.local_node() && state.has_log_volume(name))
+            && state.catalog().group_by_id(id).is_some_and(|(name, group)| {
+                group.owner == state.local_node() && state.catalog().has_log_volume(name)
+            })
     }
 
     /// Returns this process's right to serve a group. An earlier process of this node may still have it.
     fn ownership(&self, id: GroupId) -> Option<(Ownership, Lease)> {
         let (state, (incarnation, lease)) = (self.control.state(), self.lease.borrow().clone()?);
-        let (name, group) = state.group_by_id(id)?;
-        let is_assigned =
-            group.owner == state.local_node() && state.incarnation_of(group.owner) == Some(incarnation);
-        (is_assigned && state.has_log_volume(name))
+        let (name, group) = state.catalog().group_by_id(id)?;
+        let is_assigned = group.owner == state.local_node()
+            && state.membership().incarnation_of(group.owner) == Some(incarnation);
+        (is_assigned && state.catalog().has_log_volume(name))
             .then_some((Ownership { epoch: group.epoch, incarnation }, lease))
     }
 
@@ -186,17 +186,18 @@ impl<P: Platform> Host<P> {
     /// epoch.
     fn check_nodes(&self, id: GroupId) -> Result<(), String> {
         let state = self.control.state();
-        let Some((name, group)) = state.group_by_id(id) else { return Ok(()) };
+        let Some((name, group)) = state.catalog().group_by_id(id) else { return Ok(()) };
         let (needed, total) = (usize::from(group.policy.min_replicas), group.replica_nodes.len());
         let live = state.membership().live_replicas(group);
         if live.count_ones() as usize >= needed || state.stand_in(name, !live).is_some() {
             return Ok(());
         }
         let nodes = (0..total).flat_map(|index| group.writable_nodes(index));
-        let down = nodes.filter(|node| state.incarnation_of(*node).is_none());
-        let down: Vec<_> = down.map(|node| state.node_name(node)).collect();
+        let down = nodes.filter(|node| state.membership().incarnation_of(*node).is_none());
+        let down: Vec<_> = down.map(|node| state.membership().node_name(node)).collect();
         // The draining holders of a replica have what it lacks.
-        let lacking = state.stale_replicas(group) | (group.usage.incomplete & !group.draining_indexes());
+        let lacking =
+            state.lanes().stale_replicas(group) | (group.usage.incomplete & !group.draining_indexes());
         let remedy = match state.membership().live_replicas(group) & !lacking {
             _ if group.is_unconfirmed => "Let one of them join, or see `ashlar group salvage --dry-run`",
             0 => "No replica that is up has all its data, so one of these must return",
@@ -532,20 +533,21 @@ impl Opening {
     async fn update_volumes<P: Platform>(&mut self, host: &Host<P>, id: GroupId) -> bool {
         // This state follows the issue of the lanes' epochs, so it has every reservation of earlier owners.
         let state = host.control.state();
-        let Some((name, group)) = state.group_by_id(id).filter(|(_, it)| it.epoch == self.ownership.epoch)
+        let Some((name, group)) =
+            state.catalog().group_by_id(id).filter(|(_, it)| it.epoch == self.ownership.epoch)
         else {
             return false;
         };
         if host.storage.lanes().await_recorded(&state, group).await.is_err() {
             return false;
         }
-        let listed: BTreeSet<_> = state.volumes_of(name).map(|volume| volume.id).collect();
+        let listed: BTreeSet<_> = state.catalog().volumes_of(name).map(|volume| volume.id).collect();
         for deleted in self.volumes.difference(&listed) {
             host.volumes.close(*deleted).await;
         }
         self.volumes = listed;
         let (mut opened, mut is_complete) = (Vec::new(), true);
-        for volume in state.volumes_of(name) {
+        for volume in state.catalog().volumes_of(name) {
             let result = match host.volumes.info(volume.id) {
                 None => host
                     .volumes
@@ -571,6 +573,7 @@ impl Opening {
 fn describe<P: Platform>(host: &Host<P>, id: GroupId) -> String {
     host.control
         .state()
+        .catalog()
         .group_by_id(id)
         .map_or_else(|| format!("{:016x}", id.0), |(name, _)| name.to_string())
 }

@@ -56,8 +56,10 @@ async fn confirm_pool<P: Platform>(dispatcher: &Dispatcher<P>, control: &Control
     // Another node may have created a group since.
     control.read_barrier().await.ok()?;
     let state = control.state();
-    let unlisted =
-        stored.into_iter().map(|key| GroupId(key.0)).filter(|it| state.group_of_lane(*it).is_none());
+    let unlisted = stored
+        .into_iter()
+        .map(|key| GroupId(key.0))
+        .filter(|it| state.catalog().group_of_lane(*it).is_none());
     let report = RecoveryAction::ConfirmPool { unlisted: unlisted.collect() };
     control.submit(Action::Recovery(report)).await.ok().map(drop)
 }
@@ -105,10 +107,11 @@ pub(super) async fn audit_group<P: Platform>(
     epoch: u64,
 ) -> Result<(), String> {
     let state = control.state();
-    let Some((name, group)) = state.group_by_id(id).filter(|(_, it)| it.is_unconfirmed) else {
+    let Some((name, group)) = state.catalog().group_by_id(id).filter(|(_, it)| it.is_unconfirmed) else {
         return Ok(());
     };
-    let bases = state.volumes_of(name).filter(|it| it.is_base()).filter_map(|it| Some((it.id, it.origin?)));
+    let bases =
+        state.catalog().volumes_of(name).filter(|it| it.is_base()).filter_map(|it| Some((it.id, it.origin?)));
     restore_bases(
         dispatcher,
         id,
@@ -172,7 +175,12 @@ fn unlisted(state: &State, name: &Name, group: &Group, reports: &[(GroupLane, La
         for stored in &report.volumes {
             let id = VolumeId(stored.id.0);
             volumes.entry(id).or_default().push(stored.size_bytes);
-            if state.volumes().get(&id).is_none_or(|it| stored.size_bytes > lane.part_bytes(it.size_bytes)) {
+            if state
+                .catalog()
+                .volumes()
+                .get(&id)
+                .is_none_or(|it| stored.size_bytes > lane.part_bytes(it.size_bytes))
+            {
                 beyond.insert(id);
             }
         }
@@ -209,7 +217,7 @@ fn unlisted(state: &State, name: &Name, group: &Group, reports: &[(GroupLane, La
     let bases = reports.iter().flat_map(|(_, report)| &report.volumes).filter(|it| it.is_base);
     Unlisted {
         bases: bases.map(|it| VolumeId(it.id.0)).filter(|id| volumes.contains_key(id)).collect(),
-        absent_volumes: state.volumes_of(name).map(|it| it.id).filter(is_absent).collect(),
+        absent_volumes: state.catalog().volumes_of(name).map(|it| it.id).filter(is_absent).collect(),
         absent_snapshots: group.snapshots.keys().copied().filter(|number| !is_stored(number)).collect(),
         volumes: totals(volumes),
         snapshots: snapshots.into_iter().map(|(number, members)| (number, totals(members))).collect(),

@@ -49,7 +49,7 @@ struct Attempt {
 fn flattenings(state: &State) -> impl Iterator<Item = (&Operation, VolumeId, &Group)> {
     state.local_operations().filter_map(|operation| match operation.kind {
         OperationKind::FlattenVolume { id, .. } => {
-            Some((operation, id, &state.groups()[&state.volumes()[&id].group()]))
+            Some((operation, id, &state.catalog().groups()[&state.catalog().volumes()[&id].group()]))
         }
         _ => None,
     })
@@ -107,8 +107,9 @@ impl<P: Platform> CloneMonitor<P> {
 
     fn start_flattening(self: &Rc<Self>, state: &State) {
         let mut attempts = self.attempts.borrow_mut();
-        let is_wanted =
-            |id: &u64| state.operations().get(id).is_some_and(|it| it.pending.contains(&state.local_node()));
+        let is_wanted = |id: &u64| {
+            state.operations().all().get(id).is_some_and(|it| it.pending.contains(&state.local_node()))
+        };
         attempts.retain(|id, attempt| attempt.ended_at.is_none() || is_wanted(id));
         let running = attempts.values().filter(|attempt| attempt.ended_at.is_none()).count();
         let mut due: Vec<_> = flattenings(state)
@@ -139,7 +140,7 @@ impl<P: Platform> CloneMonitor<P> {
         let is_pending =
             |it: &Tombstone| matches!(it, Tombstone::Snapshot { group: id, .. } if *id == group.id);
         // After a recovery, the state may not yet list all snapshots that depend on the origin.
-        if group.is_unconfirmed || state.tombstones_of(state.local_node()).any(is_pending) {
+        if group.is_unconfirmed || state.tombstones().of(state.local_node()).any(is_pending) {
             return false;
         }
         let Some(&Attempt { ended_at, snapshots }) = last else { return true };

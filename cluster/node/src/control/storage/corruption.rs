@@ -48,10 +48,10 @@ pub(super) async fn watch<P: Platform>(env: P::Env, dispatcher: Rc<Dispatcher<P>
         let grown = corrupt.iter().filter(|(id, count)| known.get(*id).is_none_or(|before| before < *count));
         let due = groups.due(grown.map(|(id, _)| *id).collect::<Vec<_>>(), env.now());
         known.extend(due.iter().map(|id| (*id, corrupt[id])));
-        let names = due.iter().filter_map(|id| Some(state.group_by_id(*id)?.0.to_string()));
+        let names = due.iter().filter_map(|id| Some(state.catalog().group_by_id(*id)?.0.to_string()));
         report(&env, &control, "corruption_found", "corrupt data was found in", "group", names.collect());
         let due = volumes.due(failing, env.now());
-        let names = due.iter().filter_map(|id| Some(state.volumes().get(id)?.name.to_string()));
+        let names = due.iter().filter_map(|id| Some(state.catalog().volumes().get(id)?.name.to_string()));
         report(&env, &control, "medium_error", "hosts got medium errors from", "volume", names.collect());
     }
 }

@@ -164,7 +164,7 @@ impl<P: Platform> Devices<P> {
         });
         let Some(lanes) = lanes.await? else { return Ok(true) };
         let state = self.control.state();
-        let mut groups = lanes.iter().filter_map(|key| state.group_of_lane(GroupId(key.0)));
+        let mut groups = lanes.iter().filter_map(|key| state.catalog().group_of_lane(GroupId(key.0)));
         Ok(groups.any(|(_, group)| !group.can_fail_over()))
     }
 
@@ -209,7 +209,7 @@ impl<P: Platform> Devices<P> {
                     if is_absent { DeviceFinding::Absent } else { DeviceFinding::Returned },
                 )
                 .await;
-                if !self.control.state().devices().contains_key(&device.id) {
+                if !self.control.state().devices().all().contains_key(&device.id) {
                     self.missing.remove(device.id);
                 }
             }
@@ -363,7 +363,7 @@ impl<P: Platform> Devices<P> {
 
     /// Brings a missing or previously failed device back into use.
     pub async fn reopen(&self, state: &State, id: Uuid) -> Result<(), Reason> {
-        let device = &state.devices()[&id];
+        let device = &state.devices().all()[&id];
         if self.missing.contains(id) {
             self.rejoin(device).await?;
             self.close_corrupt().await?;
@@ -434,7 +434,13 @@ impl<P: Platform> Devices<P> {
     pub async fn grow(&self, id: Uuid, size_bytes_min: u64) {
         let grown = self.dispatcher.on_pool(async move |pool| pool.grow(id, size_bytes_min).await);
         if let Ok(Some(size_bytes)) = grown.await
-            && self.control.state().devices().get(&id).is_some_and(|device| device.size_bytes < size_bytes)
+            && self
+                .control
+                .state()
+                .devices()
+                .all()
+                .get(&id)
+                .is_some_and(|device| device.size_bytes < size_bytes)
         {
             // The control plane logs the outcome. After an error the device monitor tries again.
             let _ = self.control.submit(Action::GrowDevice { device: id, size_bytes }).await;
@@ -547,7 +553,7 @@ impl<P: Platform> Devices<P> {
                 let disk =
                     self.disks.open_device(&path, Wait::ForPredecessor).await.map_err(|it| it.to_string())?;
                 let reactor = self.dispatcher.device_reactor();
-                let device = recorded.and_then(|id| state.devices().get(&id));
+                let device = recorded.and_then(|id| state.devices().all().get(&id));
                 let may_be_resized = device.is_none_or(|device| is_resized(device, &disk));
                 let read = self
                     .dispatcher

@@ -104,7 +104,8 @@ impl<P: Platform> FreeSpace<P> {
     /// Polls the free space of the other nodes while this one is a gateway of a cluster. Never returns.
     pub async fn watch_cluster(self: Rc<Self>) {
         let is_gateway = |state: &State| {
-            state.nodes().len() > 1 && state.gateways().any(|node| node.node_id == state.local_node())
+            state.membership().nodes().len() > 1
+                && state.membership().gateways().any(|node| node.node_id == state.local_node())
         };
         loop {
             if !is_gateway(&self.control.state()) {

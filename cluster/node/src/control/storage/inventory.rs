@@ -18,7 +18,7 @@ use crate::platform::Platform;
 /// Returns a predicate for the chunks of a lane that do not belong on this node, if others do. The owner does not
 /// list the indexes that the node has had before.
 pub(super) fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) -> bool + Send + use<>> {
-    let (_, group) = state.group_of_lane(GroupId(key.0))?;
+    let (_, group) = state.catalog().group_of_lane(GroupId(key.0))?;
     let replicas = u32::from(group.replica_indexes(state.local_node()));
     let shards = group.shard_indexes(state.local_node());
     let is_lost = move |id: ChunkId| {
@@ -62,7 +62,7 @@ impl<P: Platform> PoolInventory<P> {
     pub fn check_may_open(&self, group: &Group) -> Result<(), String> {
         let state = self.control.state();
         if let Some(cause) =
-            state.group_by_id(group.id).and_then(|(name, _)| state.explain_divergence(name, group))
+            state.catalog().group_by_id(group.id).and_then(|(name, _)| state.explain_divergence(name, group))
         {
             return Err(cause);
         }
@@ -93,7 +93,7 @@ impl<P: Platform> PoolInventory<P> {
         let state = self.control.state();
         let known_fence = |index: &u8| {
             let key = GroupLane::new(group.id, (*index).into(), group.policy.lanes.into()).key;
-            let issued = state.lane_writer(GroupId(key.0), lane_of(key).index).epoch;
+            let issued = state.lanes().writer(GroupId(key.0), lane_of(key).index).epoch;
             (key, Epoch(if trusts_epochs { issued } else { 0 }))
         };
         let known: Vec<_> = group.unwritten_lanes.iter().map(known_fence).collect();

@@ -84,15 +84,16 @@ fn lane_count(state: &State) -> usize {
 
 /// Returns the number of lanes of those groups on this node for which `counts` returns true.
 fn lanes_of(state: &State, counts: impl Fn(&Name, &Group) -> bool) -> usize {
-    let groups =
-        state.stored_groups().filter(|(name, group)| counts(name, group) && state.has_log_volume(name));
+    let groups = state
+        .stored_groups()
+        .filter(|(name, group)| counts(name, group) && state.catalog().has_log_volume(name));
     groups.map(|(_, group)| usize::from(group.policy.lanes)).sum()
 }
 
 /// Returns the number of lanes that creating `new` adds, or `None` if it adds none.
 fn lanes_added(state: &State, new: &NewVolume) -> Option<usize> {
     let name = new.name.group();
-    if !new.backing.is_log() || state.volumes_of(&name).any(|volume| volume.backing.is_log()) {
+    if !new.backing.is_log() || state.catalog().volumes_of(&name).any(|volume| volume.backing.is_log()) {
         return None;
     }
     Some(state.lanes_for(new).into())

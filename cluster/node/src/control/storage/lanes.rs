@@ -93,7 +93,8 @@ impl<P: Platform> GroupLanes<P> {
     /// Gives the closed lanes of a group their stores, and a coordinator that commits under `epoch`.
     pub(super) async fn declare(&self, id: GroupId, epoch: u64) -> Result<Group, Reason> {
         let state = self.control.state();
-        let Some((_, group)) = state.group_by_id(id).filter(|(_, group)| group.epoch == epoch) else {
+        let Some((_, group)) = state.catalog().group_by_id(id).filter(|(_, group)| group.epoch == epoch)
+        else {
             return Err(Reason::new(ApiErrorKind::Unavailable, "the group was reassigned").hint("retry"));
         };
         self.dispatcher.set_lane_count(id, group.policy.lanes);
@@ -210,7 +211,7 @@ impl<P: Platform> GroupLanes<P> {
     pub async fn clean_up(&self, id: GroupId) -> bool {
         self.dispatcher.publish_lane_counts().await;
         let state = self.control.state();
-        let Some((_, group)) = state.group_by_id(id) else { return true };
+        let Some((_, group)) = state.catalog().group_by_id(id) else { return true };
         self.set_policy(id, group.policy).await;
         if group.is_unconfirmed {
             return true;
@@ -231,9 +232,9 @@ impl<P: Platform> GroupLanes<P> {
     /// pending, or was committed after the caller read `volume`.
     pub(super) fn is_size_outdated(&self, volume: &Volume, group: &Group) -> bool {
         let state = self.control.state();
-        let Some((name, _)) = state.group_by_id(group.id) else { return false };
+        let Some((name, _)) = state.catalog().group_by_id(group.id) else { return false };
         current_intent(&state, name).is_some_and(|it| matches!(it.action, Action::RestoreSnapshot { .. }))
-            || state.volumes().get(&volume.id).is_none_or(|it| it.size_bytes != volume.size_bytes)
+            || state.catalog().volumes().get(&volume.id).is_none_or(|it| it.size_bytes != volume.size_bytes)
     }
 
     /// Returns one future for each lane of an open group. It returns the cause once the lane must be reopened,
@@ -263,7 +264,7 @@ impl<P: Platform> GroupLanes<P> {
         let Ok(failures) = self.on_lanes(id, async |lane| lane.failure()).await else { return false };
         let Some(failures) = failures.into_iter().collect::<Option<Vec<_>>>() else { return false };
         let state = self.control.state();
-        let Some((_, group)) = state.group_by_id(id) else { return false };
+        let Some((_, group)) = state.catalog().group_by_id(id) else { return false };
         // Elsewhere it might open, but only a closed group is handed over.
         if !group.can_fail_over() && self.inventory.check_may_open(group).is_err() {
             return true;
@@ -380,14 +381,15 @@ impl<P: Platform> GroupLanes<P> {
         let state = self.control.state();
         let outage = |(_, group): (&Name, &Group)| Some((group.id, self.outage(group.id, group.epoch)?));
         let Some(only) = only else { return state.log_groups().filter_map(outage).collect() };
-        let groups = only.iter().filter_map(|id| state.group_by_id(*id));
+        let groups = only.iter().filter_map(|id| state.catalog().group_by_id(*id));
         groups.filter(|(_, it)| it.has_lanes() && it.owner == state.local_node()).filter_map(outage).collect()
     }
 
     /// Returns the groups that this node has failed to open, and that no other node could serve.
     pub fn offline(&self) -> BTreeSet<GroupId> {
         let state = self.control.state();
-        let is_alone = |id: &GroupId| state.group_by_id(*id).is_some_and(|(_, group)| !group.can_fail_over());
+        let is_alone =
+            |id: &GroupId| state.catalog().group_by_id(*id).is_some_and(|(_, group)| !group.can_fail_over());
         self.status
             .borrow()
             .iter()
@@ -431,10 +433,10 @@ impl<P: Platform> GroupLanes<P> {
 /// Tells the operator why a lane of group `id` was not opened.
 fn explain_open_error(state: &State, id: GroupId, error: &LaneError) -> String {
     const NAMES_MAX: usize = 5;
-    let (LaneError::Lacks(lacking), Some((name, group))) = (error, state.group_by_id(id)) else {
+    let (LaneError::Lacks(lacking), Some((name, group))) = (error, state.catalog().group_by_id(id)) else {
         return error.to_string();
     };
-    let volumes = lacking.volumes.iter().filter_map(|id| state.volumes().get(&VolumeId(id.0)));
+    let volumes = lacking.volumes.iter().filter_map(|id| state.catalog().volumes().get(&VolumeId(id.0)));
     let snapshots = lacking.snapshots.iter().filter_map(|number| group.snapshots.get(&u64::from(*number)));
     let names =
         volumes.map(|it| it.name.to_string()).chain(snapshots.map(|it| format!("{name}@{}", it.name)));
@@ -451,7 +453,7 @@ fn explain_open_error(state: &State, id: GroupId, error: &LaneError) -> String {
 
 /// Returns the contents of `lane` if the control state records it as never written.
 fn unwritten_lane(state: &State, lane: &GroupLane) -> Option<UnwrittenLane> {
-    let (name, group) = state.group_by_id(lane.group)?;
+    let (name, group) = state.catalog().group_by_id(lane.group)?;
     group.unwritten_lanes.get(&(lane.index as u8))?;
     // The lane keeps a new volume only in memory, so one that is about to be committed must survive a reopening.
     let pending = current_intent(state, name).and_then(|intent| match &intent.action {
@@ -462,7 +464,8 @@ fn unwritten_lane(state: &State, lane: &GroupLane) -> Option<UnwrittenLane> {
         }
         _ => None,
     });
-    let volumes = state.volumes_of(name).map(|volume| (volume.id, volume.size_bytes)).chain(pending);
+    let volumes =
+        state.catalog().volumes_of(name).map(|volume| (volume.id, volume.size_bytes)).chain(pending);
     Some(UnwrittenLane {
         replicas: group.policy.replicas.into(),
         compression: compression_of(group.policy.compression),
@@ -504,12 +507,12 @@ async fn delete_orphans<P: Platform>(
 ) -> Result<bool, LaneError> {
     // In this order, every object in the report has a pending intent or a final outcome in the state.
     let (report, state) = (lane.report(), control.state());
-    let Some((name, group)) = state.group_by_id(id) else { return Ok(true) };
+    let Some((name, group)) = state.catalog().group_by_id(id) else { return Ok(true) };
     let mut snapshots = report.snapshots;
     snapshots
         .retain(|snapshot| !snapshot.deleted && !group.snapshots.contains_key(&u64::from(snapshot.number)));
     let mut volumes = report.volumes;
-    volumes.retain(|volume| !state.volumes().contains_key(&VolumeId(volume.id.0)));
+    volumes.retain(|volume| !state.catalog().volumes().contains_key(&VolumeId(volume.id.0)));
     if current_intent(&state, name).is_some() {
         return Ok(snapshots.is_empty() && volumes.is_empty());
     }
@@ -525,7 +528,7 @@ async fn delete_orphans<P: Platform>(
 
 /// Returns the intent that this node may be performing, if it is about the group `name`.
 fn current_intent<'a>(state: &'a State, name: &Name) -> Option<&'a Intent> {
-    state.next_intent(state.local_node()).filter(|intent| intent.group.as_ref() == Some(name))
+    state.intents().next_of(state.local_node()).filter(|intent| intent.group.as_ref() == Some(name))
 }
 
 fn incomplete() -> Reason {

@@ -295,7 +295,7 @@ impl<P: Platform> NodeStorage<P> {
     /// # Errors
     /// The cause, for the operator.
     pub async fn open_volume(&self, state: &State, volume: &Volume) -> Result<Vec<Part>, String> {
-        let group = &state.groups()[&volume.group()];
+        let group = &state.catalog().groups()[&volume.group()];
         let may_resize = !group.is_unconfirmed && !self.lanes.is_size_outdated(volume, group);
         self.volumes.open(group.id, VolumeSpec::of(state, volume)?, may_resize).await
     }
@@ -317,7 +317,7 @@ impl<P: Platform> NodeStorage<P> {
     /// Returns why `operation` must not be recorded as successful: it is a drain, and its device is not
     /// empty.
     pub async fn drain_failure(&self, state: &State, operation: u64) -> Option<String> {
-        let device = state.operations().get(&operation)?.kind.drained_device()?;
+        let device = state.operations().all().get(&operation)?.kind.drained_device()?;
         self.drainer.confirm_empty(device).await.err()
     }
 
@@ -379,7 +379,8 @@ impl<P: Platform> NodeStorage<P> {
             }
             Scope::Objects { volumes, groups } => {
                 let state = self.control.state();
-                let group_of = |id| Some(state.groups().get(&state.volumes().get(id)?.group())?.id);
+                let group_of =
+                    |id| Some(state.catalog().groups().get(&state.catalog().volumes().get(id)?.group())?.id);
                 Some(volumes.iter().filter_map(group_of).chain(groups.iter().copied()).collect())
             }
         };
@@ -422,12 +423,12 @@ impl<P: Platform> Storage for NodeStorage<P> {
     ) -> LocalBoxFuture<'a, Result<(), Reason>> {
         Box::pin(async move {
             let id = new.id;
-            if !self.control.state().devices().contains_key(&id) {
+            if !self.control.state().devices().all().contains_key(&id) {
                 return self.devices.add(after, new).await;
             }
             self.replicas.pause_for(id).await;
             self.devices
-                .adopt(&after.devices()[&id], new)
+                .adopt(&after.devices().all()[&id], new)
                 .await
                 .inspect_err(|_| self.replicas.resume_after(id))
         })

@@ -140,7 +140,7 @@ impl<P: Platform> Recorder<P> {
     pub async fn await_group(&self, state: &State, group: &Group) -> Result<(), String> {
         let mut nodes = group.replica_nodes.clone();
         nodes.dedup();
-        nodes.retain(|node| state.incarnation_of(*node).is_some());
+        nodes.retain(|node| state.membership().incarnation_of(*node).is_some());
         let has_it = |node: &&NodeId| self.recorded.borrow().get(node) >= Some(&group.revision);
         let count = || nodes.iter().filter(has_it).count();
         let needed = nodes.len().min(group.policy.usual_min_replicas().into());
@@ -181,7 +181,7 @@ impl<P: Platform> Recorder<P> {
             Some(format!(
                 "device {} has no current copy of the control state, because {error}. Run `ashlar cluster backup` \
                  regularly, or replace it by a larger device",
-                state.devices().get(id)?.path
+                state.devices().all().get(id)?.path
             ))
         };
         self.copies.borrow().iter().filter_map(warning).collect()
@@ -189,7 +189,7 @@ impl<P: Platform> Recorder<P> {
 
     /// Keeps the copy on device `id` up to date.
     async fn write_all(&self, id: Uuid, driver: ReactorId, copy: &Copy) {
-        self.control.wait_for_state(|state| state.devices().contains_key(&id).then_some(())).await;
+        self.control.wait_for_state(|state| state.devices().all().contains_key(&id).then_some(())).await;
         let write = async |payload: &Payload, is_first| {
             let bytes = payload.bytes.clone();
             let written = self

@@ -33,7 +33,7 @@ const PART_ATTEMPTS: usize = 4;
 
 /// Returns true if `state` cannot tell whether the local chunks of `lane` are needed.
 fn is_retained(state: &State, lane: GroupId) -> bool {
-    match state.group_of_lane(lane) {
+    match state.catalog().group_of_lane(lane) {
         Some((_, group)) => group.is_unconfirmed || state.is_held(lane),
         None => state.history().retains_unlisted(state.local_node(), lane),
     }
@@ -126,7 +126,9 @@ impl<P: Platform> StoredReplicas<P> {
             let requested = self.requested.wait_until(|| self.is_sweep_requested.take());
             // Only an owner on another node can create chunks unnoticed.
             let is_due = async {
-                self.control.wait_for_state(|state| (state.nodes().len() > 1).then_some(())).await;
+                self.control
+                    .wait_for_state(|state| (state.membership().nodes().len() > 1).then_some(()))
+                    .await;
                 clock.sleep_until(clock.now().plus(SWEEP_INTERVAL)).await;
             };
             or(requested, is_due).await;
@@ -145,12 +147,12 @@ impl<P: Platform> StoredReplicas<P> {
         let listing = self.dispatcher.on_pool(async |pool| pool.chunks().parts().await);
         let Ok(parts) = listing.await else { return true };
         let mut stored: BTreeSet<_> = parts.keys().copied().collect();
-        let is_garbage = |state: &State, key: &LaneKey| match state.group_of_lane(GroupId(key.0)) {
+        let is_garbage = |state: &State, key: &LaneKey| match state.catalog().group_of_lane(GroupId(key.0)) {
             Some(_) => !state.stores_lane(GroupId(key.0)),
             // A request that is repeated with the same volume UUID creates a group with the same id.
             None => {
                 (deleted.contains(key) || self.inventory.has_all_devices())
-                    && state.next_intent(state.local_node()).is_none()
+                    && state.intents().next_of(state.local_node()).is_none()
             }
         };
         let state = self.control.state();
@@ -194,7 +196,7 @@ impl<P: Platform> StoredReplicas<P> {
             }
             let state = self.control.state();
             let Some(is_lost) = lost_part(&state, key) else { return true };
-            let last_epoch = Epoch(state.lane_writer(GroupId(key.0), 0).epoch);
+            let last_epoch = Epoch(state.lanes().writer(GroupId(key.0), 0).epoch);
             let deleted = self
                 .dispatcher
                 .on_pool(async move |pool| pool.chunks().discard_part(key, last_epoch, is_lost).await);
@@ -215,8 +217,8 @@ impl<P: Platform> StoredReplicas<P> {
     async fn discard(&self, state: &State, key: LaneKey) -> bool {
         // If the group lives on, a later owner may make this node a replica node again.
         let lane = GroupId(key.0);
-        let group = state.group_of_lane(lane).filter(|_| !self.planted.delete_on_lagging_state());
-        let last_epoch = Epoch(group.map_or(u64::MAX, |_| state.lane_writer(lane, 0).epoch));
+        let group = state.catalog().group_of_lane(lane).filter(|_| !self.planted.delete_on_lagging_state());
+        let last_epoch = Epoch(group.map_or(u64::MAX, |_| state.lanes().writer(lane, 0).epoch));
         let deleted = self.dispatcher.on_pool(async move |pool| pool.chunks().discard(key, last_epoch).await);
         let Some(deleted) = self.unless_paused(deleted).await else { return false };
         let Ok(Err(error)) = deleted else { return true };

@@ -86,9 +86,9 @@ impl<P: Platform> Snapshots<P> {
     /// Returns true if a group is importing, or a write of an import has outlived it.
     fn has_import(&self, group: GroupId) -> bool {
         let (state, claims) = (self.control.state(), self.dispatcher.reactors().claims());
-        state.group_by_id(group).is_some_and(|(name, _)| {
-            state.import(name).is_some()
-                || state.volumes_of(name).any(|it| claims.imports(VolumeId(it.id.0)) > 0)
+        state.catalog().group_by_id(group).is_some_and(|(name, _)| {
+            state.imports().get(name).is_some()
+                || state.catalog().volumes_of(name).any(|it| claims.imports(VolumeId(it.id.0)) > 0)
         })
     }
 
@@ -96,12 +96,15 @@ impl<P: Platform> Snapshots<P> {
     /// would otherwise change the restored volume.
     async fn drain_writers(&self, group: GroupId) -> Result<(), Reason> {
         let (state, reactors) = (self.control.state(), self.dispatcher.reactors());
-        let volumes =
-            state.group_by_id(group).into_iter().flat_map(|(name, _)| state.visible_volumes_of(name));
+        let volumes = state
+            .catalog()
+            .group_by_id(group)
+            .into_iter()
+            .flat_map(|(name, _)| state.catalog().visible_volumes_of(name));
         let drain = async {
             for volume in volumes {
                 let id = VolumeId(volume.id.0);
-                if state.attachments(volume.id).is_empty() {
+                if state.exports().attachments(volume.id).is_empty() {
                     reactors.drain_gates(&[id]).await;
                 }
                 reactors.claims().add(id, Writer::Hosts).turn().await;

@@ -80,7 +80,7 @@ impl<P: Platform> LaneTransfers<P> {
     /// Returns the striping of an open group. A call to the lanes of any other group would place them.
     fn stripes(&self, id: GroupId) -> Result<Stripes, Reason> {
         let (state, placement) = (self.control.state(), self.dispatcher.placement());
-        let (_, group) = state.group_by_id(id).ok_or_else(not_open)?;
+        let (_, group) = state.catalog().group_by_id(id).ok_or_else(not_open)?;
         let lanes = usize::from(group.policy.lanes);
         let is_placed = placement.lanes(id).len() == lanes
             && group.lanes().all(|lane| placement.reactor_of(LaneKey(lane.0)).is_some());

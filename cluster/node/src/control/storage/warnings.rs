@@ -77,7 +77,7 @@ impl Finding {
 
     /// Returns the warning for this finding, if it needs one.
     fn describe(self, state: &State, placement: &LanePlacement) -> Option<String> {
-        let path = |device| state.devices().get(&device).map(|device| device.path.as_str());
+        let path = |device| state.devices().all().get(&device).map(|device| device.path.as_str());
         let group = |lane| group_name(state, placement.lane(lane).group);
         Some(match self {
             Self::LostSlots { device, slots } => format!(
@@ -113,7 +113,7 @@ impl Finding {
 }
 
 fn describe_corruption(state: &State, lane: &GroupLane, corruption: &ScrubCorruption) -> String {
-    let volume = corruption.volume.and_then(|id| state.volumes().get(&VolumeId(id.0)));
+    let volume = corruption.volume.and_then(|id| state.catalog().volumes().get(&VolumeId(id.0)));
     let location = format!("segment {}, byte {}", corruption.segment.0, corruption.byte);
     let cause = &corruption.what;
     match (volume, corruption.block.map(|block| lane.volume_block(block))) {
@@ -136,7 +136,7 @@ fn block_advice(cause: &str) -> &'static str {
 }
 
 fn group_name(state: &State, id: GroupId) -> String {
-    let found = state.group_by_id(id);
+    let found = state.catalog().group_by_id(id);
     found.map_or_else(|| format!("{:016x}", id.0), |(name, _)| name.to_string())
 }
 

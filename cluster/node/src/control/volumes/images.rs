@@ -176,7 +176,11 @@ impl<P: Platform> Images<P> {
     pub fn unidentified<'a>(&self, state: &'a State) -> Vec<(&'a Volume, P::OpenDisk)> {
         let unidentified = |(id, image): (&VolumeId, &Image<P::OpenDisk>)| {
             let Image::Open(disk) = image else { return None };
-            let volume = state.volumes().get(&state::VolumeId(id.0)).filter(|it| it.identity.is_unknown())?;
+            let volume = state
+                .catalog()
+                .volumes()
+                .get(&state::VolumeId(id.0))
+                .filter(|it| it.identity.is_unknown())?;
             Some((volume, disk.clone()))
         };
         self.table.borrow().iter().filter_map(unidentified).collect()
@@ -186,7 +190,9 @@ impl<P: Platform> Images<P> {
 fn unrecorded_failures<D>(table: &BTreeMap<VolumeId, Image<D>>, state: &State) -> Vec<VolumeId> {
     let failed = table.iter().filter(|(_, image)| matches!(image, Image::Failed)).map(|(id, _)| *id);
     failed
-        .filter(|id| state.volumes().get(&state::VolumeId(id.0)).is_some_and(|it| it.failure.is_none()))
+        .filter(|id| {
+            state.catalog().volumes().get(&state::VolumeId(id.0)).is_some_and(|it| it.failure.is_none())
+        })
         .collect()
 }
 

@@ -238,7 +238,7 @@ impl<P: Platform> Volumes<P> {
         let id = VolumeId(volume.id.0);
         match volume.backing {
             Backing::Log { .. } => {
-                let group = state.groups()[&volume.group()].id;
+                let group = state.catalog().groups()[&volume.group()].id;
                 return self.storage.grow_volume(group, volume.id, size_bytes).await;
             }
             Backing::Memory => self.check_memory(id, size_bytes)?,
@@ -351,10 +351,11 @@ impl<P: Platform> Volumes<P> {
     /// Returns the groups in which every volume is a pass-through volume that waits for its disk.
     pub fn offline_groups(&self, state: &State) -> BTreeSet<GroupId> {
         let closed = self.images.closed().into_iter();
-        let names = closed.filter_map(|id| state.volumes().get(&state::VolumeId(id.0))).map(Volume::group);
-        let offline =
-            names.filter(|name| state.volumes_of(name).all(|it| self.is_awaited(VolumeId(it.id.0))));
-        offline.map(|name| state.groups()[&name].id).collect()
+        let names =
+            closed.filter_map(|id| state.catalog().volumes().get(&state::VolumeId(id.0))).map(Volume::group);
+        let offline = names
+            .filter(|name| state.catalog().volumes_of(name).all(|it| self.is_awaited(VolumeId(it.id.0))));
+        offline.map(|name| state.catalog().groups()[&name].id).collect()
     }
 
     /// Returns the pass-through volumes whose disks are not open.

@@ -27,12 +27,12 @@ impl DeviceClaim {
 
     /// Returns the device of `state` that the disk is, or is a copy of.
     pub fn device_in(self, state: &State) -> Option<&Device> {
-        state.devices().get(&self.id).filter(|device| self.proves(device))
+        state.devices().all().get(&self.id).filter(|device| self.proves(device))
     }
 
     /// Returns true if the disk has the id of a device of `state`, but not its secret.
     pub fn is_imitation_in(self, state: &State) -> bool {
-        state.devices().get(&self.id).is_some_and(|device| !self.proves(device))
+        state.devices().all().get(&self.id).is_some_and(|device| !self.proves(device))
     }
 
     /// Describes a disk that is an imitation to the operator.

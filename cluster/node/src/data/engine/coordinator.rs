@@ -79,7 +79,7 @@ impl<E: Env> ControlCoordinator<E> {
     }
 
     fn read_record<T>(&self, lane: LaneId, read: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
-        self.control.state().lanes().get(&GroupId(lane.key.0))?.get(&lane.index).map(read)
+        self.control.state().lanes().records().get(&GroupId(lane.key.0))?.get(&lane.index).map(read)
     }
 
     /// Repeats `attempt` while it fails for a transient reason, such as an election, and the
@@ -92,7 +92,10 @@ impl<E: Env> ControlCoordinator<E> {
         let (env, control, group_epoch) = (self.env.clone(), self.control.clone(), self.group_epoch);
         let deadline = env.now().plus(COMMIT_TIMEOUT);
         let is_superseded = move |state: &State| {
-            state.group_of_lane(GroupId(lane.key.0)).is_none_or(|(_, group)| group.epoch != group_epoch)
+            state
+                .catalog()
+                .group_of_lane(GroupId(lane.key.0))
+                .is_none_or(|(_, group)| group.epoch != group_epoch)
         };
         Box::pin(async move {
             // The lane must close promptly, so that the group can be opened under its next epoch.
@@ -134,7 +137,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     }
 
     fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
-        let issued = self.control.state().lane_writer(GroupId(lane.key.0), lane.index).epoch;
+        let issued = self.control.state().lanes().writer(GroupId(lane.key.0), lane.index).epoch;
         self.read_record(lane, |record| record.epoch).max((issued > 0).then_some(issued)).map(Epoch)
     }
 
@@ -186,7 +189,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     }
 
     fn doubt(&self, lane: LaneId) -> Option<Doubt> {
-        Some(match self.control.state().lane_writer(GroupId(lane.key.0), lane.index).doubt? {
+        Some(match self.control.state().lanes().writer(GroupId(lane.key.0), lane.index).doubt? {
             LaneDoubt::Outdated { min_replicas, lost_replicas } => {
                 Doubt::Outdated { min_replicas: min_replicas.into(), lost: ReplicaSet(lost_replicas) }
             }
@@ -211,7 +214,12 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
 
     fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, compared: ReplicaSet) -> Commit {
         // The replicas on one node are rolled back together.
-        if self.control.state().group_of_lane(GroupId(lane.key.0)).is_some_and(|(_, it)| !it.can_fail_over())
+        if self
+            .control
+            .state()
+            .catalog()
+            .group_of_lane(GroupId(lane.key.0))
+            .is_some_and(|(_, it)| !it.can_fail_over())
         {
             return Box::pin(std::future::ready(Ok(())));
         }
@@ -222,7 +230,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
 
     fn sites(&self, lane: LaneId) -> Option<Sites> {
         let state = self.control.state();
-        let (_, group) = state.group_of_lane(GroupId(lane.key.0))?;
+        let (_, group) = state.catalog().group_of_lane(GroupId(lane.key.0))?;
         let sites: Vec<_> = state.membership().site_masks(group).into_iter().map(ReplicaSet).collect();
         let site_of = |index: usize| sites.iter().copied().find(|site| site.contains(index as u8));
         let members = std::array::from_fn(|index| site_of(index).unwrap_or(ReplicaSet::EMPTY));
@@ -239,27 +247,28 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         let answer = |remedy| -> LocalBoxFuture<'static, Remedy> { Box::pin(std::future::ready(remedy)) };
         let (state, control, epoch) = (self.control.state(), self.control.clone(), self.group_epoch);
         let Some((name, group)) =
-            state.group_of_lane(GroupId(lane.key.0)).filter(|(_, it)| it.epoch == epoch)
+            state.catalog().group_of_lane(GroupId(lane.key.0)).filter(|(_, it)| it.epoch == epoch)
         else {
             return answer(Remedy::Replaced);
         };
-        if lacking.0 & state.working_replicas(group) != 0 && waited < RECONNECT_TIME {
+        if lacking.0 & state.placer().working_replicas(group) != 0 && waited < RECONNECT_TIME {
             return answer(Remedy::Wait);
         }
         let Some(step) = state.stand_in(name, lacking.0) else {
             return answer(match group.policy.min_replicas {
                 2.. => Remedy::Nothing,
-                _ if waited < DELETION_TIME && state.is_deleting_replica_of(group) => Remedy::Wait,
+                _ if waited < DELETION_TIME && state.placer().is_deleting_replica_of(group) => Remedy::Wait,
                 _ => Remedy::OneReplica,
             });
         };
         if control.phase() != Phase::Ready {
             return answer(Remedy::Nothing);
         }
-        let (id, to) = (group.id, step.to.map(|node| state.node_name(node)));
+        let (id, to) = (group.id, step.to.map(|node| state.membership().node_name(node)));
         tracing::warn!(group = %name, to, "continuing on a stand-in: {}", step.reason);
         Box::pin(async move {
-            let has_ended = |state: &State| state.group_by_id(id).is_none_or(|(_, it)| it.epoch != epoch);
+            let has_ended =
+                |state: &State| state.catalog().group_by_id(id).is_none_or(|(_, it)| it.epoch != epoch);
             // The submission also waits for all nodes to act on the change. The control plane logs a failure.
             let ended = control.wait_for_state(|state| has_ended(state).then_some(()));
             or(ended, async { drop(control.submit(step.action).await) }).await;
@@ -270,6 +279,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     fn permits_one_replica(&self, lane: LaneId) -> bool {
         self.control
             .state()
+            .catalog()
             .group_of_lane(GroupId(lane.key.0))
             .is_some_and(|(_, it)| it.policy.min_replicas == 1)
     }
@@ -282,8 +292,10 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
 /// Returns the key of `lane`, or `None` if it is not encrypted. The error says why the key is unavailable.
 pub(crate) fn data_key(control: &ControlHandle, lane: LaneId) -> Result<Option<XtsKey>, String> {
     let state = control.state();
-    let (_, group) =
-        state.group_of_lane(GroupId(lane.key.0)).ok_or("the control state does not list the group")?;
+    let (_, group) = state
+        .catalog()
+        .group_of_lane(GroupId(lane.key.0))
+        .ok_or("the control state does not list the group")?;
     let Some(key) = &group.data_key else { return Ok(None) };
     let key = control.keys().reveal(key).map_err(|reason| {
         format!("it is encrypted, and {} (see `ashlar master-key status`)", reason.cause)

@@ -172,7 +172,7 @@ impl<P: Platform> DrivenDevices<P> {
             ..OpenOptions::default()
         };
         let store = ChunkStore::open_with(self.env.clone(), disk.clone(), options).await;
-        let is_committed = |device| device != id && state.devices().contains_key(&device);
+        let is_committed = |device| device != id && state.devices().all().contains_key(&device);
         store.is_ok_and(|store| !is_committed(store.device()) && !store.has_chunks())
     }
 

@@ -215,7 +215,7 @@ impl<P: Platform> LaneCalls<P> {
         let mut clients = self.0.clients.borrow_mut();
         if !clients.contains_key(&node) {
             let state = self.0.control.state();
-            clients.retain(|node, _| state.nodes().get(node).is_some_and(|it| !it.removed));
+            clients.retain(|node, _| state.membership().nodes().get(node).is_some_and(|it| !it.removed));
             clients.insert(node, self.0.peers.connect(node, Destination::Reactor(self.0.reactor.0))?);
         }
         clients.get(&node).cloned()
@@ -223,8 +223,8 @@ impl<P: Platform> LaneCalls<P> {
 
     async fn route(self, key: LaneKey, request: Buf, reply_bytes_max: usize) -> Result<Buf, CallError> {
         let route_of = |state: &State| {
-            let (_, group) = state.group_of_lane(GroupId(key.0))?;
-            Some((group.owner, group.epoch, state.incarnation_of(group.owner)))
+            let (_, group) = state.catalog().group_of_lane(GroupId(key.0))?;
+            Some((group.owner, group.epoch, state.membership().incarnation_of(group.owner)))
         };
         let (route, local) = {
             let state = self.0.control.state();
@@ -262,17 +262,21 @@ fn single_buffer(payload: Payload) -> Buf {
 impl<P: Platform> Domains for LaneCalls<P> {
     fn participation(&self, lane: LaneKey) -> Option<Participation> {
         self.with_recent_state(|state| {
-            let (name, group) =
-                state.catalog().has_dedup_domains().then(|| state.group_of_lane(GroupId(lane.0)))??;
-            let (_, store) = state.block_store_of(name)?;
+            let (name, group) = state
+                .catalog()
+                .has_dedup_domains()
+                .then(|| state.catalog().group_of_lane(GroupId(lane.0)))??;
+            let (_, store) = state.catalog().block_store_of(name)?;
             Some(Participation { store: LaneKey(store.id.0), may_share: store.is_as_redundant_as(group) })
         })
     }
 
     fn store_volume(&self, lane: LaneKey) -> Option<VolumeId> {
         self.with_recent_state(|state| {
-            let (name, _) =
-                state.catalog().has_dedup_domains().then(|| state.group_by_id(GroupId(lane.0)))??;
+            let (name, _) = state
+                .catalog()
+                .has_dedup_domains()
+                .then(|| state.catalog().group_by_id(GroupId(lane.0)))??;
             Some(VolumeId(state.catalog().block_store_volume(name)?.id.0))
         })
     }
@@ -281,7 +285,7 @@ impl<P: Platform> Domains for LaneCalls<P> {
         // This state has the epoch of the store's opening, and thus every participant that earlier owners
         // knew.
         let state = self.0.control.state();
-        let Some(DedupRole::Store(domain)) = &state.group_by_id(GroupId(store.0))?.1.dedup else {
+        let Some(DedupRole::Store(domain)) = &state.catalog().group_by_id(GroupId(store.0))?.1.dedup else {
             return None;
         };
         state.lists_all_groups().then(|| {

@@ -33,7 +33,8 @@ impl<E: Env> Cluster<E> for ControlCluster<E> {
 
     fn is_down(&self, node: u64) -> bool {
         let state = self.control.state();
-        state.incarnation_of(NodeId(node)).is_none() || state.is_removed(NodeId(node))
+        state.membership().incarnation_of(NodeId(node)).is_none()
+            || state.membership().is_removed(NodeId(node))
     }
 
     fn connect(&self, node: u64) -> Option<Rc<Client<E>>> {
@@ -56,5 +57,5 @@ pub(super) fn start_server<E: Env, D: Disk>(
 /// Returns the last epoch that was issued for lane `key`, or `None` if its chunks must stay as they are. An
 /// unknown lane is admitted, because the state may lag behind its creation.
 fn epoch_min(state: &State, key: LaneKey) -> Option<Epoch> {
-    (!state.is_held(GroupId(key.0))).then(|| Epoch(state.lane_writer(GroupId(key.0), 0).epoch))
+    (!state.is_held(GroupId(key.0))).then(|| Epoch(state.lanes().writer(GroupId(key.0), 0).epoch))
 }

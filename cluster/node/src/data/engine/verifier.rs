@@ -97,7 +97,8 @@ impl<P: Platform> Verifier<P> {
             if or(verify, track_progress).await? {
                 verified.push(key);
             }
-            let has_no_parent = |id| state.volumes().get(&VolumeId(id)).is_some_and(|it| it.parent.is_none());
+            let has_no_parent =
+                |id| state.catalog().volumes().get(&VolumeId(id)).is_some_and(|it| it.parent.is_none());
             report.borrow_mut().check_parents(|volume| has_no_parent(volume.0));
             done_bytes += report.borrow().bytes;
             self.progress.advance(operation, done_bytes);

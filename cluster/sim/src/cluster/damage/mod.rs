@@ -118,7 +118,8 @@ fn place(
     filter: Filter<'_>,
 ) -> Option<(Stored, u64)> {
     let (state, mut entries) = (bed.state()?, bed.damage.entries.borrow_mut());
-    let group_of = |chunk: &Stored| state.group_of_lane(GroupId(chunk.id.lane.key.0)).map(|(_, group)| group);
+    let group_of =
+        |chunk: &Stored| state.catalog().group_of_lane(GroupId(chunk.id.lane.key.0)).map(|(_, group)| group);
     let mut candidates: Vec<_> = survey.values().flatten().collect();
     candidates.retain(|it| {
         group_of(it).is_some_and(|group| filter(group, it))
@@ -218,8 +219,9 @@ async fn repair(bed: &Testbed, is_due: fn(&Entry) -> bool) -> Suspension<'_> {
         bed.sleep(pause).await;
         pause += SCRUB_INTERVAL;
         for lane in lanes {
-            let owner =
-                bed.state().and_then(|state| bed.machine_of(state.group_of_lane(GroupId(lane.0))?.1.owner));
+            let owner = bed
+                .state()
+                .and_then(|state| bed.machine_of(state.catalog().group_of_lane(GroupId(lane.0))?.1.owner));
             if let Some(owner) = owner {
                 owner.scrub(lane).await;
             }
@@ -306,7 +308,7 @@ impl Scenario<'_> {
         }
         damage_header(bed);
         let owner = last.and_then(|chunk| {
-            bed.machine_of(bed.state()?.group_of_lane(GroupId(chunk.id.lane.key.0))?.1.owner)
+            bed.machine_of(bed.state()?.catalog().group_of_lane(GroupId(chunk.id.lane.key.0))?.1.owner)
         });
         if let Some(owner) = owner.filter(|_| self.plan.agenda.is_tour || bed.env.random_below(2) == 0) {
             bed.env.marks().hit("damage: before a power failure");

@@ -113,9 +113,9 @@ fn chunks_on(bed: &Testbed, node: &Name, disk: DiskId) -> Vec<Stored> {
 pub fn redundancy(state: &State, chunks: &[Stored]) -> Option<u8> {
     let first = &chunks[0];
     let (lane, is_stripe) = (GroupId(first.id.lane.key.0), first.id.kind == SegmentKind::Shard);
-    let (_, group) = state.group_of_lane(lane)?;
+    let (_, group) = state.catalog().group_of_lane(lane)?;
     let is_in_place = |(index, chunk): (usize, &Stored)| {
-        let Ok(node) = state.find_node(&chunk.node).map(|it| it.node_id) else { return false };
+        let Ok(node) = state.membership().find_node(&chunk.node).map(|it| it.node_id) else { return false };
         let is_home = match is_stripe {
             true => group.shard_nodes.get(index) == Some(&node),
             false => group.replica_index(node) == Some(index),
@@ -132,7 +132,7 @@ pub fn redundancy(state: &State, chunks: &[Stored]) -> Option<u8> {
         let is_valid = is_valid_stripe(Code::new(code.data(), code.parity()).expect("a valid code"), &shards);
         return is_valid.then_some(code.parity());
     }
-    let record = state.lanes().get(&lane)?.get(&0)?;
+    let record = state.lanes().records().get(&lane)?.get(&0)?;
     let has_stale = record.seals.get(&first.id.segment.0).is_some_and(|seal| seal.stale_replicas != 0);
     let is_complete =
         chunks.len() == usize::from(group.policy.replicas) && data.iter().all(|it| *it == data[0]);

@@ -80,7 +80,7 @@ pub async fn remove(bed: &Testbed, machine: &Machine, force: bool) {
 
 /// Returns the node of `machine`, unless that is not in the cluster.
 pub fn id_in(state: &State, machine: &Machine) -> Option<NodeId> {
-    state.find_node(&machine.name).ok().filter(|node| !node.removed).map(|node| node.node_id)
+    state.membership().find_node(&machine.name).ok().filter(|node| !node.removed).map(|node| node.node_id)
 }
 
 impl<'a> Admin<'a> {
@@ -132,7 +132,9 @@ impl<'a> Admin<'a> {
         };
         machines.into_iter().max_by_key(|machine| {
             let node = id_in(&state, machine)?;
-            Some(state.groups().values().filter(|group| group.replica_nodes.contains(&node)).count())
+            Some(
+                state.catalog().groups().values().filter(|group| group.replica_nodes.contains(&node)).count(),
+            )
         })
     }
 
@@ -247,7 +249,7 @@ impl<'a> Admin<'a> {
         // A group at its minimum takes no writes until the replica has a new node.
         self.await_moves(|state| {
             let node = id_in(state, &machine);
-            let mut groups = state.groups().values();
+            let mut groups = state.catalog().groups().values();
             groups.all(|group| node.is_none_or(|node| !group.replica_nodes.contains(&node)))
         })
         .await;
@@ -293,7 +295,7 @@ impl<'a> Admin<'a> {
             machine.crash(Crash::Power);
         }
         let is_draining = |state: &State| {
-            let mut groups = state.groups().values();
+            let mut groups = state.catalog().groups().values();
             groups.any(|group| {
                 (0..group.replica_nodes.len()).any(|it| group.draining_nodes(it).any(|it| it == node))
                     || group.draining_shards.iter().any(|holder| holder.node == node)
@@ -365,7 +367,7 @@ impl<'a> Admin<'a> {
             self.submit(Action::DrainNode { node, draining: false }).await;
             return self.hit("healing: drain cancelled");
         }
-        self.await_moves(|state| state.stored_group_count(node) == 0).await;
+        self.await_moves(|state| state.catalog().stored_group_count(node) == 0).await;
         // The votes of lost nodes must have moved, too.
         while !self.bed.voters().await.is_some_and(|voters| voters.iter().all(|it| it.is_member())) {
             self.bed.sleep(POLL_INTERVAL).await;
@@ -400,7 +402,7 @@ impl<'a> Admin<'a> {
     }
 
     async fn pin(&self) {
-        let group = self.await_state(|state| self.bed.choose(state.groups().keys().cloned())).await;
+        let group = self.await_state(|state| self.bed.choose(state.catalog().groups().keys().cloned())).await;
         let mut nodes = Vec::new();
         for machine in self.bed.with_role(NodeRole::Storage) {
             nodes.push(self.id_of(&machine).await);

@@ -53,7 +53,7 @@ pub async fn await_quiet(bed: &Testbed) {
     await_solution(bed, "quiet", async || {
         let state = bed.state().expect("the nodes are running");
         let current: BTreeMap<_, _> =
-            state.groups().iter().map(|(name, it)| (name.clone(), it.epoch)).collect();
+            state.catalog().groups().iter().map(|(name, it)| (name.clone(), it.epoch)).collect();
         if current != epochs {
             (epochs, since) = (current, bed.now());
         }
@@ -73,10 +73,10 @@ pub async fn await_exact_chunks(bed: &Testbed) {
 
 async fn repair_problem(bed: &Testbed) -> Option<String> {
     let Some(state) = bed.state() else { return Some("no node is running".into()) };
-    if let Some(node) = state.nodes().values().find(|node| node.maintenance_until_ms.is_some()) {
+    if let Some(node) = state.membership().nodes().values().find(|node| node.maintenance_until_ms.is_some()) {
         return Some(format!("{} is in maintenance", node.name));
     }
-    for (name, group) in state.groups().iter() {
+    for (name, group) in state.catalog().groups().iter() {
         if let Some(problem) = placement_problem(bed, &state, group) {
             let Group { owner, replica_nodes, holders, shard_nodes, draining_shards, usage, .. } = group;
             return Some(format!(
@@ -95,7 +95,7 @@ async fn repair_problem(bed: &Testbed) -> Option<String> {
 fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'static str> {
     let usable = |node| {
         let can_store = |it: &Rc<Machine>| it.is_member() && !it.bays.disks().is_empty();
-        bed.machine_of(node).filter(|it| can_store(it) && !state.nodes()[&node].draining)
+        bed.machine_of(node).filter(|it| can_store(it) && !state.membership().nodes()[&node].draining)
     };
     if group.replica_nodes.len() != usize::from(group.policy.replicas) {
         return Some("has the wrong number of replicas");
@@ -138,7 +138,8 @@ pub async fn redundancy_problem(bed: &Testbed) -> Option<String> {
     });
     let Some((state, storage)) = report.await.flatten() else { return Some("there is no report".into()) };
     let is_gone = |node| bed.machine_of(node).is_none_or(|it| !it.is_member());
-    let mut groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let mut groups =
+        state.catalog().groups().iter().filter(|(name, _)| state.catalog().volumes_of(name).next().is_some());
     let (name, group) = groups.find(|(_, group)| {
         group.nodes().any(is_gone)
             || !storage.groups.contains_key(&group.id)
@@ -177,9 +178,9 @@ async fn chunk_problem(bed: &Testbed) -> Option<String> {
     let mut segments = BTreeMap::<_, (u8, Vec<_>)>::new();
     let mut stripes = BTreeMap::<_, (Code, Vec<_>)>::new();
     for machine in bed.with_role(NodeRole::Storage) {
-        let node = state.find_node(&machine.name).expect("a member has a record").node_id;
+        let node = state.membership().find_node(&machine.name).expect("a member has a record").node_id;
         for (chunk, data) in chunks_on(bed, &machine, &machine.bays.disks()).await {
-            let group = state.group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
+            let group = state.catalog().group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
             let home = group.filter(|it| it.shard_nodes.get(usize::from(chunk.position())) == Some(&node));
             if let Some(code) = home.and_then(|it| it.policy.erasure_code).filter(|_| !data.is_empty()) {
                 let code = Code::new(code.data(), code.parity()).expect("a valid code");

@@ -62,7 +62,8 @@ pub(super) async fn convert_at_random(bed: &Testbed, plan: &HealingPlan) {
     let codes = &plan.codes;
     for turn in 0..codes.len().min(1) * 4 {
         bed.sleep_below(Duration::from_secs(8)).await;
-        let Some(group) = bed.state().and_then(|state| bed.choose(state.groups().keys().cloned())) else {
+        let Some(group) = bed.state().and_then(|state| bed.choose(state.catalog().groups().keys().cloned()))
+        else {
             continue;
         };
         let choice = match plan.cluster.agenda.is_tour {

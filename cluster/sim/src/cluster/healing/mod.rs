@@ -144,7 +144,7 @@ async fn remove_blocking_devices(bed: &Testbed, disks: &mut [DiskAdmin]) {
             it.id != machine.id && it.plan.label == machine.plan.label && !it.bays.disks().is_empty()
         });
         let peers: Vec<_> = peers.filter_map(|it| admin::id_in(&state, &it)).collect();
-        let mut held = state.unchecked_cuts().filter_map(|(lane, _)| state.group_of_lane(lane));
+        let mut held = state.unchecked_cuts().filter_map(|(lane, _)| state.catalog().group_of_lane(lane));
         if held.any(|(_, group)| peers.iter().all(|node| group.replica_index(*node).is_some())) {
             admin.replace_lost_devices().await;
         }
@@ -157,7 +157,7 @@ async fn mark_moves(bed: &Testbed) {
     loop {
         bed.sleep(Duration::from_millis(200)).await;
         let Some(state) = bed.state() else { continue };
-        let groups = state.groups().values();
+        let groups = state.catalog().groups().values();
         let holders = groups.flat_map(|group| {
             let shards = group.draining_shards.iter().map(|it| ("shard", it));
             let all = group.holders.iter().map(|it| ("move", it)).chain(shards);

@@ -179,8 +179,9 @@ async fn return_with_other_index(script: &Script) {
     bed.wait_until(|| machine.bays.stale_handles() == 0).await;
     await_repair(bed).await;
     script.submit(Action::ReplaceHolder { group: group.clone(), from, to, cause: MoveCause::Balance }).await;
-    let has_left =
-        |state: &State| state.stored_group_count(from) == 0 && state.tombstones_of(from).next().is_none();
+    let has_left = |state: &State| {
+        state.catalog().stored_group_count(from) == 0 && state.tombstones().of(from).next().is_none()
+    };
     bed.wait_until(|| bed.machines.iter().all(|it| it.state().is_some_and(|state| has_left(&state)))).await;
     let add_replica = Action::SetGroupPolicy {
         group,
@@ -258,7 +259,7 @@ async fn lose_disk_under_block_store(script: &Script) {
     tenant.probe().await;
     optimize(bed, tenant.name()).await;
     let state = bed.state().expect("the nodes are running");
-    let (name, store) = state.block_store_of(tenant.name()).expect("the group was optimized");
+    let (name, store) = state.catalog().block_store_of(tenant.name()).expect("the group was optimized");
     let to = *store.replica_nodes.iter().find(|node| **node != store.owner).expect("there are 3");
     script.submit(Action::MoveGroup { group: name.clone(), to }).await;
     let former = bed.machine_of(store.owner).expect("the node exists");

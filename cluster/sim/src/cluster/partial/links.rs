@@ -192,7 +192,7 @@ pub fn bad_link_to_shared_blocks(test: &str, seed: u64, relays: bool) -> Measure
         bed.in_time("optimizing", optimize(bed, participant.name())).await;
         let state = bed.state().expect("the cluster is healthy");
         let store: Name =
-            state.block_store_of(participant.name()).expect("the group is a participant").0.clone();
+            state.catalog().block_store_of(participant.name()).expect("the group is a participant").0.clone();
         for (group, machine) in
             [(clone_group, &reader), (participant.name().clone(), &reader), (store, &holder)]
         {

@@ -77,7 +77,7 @@ impl Script {
 
     fn incarnations(&self) -> Vec<Option<u64>> {
         let state = self.bed.state().expect("a node is up");
-        self.bed.machines.iter().map(|machine| state.incarnation_of(node_id(machine))).collect()
+        self.bed.machines.iter().map(|machine| state.membership().incarnation_of(node_id(machine))).collect()
     }
 
     fn hang_disk(&self, machine: &Machine, is_hung: bool) {
@@ -126,7 +126,8 @@ pub fn hung_reactor(test: &str, seed: u64, victim: Victim) -> Measured {
             bed.control.set_reactor_hung(victim.id, reactor, true);
             // It may fail with the owner's lease.
             let _ = script.try_snapshot(&healthy[0], "early").await;
-            let has_lapsed = || bed.state().is_some_and(|it| it.incarnation_of(node_id(&victim)).is_none());
+            let has_lapsed =
+                || bed.state().is_some_and(|it| it.membership().incarnation_of(node_id(&victim)).is_none());
             bed.in_time("the resignation", bed.wait_until(has_lapsed)).await;
             probes.progress().await;
             script.snapshot_everywhere("hung").await;
@@ -422,7 +423,9 @@ pub fn leader_drops_large_packets(test: &str, seed: u64) -> Measured {
     run(test, seed, 3, Planted::default(), async move |script| {
         let (bed, leader) = (&script.bed, script.arrange(Victim::LeadingReplica).await);
         let others = script.all_but(std::slice::from_ref(&leader));
-        let leases = || others.iter().map(|it| it.state()?.incarnation_of(node_id(it))).collect::<Vec<_>>();
+        let leases = || {
+            others.iter().map(|it| it.state()?.membership().incarnation_of(node_id(it))).collect::<Vec<_>>()
+        };
         let (before, began) = (leases(), bed.now());
         for other in &others {
             bed.control.set_link_fault(leader.id, other.id, Some(LinkFault::DropsAbove { bytes: 600 }));

@@ -222,7 +222,7 @@ pub fn owner_with_slow_links(test: &str, seed: u64) -> Measured {
         };
         let resumed = async {
             // Its next incarnation may begin between two looks at the state.
-            let incarnation = || third.state().map(|it| it.incarnation_of(node));
+            let incarnation = || third.state().map(|it| it.membership().incarnation_of(node));
             let first = incarnation();
             let has_resigned = || incarnation().is_some_and(|it| Some(it) != first);
             or(bed.wait_until(has_resigned), script.load(&owner, &Cell::new(false))).await;

@@ -373,7 +373,7 @@ impl<'a> Tenancy<'a> {
         let domain = DedupRole::Participant(Name::parse(&format!("domain{side}")).expect("a valid name"));
         let data = self.create(side, "participant", |new| NewVolume { dedup: Some(domain), ..new }).await;
         let (bed, group) = (self.bed, data.name.group());
-        let store = || bed.state()?.block_store_of(&group).map(|(name, _)| name.clone());
+        let store = || bed.state()?.catalog().block_store_of(&group).map(|(name, _)| name.clone());
         bed.in_time("creating the store", bed.wait_until(|| store().is_some())).await;
         bed.in_time("deduplicating", optimize(bed, &group)).await;
         self.move_group(&store().expect("it has been created"), 1 - side).await;
@@ -406,7 +406,7 @@ impl<'a> Tenancy<'a> {
         let (bed, lost) = (self.bed, &self.bed.machines[2]);
         let node = lost.state().expect("the node is up").local_node();
         lost.crash(Crash::Process);
-        let has_ended = || bed.state().is_some_and(|state| state.incarnation_of(node).is_none());
+        let has_ended = || bed.state().is_some_and(|state| state.membership().incarnation_of(node).is_none());
         bed.in_time("noticing the loss", bed.wait_until(has_ended)).await;
         bed.sleep(Duration::from_secs(2)).await;
     }
@@ -457,7 +457,7 @@ impl<'a> Tenancy<'a> {
         match event {
             Event::Move => self.move_group(&group, 1).await,
             Event::Rebuild => {
-                let min_replicas = before.groups()[&group].policy.min_replicas;
+                let min_replicas = before.catalog().groups()[&group].policy.min_replicas;
                 self.submit(set_replicas(&group, 3, min_replicas)).await;
             }
             Event::None | Event::Degraded => {}
@@ -465,16 +465,22 @@ impl<'a> Tenancy<'a> {
         load.is_over.set(true);
         bed.in_time("the load", bed.wait_until(|| load.connected.get() == 0)).await;
         let after = bed.state().expect("a node is up");
-        for (name, old) in before.groups().iter() {
+        for (name, old) in before.catalog().groups().iter() {
             let is_commanded = *name == group && matches!(event, Event::Move | Event::Rebuild);
-            if !is_commanded && after.groups()[name].epoch != old.epoch {
+            if !is_commanded && after.catalog().groups()[name].epoch != old.epoch {
                 bed.fail::<()>("deposed", format!("group {name} has a new epoch")).await;
             }
         }
         if let Some(node) =
-            before.nodes().keys().find(|it| before.incarnation_of(**it) != after.incarnation_of(**it))
+            before.membership().nodes().keys().find(|it| {
+                before.membership().incarnation_of(**it) != after.membership().incarnation_of(**it)
+            })
         {
-            bed.fail::<()>("deposed", format!("{} has lost its incarnation", before.node_name(*node))).await;
+            bed.fail::<()>(
+                "deposed",
+                format!("{} has lost its incarnation", before.membership().node_name(*node)),
+            )
+            .await;
         }
         if event != Event::Degraded {
             bed.await_health().await;

@@ -54,7 +54,7 @@ pub fn refused_group(test: &str, seed: u64) -> Measured {
         add_device(script, "/dev/sim2").await;
         let (bed, machine, group) = (&script.bed, script.owner(), script.group().id);
         script.fill(&machine, 20).await;
-        let epoch = || machine.state().expect("the node is up").lane_writer(group, 0).epoch;
+        let epoch = || machine.state().expect("the node is up").lanes().writer(group, 0).epoch;
         let (before, disk) = (epoch(), machine.bays.disks()[1]);
         machine.crash(Crash::Power);
         let path = machine.bays.unplug(&bed.control, disk);
@@ -86,7 +86,7 @@ pub fn interrupted_first_write(test: &str, seed: u64) -> Measured {
         let (disruption, link) = (bed.disrupt(), script.link(&host, &machine).await);
         disks.iter().for_each(|disk| bed.control.set_disk_hung(*disk, true));
         let interrupt = async {
-            let has_epoch = || machine.state().is_some_and(|state| state.lane_writer(group, 0).epoch > 0);
+            let has_epoch = || machine.state().is_some_and(|state| state.lanes().writer(group, 0).epoch > 0);
             bed.in_time("the lane's first epoch", bed.wait_until(has_epoch)).await;
             machine.set_control_store_full(true);
             disks.iter().for_each(|disk| bed.control.set_disk_hung(*disk, false));
@@ -119,7 +119,7 @@ pub fn exhausted_reserve(test: &str, seed: u64) -> Measured {
         let (bed, machine) = (&script.bed, script.owner());
         script.fill(&machine, 20).await;
         let state = || machine.state().expect("the node is up");
-        let is_running = || state().operations().values().any(|it| it.is_running());
+        let is_running = || state().operations().all().values().any(|it| it.is_running());
         // The check must not end before the fault begins.
         let disk = machine.bays.disks()[0];
         bed.control.set_disk_hung(disk, true);
@@ -155,7 +155,7 @@ pub fn failed_lane(test: &str, seed: u64) -> Measured {
         // The new device lets the log continue. Adding it writes to the others, which reveals the removal.
         add_device(script, "/dev/sim3").await;
         let bed = &script.bed;
-        let is_idle = || machine.state().is_some_and(|state| state.intents().is_empty());
+        let is_idle = || machine.state().is_some_and(|state| state.intents().all().is_empty());
         let is_released = || machine.bays.stale_handles() == 0 && is_idle();
         bed.in_time("releasing the disk", bed.wait_until(is_released)).await;
 

@@ -21,7 +21,7 @@ const COMMAND_INTERVAL: Duration = Duration::from_millis(100);
 
 fn incarnations(script: &Script, machines: &[Rc<Machine>]) -> Vec<Option<u64>> {
     let state = script.bed.state().expect("a node is up");
-    machines.iter().map(|machine| state.incarnation_of(script.id_of(machine))).collect()
+    machines.iter().map(|machine| state.membership().incarnation_of(script.id_of(machine))).collect()
 }
 
 /// Commits commands through any node, each of which must succeed.

@@ -50,7 +50,8 @@ async fn ask(script: &Script, machine: &Machine, group: &Name) -> Report {
     let report = machine.call(async move |control| {
         let state = control.state();
         let live = control.live(&state, Scope::Summary).await;
-        let volume = state.volumes_of(&group).find(|it| !it.is_base()).expect("the group has a volume");
+        let volume =
+            state.catalog().volumes_of(&group).find(|it| !it.is_base()).expect("the group has a volume");
         let why = explanation_view(&state, &live, None, volume);
         Report { status: status_view(&state, &live, None, control.phase()), why }
     });
@@ -134,7 +135,8 @@ pub fn throttled_reads(test: &str, seed: u64) -> Measured {
         for (host, gateway) in hosts.iter().zip(script.replicas().iter().cycle()) {
             links.push(script.link(host, gateway).await);
         }
-        let volume = bed.state().and_then(|state| Some(state.volumes_of(name).next()?.name.clone()));
+        let volume =
+            bed.state().and_then(|state| Some(state.catalog().volumes_of(name).next()?.name.clone()));
         let change = QosChange { iops_max: Some(1), iops_burst: Some(1), ..QosChange::default() };
         script.submit(Action::SetVolumeLimits { volume: volume.expect("there is a volume"), change }).await;
         bed.sleep(POLL_INTERVAL).await;
@@ -245,10 +247,10 @@ pub fn last_replica(test: &str, seed: u64, is_stale: bool) -> Measured {
         let survivor = &survivor[0];
         let has_taken_over = || {
             let Some(state) = survivor.state() else { return false };
-            let group = &state.groups()[name];
+            let group = &state.catalog().groups()[name];
             group.owner == state.local_node()
                 && state.membership().live_replicas(group).count_ones() == 1
-                && state.has_live_owner(group)
+                && state.membership().has_live_owner(group)
         };
         bed.in_time("the takeover", bed.wait_until(has_taken_over)).await;
         bed.sleep(Duration::from_secs(1)).await;

@@ -141,16 +141,16 @@ pub async fn clean_up(bed: &Testbed) {
         bed.sleep(POLL_INTERVAL).await;
         let Some(state) = bed.state() else { continue };
         let is_found = |name: &str| name.contains("lost-found");
-        let snapshots = state.groups().iter().flat_map(|(group, it)| {
+        let snapshots = state.catalog().groups().iter().flat_map(|(group, it)| {
             let found = it.snapshots.values().filter(|it| is_found(it.name.as_str()));
             found.map(|it| SnapshotName { group: group.clone(), snapshot: it.name.clone() })
         });
-        let volumes = state.volumes().values().filter(|it| is_found(it.name.as_str()));
+        let volumes = state.catalog().volumes().values().filter(|it| is_found(it.name.as_str()));
         let deletions = snapshots.map(|snapshot| Action::DeleteSnapshot { snapshot });
         let deletions: Vec<_> =
             deletions.chain(volumes.map(|it| Action::DeleteVolume { volume: it.name.clone() })).collect();
-        let is_confirmed = state.groups().values().all(|group| !group.is_unconfirmed)
-            && state.nodes().keys().all(|node| !state.history().is_pool_unconfirmed(*node));
+        let is_confirmed = state.catalog().groups().values().all(|group| !group.is_unconfirmed)
+            && state.membership().nodes().keys().all(|node| !state.history().is_pool_unconfirmed(*node));
         let with_lanes = state.history().unlisted_lanes().keys().find_map(|node| bed.machine_of(*node));
         if !deletions.is_empty() {
             bed.env.marks().hit("recovery: lost-found");

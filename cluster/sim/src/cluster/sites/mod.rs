@@ -471,8 +471,13 @@ impl<'a> Scenario<'a> {
         if let Some(writes) = writes {
             let sent_bytes = received_bytes(&*old.state().await) - received_bytes(&before);
             // The other side may have to receive these volumes in full.
-            let remnants =
-                primary.state().await.visible_volumes_of(&group()).filter(|it| is_remnant(it)).count();
+            let remnants = primary
+                .state()
+                .await
+                .catalog()
+                .visible_volumes_of(&group())
+                .filter(|it| is_remnant(it))
+                .count();
             if !(1..=(writes + remnants as u64 * BLOCKS) * BLOCK_BYTES).contains(&sent_bytes) {
                 self.env.fail("difference", format!("{sent_bytes} bytes were sent for {writes} writes"));
             }

@@ -214,7 +214,7 @@ impl<'a> Site<'a> {
             }),
         };
         self.submit_until(&action, &|state| {
-            state.volume(&volume).is_some_and(|it| it.size_bytes == size_bytes)
+            state.catalog().volume(&volume).is_some_and(|it| it.size_bytes == size_bytes)
         })
         .await;
         self.timeline.borrow_mut().acknowledge(env.wall_ms());
@@ -235,16 +235,20 @@ impl<'a> Site<'a> {
                 read_only: false,
             })
         };
-        self.submit_until(&create, &|state| state.targets().contains_key(&target)).await;
+        self.submit_until(&create, &|state| state.exports().targets().contains_key(&target)).await;
         let (state, mut volumes) = (self.state().await, Vec::new());
-        for (nsid, volume) in (1..).zip(state.visible_volumes_of(group).filter(|it| !is_remnant(it))) {
+        for (nsid, volume) in
+            (1..).zip(state.catalog().visible_volumes_of(group).filter(|it| !is_remnant(it)))
+        {
             let attach = || Action::AttachVolume {
                 target: target.clone(),
                 volume: volume.name.clone(),
                 nsid: Some(nsid),
             };
-            self.submit_until(&attach, &|state| state.targets()[&target].namespaces.contains_key(&nsid))
-                .await;
+            self.submit_until(&attach, &|state| {
+                state.exports().targets()[&target].namespaces.contains_key(&nsid)
+            })
+            .await;
             let paths = self.bed.machines.iter().flat_map(|machine| Path::all_to(machine.id)).collect();
             let export = Export { nqn: nqn.to_string(), iqn: iqn.to_string(), nsid, paths };
             let block_bytes = volume.block_size_bytes;
@@ -263,7 +267,7 @@ impl<'a> Site<'a> {
     pub async fn unmount(&self, mount: &Mount) {
         mount.is_closing.set(true);
         let delete = || Action::DeleteTarget { target: mount.target.clone(), force: true };
-        self.submit_until(&delete, &|state| !state.targets().contains_key(&mount.target)).await;
+        self.submit_until(&delete, &|state| !state.exports().targets().contains_key(&mount.target)).await;
     }
 
     /// Writes random blocks, each until it is acknowledged, for as long as `wants_more` of the number of writes.
@@ -323,15 +327,16 @@ impl<'a> Site<'a> {
 
     async fn delete_group(&self, group: &Name) {
         let state = self.state().await;
-        for volume in state.visible_volumes_of(group) {
+        for volume in state.catalog().visible_volumes_of(group) {
             let delete = || Action::DeleteVolume { volume: volume.name.clone() };
-            self.submit_until(&delete, &|state| state.volume(&volume.name).is_none()).await;
+            self.submit_until(&delete, &|state| state.catalog().volume(&volume.name).is_none()).await;
         }
     }
 
     /// Moves `group` once it has a volume, as the leader may do for balance. Never returns.
     async fn move_when_created<T>(&self, group: &Name) -> T {
-        while self.bed.state().is_none_or(|state| state.visible_volumes_of(group).next().is_none()) {
+        while self.bed.state().is_none_or(|state| state.catalog().visible_volumes_of(group).next().is_none())
+        {
             self.bed.sleep(Duration::from_millis(2)).await;
         }
         self.bed.sleep_below(Duration::from_millis(10)).await;
@@ -363,14 +368,14 @@ impl<'a> Site<'a> {
     /// `before` is the state before the demotion, which renames the volumes that the other side lacks.
     pub async fn read_discarded(&self, before: &State) -> Option<Image> {
         let (state, clone) = (self.state().await, self.new_name("rescued"));
-        let snapshots = &state.groups()[&group()].snapshots;
+        let snapshots = &state.catalog().groups()[&group()].snapshots;
         let found = snapshots.values().rfind(|it| it.name.as_str().starts_with("discarded-"))?;
         let snapshot = SnapshotName { group: group(), snapshot: found.name.clone() };
-        for id in found.volumes.keys().filter(|id| !is_remnant(&before.volumes()[*id])) {
-            let to = format!("{clone}/{}", name_in_group(&before.volumes()[id].name));
+        for id in found.volumes.keys().filter(|id| !is_remnant(&before.catalog().volumes()[*id])) {
+            let to = format!("{clone}/{}", name_in_group(&before.catalog().volumes()[id].name));
             let to = VolumeName::parse(&to).expect("a valid name");
-            while self.state().await.volume(&to).is_none() {
-                let volume = Name::parse(name_in_group(&state.volumes()[id].name)).ok();
+            while self.state().await.catalog().volume(&to).is_none() {
+                let volume = Name::parse(name_in_group(&state.catalog().volumes()[id].name)).ok();
                 let from = SnapshotVolumeName { snapshot: snapshot.clone(), volume };
                 let new = NewVolume::thin(VolumeId(self.operator.new_id()), to.clone());
                 let cloned = self.operator.machine().call(async move |control| {

@@ -246,8 +246,10 @@ pub fn late_write_of_a_session(seed: u64) -> Result<Report, Failure> {
         let (group, session) = (importer.group.clone(), importer.session());
         bed.control.set_path_down(sender.id, owner.id, None, true);
         let next = async {
-            bed.wait_until(|| owner.state().is_some_and(|it| it.check_session(&group, session).is_err()))
-                .await;
+            bed.wait_until(|| {
+                owner.state().is_some_and(|it| it.imports().check_session(&group, session).is_err())
+            })
+            .await;
             stage.import(&importer, owner, 4).await.expect("the session is current");
             bed.control.set_path_down(sender.id, owner.id, None, false);
         };
@@ -281,7 +283,8 @@ pub fn import_after_rollback(seed: u64) -> Result<Report, Failure> {
         machine.crash(Crash::Power);
         machine.drop_newer_once();
         machine.start();
-        let is_suspended = || machine.state().is_some_and(|it| it.imports()[&importer.group].is_suspended);
+        let is_suspended =
+            || machine.state().is_some_and(|it| it.imports().all()[&importer.group].is_suspended);
         bed.in_time("suspending the import", bed.wait_until(is_suspended)).await;
         bed.in_time("the restart", bed.wait_until(|| machine.is_ready())).await;
         importer.end().await;

@@ -68,7 +68,7 @@ impl<'a> Importer<'a> {
     }
 
     fn session(&self) -> u64 {
-        self.bed.state().expect("a node is up").import(&self.group).expect("it is importing").session
+        self.bed.state().expect("a node is up").imports().get(&self.group).expect("it is importing").session
     }
 
     fn id(&self) -> GroupId {
@@ -80,7 +80,13 @@ impl<'a> Importer<'a> {
     }
 
     fn volume(&self) -> Volume {
-        self.bed.state().expect("a node is up").volume(&self.volume_name()).expect("it exists").clone()
+        self.bed
+            .state()
+            .expect("a node is up")
+            .catalog()
+            .volume(&self.volume_name())
+            .expect("it exists")
+            .clone()
     }
 
     async fn change(&self, action: Action) {
@@ -102,7 +108,15 @@ impl<'a> Importer<'a> {
     async fn snapshot(&self, name: &str) -> (SnapshotName, u64) {
         let snapshot = SnapshotName::parse(&format!("{}@{name}", self.group)).expect("a valid name");
         self.change(Action::CreateSnapshot { snapshot: snapshot.clone(), id: None }).await;
-        let id = self.bed.state().expect("a node is up").find_snapshot(&snapshot).expect("it exists").1.id;
+        let id = self
+            .bed
+            .state()
+            .expect("a node is up")
+            .catalog()
+            .find_snapshot(&snapshot)
+            .expect("it exists")
+            .1
+            .id;
         (snapshot, id)
     }
 

@@ -37,19 +37,21 @@ fn replaced_node_keeps_its_chunks_until_the_owner_releases_it() {
         (&[N1, N4, N3][..], epoch + 1)
     );
     assert!([N2, N4].iter().all(|node| world.state.seen_from(*node).stores_lane(id)));
-    assert_eq!(world.state.node_load(N2).draining_bytes, world.state.node_load(N4).bytes);
+    assert_eq!(world.state.placer().node_load(N2).draining_bytes, world.state.placer().node_load(N4).bytes);
     assert_eq!(State::decode(&world.state.encode()).unwrap(), world.state);
 
     // A release that was verified in an earlier epoch is not committed.
     submit(&mut world.state, N1, release(1)).unwrap();
-    let late = result_of(&world.state, world.state.next_intent(N1).unwrap());
+    let late = result_of(&world.state, world.state.intents().next_of(N1).unwrap());
     submit(&mut world.state, N3, replace(N4, N5, MoveCause::Heal)).unwrap();
     assert!(propose(&mut world.state, N1, late).is_err());
-    assert_eq!(world.state.tombstones_of(N2).count(), 0);
+    assert_eq!(world.state.tombstones().of(N2).count(), 0);
 
     world.run(release(1));
     for node in [N2, N4] {
-        assert!(!world.state.seen_from(node).stores_lane(id) && world.state.tombstones_of(node).count() == 1);
+        assert!(
+            !world.state.seen_from(node).stores_lane(id) && world.state.tombstones().of(node).count() == 1
+        );
     }
     assert!(refusal(&mut world, replace(N5, N4, MoveCause::Balance)).contains("still deleting"));
 }
@@ -74,12 +76,15 @@ fn further_replica_waits_for_the_only_free_node_to_drain() {
 fn owner_closes_the_group_before_it_is_replaced() {
     let mut world = world();
     submit(&mut world.state, N2, replace(N1, N4, MoveCause::Full)).unwrap();
-    assert!(world.state.next_intent(N1).is_some() && world.group("db").owner == N1);
+    assert!(world.state.intents().next_of(N1).is_some() && world.group("db").owner == N1);
     finish_all(&mut world.state);
     assert_eq!(world.group("db").owner, N2, "the new primary has no data yet");
     [N2, N3, N4, N1].iter().for_each(|node| world.stop(*node, 0));
     world.state.begin_incarnation(N1, 2);
-    assert!(!world.state.has_live_owner(world.group("db")), "a draining holder cannot own the group");
+    assert!(
+        !world.state.membership().has_live_owner(world.group("db")),
+        "a draining holder cannot own the group"
+    );
 }
 
 #[test]
@@ -117,7 +122,7 @@ fn abandoned_holder_is_dropped_without_letting_an_empty_replica_count() {
     world.run(Action::ReplaceNode { node: N2 });
     assert_eq!(world.group("db").holders.len(), 1);
     world.state.begin_incarnation(N3, 2);
-    assert!(world.group("db").holders.is_empty() && !world.state.nodes().contains_key(&N2));
+    assert!(world.group("db").holders.is_empty() && !world.state.membership().nodes().contains_key(&N2));
 }
 
 #[test]
@@ -140,9 +145,9 @@ fn usage_changes_only_the_load_and_only_in_its_epoch() {
     };
     let effects = world.state.apply_proposal(N1, &Proposal::decode(&proposal.encode()).unwrap()).unwrap();
     assert_eq!(effects.events, [Event::UsageReported { node: N1 }]);
-    assert_eq!([N1, N2, N4, N5].map(|node| world.state.node_load(node).bytes / GIB), [20, 15, 5, 0]);
+    assert_eq!([N1, N2, N4, N5].map(|node| world.state.placer().node_load(node).bytes / GIB), [20, 15, 5, 0]);
     assert_eq!((world.state.history(), world.group("db").epoch), (before.history(), epoch));
-    assert!(usage.differs_from(&before.groups()[&name("db")].usage));
+    assert!(usage.differs_from(&before.catalog().groups()[&name("db")].usage));
     assert!(!GroupUsage { bytes: usage.bytes + GIB / 2, ..usage.clone() }.differs_from(&usage));
 }
 
@@ -156,7 +161,7 @@ fn thick_volumes_and_local_groups_count_for_the_load() {
     };
     world.run(Action::CreateVolume(thick("db/thick")));
     world.run(Action::CreateVolume(thick("local")));
-    assert_eq!([N1, N2].map(|node| world.state.node_load(node).percent()), [60, 30]);
+    assert_eq!([N1, N2].map(|node| world.state.placer().node_load(node).percent()), [60, 30]);
     assert_eq!(world.state.check(), Ok(()));
 }
 

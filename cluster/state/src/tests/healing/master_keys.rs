@@ -21,13 +21,14 @@ fn report(state: &mut State, node: NodeId, numbers: &[u8]) {
 }
 
 fn rotate(state: &mut State, to: u8, force: bool) -> Result<Effects, ApiError> {
-    let step = KeyAction::Rotate { from: state.master_key(), to: key_id(to), force };
+    let step = KeyAction::Rotate { from: state.master_keys().current(), to: key_id(to), force };
     submit(state, N1, Action::MasterKey(step))
 }
 
 fn rewrap_all(state: &State) -> Action {
-    let prepare =
-        |(holder, _)| state.prepare_rewrap(&holder, &ring(&[1, 2]), state.master_key().unwrap()).unwrap();
+    let prepare = |(holder, _)| {
+        state.prepare_rewrap(&holder, &ring(&[1, 2]), state.master_keys().current().unwrap()).unwrap()
+    };
     Action::MasterKey(KeyAction::Rewrap(state.secret_holders().into_iter().map(prepare).collect()))
 }
 
@@ -99,7 +100,7 @@ fn first_master_key_wraps_existing_secrets() {
         assert!(!action.wrapping_keys().is_empty());
         perform(&mut state, N1, action);
     }
-    let ca_key = hex::encode(state.cluster().unwrap().ca_key.plain().unwrap().expose());
+    let ca_key = hex::encode(state.membership().cluster().unwrap().ca_key.plain().unwrap().expose());
     let secrets = [CHAP.to_owned(), "secret-of-s3".to_owned(), "03".repeat(32), "04".repeat(32), ca_key];
     let found = |state: &State| {
         let text = String::from_utf8(state.encode()).unwrap();
@@ -128,8 +129,9 @@ fn rotation_neither_reverts_a_change_nor_retires_a_key_in_use() {
     protect(&mut state, &[N1]);
     perform(&mut state, N1, wrapped(Action::CreateHost(chap_host("h", CHAP)), 1));
     submit(&mut state, N1, encrypted(log_volume("db"))).unwrap();
-    let data_key =
-        |state: &State, key| ring(&[key]).reveal(state.groups()[&name("db")].data_key.as_ref().unwrap());
+    let data_key = |state: &State, key| {
+        ring(&[key]).reveal(state.catalog().groups()[&name("db")].data_key.as_ref().unwrap())
+    };
     let before = data_key(&state, 1).unwrap();
     rotate(&mut state, 2, false).unwrap();
     let other = || Action::CreateHost(chap_host("other", CHAP));
@@ -154,7 +156,7 @@ fn rotation_neither_reverts_a_change_nor_retires_a_key_in_use() {
     assert!(finish(&mut state));
     rotate(&mut state, 2, false).unwrap();
     perform(&mut state, N1, late);
-    let secret = &state.hosts()[&name("h")].chap.as_ref().unwrap().secret;
+    let secret = &state.exports().hosts()[&name("h")].chap.as_ref().unwrap().secret;
     assert_eq!(ring(&[1, 2]).reveal(secret).unwrap().expose(), "the-next-secret");
 }
 
@@ -167,7 +169,7 @@ fn rotation_pauses_while_the_new_key_is_only_in_memory() {
     let reverted = NodeKeys { listed: vec![key_id(1)], retained: vec![key_id(2)], failure: None };
     perform(&mut state, N1, Action::MasterKey(KeyAction::Report(reverted)));
     assert!(!finish(&mut state));
-    assert_eq!(state.groups()[&name("db")].master_key(), Some(key_id(1)));
+    assert_eq!(state.catalog().groups()[&name("db")].master_key(), Some(key_id(1)));
     report(&mut state, N1, &[1, 2]);
     assert!(finish(&mut state));
 }
@@ -205,16 +207,16 @@ fn encrypted_groups_share_blocks_only_with_each_other_and_keys_outlast_clones() 
     let changes = state.block_store_changes(|| VolumeId(id_of("store")));
     assert!(matches!(&changes[0].0, Action::CreateVolume(store) if store.encrypt));
 
-    let (source, purges) = (state.groups()[&name("db")].clone(), state.master_keys().purges());
+    let (source, purges) = (state.catalog().groups()[&name("db")].clone(), state.master_keys().purges());
     perform(&mut state, N1, encrypted(log_volume("db/b")));
     perform(&mut state, N1, Action::DeleteSnapshot { snapshot: snapshot_name("db@a") });
     for volume in ["db", "db/b", "plain", "copy"].map(volume_name) {
         perform(&mut state, N1, Action::DeleteVolume { volume });
-        assert_eq!(state.group_by_id(source.id).unwrap().1.data_key, source.data_key);
+        assert_eq!(state.catalog().group_by_id(source.id).unwrap().1.data_key, source.data_key);
     }
-    let volume = state.volumes()[&base].name.clone();
+    let volume = state.catalog().volumes()[&base].name.clone();
     perform(&mut state, N1, Action::DeleteVolume { volume });
-    assert_eq!((state.group_by_id(source.id), state.master_keys().purges()), (None, purges + 2));
+    assert_eq!((state.catalog().group_by_id(source.id), state.master_keys().purges()), (None, purges + 2));
 }
 
 #[test]
@@ -242,9 +244,9 @@ fn encrypted_groups_are_owned_by_nodes_with_the_key() {
 
     report(&mut world.state, second, &[9]);
     world.settle();
-    assert!(world.state.can_open(world.group("db").owner, world.group("db")));
+    assert!(world.state.master_keys().can_open(world.group("db").owner, world.group("db")));
     world.run(encrypted(log_volume("local")));
-    assert!(world.state.can_open(world.group("local").owner, world.group("local")));
+    assert!(world.state.master_keys().can_open(world.group("local").owner, world.group("local")));
 }
 
 #[test]
@@ -278,7 +280,7 @@ fn a_node_with_the_key_replaces_the_primary_that_is_down_first() {
     world.stop(*down, 10_000);
     world.settle();
     let group = world.group("db");
-    assert!(world.state.can_open(group.owner, group) && !primaries.contains(&group.owner));
+    assert!(world.state.master_keys().can_open(group.owner, group) && !primaries.contains(&group.owner));
     assert!(keyless.iter().all(|node| group.replica_nodes.contains(node)));
 }
 

@@ -54,7 +54,7 @@ impl World {
     }
 
     pub fn group(&self, text: &str) -> &Group {
-        &self.state.groups()[&name(text)]
+        &self.state.catalog().groups()[&name(text)]
     }
 
     /// Creates a group through `node`, and fills it with `bytes`.
@@ -110,8 +110,8 @@ impl World {
             !events.iter().any(|it| matches!(it, Event::IntentEnded { error: Some(_), .. })),
             "{events:?}"
         );
-        for group in self.state.groups().values() {
-            group.check_domains(|node| &self.state.nodes()[&node]).unwrap();
+        for group in self.state.catalog().groups().values() {
+            group.check_domains(|node| &self.state.membership().nodes()[&node]).unwrap();
         }
         self.moves.extend(moves.clone());
         moves
@@ -130,14 +130,16 @@ impl World {
     }
 
     fn spread(&self) -> u64 {
-        let working = self.state.membership.incarnations().keys().map(|node| self.state.node_load(*node));
+        let working =
+            self.state.membership.incarnations().keys().map(|node| self.state.placer().node_load(*node));
         let percents: Vec<_> = working.filter(|it| it.capacity_bytes > 0).map(|it| it.percent()).collect();
         percents.iter().max().unwrap() - percents.iter().min().unwrap()
     }
 
     /// Returns the data that is above the mean utilisation, in bytes.
     fn imbalance(&self) -> u64 {
-        let loads: Vec<_> = self.state.nodes().keys().map(|node| self.state.node_load(*node)).collect();
+        let loads: Vec<_> =
+            self.state.membership().nodes().keys().map(|node| self.state.placer().node_load(*node)).collect();
         let (bytes, capacity): (u64, u64) =
             (loads.iter().map(|it| it.bytes).sum(), loads.iter().map(|it| it.capacity_bytes).sum());
         loads
@@ -163,11 +165,11 @@ proptest! {
         world.fill(THREE, sizes);
         world.settle();
 
-        let lost_bytes = world.state.node_load(N2).bytes;
+        let lost_bytes = world.state.placer().node_load(N2).bytes;
         let forecast = world.state.forecast(&Scenario::Lose(N2)).unwrap();
         world.stop(N2, GRACE_MS);
         let moved = world.settle();
-        prop_assert_eq!((world.state.stored_group_count(N2), forecast.bytes), (0, moved));
+        prop_assert_eq!((world.state.catalog().stored_group_count(N2), forecast.bytes), (0, moved));
         prop_assert!(forecast.at_risk.is_empty() && moved <= lost_bytes * 5 / 4, "{moved} for {lost_bytes}");
 
         world.add_device(new, added_gib);
@@ -175,7 +177,7 @@ proptest! {
         let moved = world.settle();
         prop_assert!(world.spread() <= 10, "{}", world.spread());
         prop_assert!(moved <= imbalance * 5 / 4, "{moved} for {imbalance}");
-        prop_assert!(world.state.groups_of(new).count() >= 5, "ownership follows");
+        prop_assert!(world.state.catalog().groups_of(new).count() >= 5, "ownership follows");
         let mut left = BTreeSet::new();
         for step in &world.moves[start..] {
             if let Action::ReplaceHolder { group, from, to, .. } = &step.action {
@@ -189,7 +191,7 @@ proptest! {
         world.settle();
         world.state.check_removal(N3).unwrap();
         world.state.remove_node(N3, TIME_MS);
-        prop_assert!(!world.state.nodes().contains_key(&N3) && world.state.check().is_ok());
+        prop_assert!(!world.state.membership().nodes().contains_key(&N3) && world.state.check().is_ok());
         prop_assert!(world.spread() <= 10, "{}", world.spread());
     }
 
@@ -279,7 +281,7 @@ fn destination_of_a_queued_move_may_leave_the_cluster() {
     submit(&mut world.state, N1, step.action.clone()).unwrap();
     submit(&mut world.state, N1, Action::DrainNode { node: to, draining: true }).unwrap();
     world.state.remove_node(to, 0);
-    assert!(!world.state.nodes().contains_key(&to) && world.state.intents.has_any(&name("db")));
+    assert!(!world.state.membership().nodes().contains_key(&to) && world.state.intents.has_any(&name("db")));
     assert_eq!(world.plan(), []);
 }
 
@@ -327,7 +329,7 @@ fn node_in_maintenance_hands_over_and_is_healed_only_after_the_expiry() {
     world.stop(N1, GRACE_MS);
     assert_eq!(world.settle(), 0);
     world.seen.now_ms = 1000;
-    assert_eq!((world.settle(), world.state.stored_group_count(N1)), (GIB, 0));
+    assert_eq!((world.settle(), world.state.catalog().stored_group_count(N1)), (GIB, 0));
 }
 
 #[test]
@@ -357,7 +359,7 @@ fn replica_larger_than_any_node_is_extended_and_healed() {
     (3..=5).for_each(|node| world.add_device(NodeId(node), 100));
     world.stop(N2, GRACE_MS);
     assert_eq!((world.settle(), world.group("db").writable_nodes(1).count()), (200 * GIB, 3));
-    assert!((3..=5).all(|node| !world.state.node_load(NodeId(node)).is_full()));
+    assert!((3..=5).all(|node| !world.state.placer().node_load(NodeId(node)).is_full()));
 }
 
 #[test]
@@ -369,11 +371,11 @@ fn node_that_lost_devices_is_relieved_and_one_without_any_is_healed() {
     assert_eq!(world.group("new").replica_index(N1), None);
     assert_eq!(world.step()[0].cause, MoveCause::Full);
     world.settle();
-    assert!(!world.state.node_load(N1).is_full());
+    assert!(!world.state.placer().node_load(N1).is_full());
     perform(&mut world.state, N1, Action::FailDevice { device: device_on(N1, "/d").id, cause: "EIO".into() });
     world.seen.deviceless_ms.insert(N1, 5000);
     world.settle();
-    assert_eq!(world.state.stored_group_count(N1), 0);
+    assert_eq!(world.state.catalog().stored_group_count(N1), 0);
 }
 
 #[test]
@@ -430,7 +432,7 @@ fn forecast_of_a_new_node_matches_the_moves() {
     let forecast = forecast.unwrap();
     world.add_device(NodeId(4), 100);
     assert_eq!(world.settle(), forecast.bytes);
-    assert_eq!(forecast.nodes[&forecast.added.unwrap()].after, world.state.node_load(NodeId(4)));
+    assert_eq!(forecast.nodes[&forecast.added.unwrap()].after, world.state.placer().node_load(NodeId(4)));
     assert!(world.spread() <= 8 && forecast.bytes <= 38 * GIB);
 }
 

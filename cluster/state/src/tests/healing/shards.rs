@@ -74,8 +74,13 @@ fn a_shared_group_with_one_parity_shard_has_three_replicas() {
 /// Checks whether the group `db` with `data_gib` fits with `replicas` or the code `text`.
 fn fit(world: &World, data_gib: u64, replicas: Option<u8>, text: Option<&str>) -> Result<(), String> {
     let space = MeasuredSpace { data_bytes: data_gib * GIB, single_node: None };
-    let checked =
-        world.state.check_conversion_space(world.group("db"), replicas, text.and_then(code), None, space);
+    let checked = world.state.placer().check_conversion_space(
+        world.group("db"),
+        replicas,
+        text.and_then(code),
+        None,
+        space,
+    );
     checked.map_err(|reason| reason.cause)
 }
 
@@ -119,7 +124,10 @@ fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
     let mut world = filled(&[100; 6]);
     let wide = world.group("db").clone();
     assert_eq!((wide.policy.replicas, wide.policy.min_replicas, wide.shard_nodes.len()), (3, 2, 6));
-    assert_eq!(State::decode(&world.state.encode()).unwrap().groups(), world.state.groups());
+    assert_eq!(
+        State::decode(&world.state.encode()).unwrap().catalog().groups(),
+        world.state.catalog().groups()
+    );
 
     world.run(convert(None, code("2+1")));
     assert_eq!(world.group("db").shard_nodes, wide.shard_nodes[..3]);
@@ -127,7 +135,7 @@ fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
     assert_eq!(world.group("db").replica_nodes, wide.replica_nodes);
     world.run(convert(Some(2), None));
     // It has lost its replica, but keeps its shards.
-    let tombstones: Vec<_> = world.state.tombstones_of(wide.replica_nodes[2]).copied().collect();
+    let tombstones: Vec<_> = world.state.tombstones().of(wide.replica_nodes[2]).copied().collect();
     assert!(tombstones.iter().all(|it| matches!(it, Tombstone::Replicas { .. })));
     world.run(convert(None, code("4+2")));
     assert_eq!((&world.group("db").shard_nodes, world.group("db").is_moving()), (&wide.shard_nodes, false));
@@ -170,7 +178,7 @@ fn a_drain_moves_shards_or_is_refused() {
     world.state.check_drain(node).unwrap();
     world.run(Action::DrainNode { node, draining: true });
     assert_eq!(world.settle(), 10 * GIB);
-    assert_eq!(world.state.stored_group_count(node), 0);
+    assert_eq!(world.state.catalog().stored_group_count(node), 0);
 }
 
 #[test]
@@ -190,7 +198,7 @@ fn an_abandoned_node_is_replaced_without_a_draining_holder() {
     let lost = world.group("db").shard_nodes[2];
     world.state.remove_node(lost, TIME_MS);
     world.run(Action::ReplaceNode { node: lost });
-    assert!(!world.state.nodes().contains_key(&lost) && !world.group("db").is_moving());
+    assert!(!world.state.membership().nodes().contains_key(&lost) && !world.group("db").is_moving());
     assert_eq!((world.group("db").usage.incomplete_shards, world.state.check()), (0b100, Ok(())));
 }
 

@@ -47,8 +47,12 @@ fn default_addresses(control: &ControlHandle, headers: &HeaderMap) -> Vec<String
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let Some(port) = host.rsplit_once(':').and_then(|(_, port)| port.parse().ok()) else { return Vec::new() };
     let state = control.state();
-    let peers =
-        state.nodes().values().filter(|node| !node.removed).filter_map(|node| node.profile.peer_address);
+    let peers = state
+        .membership()
+        .nodes()
+        .values()
+        .filter(|node| !node.removed)
+        .filter_map(|node| node.profile.peer_address);
     let peers = peers
         .filter(|peer| !peer.ip().is_loopback())
         .map(|peer| SocketAddr::new(peer.ip(), port).to_string());

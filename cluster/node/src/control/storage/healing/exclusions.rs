@@ -28,8 +28,9 @@ pub(super) struct ExclusionLog {
 impl ExclusionLog {
     /// Logs the changes, given the status of the open `lanes`. A replica is excluded if any lane lacks it.
     pub fn update(&mut self, state: &State, lanes: &BTreeMap<LaneKey, ReplicationStatus>, now: Instant) {
-        self.reports
-            .retain(|id, _| state.group_by_id(*id).is_some_and(|(_, it)| it.owner == state.local_node()));
+        self.reports.retain(|id, _| {
+            state.catalog().group_by_id(*id).is_some_and(|(_, it)| it.owner == state.local_node())
+        });
         for (name, group) in state.log_groups() {
             let last = self.reports.get(&group.id);
             if last.is_some_and(|last| now.since(last.at) < REPORT_INTERVAL)
@@ -45,7 +46,7 @@ impl ExclusionLog {
                     continue;
                 }
                 has_changed = true;
-                let node = state.node_name(*node);
+                let node = state.membership().node_name(*node);
                 if is_excluded {
                     tracing::warn!(group = %name, %node, "excluded a replica that has failed or does not respond");
                 } else {

@@ -46,7 +46,7 @@ struct Survey {
 
 impl Survey {
     fn served_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
-        self.served.iter().map(|name| (name, &self.state.groups()[name]))
+        self.served.iter().map(|name| (name, &self.state.catalog().groups()[name]))
     }
 
     /// Returns the status of each lane of `group` that has been written, unless one is not open.
@@ -142,7 +142,7 @@ impl<P: Platform> ReplicaMonitor<P> {
         let is_needed = usage::is_needed(&state)
             || state.log_groups().any(|(_, group)| group.policy.replicas > 1 || group.is_moving());
         let lanes = if is_needed { self.dispatcher.replication().await? } else { BTreeMap::new() };
-        served.retain(|name| is_served(&state.groups()[name]));
+        served.retain(|name| is_served(&state.catalog().groups()[name]));
         Ok(Survey { state, lanes, served })
     }
 }

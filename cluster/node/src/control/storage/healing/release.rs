@@ -24,8 +24,9 @@ impl Releases {
         if self.task.is_running() {
             return;
         }
-        self.backoff
-            .retain(|(id, epoch)| survey.state.group_by_id(*id).is_some_and(|(_, it)| it.epoch == *epoch));
+        self.backoff.retain(|(id, epoch)| {
+            survey.state.catalog().group_by_id(*id).is_some_and(|(_, it)| it.epoch == *epoch)
+        });
         let mut due = Vec::new();
         for (name, group) in survey.served_groups().filter(|(_, group)| group.is_moving()) {
             let Some(lanes) = survey.lanes_of(group) else { continue };
@@ -48,7 +49,7 @@ impl Releases {
         let control = control.clone();
         self.task.spawn(env, async move {
             for (group, epoch, release) in due {
-                if control.state().groups().get(&group).is_some_and(|group| group.epoch == epoch) {
+                if control.state().catalog().groups().get(&group).is_some_and(|group| group.epoch == epoch) {
                     // The control plane logs the outcome.
                     let _ = control.submit(release).await;
                 }

@@ -22,7 +22,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns true if the planner or the quotas of projects read the reports.
 pub(super) fn is_needed(state: &State) -> bool {
-    state.nodes().len() > 1 || !state.tenancy().projects().is_empty()
+    state.membership().nodes().len() > 1 || !state.tenancy().projects().is_empty()
 }
 
 /// Commits the significant changes in batches.

@@ -120,8 +120,8 @@ impl<P: Platform> Checker<P> {
 /// includes a group that has moved, because its new owner may not check it.
 fn describe_skipped(before: &Targets, after: &State, verified: &BTreeSet<LaneKey>) -> Option<String> {
     let is_skipped = |(name, lanes): &(&Name, &Vec<LaneKey>)| {
-        after.groups().get(*name).is_some_and(|group| lane_keys(group).eq(lanes.iter().copied()))
-            && after.has_log_volume(name)
+        after.catalog().groups().get(*name).is_some_and(|group| lane_keys(group).eq(lanes.iter().copied()))
+            && after.catalog().has_log_volume(name)
             && !lanes.iter().all(|lane| verified.contains(lane))
     };
     let names: Vec<_> = before.iter().filter(is_skipped).map(|(name, _)| name.as_str()).collect();

@@ -93,7 +93,7 @@ impl<P: Platform> Drainer<P> {
         });
         let (lanes, state) = (usage.await?.concat(), self.control.state());
         let usage_of = |(key, live_bytes): (LaneKey, u64)| {
-            let (_, group) = state.group_of_lane(GroupId(key.0))?;
+            let (_, group) = state.catalog().group_of_lane(GroupId(key.0))?;
             Some(LaneUsage { live_bytes, replicas: group.writable_count(state.local_node()) as u8 })
         };
         let usage: Vec<_> = lanes.into_iter().filter_map(usage_of).collect();
@@ -172,7 +172,7 @@ impl<P: Platform> Drainer<P> {
                         cause = error;
                         self.env.sleep_until(self.env.now().plus(REPAIR_TIME)).await;
                     }
-                    if self.control.state().nodes().len() > 1 {
+                    if self.control.state().membership().nodes().len() > 1 {
                         self.env.sleep_until(self.env.now().plus(REMOTE_ROLL_TIME)).await;
                     }
                 }

@@ -72,10 +72,10 @@ impl<P: Platform> Optimizer<P> {
     async fn optimize(&self, id: GroupId) -> Result<(), CallError> {
         let state = self.control.state();
         let deleted = || CallError::Failed("the group has been deleted".into());
-        let (name, group) = state.group_by_id(id).ok_or_else(deleted)?;
+        let (name, group) = state.catalog().group_by_id(id).ok_or_else(deleted)?;
         if let Some(role) = &group.dedup {
             // The store of a new domain may not exist yet.
-            let store = || Some(LaneKey(self.control.state().block_store(role.domain())?.1.id.0));
+            let store = || Some(LaneKey(self.control.state().catalog().block_store(role.domain())?.1.id.0));
             let rescan = lane_keys(group).filter(|_| !group.is_block_store()).collect();
             self.call(store, Request::Round { rescan }).await?;
         }

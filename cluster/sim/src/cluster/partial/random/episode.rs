@@ -96,7 +96,8 @@ impl<'a> Episode<'a> {
         let name = Name::parse(&format!("at{}", bed.now().0)).expect("a valid name");
         let snapshot = SnapshotName { group: host.group.clone(), snapshot: name.clone() };
         let exists = || {
-            let group = host.gateway.state().and_then(|state| state.groups().get(&host.group).cloned());
+            let group =
+                host.gateway.state().and_then(|state| state.catalog().groups().get(&host.group).cloned());
             group.is_some_and(|group| group.snapshots.values().any(|it| it.name == name))
         };
         let create = Action::CreateSnapshot { snapshot: snapshot.clone(), id: None };

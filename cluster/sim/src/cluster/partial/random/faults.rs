@@ -135,7 +135,7 @@ impl Kind {
 /// Returns any node, but most often an owner.
 fn any_victim(bed: &Testbed) -> Rc<Machine> {
     let state = bed.state().expect("the cluster is healthy");
-    let owners = state.groups().values().filter_map(|group| bed.machine_of(group.owner));
+    let owners = state.catalog().groups().values().filter_map(|group| bed.machine_of(group.owner));
     let owner = bed.choose(owners).filter(|_| bed.env.random_below(2) == 0);
     owner.or_else(|| bed.choose(bed.members())).expect("the cluster has nodes")
 }

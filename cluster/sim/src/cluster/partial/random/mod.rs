@@ -156,7 +156,10 @@ async fn set_up<'a>(
             observers.extend(Observer::on_each(bed, &gateways, tenant, (&group, &clone), &blocks).await);
         }
         Workload::Dedup => {
-            bed.wait_until(|| bed.state().is_some_and(|state| state.block_store_of(&group).is_some())).await;
+            bed.wait_until(|| {
+                bed.state().is_some_and(|state| state.catalog().block_store_of(&group).is_some())
+            })
+            .await;
             optimize(bed, &group).await;
         }
         Workload::Erasure => {
@@ -172,7 +175,7 @@ async fn settle(bed: &Testbed, observers: &[Observer<'_>]) {
     let hosts: Vec<_> = observers.iter().collect();
     bed.in_time("serving all hosts without faults", await_progress(bed, &hosts)).await;
     await_repair(bed).await;
-    for (name, group) in bed.state().expect("the cluster is healthy").groups() {
+    for (name, group) in bed.state().expect("the cluster is healthy").catalog().groups() {
         let to = *bed.choose(&group.replica_nodes).expect("the group has replicas");
         // The planner may have changed the group meanwhile.
         let _ = bed.submit(Action::MoveGroup { group: name.clone(), to }).await;

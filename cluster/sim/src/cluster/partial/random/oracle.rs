@@ -59,7 +59,8 @@ impl<'a> Oracle<'a> {
         let state = self.state;
         let needed: Vec<Name> =
             state.catalog().dependencies(group).into_keys().chain([group.clone()]).collect();
-        let suffices = |nodes| needed.iter().all(|name| self.has_enough(nodes, &state.groups()[name]));
+        let suffices =
+            |nodes| needed.iter().all(|name| self.has_enough(nodes, &state.catalog().groups()[name]));
         self.quorums.iter().any(|nodes| nodes.contains(&gateway) && suffices(nodes))
     }
 
