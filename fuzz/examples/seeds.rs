@@ -6,7 +6,7 @@ use std::{fs, io};
 use ashlar_api::{AllowHostRequest, CreateHostRequest, CreateTargetRequest};
 use ashlar_state::{
     Action, Backing, ChapSecret, Command, Compression, NewClone, NewDevice, NewHost, NewTarget, NewVolume,
-    QosLimits, State,
+    NodeReport, QosLimits, State,
 };
 use serde_json::{Value, json};
 
@@ -154,7 +154,7 @@ fn requests() -> Seeds {
         })
     };
     let commands = [
-        Action::InitNode { id: uuid(1), name: name("node") },
+        Action::Report(NodeReport::InitNode { id: uuid(1), name: name("node") }),
         Action::CreateVolume(NewVolume {
             id: serde_json::from_value(json!(uuid(2))).expect("an id"),
             name: serde_json::from_value(json!("db/data")).expect("a name"),
@@ -220,8 +220,8 @@ fn requests() -> Seeds {
         },
         Action::DeleteSnapshot { snapshot: "vm@b".parse().expect("a name") },
         Action::DrainDevice { device: uuid(10) },
-        Action::FailDevice { device: uuid(11), cause: "write error".into() },
-        Action::FinishOperation { operation: 1, failure: None },
+        Action::Report(NodeReport::FailDevice { device: uuid(11), cause: "write error".into() }),
+        Action::Report(NodeReport::FinishOperation { operation: 1, failure: None }),
         Action::RemoveDevice { device: uuid(10), force: false },
     ];
     let mut state = State::default();

@@ -323,7 +323,11 @@ mod tests {
     }
 
     fn update(state: &mut State, update: LaneUpdate) -> Result<usize, ApiErrorKind> {
-        let action = Action::UpdateLane { group: state.catalog().groups()[&name("db")].id, lane: 0, update };
+        let action = Action::Report(NodeReport::UpdateLane {
+            group: state.catalog().groups()[&name("db")].id,
+            lane: 0,
+            update,
+        });
         state.apply(&command(action)).map(|events| events.len()).map_err(|error| error.kind)
     }
 
@@ -354,7 +358,10 @@ mod tests {
         };
         assert_eq!((unwritten(&state, "new"), unwritten(&state, "old")), (vec![0, 1], vec![]));
         let group = state.catalog().groups()[&name("new")].lanes().last().unwrap();
-        run(&mut state, [Action::UpdateLane { group, lane: 0, update: LaneUpdate::Written }]);
+        run(
+            &mut state,
+            [Action::Report(NodeReport::UpdateLane { group, lane: 0, update: LaneUpdate::Written })],
+        );
         assert_eq!(unwritten(&State::decode(&state.encode()).unwrap(), "new"), [0]);
     }
 
@@ -393,7 +400,7 @@ mod tests {
         assert_eq!(record.seals[&6], seal(4));
         run(&mut state, [Action::DeleteVolume { volume: volume_name("db") }]);
         assert!(state.lanes().records().is_empty());
-        let late = command(Action::UpdateLane { group, lane: 0, update: checkpoint });
+        let late = command(Action::Report(NodeReport::UpdateLane { group, lane: 0, update: checkpoint }));
         assert_eq!(state.apply(&late).unwrap_err().kind, ApiErrorKind::Conflict);
     }
 }

@@ -123,6 +123,7 @@ pub use model::protection::schedule::{Schedule, ScheduleAction};
 pub use model::protection::temporaries::{Temporaries, TemporariesStep};
 pub use model::protection::time::format_utc;
 pub use model::qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOPS_MAX, QosChange, QosLimits};
+pub use model::report::NodeReport;
 pub use model::security::data_key::DataKey;
 pub use model::security::holders::{Rewrap, SecretHolder};
 pub use model::security::master_key::{KeyAction, REWRAPS_MAX};

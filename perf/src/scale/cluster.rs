@@ -1,7 +1,8 @@
 //! A large control state, filled through the replicated rules.
 
 use ashlar_state::{
-    Action, Change, GroupUsage, NodeId, Placement, Proposal, State, USAGE_REPORTS_MAX, UsageReport,
+    Action, Change, GroupUsage, NodeId, NodeReport, Placement, Proposal, State, USAGE_REPORTS_MAX,
+    UsageReport,
 };
 use serde_json::{Value, json};
 
@@ -81,7 +82,8 @@ impl Cluster {
             });
             for batch in reports.collect::<Vec<_>>().chunks(USAGE_REPORTS_MAX) {
                 let capacity_bytes = Some(state.placer().node_load(node).capacity_bytes);
-                let action = Action::ReportUsage { capacity_bytes, groups: batch.to_vec() };
+                let action =
+                    Action::Report(NodeReport::ReportUsage { capacity_bytes, groups: batch.to_vec() });
                 self.apply(node, Change::submit(&state, action, Placement::default()));
             }
         }

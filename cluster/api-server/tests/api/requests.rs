@@ -6,7 +6,7 @@ use ashlar_api::*;
 use ashlar_api_server::http;
 use ashlar_client::{ClientError, EXIT_NO_NODE};
 use ashlar_control::service::Startup;
-use ashlar_state::{Action, ChapSecret, VolumeId};
+use ashlar_state::{Action, ChapSecret, NodeReport, VolumeId};
 
 use crate::common::{Server, block_on};
 
@@ -411,7 +411,11 @@ fn starting_or_draining_node_accepts_only_reservations() {
             .as_ref()
             .map_or(0, |r| r.generation);
         // Submit from a thread without a tokio runtime, like a reactor.
-        let save = Action::SetReservation { volume, generation: generation + 1, blob: vec![1, 2, 3] };
+        let save = Action::Report(NodeReport::SetReservation {
+            volume,
+            generation: generation + 1,
+            blob: vec![1, 2, 3],
+        });
         let done = block_on(server.control.submit(save)).unwrap();
         assert_eq!(
             done.state.catalog().volumes()[&volume].reservation.as_ref().unwrap().generation,

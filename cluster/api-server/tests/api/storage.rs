@@ -2,7 +2,7 @@
 
 use ashlar_api::*;
 use ashlar_client::{Client, ClientError};
-use ashlar_state::{Action, GroupId};
+use ashlar_state::{Action, GroupId, NodeReport};
 
 use crate::common::{Server, block_on};
 
@@ -109,7 +109,7 @@ fn devices_from_addition_to_removal() {
     assert_eq!(client.operation(1).unwrap(), operation);
 
     // The engine has migrated all data.
-    let finish = Action::FinishOperation { operation: 1, failure: None };
+    let finish = Action::Report(NodeReport::FinishOperation { operation: 1, failure: None });
     block_on(server.control.submit(finish)).unwrap();
     let ended = client.operations().unwrap().operations;
     assert_eq!((ended.len(), ended[0].state), (1, OperationState::Done));
@@ -130,7 +130,7 @@ fn failed_device_raises_a_warning() {
     let (server, client) = start();
     client.create_volume(&log("db")).unwrap();
     let id = client.device(DISK).unwrap().id;
-    let fail = Action::FailDevice { device: id, cause: "a write failed".into() };
+    let fail = Action::Report(NodeReport::FailDevice { device: id, cause: "a write failed".into() });
     block_on(server.control.submit(fail)).unwrap();
     let device = client.device(DISK).unwrap();
     assert_eq!((device.state, device.fault.as_deref()), (DeviceState::Failed, Some("a write failed")));

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{ControlHandle, DiskContents, Scope, Storage};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Device, DeviceState, DiskIdentity, NewDevice, State};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Device, DeviceState, DiskIdentity, NewDevice, NodeReport, State,
+};
 
 /// Marks `device` as failed if it is missing, and returns it in that case.
 pub(super) async fn fail_if_missing(
@@ -14,7 +16,7 @@ pub(super) async fn fail_if_missing(
     device: Uuid,
 ) -> Result<Option<Uuid>, ApiError> {
     let Some(cause) = storage.report().await.faults.remove(&device) else { return Ok(None) };
-    control.submit(Action::FailDevice { device, cause }).await.map(|_| Some(device))
+    control.submit(Action::Report(NodeReport::FailDevice { device, cause })).await.map(|_| Some(device))
 }
 
 /// Implements [`ControlHandle::add_device`] on the disk's node. A new device gets the id `new_id`.
@@ -57,7 +59,7 @@ pub(super) async fn add(
         DiskContents::Device { .. } | DiskContents::Other => {
             // A replacement often gets the name of the disk that it replaces.
             if let Some(device) = known.take_if(|device| is_missing(&device.id)) {
-                control.submit(Action::DisplaceDisk { disk: device.id }).await?;
+                control.submit(Action::Report(NodeReport::DisplaceDisk { disk: device.id })).await?;
             }
         }
         DiskContents::Unknown => {}

@@ -21,7 +21,7 @@ use crate::state_copy::{Journal, Payload};
 use ashlar_api::Phase;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Event, GroupId, KeyRing, LaneUpdate, LogAction, MoveCause, Name, NodeId,
-    ProjectName, RESERVED_SEGMENTS, Reason, Severity, State, VolumeId,
+    NodeReport, ProjectName, RESERVED_SEGMENTS, Reason, Severity, State, VolumeId,
 };
 
 /// Capacity of each queue to the control task. A submitter waits while its queue is full.
@@ -275,8 +275,11 @@ impl ControlHandle {
         above: u64,
         epoch: u64,
     ) -> Result<u64, ApiError> {
-        let action =
-            Action::UpdateLane { group: lane, lane: index, update: LaneUpdate::IssueEpoch { above } };
+        let action = Action::Report(NodeReport::UpdateLane {
+            group: lane,
+            lane: index,
+            update: LaneUpdate::IssueEpoch { above },
+        });
         Ok(self.submit_in_epoch(action, epoch).await?.state.lanes().writer(lane, index).epoch)
     }
 
@@ -290,8 +293,12 @@ impl ControlHandle {
         epoch: u64,
     ) -> Result<Range<u64>, ApiError> {
         let update = LaneUpdate::ReserveSegments { epoch: lane_epoch, first };
-        let applied =
-            self.submit_in_epoch(Action::UpdateLane { group: lane, lane: index, update }, epoch).await?;
+        let applied = self
+            .submit_in_epoch(
+                Action::Report(NodeReport::UpdateLane { group: lane, lane: index, update }),
+                epoch,
+            )
+            .await?;
         let end = applied.state.lanes().writer(lane, index).segments_end;
         Ok(end - RESERVED_SEGMENTS..end)
     }
@@ -323,7 +330,9 @@ impl ControlHandle {
     /// Saves of one volume are persisted in submission order, even if the future of an earlier one was
     /// dropped. They do not wait for other actions, and are accepted in every phase.
     pub async fn save_reservation(&self, volume: VolumeId, blob: Vec<u8>) -> Result<(), ApiError> {
-        self.submit(Action::SetReservation { volume, generation: NEXT_GENERATION, blob }).await.map(drop)
+        self.submit(Action::Report(NodeReport::SetReservation { volume, generation: NEXT_GENERATION, blob }))
+            .await
+            .map(drop)
     }
 
     /// Saves the reservation state of a volume that was opened under the group epoch `epoch`. See
@@ -334,7 +343,7 @@ impl ControlHandle {
         blob: Vec<u8>,
         epoch: u64,
     ) -> Result<(), ApiError> {
-        let action = Action::SetReservation { volume, generation: NEXT_GENERATION, blob };
+        let action = Action::Report(NodeReport::SetReservation { volume, generation: NEXT_GENERATION, blob });
         self.submit_in_epoch(action, epoch).await.map(drop)
     }
 

@@ -19,7 +19,7 @@ use ashlar_env::{Env, Rng};
 use ashlar_member::{JoinToken, Member, Profile, Start, StartError};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, KeyRing, Name, NodeChange, NodeProfile,
-    NodeRole, State,
+    NodeReport, NodeRole, State,
 };
 
 /// The labels that make up a node's failure domain when voters are chosen, outermost first.
@@ -220,9 +220,9 @@ async fn try_catch_up<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Resu
         }
         replica.propose(change, &request).await.map(drop)
     };
-    submit(Action::RenameNode { name: config.name.clone() }).await?;
+    submit(Action::Report(NodeReport::RenameNode { name: config.name.clone() })).await?;
     if !state.has_portals(&config.portals) {
-        submit(Action::SetPortals { listen: config.portals.clone() }).await?;
+        submit(Action::Report(NodeReport::SetPortals { listen: config.portals.clone() })).await?;
     }
     // A full disk must not prevent startup, so the remaining steps may fail. The reconciler fails the
     // intents that are left.

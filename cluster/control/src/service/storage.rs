@@ -36,7 +36,7 @@ use ashlar_env::Env;
 use ashlar_env::timeout::within;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume, NodeId,
-    OperationKind, Origin, Policy, Reason, State, Tombstone, Volume, VolumeId,
+    NodeReport, OperationKind, Origin, Policy, Reason, State, Tombstone, Volume, VolumeId,
 };
 
 /// A log-structured volume to be created.
@@ -298,18 +298,18 @@ pub trait Storage {
     /// Verifies that the other devices can take the data of `device`.
     fn check_drain<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>>;
 
-    /// Starts draining `device`, and submits [`Action::FinishOperation`] at the end. The engine resumes
+    /// Starts draining `device`, and submits [`NodeReport::FinishOperation`] at the end. The engine resumes
     /// running drains at startup by itself.
     fn drain_device(&self, device: Uuid, operation: u64) -> LocalBoxFuture<'_, ()>;
 
-    /// Starts rebuilding missing replicas, and submits [`Action::FinishOperation`] at the end. The engine
+    /// Starts rebuilding missing replicas, and submits [`NodeReport::FinishOperation`] at the end. The engine
     /// resumes a running rebuild at startup by itself.
     fn rebuild_replicas(&self, operation: u64) -> LocalBoxFuture<'_, ()> {
         let _ = operation;
         Box::pin(async {})
     }
 
-    /// Starts verifying one group or all groups, and submits [`Action::FinishOperation`] at the end. A check
+    /// Starts verifying one group or all groups, and submits [`NodeReport::FinishOperation`] at the end. A check
     /// that was running before a restart ends as failed. One that ends in the state stops by itself.
     fn check_groups(&self, operation: u64, group: Option<GroupId>) -> LocalBoxFuture<'_, ()> {
         let _ = (operation, group);
@@ -458,7 +458,7 @@ pub(super) async fn prepare_report(
     after: &State,
     action: &Action,
 ) -> Result<(), ApiError> {
-    let Action::LoseDevice { device } = action else { return Ok(()) };
+    let Action::Report(NodeReport::LoseDevice { device }) = action else { return Ok(()) };
     storage.lose_device(after, *device).await.map_err(|reason| reason.into_error(action.describe()))
 }
 

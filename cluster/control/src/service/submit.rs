@@ -19,8 +19,8 @@ use ashlar_api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, MoveCause, Name, NodeId, Placement,
-    Reason, RecoveryAction, State, VolumeId,
+    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, MoveCause, Name, NodeId, NodeReport,
+    Placement, Reason, RecoveryAction, State, VolumeId,
 };
 
 /// Interval at which a submitter verifies that its intent can still complete.
@@ -45,8 +45,8 @@ impl SaveKey {
     /// Returns `None` unless `action` is a reservation save, a lane update or a report after a recovery.
     pub fn of(action: &Action) -> Option<Self> {
         match action {
-            Action::SetReservation { volume, .. } => Some(Self::Reservation(*volume)),
-            Action::UpdateLane { group, lane, .. } => Some(Self::Lane(*group, *lane)),
+            Action::Report(NodeReport::SetReservation { volume, .. }) => Some(Self::Reservation(*volume)),
+            Action::Report(NodeReport::UpdateLane { group, lane, .. }) => Some(Self::Lane(*group, *lane)),
             Action::Recovery(RecoveryAction::ConfirmGroup { group, .. }) => {
                 Some(Self::Recovery(Some(*group)))
             }
@@ -313,10 +313,10 @@ impl<'a, E: Env> Submitter<'a, E> {
     fn check_phase(&self, action: &Action, for_startup: bool) -> Result<(), ApiError> {
         let is_always_accepted = matches!(
             action,
-            Action::FailDevice { .. }
-                | Action::GrowDevice { .. }
-                | Action::FinishOperation { .. }
-                | Action::RebuildReplicas
+            Action::Report(NodeReport::FailDevice { .. })
+                | Action::Report(NodeReport::GrowDevice { .. })
+                | Action::Report(NodeReport::FinishOperation { .. })
+                | Action::Report(NodeReport::RebuildReplicas)
         );
         let cause = match self.replica.handle().phase() {
             _ if is_always_accepted => return Ok(()),

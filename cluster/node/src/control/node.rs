@@ -16,7 +16,7 @@ use ashlar_env::counts::VolumeCounts;
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Instant, Spawn};
 use ashlar_state::{
-    Action, ApiError, Backing, Event, NodeChange, NodeProfile, Reason, State, Volume, VolumeId,
+    Action, ApiError, Backing, Event, NodeChange, NodeProfile, NodeReport, Reason, State, Volume, VolumeId,
 };
 
 use super::disks::Disks;
@@ -303,12 +303,14 @@ impl<P: Platform> Node<P> {
                     self.volumes.grow(state, volume, *size_bytes).await?;
                 }
             }
-            Action::LoseVolume { volume, failure } => *failure = self.volumes.lose_image(*volume).await,
+            Action::Report(NodeReport::LoseVolume { volume, failure }) => {
+                *failure = self.volumes.lose_image(*volume).await
+            }
             Action::ReopenVolume { volume } => {
                 self.volumes.reopen_image(state, &state.catalog().volumes()[volume]).await?
             }
             _ if action.reassigned_group().is_some() => self.groups.release(state, action).await?,
-            Action::FinishOperation { operation, failure: failure @ None } => {
+            Action::Report(NodeReport::FinishOperation { operation, failure: failure @ None }) => {
                 *failure = self.storage.drain_failure(state, *operation).await;
             }
             _ => {}

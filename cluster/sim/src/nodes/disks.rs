@@ -13,7 +13,7 @@ use ashlar_env::Rng;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, DiskFaults, DiskId, Rate, SimEnv};
-use ashlar_state::{Action, ApiErrorKind, DeviceState, DiskIdentity, Event, NewDevice, State};
+use ashlar_state::{Action, ApiErrorKind, DeviceState, DiskIdentity, Event, NewDevice, NodeReport, State};
 use uuid::Uuid;
 
 use super::machine::Machine;
@@ -231,7 +231,7 @@ impl DiskAdmin {
     /// Marks `device` as failed if the node reports it as missing, as `ashlar device remove --force` does.
     async fn fail_if_missing(&self, device: Uuid) -> Option<()> {
         let cause = self.status().await?.1.storage.faults.remove(&device)?;
-        let fail = Action::FailDevice { device, cause };
+        let fail = Action::Report(NodeReport::FailDevice { device, cause });
         self.machine.call(async |control| control.submit(fail).await.map(drop)).await?.ok()
     }
 

@@ -21,7 +21,8 @@ use self::index::{Index, Usage};
 use crate::devices::Devices;
 use crate::model::storage::group::FIRST_EPOCH;
 use crate::{
-    Action, Event, Group, Map, Name, NewVolume, NodeId, RecoveryAction, Volume, VolumeId, VolumeName,
+    Action, Event, Group, Map, Name, NewVolume, NodeId, NodeReport, RecoveryAction, Volume, VolumeId,
+    VolumeName,
 };
 
 /// The groups, volumes and snapshots of a cluster.
@@ -143,7 +144,7 @@ impl Catalog {
             | Action::RestoreSnapshot { snapshot, .. } => Some(snapshot.group.clone()),
             Action::CheckGroups { group } => group.clone(),
             Action::ExtendReplica { group, .. }
-            | Action::FollowHost { group, .. }
+            | Action::Report(NodeReport::FollowHost { group, .. })
             | Action::JoinDedupDomain { group, .. }
             | Action::MoveGroup { group, .. }
             | Action::PinGroup { group, .. }
@@ -155,14 +156,14 @@ impl Catalog {
             | Action::ReplaceShard { group, .. }
             | Action::SetGroupLabels { group, .. }
             | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
-            Action::LoseVolume { volume, .. }
+            Action::Report(NodeReport::LoseVolume { volume, .. })
             | Action::ReopenVolume { volume }
-            | Action::SetReservation { volume, .. } => of_volume(*volume),
-            Action::DisplaceDisk { disk } | Action::LocateDisk { disk, .. } => {
+            | Action::Report(NodeReport::SetReservation { volume, .. }) => of_volume(*volume),
+            Action::Report(NodeReport::DisplaceDisk { disk }) | Action::LocateDisk { disk, .. } => {
                 of_volume(VolumeId(*disk)).filter(|_| !devices.all().contains_key(disk))
             }
             Action::Recovery(RecoveryAction::Salvage { group, .. }) => Some(group.clone()),
-            Action::UpdateLane { group, .. }
+            Action::Report(NodeReport::UpdateLane { group, .. })
             | Action::Recovery(RecoveryAction::ConfirmGroup { group, .. }) => {
                 self.group_of_lane(*group).map(|(name, _)| name.clone())
             }

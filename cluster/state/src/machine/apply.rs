@@ -6,8 +6,8 @@ use super::State;
 use super::audit::Audit;
 use crate::model::event::Outcome;
 use crate::{
-    Action, ApiError, ApiErrorKind, Change, Command, Event, JoinToken, NodeId, Placement, ProjectAction,
-    ProjectName, Proposal, Reason, Severity, Target, Tombstone,
+    Action, ApiError, ApiErrorKind, Change, Command, Event, JoinToken, NodeId, NodeReport, Placement,
+    ProjectAction, ProjectName, Proposal, Reason, Severity, Target, Tombstone,
 };
 
 /// The effects of a proposal.
@@ -184,7 +184,7 @@ impl State {
             Action::AttachSnapshot { target, nsid: nsid @ None, .. } => {
                 *nsid = self.exports.targets().get(target).and_then(Target::next_nsid);
             }
-            Action::SetReservation { volume, generation: generation @ 0, .. } => {
+            Action::Report(NodeReport::SetReservation { volume, generation: generation @ 0, .. }) => {
                 let saved = self.catalog.volumes().get(volume).and_then(|volume| volume.reservation.as_ref());
                 *generation = saved.map_or(0, |saved| saved.generation).saturating_add(1);
             }
@@ -197,32 +197,7 @@ impl State {
     pub(crate) fn dispatch(&mut self, action: &Action, time_ms: u64) -> Outcome {
         self.protect_block_store(action)?;
         match action {
-            // Reports, which only the responsible node may submit: see `Action::is_report`.
-            Action::DisplaceDisk { disk } => self.displace_disk(*disk),
-            Action::FailDevice { device, cause } => self.change_devices(|it| it.fail(*device, cause)),
-            Action::FinishOperation { operation, failure } => {
-                self.finish_operation(*operation, failure.as_deref(), time_ms)
-            }
-            Action::FollowHost { group, node } => {
-                self.catalog
-                    .set_preference(&self.membership, &self.devices, group, *node, |it| &mut it.follows)
-            }
-            Action::GrowDevice { device, size_bytes } => {
-                self.change_devices(|it| it.grow(*device, *size_bytes))
-            }
-            Action::InitNode { id, name } => self.membership.init_node(self.local_node(), *id, name, time_ms),
-            Action::LoseDevice { device } => self.devices.lose(*device),
-            Action::LoseVolume { volume, failure } => self.catalog.lose_volume(*volume, failure.as_deref()),
-            Action::RebuildReplicas => self.operations.start_rebuild(self.local_node(), time_ms),
-            Action::RenameNode { name } => self.rename_node(name),
-            Action::ReportUsage { capacity_bytes, groups } => self.report_usage(*capacity_bytes, groups),
-            Action::SetPortals { listen } => self.exports.set_portals(self.local_node(), listen),
-            Action::SetReservation { volume, generation, blob } => {
-                self.catalog.set_reservation(*volume, *generation, blob)
-            }
-            Action::UpdateLane { group, lane, update } => {
-                self.lanes.update(&mut self.catalog, *group, *lane, update)
-            }
+            Action::Report(report) => self.apply_report(report, time_ms),
 
             // Commands for the cluster, its nodes and its tokens.
             Action::InitCluster(cluster) => self.membership.init_cluster(cluster),
@@ -377,6 +352,40 @@ impl State {
         }
     }
 
+    fn apply_report(&mut self, report: &NodeReport, time_ms: u64) -> Outcome {
+        match report {
+            NodeReport::DisplaceDisk { disk } => self.displace_disk(*disk),
+            NodeReport::FailDevice { device, cause } => self.change_devices(|it| it.fail(*device, cause)),
+            NodeReport::FinishOperation { operation, failure } => {
+                self.finish_operation(*operation, failure.as_deref(), time_ms)
+            }
+            NodeReport::FollowHost { group, node } => {
+                self.catalog
+                    .set_preference(&self.membership, &self.devices, group, *node, |it| &mut it.follows)
+            }
+            NodeReport::GrowDevice { device, size_bytes } => {
+                self.change_devices(|it| it.grow(*device, *size_bytes))
+            }
+            NodeReport::InitNode { id, name } => {
+                self.membership.init_node(self.local_node(), *id, name, time_ms)
+            }
+            NodeReport::LoseDevice { device } => self.devices.lose(*device),
+            NodeReport::LoseVolume { volume, failure } => {
+                self.catalog.lose_volume(*volume, failure.as_deref())
+            }
+            NodeReport::RebuildReplicas => self.operations.start_rebuild(self.local_node(), time_ms),
+            NodeReport::RenameNode { name } => self.rename_node(name),
+            NodeReport::ReportUsage { capacity_bytes, groups } => self.report_usage(*capacity_bytes, groups),
+            NodeReport::SetPortals { listen } => self.exports.set_portals(self.local_node(), listen),
+            NodeReport::SetReservation { volume, generation, blob } => {
+                self.catalog.set_reservation(*volume, *generation, blob)
+            }
+            NodeReport::UpdateLane { group, lane, update } => {
+                self.lanes.update(&mut self.catalog, *group, *lane, update)
+            }
+        }
+    }
+
     fn apply_project(&mut self, project: &ProjectName, step: &ProjectAction, time_ms: u64) -> Outcome {
         let events = self.projects.apply(project, step, time_ms)?;
         if *step == ProjectAction::Delete {
@@ -447,13 +456,21 @@ mod tests {
     #[test]
     fn node_is_initialized_once() {
         let mut state = State::default();
-        let init = command(Action::InitNode { id: uuid::Uuid::from_u128(1), name: name("a") });
-        let error = state.apply(&command(Action::RenameNode { name: name("b") })).unwrap_err();
+        let init =
+            command(Action::Report(NodeReport::InitNode { id: uuid::Uuid::from_u128(1), name: name("a") }));
+        let error =
+            state.apply(&command(Action::Report(NodeReport::RenameNode { name: name("b") }))).unwrap_err();
         assert_eq!(error.kind, ApiErrorKind::NotFound);
         assert_eq!(state.apply(&init).unwrap(), [Event::NodeNamed { name: name("a") }]);
         assert_eq!(state.apply(&init).unwrap_err().kind, ApiErrorKind::Exists);
-        assert_eq!(state.apply(&command(Action::RenameNode { name: name("b") })).unwrap().len(), 1);
-        assert_eq!(state.apply(&command(Action::RenameNode { name: name("b") })).unwrap(), []);
+        assert_eq!(
+            state.apply(&command(Action::Report(NodeReport::RenameNode { name: name("b") }))).unwrap().len(),
+            1
+        );
+        assert_eq!(
+            state.apply(&command(Action::Report(NodeReport::RenameNode { name: name("b") }))).unwrap(),
+            []
+        );
         assert_eq!(state.node().unwrap().id, uuid::Uuid::from_u128(1));
         assert_eq!(state.node().unwrap().name, name("b"));
         assert_eq!(state.applied(), 3);

@@ -335,7 +335,10 @@ mod tests {
         request(
             &mut state,
             None,
-            Action::FailDevice { device: device_on(N1, "/d").id, cause: "timeout".into() },
+            Action::Report(NodeReport::FailDevice {
+                device: device_on(N1, "/d").id,
+                cause: "timeout".into(),
+            }),
         );
         assert_eq!(kinds(&state), ["device_failed", "failover", "node_down"]);
         assert!(state.event_log().before(u64::MAX).all(|(_, entry)| entry.time_ms == Some(TIME_MS)));

@@ -502,7 +502,7 @@ mod tests {
         let new = Action::AddDevice(NewDevice { id: id_of("new"), ..new_device("/a") });
         run(&mut state, [Action::AddDevice(new_device("/a"))]);
         assert_eq!(state.apply(&command(new.clone())).unwrap_err().kind, ApiErrorKind::Exists);
-        run(&mut state, [Action::DisplaceDisk { disk: id_of("/a") }, new]);
+        run(&mut state, [Action::Report(NodeReport::DisplaceDisk { disk: id_of("/a") }), new]);
         assert_eq!((state.devices().all().len(), state.device_at("/a").unwrap().id), (2, id_of("new")));
     }
 

@@ -6,6 +6,7 @@ impl Action {
     /// Returns a human-readable description of the action, used as the `request` of an error.
     pub fn describe(&self) -> String {
         match self {
+            Action::Report(report) => report.describe(),
             Action::AddDevice(new) => format!("add device {}", new.path),
             Action::AllowHost { target, host } => format!("allow host {host} on target {target}"),
             Action::AttachSnapshot { target, from, .. } => format!("attach {from} to target {target}"),
@@ -35,11 +36,8 @@ impl Action {
             Action::DeleteVolume { volume } => format!("delete volume {volume}"),
             Action::DenyHost { target, host } => format!("deny host {host} on target {target}"),
             Action::DetachVolume { target, volume } => format!("detach volume {volume} from target {target}"),
-            Action::DisplaceDisk { disk } => format!("record that disk {disk} is not at its path"),
             Action::LocateDisk { disk, path, .. } => format!("record {path} as the disk of {disk}"),
             Action::DrainDevice { device } => format!("drain device {device}"),
-            Action::FailDevice { device, .. } => format!("mark device {device} as failed"),
-            Action::FinishOperation { operation, .. } => format!("end operation {operation}"),
             Action::CancelOperation { operation } => format!("cancel operation {operation}"),
             Action::ReportOperation { operation, .. } => {
                 format!("record the progress of operation {operation}")
@@ -60,24 +58,12 @@ impl Action {
             Action::Project { project, step } => step.describe(project),
             Action::CreateToken(new) => format!("create token {}", new.name),
             Action::RevokeToken { token } => format!("revoke token {token}"),
-            Action::InitNode { name, .. } => format!("initialise node {name}"),
-            Action::GrowDevice { device, size_bytes } => {
-                format!("grow device {device} to {size_bytes} bytes")
-            }
-            Action::LoseDevice { device } => format!("mark device {device} as missing"),
-            Action::LoseVolume { volume, .. } => format!("take volume {volume} offline"),
             Action::SetHostNames { host, .. } => format!("set the NQN or IQN of host {host}"),
-            Action::UpdateLane { group, .. } => {
-                format!("persist the recovery metadata of group {:016x}", group.0)
-            }
-            Action::SetPortals { .. } => "record the iSCSI listen addresses".to_owned(),
-            Action::RebuildReplicas => "rebuild missing replicas".to_owned(),
             Action::RemoveDevice { device, .. } => format!("remove device {device}"),
             Action::ReopenDevice { device, .. } => format!("bring device {device} back online"),
             Action::ReopenVolume { volume } => format!("reopen volume {volume}"),
             Action::FlattenVolume { volume } => format!("flatten volume {volume}"),
             Action::RenameGroup { group, to } => format!("rename group {group} to {to}"),
-            Action::RenameNode { name } => format!("rename the node to {name}"),
             Action::RenameVolume { volume, to } => format!("rename volume {volume} to {to}"),
             Action::ResizeVolume { volume, size_bytes, .. } => {
                 format!("resize volume {volume} to {size_bytes} bytes")
@@ -109,10 +95,8 @@ impl Action {
             }
             Action::ReplaceShard { group, .. } => format!("move a shard of group {group}"),
             Action::ReleaseShards { group, .. } => format!("complete the move of shards of group {group}"),
-            Action::ReportUsage { .. } => "record the usage of the node".to_owned(),
             Action::LocateHost { host, node: Some(_) } => format!("set the node of host {host}"),
             Action::LocateHost { host, node: None } => format!("clear the node of host {host}"),
-            Action::FollowHost { group, .. } => format!("let group {group} follow its host"),
             Action::PinGroup { group, node: Some(_) } => format!("pin group {group}"),
             Action::PinGroup { group, node: None } => format!("unpin group {group}"),
             Action::DrainNode { node, draining: true } => format!("drain node {node}"),
@@ -124,7 +108,6 @@ impl Action {
             Action::ReplaceNode { node } => format!("replace the replicas of node {node}"),
             Action::SetHostLimits { host, .. } => format!("change the limits of host {host}"),
             Action::SetListen { target, .. } => format!("change the listen addresses of target {target}"),
-            Action::SetReservation { volume, .. } => format!("save the reservation state of volume {volume}"),
             Action::SetVolumeLimits { volume, .. } => format!("change the limits of volume {volume}"),
         }
     }
@@ -132,6 +115,7 @@ impl Action {
     /// Returns a short label for logs and metrics, unique per variant.
     pub fn label(&self) -> &'static str {
         match self {
+            Action::Report(report) => report.label(),
             Action::AddDevice(_) => "add_device",
             Action::AllowHost { .. } => "allow_host",
             Action::AttachSnapshot { .. } => "attach_snapshot",
@@ -156,11 +140,8 @@ impl Action {
             Action::DeleteVolume { .. } => "delete_volume",
             Action::DenyHost { .. } => "deny_host",
             Action::DetachVolume { .. } => "detach_volume",
-            Action::DisplaceDisk { .. } => "displace_disk",
             Action::LocateDisk { .. } => "locate_disk",
             Action::DrainDevice { .. } => "drain_device",
-            Action::FailDevice { .. } => "fail_device",
-            Action::FinishOperation { .. } => "finish_operation",
             Action::CancelOperation { .. } => "cancel_operation",
             Action::ReportOperation { .. } => "report_operation",
             #[cfg(any(test, feature = "testing"))]
@@ -179,20 +160,12 @@ impl Action {
             Action::Project { step, .. } => step.label(),
             Action::CreateToken(_) => "create_token",
             Action::RevokeToken { .. } => "revoke_token",
-            Action::InitNode { .. } => "init_node",
-            Action::GrowDevice { .. } => "grow_device",
-            Action::LoseDevice { .. } => "lose_device",
-            Action::LoseVolume { .. } => "lose_volume",
             Action::SetHostNames { .. } => "set_host_names",
-            Action::UpdateLane { .. } => "update_lane",
-            Action::SetPortals { .. } => "set_portals",
-            Action::RebuildReplicas => "rebuild_replicas",
             Action::RemoveDevice { .. } => "remove_device",
             Action::ReopenDevice { .. } => "reopen_device",
             Action::ReopenVolume { .. } => "reopen_volume",
             Action::FlattenVolume { .. } => "flatten_volume",
             Action::RenameGroup { .. } => "rename_group",
-            Action::RenameNode { .. } => "rename_node",
             Action::RenameVolume { .. } => "rename_volume",
             Action::ResizeVolume { .. } => "resize_volume",
             Action::RestoreSnapshot { .. } => "restore_snapshot",
@@ -209,16 +182,13 @@ impl Action {
             Action::ReleaseDraining { .. } => "release_draining",
             Action::ReplaceShard { .. } => "replace_shard",
             Action::ReleaseShards { .. } => "release_shards",
-            Action::ReportUsage { .. } => "report_usage",
             Action::LocateHost { .. } => "locate_host",
-            Action::FollowHost { .. } => "follow_host",
             Action::PinGroup { .. } => "pin_group",
             Action::DrainNode { .. } => "drain_node",
             Action::SetMaintenance { .. } => "set_maintenance",
             Action::ReplaceNode { .. } => "replace_node",
             Action::SetHostLimits { .. } => "set_host_limits",
             Action::SetListen { .. } => "set_listen",
-            Action::SetReservation { .. } => "set_reservation",
             Action::SetVolumeLimits { .. } => "set_volume_limits",
         }
     }

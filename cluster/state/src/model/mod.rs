@@ -13,5 +13,6 @@ pub(crate) mod layout;
 pub(crate) mod operation;
 pub(crate) mod protection;
 pub(crate) mod qos;
+pub(crate) mod report;
 pub(crate) mod security;
 pub(crate) mod storage;

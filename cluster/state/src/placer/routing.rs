@@ -3,7 +3,9 @@
 use std::cmp::Reverse;
 
 use super::Placer;
-use crate::{Action, ApiErrorKind, Backing, DeviceState, NewVolume, Node, NodeId, Placement, Reason};
+use crate::{
+    Action, ApiErrorKind, Backing, DeviceState, NewVolume, Node, NodeId, NodeReport, Placement, Reason,
+};
 
 /// The volumes that a node owns or is about to create.
 struct Assigned {
@@ -18,12 +20,12 @@ impl Placer<'_> {
             return self.catalog.groups().get(&group).map(|group| group.owner);
         }
         match action {
-            Action::DisplaceDisk { disk: device }
+            Action::Report(NodeReport::DisplaceDisk { disk: device })
             | Action::DrainDevice { device }
-            | Action::FailDevice { device, .. }
-            | Action::GrowDevice { device, .. }
+            | Action::Report(NodeReport::FailDevice { device, .. })
+            | Action::Report(NodeReport::GrowDevice { device, .. })
             | Action::LocateDisk { disk: device, .. }
-            | Action::LoseDevice { device }
+            | Action::Report(NodeReport::LoseDevice { device })
             | Action::RemoveDevice { device, .. }
             | Action::ReopenDevice { device, .. } => self.devices.all().get(device).map(|device| device.node),
             _ => None,
@@ -32,7 +34,7 @@ impl Placer<'_> {
 
     /// Checks that `node` is responsible for `action` and acts under the current `epoch`.
     pub(crate) fn check_authority(&self, node: NodeId, action: &Action, epoch: u64) -> Result<(), Reason> {
-        let is_lane_write = matches!(action, Action::UpdateLane { .. });
+        let is_lane_write = matches!(action, Action::Report(NodeReport::UpdateLane { .. }));
         let cause = match (self.node_of(action), self.catalog.epoch_of(self.devices, action)) {
             (Some(owner), _) if owner != node => {
                 format!(

@@ -184,47 +184,34 @@ impl Tenancy<'_> {
             | Action::CheckGroups { group: None }
             | Action::CreateJoinToken { .. }
             | Action::CreateToken(_)
-            | Action::DisplaceDisk { .. }
             | Action::DrainDevice { .. }
             | Action::DrainNode { .. }
             | Action::ExtendReplica { .. }
-            | Action::FailDevice { .. }
-            | Action::FinishOperation { .. }
-            | Action::FollowHost { .. }
-            | Action::GrowDevice { .. }
             | Action::Import(_)
             | Action::InitCluster(_)
-            | Action::InitNode { .. }
             | Action::JoinNode { .. }
             | Action::LocateDisk { .. }
-            | Action::LoseDevice { .. }
-            | Action::LoseVolume { .. }
             | Action::MasterKey(_)
             | Action::Mirror(_)
             | Action::PinGroup { .. }
             | Action::Project { .. }
             | Action::RaiseClusterVersion { .. }
-            | Action::RebuildReplicas
             | Action::Recovery(_)
             | Action::ReleaseDraining { .. }
             | Action::ReleaseShards { .. }
             | Action::RemoveDevice { .. }
-            | Action::RenameNode { .. }
             | Action::ReopenDevice { .. }
             | Action::ReopenVolume { .. }
             | Action::ReplaceHolder { .. }
             | Action::ReplaceNode { .. }
             | Action::ReplaceShard { .. }
+            | Action::Report(_)
             | Action::ReportOperation { .. }
-            | Action::ReportUsage { .. }
             | Action::RevokeJoinToken { .. }
             | Action::RevokeToken { .. }
             | Action::Rotation(_)
             | Action::SetListen { .. }
             | Action::SetMaintenance { .. }
-            | Action::SetPortals { .. }
-            | Action::SetReservation { .. }
-            | Action::UpdateLane { .. }
             | Action::UpdateNode { .. } => Err(project.forbid("do this")),
         }
     }

@@ -27,7 +27,7 @@ use crate::model::event::Outcome;
 use crate::operations::Operations;
 use crate::tokens::Tokens;
 use crate::{
-    Action, ApiErrorKind, Event, Host, Map, MirrorAction, MirrorChange, Name, NewToken,
+    Action, ApiErrorKind, Event, Host, Map, MirrorAction, MirrorChange, Name, NewToken, NodeReport,
     PROJECT_OBJECTS_DEFAULT, PROJECTS_MAX, Project, ProjectAction, ProjectLimits, ProjectName, ProjectUsage,
     Reason, RemoteChange, Role, Target, Temporaries,
 };
@@ -198,7 +198,9 @@ impl<'a> Tenancy<'a> {
             {
                 self.projects.check_consent(self.mirrors, &new.remote, group)
             }
-            Action::SetReservation { volume, blob, .. } => self.check_reservation_share(*volume, blob.len()),
+            Action::Report(NodeReport::SetReservation { volume, blob, .. }) => {
+                self.check_reservation_share(*volume, blob.len())
+            }
             action => self.check_quotas(action).and_then(|()| self.check_operation_share(action)),
         }
     }

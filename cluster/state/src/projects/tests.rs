@@ -81,7 +81,7 @@ fn measure(state: &State, group: &str, mib: u64) -> Action {
     let group = &state.catalog().groups()[&name(group)];
     let usage = GroupUsage { live_bytes: mib * MIB, held_bytes: Some(mib * MIB), ..GroupUsage::default() };
     let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
-    Action::ReportUsage { capacity_bytes: None, groups }
+    Action::Report(NodeReport::ReportUsage { capacity_bytes: None, groups })
 }
 
 fn report_usage(state: &mut State, group: &str, mib: u64) {
@@ -496,10 +496,12 @@ fn a_project_at_its_share_of_the_state_can_still_repeat_shrink_and_fence() {
         group: name("acme.a"),
         labels: [("k".to_owned(), value.map(String::from))].into(),
     };
-    let reserve = |bytes| Action::SetReservation {
-        volume: VolumeId(id_of("acme.a")),
-        generation: 0,
-        blob: vec![0; bytes],
+    let reserve = |bytes| {
+        Action::Report(NodeReport::SetReservation {
+            volume: VolumeId(id_of("acme.a")),
+            generation: 0,
+            blob: vec![0; bytes],
+        })
     };
     perform_all(state, ["acme.a", "acme.b", "outside"].map(|volume| create(volume, 1)));
     perform_all(state, [Action::CreateTarget(new_target("acme.t")), attach("acme.a"), label(Some("v"))]);

@@ -176,7 +176,7 @@ fn paths_and_portals_belong_to_a_node() {
             node,
             Action::CreateVolume(NewVolume { backing, ..new_volume(&format!("i{node}")) }),
         );
-        perform(&mut state, node, Action::SetPortals { listen: listen.clone() });
+        perform(&mut state, node, Action::Report(NodeReport::SetPortals { listen: listen.clone() }));
     }
     for (node, tag) in [(N1, 1), (N2, 2)] {
         let state = state.seen_from(node);
@@ -199,8 +199,9 @@ fn paths_and_portals_belong_to_a_node() {
 #[test]
 fn check_of_all_groups_ends_with_the_last_report() {
     let mut state = cluster_with_volumes();
-    let finish =
-        |failure: Option<&str>| Action::FinishOperation { operation: 1, failure: failure.map(Into::into) };
+    let finish = |failure: Option<&str>| {
+        Action::Report(NodeReport::FinishOperation { operation: 1, failure: failure.map(Into::into) })
+    };
     assert_eq!(submit(&mut state, N3, Action::CheckGroups { group: None }).unwrap().nodes, [N1, N2].into());
     assert_eq!(submit(&mut state, N3, finish(None)).unwrap_err().kind, ApiErrorKind::Conflict);
     perform(&mut state, N2, finish(Some("bad block")));
@@ -216,7 +217,10 @@ fn check_of_all_groups_ends_with_the_last_report() {
 
     // Nodes rebuild independently.
     for (node, operation) in [(N1, 2), (N2, 3)] {
-        assert_eq!(perform(&mut state, node, Action::RebuildReplicas), [Event::RebuildStarted { operation }]);
+        assert_eq!(
+            perform(&mut state, node, Action::Report(NodeReport::RebuildReplicas)),
+            [Event::RebuildStarted { operation }]
+        );
     }
     assert_eq!(
         expect_error(&mut state, Action::CancelOperation { operation: 2 }).kind,
@@ -234,7 +238,7 @@ fn removed_node_keeps_its_data_and_blocks_nothing() {
         assert_eq!(state.remove_node(node, TIME_MS).last(), Some(&Event::NodeRemoved { node }));
         assert_eq!(state.remove_node(node, TIME_MS), []);
         assert_eq!(
-            submit(&mut state, node, Action::RebuildReplicas).unwrap_err().kind,
+            submit(&mut state, node, Action::Report(NodeReport::RebuildReplicas)).unwrap_err().kind,
             ApiErrorKind::NotFound
         );
     }

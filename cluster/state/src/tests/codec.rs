@@ -13,7 +13,7 @@ fn sample() -> State {
     run(
         &mut state,
         [
-            Action::InitNode { id: id_of("node"), name: name("rack1-a") },
+            Action::Report(NodeReport::InitNode { id: id_of("node"), name: name("rack1-a") }),
             Action::CreateVolume(new_volume("shop/db")),
             Action::CreateTarget(new_target("vmware")),
             Action::CreateHost(new_host("esx1")),
@@ -24,7 +24,7 @@ fn sample() -> State {
                 group: name("shop"),
                 state: AnaState::NonOptimized,
             },
-            Action::SetReservation { volume, generation: 3, blob: vec![0, 0xff, 7] },
+            Action::Report(NodeReport::SetReservation { volume, generation: 3, blob: vec![0, 0xff, 7] }),
             Action::AddDevice(new_device("/dev/nvme1n1")),
             Action::AddDevice(new_device("/dev/nvme2n1")),
             Action::CreateVolume(NewVolume { compression: Some(Compression::Lz4), ..log_volume("vm/boot") }),
@@ -140,7 +140,11 @@ fn decode_rejects_malformed_input() {
 
 #[test]
 fn commands_round_trip() {
-    let action = Action::SetReservation { volume: VolumeId(id_of("db")), generation: 9, blob: vec![1, 2, 3] };
+    let action = Action::Report(NodeReport::SetReservation {
+        volume: VolumeId(id_of("db")),
+        generation: 9,
+        blob: vec![1, 2, 3],
+    });
     for action in [
         action,
         Action::CreateVolume(new_volume("db")),
@@ -173,7 +177,7 @@ fn commands_round_trip() {
         },
         Action::CreateHost(chap_host("win1", "twelve-chars")),
         Action::SetChap { host: name("win1"), secret: None, mutual: secret("the-other-way"), user: None },
-        Action::FinishOperation { operation: 7, failure: Some("stopped".into()) },
+        Action::Report(NodeReport::FinishOperation { operation: 7, failure: Some("stopped".into()) }),
     ] {
         let command = command(action);
         assert_eq!(Command::decode(&command.encode()).unwrap(), command);
@@ -205,7 +209,11 @@ fn cluster_sample() -> State {
         expires_at_ms: None,
     };
     perform(&mut state, N2, Action::CreateToken(token));
-    perform(&mut state, N2, Action::SetPortals { listen: vec!["10.0.0.2:3260".parse().unwrap()] });
+    perform(
+        &mut state,
+        N2,
+        Action::Report(NodeReport::SetPortals { listen: vec!["10.0.0.2:3260".parse().unwrap()] }),
+    );
     perform(&mut state, N1, Action::CheckGroups { group: None });
     perform(&mut state, N1, Action::CreateVolume(log_volume("v1/other")));
     perform(&mut state, N1, Action::DeleteVolume { volume: volume_name("v1") });
@@ -220,7 +228,7 @@ fn shared_sample() -> State {
         perform(&mut state, N2, Action::CreateVolume(volume_in_domain(text, "node")));
     }
     let (group, update) = (state.catalog().groups()[&name("db")].id, LaneUpdate::IssueEpoch { above: 7 });
-    perform(&mut state, N2, Action::UpdateLane { group, lane: 0, update });
+    perform(&mut state, N2, Action::Report(NodeReport::UpdateLane { group, lane: 0, update }));
     perform(&mut state, N2, Action::DeleteVolume { volume: volume_name("old") });
     state.remove_node(N3, TIME_MS);
     perform(&mut state, N2, Action::ReplaceNode { node: N3 });

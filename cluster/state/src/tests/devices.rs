@@ -22,11 +22,11 @@ fn remove(path: &str, force: bool) -> Action {
 }
 
 fn fail(path: &str) -> Action {
-    Action::FailDevice { device: id_of(path), cause: "write error".into() }
+    Action::Report(NodeReport::FailDevice { device: id_of(path), cause: "write error".into() })
 }
 
 fn finish(operation: u64, failure: Option<&str>) -> Action {
-    Action::FinishOperation { operation, failure: failure.map(str::to_owned) }
+    Action::Report(NodeReport::FinishOperation { operation, failure: failure.map(str::to_owned) })
 }
 
 fn state_of(state: &State, path: &str) -> Option<DeviceState> {
@@ -174,7 +174,7 @@ fn failed_drain_restores_the_device_state() {
 fn a_device_grows_and_never_shrinks() {
     let mut state = State::default();
     let device = id_of("/a");
-    let grow = |size_bytes| Action::GrowDevice { device, size_bytes };
+    let grow = |size_bytes| Action::Report(NodeReport::GrowDevice { device, size_bytes });
     assert_eq!(expect_error(&mut state, grow(2 << 40)).kind, ApiErrorKind::NotFound);
     run(&mut state, [add("/a")]);
     assert_eq!(run(&mut state, [grow(2 << 40)]), [Event::DeviceGrown { device }]);
@@ -197,7 +197,10 @@ fn abandoning_a_failed_device_requires_force() {
     assert_eq!(events, [Event::DeviceClosed { device: closed }, Event::DeviceRemoved { device: forgotten }]);
     assert_eq!(expect_error(&mut state, fail("/a")).kind, ApiErrorKind::NotFound);
 
-    let long = Action::FailDevice { device: id_of("/b"), cause: "\u{e4}".repeat(FAILURE_BYTES_MAX) };
+    let long = Action::Report(NodeReport::FailDevice {
+        device: id_of("/b"),
+        cause: "\u{e4}".repeat(FAILURE_BYTES_MAX),
+    });
     run(&mut state, [long]);
     assert_eq!(state.devices().all()[&id_of("/b")].failure.as_ref().unwrap().len(), FAILURE_BYTES_MAX);
 }

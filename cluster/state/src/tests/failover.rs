@@ -39,8 +39,11 @@ fn label(node: NodeId, rack: Option<&str>) -> Action {
 }
 
 fn update_lane(state: &mut State, node: NodeId, epoch: u64, update: LaneUpdate) -> Result<(), ApiErrorKind> {
-    let action =
-        Action::UpdateLane { group: GroupId::from_first_volume(VolumeId(id_of("db"))), lane: 0, update };
+    let action = Action::Report(NodeReport::UpdateLane {
+        group: GroupId::from_first_volume(VolumeId(id_of("db"))),
+        lane: 0,
+        update,
+    });
     let change = Change::Submit { action, epoch, placement: Placement::default() };
     propose(state, node, change).map(drop).map_err(|error| error.kind)
 }
@@ -288,7 +291,7 @@ fn replica_node_keeps_its_role_and_its_last_device() {
     let mut state = cluster_with_db(3);
     let device = device_on(N3, "/d").id;
     assert!(refusal(&mut state, Action::DrainDevice { device }).contains("no other device"));
-    perform(&mut state, N3, Action::FailDevice { device, cause: "broken".into() });
+    perform(&mut state, N3, Action::Report(NodeReport::FailDevice { device, cause: "broken".into() }));
     perform(&mut state, N3, Action::RemoveDevice { device, force: true });
     let change = NodeChange { roles: Some([NodeRole::Gateway].into()), ..NodeChange::default() };
     assert!(refusal(&mut state, Action::UpdateNode { node: N3, change }).contains("groups: 1"));

@@ -80,7 +80,10 @@ fn replica_count_is_fixed_at_creation_and_needs_enough_devices() {
     }
     assert_eq!(expect_error(&mut state, replicated("vm/data", 1)).kind, ApiErrorKind::Conflict);
     // A failed device does not prevent new volumes in an existing group.
-    run(&mut state, [Action::FailDevice { device: id_of("/e"), cause: "write error".into() }]);
+    run(
+        &mut state,
+        [Action::Report(NodeReport::FailDevice { device: id_of("/e"), cause: "write error".into() })],
+    );
     run(&mut state, [replicated("vm/data", 2), Action::CreateVolume(log_volume("vm/more"))]);
     run(&mut state, [set("vm", Some(Compression::Lz4))]);
     assert_eq!(
@@ -119,12 +122,16 @@ fn lane_count_is_fixed_at_creation_and_volumes_span_all_lanes() {
 #[test]
 fn only_one_rebuild_runs_at_a_time() {
     let mut state = State::default();
-    let began = run(&mut state, [Action::RebuildReplicas]);
+    let began = run(&mut state, [Action::Report(NodeReport::RebuildReplicas)]);
     assert_eq!(began, [Event::RebuildStarted { operation: 1 }]);
-    assert_eq!(run(&mut state, [Action::RebuildReplicas]), []);
-    let ended = run(&mut state, [Action::FinishOperation { operation: 1, failure: None }]);
+    assert_eq!(run(&mut state, [Action::Report(NodeReport::RebuildReplicas)]), []);
+    let ended =
+        run(&mut state, [Action::Report(NodeReport::FinishOperation { operation: 1, failure: None })]);
     assert_eq!(ended, [Event::OperationEnded { operation: 1 }]);
-    assert_eq!(run(&mut state, [Action::RebuildReplicas]), [Event::RebuildStarted { operation: 2 }]);
+    assert_eq!(
+        run(&mut state, [Action::Report(NodeReport::RebuildReplicas)]),
+        [Event::RebuildStarted { operation: 2 }]
+    );
 }
 
 #[test]

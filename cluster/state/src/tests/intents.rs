@@ -108,10 +108,13 @@ fn reports_are_refused_from_other_nodes_and_old_epochs() {
     let (group, volume) = (state.catalog().groups()[&name("v2")].id, VolumeId(id_of("v2")));
     let update = LaneUpdate::Checkpoint { epoch: 1, checkpoint: 1, start_segment: 0 };
     let of_group = [
-        Action::UpdateLane { group, lane: 0, update: update.clone() },
-        Action::SetReservation { volume, generation: 0, blob: vec![1] },
+        Action::Report(NodeReport::UpdateLane { group, lane: 0, update: update.clone() }),
+        Action::Report(NodeReport::SetReservation { volume, generation: 0, blob: vec![1] }),
     ];
-    let failed = Action::FailDevice { device: device_on(N2, "/d").id, cause: "write error".into() };
+    let failed = Action::Report(NodeReport::FailDevice {
+        device: device_on(N2, "/d").id,
+        cause: "write error".into(),
+    });
     let old = state.clone();
     state.catalog.update_group(&name("v2"), |group| group.epoch += 1);
     for action in &of_group {
@@ -125,7 +128,7 @@ fn reports_are_refused_from_other_nodes_and_old_epochs() {
     assert_eq!(state.catalog().volumes()[&volume].reservation.as_ref().unwrap().generation, 1);
 
     perform(&mut state, N1, delete("v2"));
-    let late = submit(&mut state, N2, Action::UpdateLane { group, lane: 0, update });
+    let late = submit(&mut state, N2, Action::Report(NodeReport::UpdateLane { group, lane: 0, update }));
     assert_eq!(late.unwrap_err().kind, ApiErrorKind::Conflict);
     assert!(state.lanes().records().is_empty());
 }
@@ -163,8 +166,12 @@ fn refused_result_leaves_a_tombstone() {
     submit(&mut base, N1, action.clone()).unwrap();
     let intent = base.intents.last_id();
     let mut failed = base.clone();
-    submit(&mut failed, N2, Action::FailDevice { device: device_on(N2, "/d").id, cause: "error".into() })
-        .unwrap();
+    submit(
+        &mut failed,
+        N2,
+        Action::Report(NodeReport::FailDevice { device: device_on(N2, "/d").id, cause: "error".into() }),
+    )
+    .unwrap();
     for (mut state, epoch, result, kind) in [
         (base.clone(), 0, action.clone(), ApiErrorKind::Conflict),
         (base.clone(), 1, Action::CreateVolume(log_volume("v2/y")), ApiErrorKind::Failed),
@@ -278,7 +285,7 @@ fn queues_are_bounded_per_node() {
     snapshot("v1@a").unwrap();
     let device = device_on(N2, "/d").id;
     assert_eq!(
-        submit(&mut state, N2, Action::LoseDevice { device }).unwrap().events,
+        submit(&mut state, N2, Action::Report(NodeReport::LoseDevice { device })).unwrap().events,
         [Event::DeviceLost { device }]
     );
     let identity = DiskIdentity { names: vec!["x".repeat(1 << 16)], attachment: None };

@@ -77,7 +77,7 @@ fn busy_cluster() -> State {
     for action in [
         Action::DrainDevice { device: spare.id },
         Action::DrainNode { node: N3, draining: true },
-        Action::RebuildReplicas,
+        Action::Report(NodeReport::RebuildReplicas),
         Action::CheckGroups { group: None },
         Action::OptimizeGroup { group: name("db") },
         Action::FlattenVolume { volume: clone },
@@ -170,7 +170,7 @@ fn cancellation_waits_only_for_the_cleanup_of_a_backup_job() {
     assert!(!state.membership().nodes()[&N3].draining);
     let finish = |state: &mut State, label| {
         let operation = newest(state, label).id;
-        perform(state, N1, Action::FinishOperation { operation, failure: None });
+        perform(state, N1, Action::Report(NodeReport::FinishOperation { operation, failure: None }));
         state.operations().all()[&operation].state()
     };
     assert_eq!(finish(&mut state, "flatten"), OperationState::Cancelled);
@@ -248,11 +248,11 @@ fn long_operation_is_found_after_its_end_however_many_have_ended_meanwhile() {
     cancel(&mut state, "check").unwrap();
     let long = newest(&state, "rebuild").id;
     for _ in 0..=OPERATIONS_ENDED_MAX {
-        perform(&mut state, N2, Action::RebuildReplicas);
+        perform(&mut state, N2, Action::Report(NodeReport::RebuildReplicas));
         let operation = newest(&state, "rebuild").id;
-        perform(&mut state, N2, Action::FinishOperation { operation, failure: None });
+        perform(&mut state, N2, Action::Report(NodeReport::FinishOperation { operation, failure: None }));
     }
-    perform(&mut state, N1, Action::FinishOperation { operation: long, failure: None });
+    perform(&mut state, N1, Action::Report(NodeReport::FinishOperation { operation: long, failure: None }));
     assert_eq!(state.operations().find(long).unwrap().state(), OperationState::Done);
     assert_eq!(newest(&state, "check").state(), OperationState::Cancelled);
     assert_eq!(state.check(), Ok(()));

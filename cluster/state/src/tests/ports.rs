@@ -17,7 +17,7 @@ fn create(text: &str, id: Uuid) -> Action {
 /// Returns the action that records addresses that differ in their last octet.
 fn listen(last: &[u8]) -> Action {
     let listen = last.iter().map(|last| SocketAddr::from(([10, 0, 0, *last], 3260))).collect();
-    Action::SetPortals { listen }
+    Action::Report(NodeReport::SetPortals { listen })
 }
 
 /// Returns a target's port identifiers by address, and its port group offset.

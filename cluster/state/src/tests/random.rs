@@ -128,15 +128,21 @@ fn storage_actions() -> impl Strategy<Value = Action> {
     prop_oneof![
         4 => new_devices(),
         2 => ids().prop_map(|device| Action::DrainDevice { device }),
-        1 => ids().prop_map(|device| Action::FailDevice { device, cause: "write error".into() }),
+        1 => ids().prop_map(|device| {
+            Action::Report(NodeReport::FailDevice { device, cause: "write error".into() })
+        }),
         6 => (ids(), any::<bool>()).prop_map(|(device, force)| Action::RemoveDevice { device, force }),
-        2 => ends.prop_map(|(operation, failure)| Action::FinishOperation { operation, failure }),
-        1 => Just(Action::RebuildReplicas),
+        2 => ends.prop_map(|(operation, failure)| {
+            Action::Report(NodeReport::FinishOperation { operation, failure })
+        }),
+        1 => Just(Action::Report(NodeReport::RebuildReplicas)),
         1 => prop::option::of(groups()).prop_map(|group| Action::CheckGroups { group }),
         1 => (ids(), any::<bool>()).prop_map(|(device, clear_failure)| Action::ReopenDevice { device, clear_failure }),
-        1 => ids().prop_map(|device| Action::LoseDevice { device }),
+        1 => ids().prop_map(|device| Action::Report(NodeReport::LoseDevice { device })),
         1 => (0u64..3, lane_notes())
-            .prop_map(|(group, update)| Action::UpdateLane { group: GroupId(group), lane: 0, update }),
+            .prop_map(|(group, update)| {
+                Action::Report(NodeReport::UpdateLane { group: GroupId(group), lane: 0, update })
+            }),
         6 => (snapshots(), 1u64..30)
             .prop_map(|(snapshot, id)| Action::CreateSnapshot { snapshot, id: Some(id) }),
         2 => snapshots().prop_map(|snapshot| Action::DeleteSnapshot { snapshot }),
@@ -232,7 +238,7 @@ fn cluster_actions() -> impl Strategy<Value = Action> {
     let tokens = (ids(), host_names(), prop::option::of(nodes()));
     prop_oneof![
         1 => host_names().prop_map(|name| Action::InitCluster(new_cluster(name.as_str()))),
-        2 => (ids(), host_names()).prop_map(|(id, name)| Action::InitNode { id, name }),
+        2 => (ids(), host_names()).prop_map(|(id, name)| Action::Report(NodeReport::InitNode { id, name })),
         2 => (hashes(), any::<bool>()).prop_map(|(hash, reusable)| {
             Action::CreateJoinToken { hash, expires_at_ms: u64::MAX, reusable }
         }),
@@ -281,14 +287,16 @@ pub(super) fn actions() -> impl Strategy<Value = Action> {
             |(volume, size_bytes, allow_shrink)| Action::ResizeVolume { volume, size_bytes, allow_shrink }
         ),
         1 => (ids(), prop::option::of(Just("write error".to_owned())))
-            .prop_map(|(id, failure)| Action::LoseVolume { volume: VolumeId(id), failure }),
+            .prop_map(|(id, failure)| {
+                Action::Report(NodeReport::LoseVolume { volume: VolumeId(id), failure })
+            }),
         1 => ids().prop_map(|id| Action::ReopenVolume { volume: VolumeId(id) }),
         1 => (ids(), 0u64..4, prop::collection::vec(any::<u8>(), 0..4)).prop_map(|(id, generation, blob)| {
-            Action::SetReservation { volume: VolumeId(id), generation, blob }
+            Action::Report(NodeReport::SetReservation { volume: VolumeId(id), generation, blob })
         }),
         1 => prop::collection::vec(1u16..7, 0..6).prop_map(|ports| {
             let listen = ports.into_iter().map(|port| ([10, 0, 0, 1], port).into()).collect();
-            Action::SetPortals { listen }
+            Action::Report(NodeReport::SetPortals { listen })
         }),
         1 => (target_names(), 0u16..3).prop_map(|(target, port)| {
             let listen = [SocketAddr::from(([10, 0, 0, 1], port))].into();
@@ -470,15 +478,15 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
         Action::CreateTarget(new) => new.id = fresh,
         Action::DrainDevice { device }
         | Action::ReopenDevice { device, .. }
-        | Action::LoseDevice { device }
-        | Action::FailDevice { device, .. } => {
+        | Action::Report(NodeReport::LoseDevice { device })
+        | Action::Report(NodeReport::FailDevice { device, .. }) => {
             *device = *nth(pick, state.devices().all().keys())?;
         }
         Action::RemoveDevice { device, .. } => {
             let over = |device: &&Device| device.state != DeviceState::Active;
             *device = nth(pick, state.devices().all().values().filter(over))?.id;
         }
-        Action::FinishOperation { operation, .. } => {
+        Action::Report(NodeReport::FinishOperation { operation, .. }) => {
             *operation = nth(pick, state.operations().all().values().filter(|o| o.is_running()))?.id;
         }
         Action::CreateSnapshot { snapshot, id } => {
@@ -543,10 +551,12 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
             *target = found.name.clone();
             *group = state.catalog().volumes()[nth(pick / 5, found.namespaces.values())?].group();
         }
-        Action::UpdateLane { group, .. } => *group = nth(pick, state.log_groups())?.1.id,
+        Action::Report(NodeReport::UpdateLane { group, .. }) => *group = nth(pick, state.log_groups())?.1.id,
         Action::JoinDedupDomain { group, .. } => *group = nth(pick, state.log_volumes())?.group(),
-        Action::SetReservation { volume, .. } => *volume = state.catalog().volume_names()[&a_volume()?],
-        Action::LoseVolume { volume, .. } | Action::ReopenVolume { volume } => {
+        Action::Report(NodeReport::SetReservation { volume, .. }) => {
+            *volume = state.catalog().volume_names()[&a_volume()?]
+        }
+        Action::Report(NodeReport::LoseVolume { volume, .. }) | Action::ReopenVolume { volume } => {
             let is_image = |volume: &&Volume| matches!(volume.backing, Backing::Image { .. });
             *volume = nth(pick, state.catalog().volumes().values().filter(is_image))?.id;
         }

@@ -233,10 +233,12 @@ impl Bench {
                 ..log_volume(volume.as_str())
             }),
             (2, Some(base), _) => Action::DeleteVolume { volume: base.name.clone() },
-            (3, _, Some(it)) if self.state.flattening_of(it.id).is_some() => Action::FinishOperation {
-                operation: self.state.flattening_of(it.id).unwrap().id,
-                failure: None,
-            },
+            (3, _, Some(it)) if self.state.flattening_of(it.id).is_some() => {
+                Action::Report(NodeReport::FinishOperation {
+                    operation: self.state.flattening_of(it.id).unwrap().id,
+                    failure: None,
+                })
+            }
             (4, ..) => Action::RenameGroup { group, to: name(&format!("g{}", self.pick(3))) },
             _ => Action::FlattenVolume { volume },
         }

@@ -378,7 +378,7 @@ fn cut_spares_only_the_writable_nodes_that_the_writer_has_compared() {
         let mut state = before.clone();
         let update =
             LaneUpdate::Cut { epoch: 5, replicas: 0b110, compared, segment: 3, length: 512, sequence: 9 };
-        perform(&mut state, N1, Action::UpdateLane { group: lane, lane: 0, update });
+        perform(&mut state, N1, Action::Report(NodeReport::UpdateLane { group: lane, lane: 0, update }));
         for node in [N1, N2, N3, N4] {
             state.set_local_node(node);
             assert_eq!(state.is_held(lane), held.contains(&node), "{node:?} with {compared:#b}");
@@ -394,7 +394,7 @@ fn cut_follows_a_moved_disk() {
     let lane = db(&before).id;
     let update =
         LaneUpdate::Cut { epoch: 5, replicas: 0b010, compared: 0, segment: 3, length: 512, sequence: 9 };
-    perform(&mut before, N1, Action::UpdateLane { group: lane, lane: 0, update });
+    perform(&mut before, N1, Action::Report(NodeReport::UpdateLane { group: lane, lane: 0, update }));
     for (to, keeps_disk) in [(N4, true), (N3, false)] {
         let mut state = before.clone();
         perform(

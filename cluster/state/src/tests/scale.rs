@@ -45,7 +45,7 @@ fn costs(mut state: State) -> Vec<(&'static str, u64)> {
         Action::CreateVolume(NewVolume { lazy: true, ..log_volume("db") }),
         Action::CreateVolume(NewVolume { backing: Backing::Image { path: "/i".into() }, ..new_volume("i") }),
         Action::LocateDisk { disk: id_of("i"), path: "/j".into(), identity: None },
-        Action::UpdateLane { group, lane: 0, update: LaneUpdate::Written },
+        Action::Report(NodeReport::UpdateLane { group, lane: 0, update: LaneUpdate::Written }),
         Action::CreateTarget(new_target("t")),
         Action::CreateHost(new_host("h")),
         Action::AllowHost { target: target(), host: host() },
@@ -58,7 +58,7 @@ fn costs(mut state: State) -> Vec<(&'static str, u64)> {
         Action::DeleteVolume { volume: volume_name("db/c") },
         Action::DeleteSnapshot { snapshot: snapshot() },
         Action::AttachVolume { target: target(), volume: volume(), nsid: None },
-        Action::SetReservation { volume: id, generation: 0, blob: vec![1] },
+        Action::Report(NodeReport::SetReservation { volume: id, generation: 0, blob: vec![1] }),
         Action::RenameVolume { volume: volume(), to: volume_name("new") },
         Action::DeleteTarget { target: target(), force: true },
         Action::DeleteHost { host: host() },
@@ -84,7 +84,7 @@ fn cost_of_commands_is_independent_of_the_number_of_objects() {
     let mut state = cluster_of(1);
     state.begin_incarnation(N1, 1);
     let listen = vec!["0.0.0.0:3260".parse().unwrap()];
-    run(&mut state, [Action::AddDevice(new_device("/d")), Action::SetPortals { listen }]);
+    run(&mut state, [Action::AddDevice(new_device("/d")), Action::Report(NodeReport::SetPortals { listen })]);
     populate(&mut state, 0..100);
     let small = costs(state.clone());
     populate(&mut state, 100..8000);

@@ -308,7 +308,7 @@ fn a_base_outlives_its_snapshot_and_its_group_until_its_last_clone_is_gone() {
         let report = OperationReport { state: OperationState::Waiting, ..OperationReport::default() };
         run(&mut state, [Action::ReportOperation { operation, epoch: 1, report }]);
         assert_eq!((state.unused_bases().count(), state.local_operations().count()), (0, 1));
-        run(&mut state, [Action::FinishOperation { operation, failure: None }]);
+        run(&mut state, [Action::Report(NodeReport::FinishOperation { operation, failure: None })]);
     }
     assert_eq!(state.unused_bases().count(), 1);
     let mut recovered = state.clone();

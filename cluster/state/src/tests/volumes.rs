@@ -227,7 +227,9 @@ fn a_reservation_is_saved_once_per_generation() {
     let mut state = State::default();
     run(&mut state, [create("db")]);
     let volume = VolumeId(id_of("db"));
-    let save = |generation, blob: &[u8]| Action::SetReservation { volume, generation, blob: blob.into() };
+    let save = |generation, blob: &[u8]| {
+        Action::Report(NodeReport::SetReservation { volume, generation, blob: blob.into() })
+    };
     assert_eq!(expect_error(&mut state, save(0, b"a")).kind, ApiErrorKind::Invalid);
     assert_eq!(run(&mut state, [save(1, b"a")]), [Event::ReservationSaved { volume, generation: 1 }]);
     assert_eq!(run(&mut state, [save(1, b"a")]), []);
@@ -248,8 +250,9 @@ fn lost_writes_are_recorded_until_the_volume_is_reopened() {
     let mut state = State::default();
     run(&mut state, [with("img", |new| new.backing = image("/dev/sdb")), create("ram")]);
     let [img, ram] = ["img", "ram"].map(|name| VolumeId(id_of(name)));
-    let lose =
-        |failure: Option<&str>| Action::LoseVolume { volume: img, failure: failure.map(str::to_owned) };
+    let lose = |failure: Option<&str>| {
+        Action::Report(NodeReport::LoseVolume { volume: img, failure: failure.map(str::to_owned) })
+    };
     let failure = |state: &State| state.catalog().volumes()[&img].failure.clone();
     assert_eq!(run(&mut state, [lose(None)]), [Event::VolumeLost { volume: img }]);
     assert_eq!(failure(&state), None);
@@ -257,7 +260,10 @@ fn lost_writes_are_recorded_until_the_volume_is_reopened() {
     assert_eq!(failure(&state).as_deref(), Some("lost"));
     let reopened = run(&mut state, [Action::ReopenVolume { volume: img }]);
     assert_eq!((reopened, failure(&state)), (vec![Event::VolumeReopened { volume: img }], None));
-    for action in [Action::ReopenVolume { volume: ram }, Action::LoseVolume { volume: ram, failure: None }] {
+    for action in [
+        Action::ReopenVolume { volume: ram },
+        Action::Report(NodeReport::LoseVolume { volume: ram, failure: None }),
+    ] {
         assert_eq!(expect_error(&mut state, action).kind, ApiErrorKind::Conflict);
     }
     let unknown = Action::ReopenVolume { volume: VolumeId(id_of("none")) };

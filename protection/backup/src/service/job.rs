@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
-    Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, GroupId, Name, Operation, OperationKind,
-    OperationProgress, OperationReport, OperationState, RestoreLoss, Severity, SnapshotName,
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupTask, GroupId, Name, NodeReport, Operation,
+    OperationKind, OperationProgress, OperationReport, OperationState, RestoreLoss, Severity, SnapshotName,
 };
 use futures_util::FutureExt;
 use uuid::Uuid;
@@ -275,7 +275,8 @@ impl Job {
             }
             _ => {}
         }
-        self.submit(Action::FinishOperation { operation: self.number, failure: None }).await
+        self.submit(Action::Report(NodeReport::FinishOperation { operation: self.number, failure: None }))
+            .await
     }
 
     /// Deletes the snapshots of earlier jobs after a success, and otherwise that of this job.

@@ -5,8 +5,8 @@ use ashlar_state::testing::{
 };
 use ashlar_state::{
     Action, ApiErrorKind, BackupAction, BackupLocation, BackupSchedule, BackupTask, Command, DeviceFinding,
-    NewVolume, NodeId, OperationReport, OperationState, RecoveryAction, Retention, ScheduleId, State,
-    Unlisted,
+    NewVolume, NodeId, NodeReport, OperationReport, OperationState, RecoveryAction, Retention, ScheduleId,
+    State, Unlisted,
 };
 use uuid::Uuid;
 
@@ -14,7 +14,7 @@ use crate::Error;
 use crate::service::volumes::readable_volume;
 use crate::views::warnings;
 
-const END: Action = Action::FinishOperation { operation: 1, failure: None };
+const END: Action = Action::Report(NodeReport::FinishOperation { operation: 1, failure: None });
 
 fn apply(state: &mut State, action: BackupAction) -> Result<(), ApiErrorKind> {
     apply_as(state, N1, Action::Backup(action))
@@ -135,7 +135,11 @@ fn backup_belongs_to_the_matching_schedules_that_are_due() {
         let report =
             OperationReport { state: outcome, message: Some("why".into()), ..OperationReport::default() };
         perform(&mut state, job.runner(), Action::ReportOperation { operation: job.id, epoch: 1, report });
-        perform(&mut state, job.runner(), Action::FinishOperation { operation: job.id, failure: None });
+        perform(
+            &mut state,
+            job.runner(),
+            Action::Report(NodeReport::FinishOperation { operation: job.id, failure: None }),
+        );
         Some(std::collections::BTreeSet::from_iter(job.kind.backup().unwrap().schedules.clone()))
     };
     let (done, both) = (OperationState::Done, Some([daily, hourly].into()));

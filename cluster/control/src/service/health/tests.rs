@@ -69,7 +69,7 @@ fn leave_others_behind(state: &mut State) {
     let next_replicas = 1 << group.replica_nodes.iter().position(|node| *node == group.owner).unwrap();
     let seal = LaneSeal { epoch: 5, length: 0, stale_replicas: 7 & !next_replicas, next: 2, next_replicas };
     for update in [LaneUpdate::IssueEpoch { above: 4 }, LaneUpdate::Seal { segment: 1, seal }] {
-        let action = Action::UpdateLane { group: group.id, lane: 0, update };
+        let action = Action::Report(NodeReport::UpdateLane { group: group.id, lane: 0, update });
         let change = Change::Submit { action, epoch: group.epoch, placement: Placement::default() };
         propose(state, group.owner, change).unwrap();
     }
@@ -188,7 +188,11 @@ fn stripes_with_too_few_shards_are_unavailable() {
     let group = state.catalog().groups()[&name("db")].clone();
     let usage = GroupUsage { shard_bytes: 1 << 20, ..GroupUsage::default() };
     let reports = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
-    perform(&mut state, group.owner, Action::ReportUsage { capacity_bytes: None, groups: reports });
+    perform(
+        &mut state,
+        group.owner,
+        Action::Report(NodeReport::ReportUsage { capacity_bytes: None, groups: reports }),
+    );
     let mut others = group.shard_nodes.iter().filter(|node| !group.replica_nodes.contains(node));
     state.end_incarnation(*others.next().unwrap());
     assert_eq!(health(&state, &live, "db"), [Health::Degraded; 2]);
@@ -410,7 +414,7 @@ fn missing_device_that_keeps_a_replica_from_writes_is_explained() {
     let group = state.catalog().groups()[&name("db")].clone();
     let replicas = 1 << group.replica_index(N3).unwrap();
     let update = LaneUpdate::Cut { epoch: 5, replicas, compared: 0, segment: 3, length: 512, sequence: 9 };
-    let action = Action::UpdateLane { group: group.id, lane: 0, update };
+    let action = Action::Report(NodeReport::UpdateLane { group: group.id, lane: 0, update });
     let change = Change::Submit { action, epoch: group.epoch, placement: Placement::default() };
     propose(&mut state, group.owner, change).unwrap();
     let (device, mut live) = (state.devices().of_node(N3).next().unwrap().id, Live::default());

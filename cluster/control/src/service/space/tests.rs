@@ -4,7 +4,7 @@ use super::*;
 use crate::service::{device_view, group_view, status_view, volume_view};
 use ashlar_api::{DeviceSpaceView, Health, Phase};
 use ashlar_state::testing::*;
-use ashlar_state::{Action, Change, GroupUsage, LogAction, NewVolume, Placement, UsageReport};
+use ashlar_state::{Action, Change, GroupUsage, LogAction, NewVolume, NodeReport, Placement, UsageReport};
 
 const GIB: u64 = 1 << 30;
 
@@ -99,7 +99,11 @@ fn the_control_state_stands_in_after_a_restart() {
     let group = &state.catalog().groups()[&name("db")];
     let usage = GroupUsage { bytes: 5 * GIB, ..GroupUsage::default() };
     let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
-    perform(&mut state, N3, Action::ReportUsage { capacity_bytes: Some(15 * GIB), groups });
+    perform(
+        &mut state,
+        N3,
+        Action::Report(NodeReport::ReportUsage { capacity_bytes: Some(15 * GIB), groups }),
+    );
     let before = state.clone();
     let events = state.end_incarnation(N3);
     state.audit(&before, None, &events);

@@ -12,7 +12,7 @@ use ashlar_api::{Health, Phase};
 use ashlar_env::Clock;
 use ashlar_env::join::join;
 use ashlar_state::testing::{log_volume, name, new_target, snapshot_name, volume_name};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Group, LaneUpdate, RESERVED_SEGMENTS};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Group, LaneUpdate, NodeReport, RESERVED_SEGMENTS};
 
 /// Creates the group `db`, which the node `owner` owns.
 async fn create(cluster: &Cluster, owner: usize) -> Group {
@@ -68,7 +68,8 @@ fn deposed_writer_is_refused_on_the_same_node_too() {
         for to in [node_id(&cluster, 1), owner] {
             control.submit(Action::MoveGroup { group: name("db"), to }).await.unwrap();
         }
-        let written = Action::UpdateLane { group: id, lane: 0, update: LaneUpdate::Written };
+        let written =
+            Action::Report(NodeReport::UpdateLane { group: id, lane: 0, update: LaneUpdate::Written });
         let errors = [
             control.issue_lane_epoch(id, 0, 0, epoch).await.unwrap_err(),
             control.save_reservation_in_epoch(volume, vec![2], epoch).await.unwrap_err(),

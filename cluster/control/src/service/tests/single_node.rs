@@ -18,7 +18,8 @@ use ashlar_member::testing::MemoryDisk;
 use ashlar_sim::{Profile, Sim, SimEnv};
 use ashlar_state::testing::{id_of, log_volume, name, new_device, new_volume, snapshot_name, volume_name};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Event, GroupId, NewClone, NewDevice, Policy, Reason, State, VolumeId,
+    Action, ApiError, ApiErrorKind, Event, GroupId, NewClone, NewDevice, NodeReport, Policy, Reason, State,
+    VolumeId,
 };
 
 /// A data plane that records its calls.
@@ -251,7 +252,11 @@ fn only_operators_are_refused_while_the_reserve_is_incomplete() {
         let error = operator.submit(Action::CreateVolume(new_volume("b"))).await.unwrap_err();
         assert_eq!((error.kind, &*error.request), (ApiErrorKind::NoSpace, "create volume b"));
         let volume: VolumeId = *done.state.catalog().volumes().keys().next().unwrap();
-        bench.control.submit(Action::SetReservation { volume, generation: 1, blob: vec![9] }).await.unwrap();
+        bench
+            .control
+            .submit(Action::Report(NodeReport::SetReservation { volume, generation: 1, blob: vec![9] }))
+            .await
+            .unwrap();
         bench.node.disk.set_reserve_short(false);
         operator.submit(Action::CreateVolume(new_volume("b"))).await.unwrap();
     });
@@ -280,7 +285,8 @@ fn reservation_saves_bypass_the_data_plane() {
         let done = bench.create("a").await.unwrap();
         bench.node.take();
         let volume: VolumeId = *done.state.catalog().volumes().keys().next().unwrap();
-        let save = |generation| Action::SetReservation { volume, generation, blob: vec![9] };
+        let save =
+            |generation| Action::Report(NodeReport::SetReservation { volume, generation, blob: vec![9] });
         bench.control.submit(save(1)).await.unwrap();
         assert_eq!(bench.node.take(), Vec::<&str>::new());
         bench.node.disk.set_fault(DISK_FULL);
@@ -471,7 +477,7 @@ fn engine_deletes_only_after_the_commit() {
             min_replicas: None,
             failure_domain: None,
         };
-        let drained = Action::FinishOperation { operation: 1, failure: None };
+        let drained = Action::Report(NodeReport::FinishOperation { operation: 1, failure: None });
         for (action, calls) in [
             (policy, &["changed", "set_policy"][..]),
             (Action::DeleteVolume { volume: volume_name("db/clone") }, &["changed", "delete_volume"]),
@@ -529,7 +535,11 @@ fn hot_removed_device_is_closed_even_if_the_store_is_full() {
         bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
         bench.node.take();
         bench.node.disk.set_fault(DISK_FULL);
-        bench.control.submit(Action::LoseDevice { device: id_of("/d1") }).await.unwrap_err();
+        bench
+            .control
+            .submit(Action::Report(NodeReport::LoseDevice { device: id_of("/d1") }))
+            .await
+            .unwrap_err();
         assert_eq!(bench.node.take(), ["prepare", "lose_device"]);
     });
 }

@@ -1,7 +1,9 @@
 //! Checks on a disk that an operator names for a new device or a pass-through volume.
 
 use ashlar_control::service::{DiskContents, Storage};
-use ashlar_state::{Action, ApiErrorKind, Backing, DiskIdentity, Reason, State, Volume, VolumeId};
+use ashlar_state::{
+    Action, ApiErrorKind, Backing, DiskIdentity, NodeReport, Reason, State, Volume, VolumeId,
+};
 use uuid::Uuid;
 
 use super::Disks;
@@ -30,7 +32,7 @@ pub(crate) async fn admit<P: Platform>(
             Backing::Image { path } => admission.check_image(path, new.id.0, new.force).await.map(drop),
             _ => Ok(()),
         },
-        Action::DisplaceDisk { disk } => admission.check_not_in_use(*disk),
+        Action::Report(NodeReport::DisplaceDisk { disk }) => admission.check_not_in_use(*disk),
         Action::LocateDisk { disk, path, identity } => {
             let volume = state.catalog().volumes().get(&VolumeId(*disk));
             let is_first_identity =

@@ -8,7 +8,7 @@ use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Instant};
-use ashlar_state::{Action, Command, State};
+use ashlar_state::{Action, Command, NodeReport, State};
 use uuid::Uuid;
 
 use super::Disks;
@@ -226,7 +226,7 @@ fn change_of(disk: RecordedDisk<'_>, location: &Location) -> Option<Action> {
             (!is_recorded).then_some(Action::LocateDisk { disk, path, identity })
         }
         Location::Rejected { displaced: true, .. } if !disk.is_displaced() => {
-            Some(Action::DisplaceDisk { disk: disk.id() })
+            Some(Action::Report(NodeReport::DisplaceDisk { disk: disk.id() }))
         }
         _ => None,
     }

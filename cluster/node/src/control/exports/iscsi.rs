@@ -187,7 +187,9 @@ fn alua_state(state: AnaState) -> AluaState {
 #[cfg(test)]
 mod tests {
     use ashlar_env::units::BlockSize;
-    use ashlar_state::{Action, Chap, Command, Iqn, Name, NewHost, NewTarget, NewVolume, VolumeName};
+    use ashlar_state::{
+        Action, Chap, Command, Iqn, Name, NewHost, NewTarget, NewVolume, NodeReport, VolumeName,
+    };
     use futures_lite::future::block_on;
     use uuid::Uuid;
 
@@ -264,7 +266,7 @@ mod tests {
         };
         let listen = (1..=4).map(|last| ([127, 0, 0, last], 3260).into()).collect();
         state_of(vec![
-            Action::SetPortals { listen },
+            Action::Report(NodeReport::SetPortals { listen }),
             volume("a", 1),
             volume("b/x", 2),
             Action::CreateTarget(target),
@@ -460,7 +462,9 @@ mod tests {
     fn portal_tags_come_from_the_control_state() {
         let address = |text: &str| text.parse::<SocketAddr>().unwrap();
         let listen = vec![address("10.0.0.1:0"), address("10.1.0.1:3261")];
-        let state = state_of(vec![Action::SetPortals { listen: listen.iter().rev().copied().collect() }]);
+        let state = state_of(vec![Action::Report(NodeReport::SetPortals {
+            listen: listen.iter().rev().copied().collect(),
+        })]);
         let iscsi = Iscsi { listen, advertise: vec![address("192.0.2.1:3261")], ..Iscsi::default() };
         let portals = portals(&state, &[address("10.0.0.1:49152"), iscsi.listen[1]], &iscsi);
         let seen: Vec<_> = portals.iter().map(|portal| (portal.tag, portal.advertise)).collect();

@@ -4,7 +4,7 @@ use ashlar_env::units::BlockSize;
 use ashlar_iscsi::view::AluaState;
 use ashlar_nvmeof::view::AnaState as Ana;
 use ashlar_state::testing::*;
-use ashlar_state::{Action, NodeChange, NodeId, NodeRole};
+use ashlar_state::{Action, NodeChange, NodeId, NodeReport, NodeRole};
 use futures_lite::future::block_on;
 
 use super::*;
@@ -33,7 +33,7 @@ fn cluster() -> State {
     }
     for node in NODES {
         let listen = vec![SocketAddr::from(([0; 4], 3260))];
-        perform(&mut state, node, Action::SetPortals { listen: listen.clone() });
+        perform(&mut state, node, Action::Report(NodeReport::SetPortals { listen: listen.clone() }));
         let change = NodeChange {
             peer_address: Some(address(node, 7071)),
             nvme_addresses: Some(vec![address(node, 4420)]),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use ashlar_env::Clock;
 use ashlar_env::volume::InitiatorKey;
 use ashlar_forwarding::Source;
-use ashlar_state::{Action, Group, GroupId, Name, NodeId, State, VolumeId};
+use ashlar_state::{Action, Group, GroupId, Name, NodeId, NodeReport, State, VolumeId};
 
 use super::Groups;
 use crate::control::slices;
@@ -209,7 +209,9 @@ impl<P: Platform> Groups<P> {
                 let node = tracker.verdict(group.owner, group.follows, |node| state.may_follow(group, node));
                 if node != group.follows && self.host.may_reassign() {
                     // The control plane logs a failure. Another attempt takes another streak.
-                    let result = control.submit(Action::FollowHost { group: name.clone(), node }).await;
+                    let result = control
+                        .submit(Action::Report(NodeReport::FollowHost { group: name.clone(), node }))
+                        .await;
                     match result {
                         // Nothing moves, so the next migration need not wait longer.
                         _ if node == Some(group.owner) => tracker.streak = 0,
@@ -334,7 +336,7 @@ mod tests {
     fn a_move_delays_declared_hosts_only_if_the_group_followed_a_node() {
         let windows = |node: Option<NodeId>| {
             let mut previous = cluster();
-            perform(&mut previous, N1, Action::FollowHost { group: name("db"), node });
+            perform(&mut previous, N1, Action::Report(NodeReport::FollowHost { group: name("db"), node }));
             let mut state = previous.clone();
             perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N2 });
             let tracker = || Tracker::on_arrival(&previous, &state, &state.catalog().groups()[&name("db")]);

@@ -13,7 +13,8 @@ use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_env::{Clock, Instant, Spawn, units};
 use ashlar_state::{
-    Action, Group, Operation, OperationKind, OperationReport, OperationState, State, Tombstone, VolumeId,
+    Action, Group, NodeReport, Operation, OperationKind, OperationReport, OperationState, State, Tombstone,
+    VolumeId,
 };
 use futures_lite::future::or;
 
@@ -180,9 +181,9 @@ impl<P: Platform> CloneMonitor<P> {
                 let report = OperationReport { state, message, ..OperationReport::default() };
                 Action::ReportOperation { operation, epoch, report }
             }
-            Ok(_) => Action::FinishOperation { operation, failure: None },
+            Ok(_) => Action::Report(NodeReport::FinishOperation { operation, failure: None }),
             Err(error) if error.is_data_error() || error == LaneError::Full => {
-                Action::FinishOperation { operation, failure: Some(error.to_string()) }
+                Action::Report(NodeReport::FinishOperation { operation, failure: Some(error.to_string()) })
             }
             Err(error) => {
                 tracing::debug!(%volume, "cannot flatten the volume, will retry: {error}");

@@ -14,7 +14,7 @@ use ashlar_env::join::join;
 use ashlar_env::{Clock, ReactorId};
 use ashlar_state::{
     Action, ApiErrorKind, Device, DeviceFinding, DeviceState, DiskIdentity, Group, GroupId, History,
-    NewDevice, Position, Reason, RecoveryAction, State,
+    NewDevice, NodeReport, Position, Reason, RecoveryAction, State,
 };
 use uuid::Uuid;
 
@@ -443,7 +443,8 @@ impl<P: Platform> Devices<P> {
                 .is_some_and(|device| device.size_bytes < size_bytes)
         {
             // The control plane logs the outcome. After an error the device monitor tries again.
-            let _ = self.control.submit(Action::GrowDevice { device: id, size_bytes }).await;
+            let _ =
+                self.control.submit(Action::Report(NodeReport::GrowDevice { device: id, size_bytes })).await;
         }
     }
 

@@ -11,7 +11,7 @@ use ashlar_engine::store::StoreStatus;
 use ashlar_engine::store::pool::Capacity;
 use ashlar_env::Clock;
 use ashlar_iscsi::scsi::space::Space;
-use ashlar_state::{Action, DeviceState, State};
+use ashlar_state::{Action, DeviceState, NodeReport, State};
 use uuid::Uuid;
 
 use super::dispatch::{Dispatcher, call};
@@ -198,10 +198,10 @@ impl<P: Platform> DeviceMonitor<P> {
             let Err(error) = self.control.submit(action.clone()).await else { continue };
             let cause = error.cause;
             match action {
-                Action::FailDevice { device, .. } => {
+                Action::Report(NodeReport::FailDevice { device, .. }) => {
                     tracing::warn!(%device, "cannot record a device failure: {cause}");
                 }
-                Action::LoseDevice { device } => {
+                Action::Report(NodeReport::LoseDevice { device }) => {
                     tracing::warn!(%device, "cannot record the removal of a device, will retry: {cause}");
                 }
                 Action::ReopenDevice { device, .. } => {
@@ -218,7 +218,8 @@ impl<P: Platform> DeviceMonitor<P> {
 fn grown_devices(seen: &Observation) -> Vec<Action> {
     let grown = ownership::devices(&seen.state).filter_map(|device| {
         let size_bytes = seen.pool.devices.get(&device.id)?.size_bytes;
-        (size_bytes > device.size_bytes).then_some(Action::GrowDevice { device: device.id, size_bytes })
+        (size_bytes > device.size_bytes)
+            .then_some(Action::Report(NodeReport::GrowDevice { device: device.id, size_bytes }))
     });
     grown.collect()
 }
@@ -228,7 +229,7 @@ fn failed_devices(seen: &Observation) -> Vec<Action> {
     let failed =
         ownership::devices(&seen.state).filter(|device| device.failure.is_none()).filter_map(|device| {
             let status = seen.pool.devices.get(&device.id).filter(|status| !status.is_gone)?;
-            Some(Action::FailDevice { device: device.id, cause: status.failure.clone()? })
+            Some(Action::Report(NodeReport::FailDevice { device: device.id, cause: status.failure.clone()? }))
         });
     failed.collect()
 }
@@ -236,7 +237,7 @@ fn failed_devices(seen: &Observation) -> Vec<Action> {
 /// Returns the actions that release hot-removed devices.
 fn lost_devices(seen: &Observation) -> Vec<Action> {
     let gone = seen.pool.devices.iter().filter(|(_, status)| status.is_gone);
-    gone.map(|(device, _)| Action::LoseDevice { device: *device }).collect()
+    gone.map(|(device, _)| Action::Report(NodeReport::LoseDevice { device: *device })).collect()
 }
 
 /// Returns the actions that clear the failure of devices that take writes again.

@@ -214,8 +214,8 @@ fn adopt_geometry(new: &mut NewVolume, disk: DiskInfo, path: &str) -> Result<(),
 
 #[cfg(test)]
 mod tests {
-    use ashlar_state::Action;
     use ashlar_state::testing::{new_volume, run};
+    use ashlar_state::{Action, NodeReport};
 
     use super::*;
 
@@ -228,7 +228,10 @@ mod tests {
         assert!(unrecorded_failures(&BTreeMap::from([(id, Image::<()>::Missing)]), &state).is_empty());
         let failed = BTreeMap::from([(id, Image::<()>::Failed)]);
         assert_eq!(unrecorded_failures(&failed, &state), [id]);
-        run(&mut state, [Action::LoseVolume { volume, failure: Some("writes are lost".into()) }]);
+        run(
+            &mut state,
+            [Action::Report(NodeReport::LoseVolume { volume, failure: Some("writes are lost".into()) })],
+        );
         assert!(unrecorded_failures(&failed, &state).is_empty());
     }
 }

@@ -14,7 +14,9 @@ use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{Clock, ReactorId};
-use ashlar_state::{self as state, Action, ApiErrorKind, Backing, GroupId, NewVolume, Reason, State, Volume};
+use ashlar_state::{
+    self as state, Action, ApiErrorKind, Backing, GroupId, NewVolume, NodeReport, Reason, State, Volume,
+};
 use ashlar_volume::striped::info_of;
 
 use super::disks::{Backoff, Disks, POLL_INTERVAL};
@@ -389,7 +391,8 @@ impl<P: Platform> Volumes<P> {
             lost.retain(|id| backoff.is_due(*id, env.now()));
             lost.extend(self.images.hot_removed());
             for id in lost {
-                let action = Action::LoseVolume { volume: state::VolumeId(id.0), failure: None };
+                let action =
+                    Action::Report(NodeReport::LoseVolume { volume: state::VolumeId(id.0), failure: None });
                 if let Err(error) = control.submit(action).await {
                     tracing::warn!(
                         volume = %id.0,

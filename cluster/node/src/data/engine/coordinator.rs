@@ -17,7 +17,7 @@ use ashlar_engine::segment::Sites;
 use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, GroupId, LaneDoubt, LaneRecord, LaneSeal, LaneUpdate, State,
+    Action, ApiError, ApiErrorKind, GroupId, LaneDoubt, LaneRecord, LaneSeal, LaneUpdate, NodeReport, State,
 };
 use futures_lite::future::or;
 
@@ -72,8 +72,11 @@ impl<E: Env> ControlCoordinator<E> {
 
     fn commit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
         self.retry(lane, async move |control, group_epoch| {
-            let action =
-                Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update: update.clone() };
+            let action = Action::Report(NodeReport::UpdateLane {
+                group: GroupId(lane.key.0),
+                lane: lane.index,
+                update: update.clone(),
+            });
             control.submit_in_epoch(action, group_epoch).await.map(drop)
         })
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Action, Name, NodeId};
+use crate::{Action, Name, NodeId, NodeReport};
 
 /// The proposer's input to the choice of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,26 +24,11 @@ pub struct Placement {
 impl Action {
     /// Returns true if only the node that the action is about may submit it.
     pub fn is_report(&self) -> bool {
-        if let Self::Recovery(step) = self {
-            return step.is_report();
+        match self {
+            Self::Report(_) => true,
+            Self::Recovery(step) => step.is_report(),
+            _ => false,
         }
-        matches!(
-            self,
-            Self::DisplaceDisk { .. }
-                | Self::FailDevice { .. }
-                | Self::FinishOperation { .. }
-                | Self::FollowHost { .. }
-                | Self::GrowDevice { .. }
-                | Self::InitNode { .. }
-                | Self::LoseDevice { .. }
-                | Self::LoseVolume { .. }
-                | Self::RebuildReplicas
-                | Self::RenameNode { .. }
-                | Self::ReportUsage { .. }
-                | Self::SetPortals { .. }
-                | Self::SetReservation { .. }
-                | Self::UpdateLane { .. }
-        )
     }
 
     /// Returns true if the responsible node must check or prepare the action before it is applied.
@@ -55,12 +40,12 @@ impl Action {
                 | Self::CloneVolume(_)
                 | Self::CreateSnapshot { .. }
                 | Self::CreateVolume(_)
-                | Self::DisplaceDisk { .. }
+                | Self::Report(NodeReport::DisplaceDisk { .. })
                 | Self::DrainDevice { .. }
-                | Self::FinishOperation { .. }
+                | Self::Report(NodeReport::FinishOperation { .. })
                 | Self::LocateDisk { .. }
-                | Self::LoseDevice { .. }
-                | Self::LoseVolume { .. }
+                | Self::Report(NodeReport::LoseDevice { .. })
+                | Self::Report(NodeReport::LoseVolume { .. })
                 | Self::MoveGroup { .. }
                 | Self::ReleaseDraining { .. }
                 | Self::ReleaseShards { .. }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Group, GroupId, HolderRole, NodeId, Snapshot};
 
-/// Maximum number of groups in one [`Action::ReportUsage`](crate::Action::ReportUsage).
+/// Maximum number of groups in one [`NodeReport::ReportUsage`](crate::NodeReport::ReportUsage).
 pub const USAGE_REPORTS_MAX: usize = 1024;
 
 /// The utilisation above which a node is full, in percent. The rest absorbs writes while data moves away.

@@ -132,9 +132,11 @@ fn usage_changes_only_the_load_and_only_in_its_epoch() {
     let (before, extension_bytes) = (world.state.clone(), [(N4, 5 * GIB), (N5, GIB)].into());
     let usage = GroupUsage { bytes: 20 * GIB, extension_bytes, ..GroupUsage::default() };
     let Group { id, epoch, .. } = *world.group("db");
-    let report = |epoch| Action::ReportUsage {
-        capacity_bytes: None,
-        groups: vec![UsageReport { group: id, epoch, revision: 0, usage: usage.clone() }],
+    let report = |epoch| {
+        Action::Report(NodeReport::ReportUsage {
+            capacity_bytes: None,
+            groups: vec![UsageReport { group: id, epoch, revision: 0, usage: usage.clone() }],
+        })
     };
     assert_eq!(perform(&mut world.state, N1, report(epoch - 1)), []);
     assert_eq!(perform(&mut world.state, N2, report(epoch)), []);

@@ -233,7 +233,7 @@ fn encrypted_groups_are_owned_by_nodes_with_the_key() {
     assert_refused(&mut world.state, Action::MoveGroup { group: name("db"), to: without[0] }, "master key");
     let node = Some(without[0]);
     assert_refused(&mut world.state, Action::PinGroup { group: name("db"), node }, "master key");
-    perform(&mut world.state, first, Action::FollowHost { group: name("db"), node });
+    perform(&mut world.state, first, Action::Report(NodeReport::FollowHost { group: name("db"), node }));
 
     world.stop(first, 86_400_000);
     let second = world.group("db").owner;

@@ -37,7 +37,11 @@ impl World {
     }
 
     fn report_capacity(&mut self, node: NodeId, bytes: u64) {
-        perform(&mut self.state, node, Action::ReportUsage { capacity_bytes: Some(bytes), groups: vec![] });
+        perform(
+            &mut self.state,
+            node,
+            Action::Report(NodeReport::ReportUsage { capacity_bytes: Some(bytes), groups: vec![] }),
+        );
     }
 
     /// Gives the nodes, in order, the values of the label `site`.
@@ -76,7 +80,11 @@ impl World {
     pub fn report(&mut self, text: &str, usage: GroupUsage) -> Vec<Event> {
         let Group { id, epoch, owner, .. } = *self.group(text);
         let groups = vec![UsageReport { group: id, epoch, revision: 0, usage }];
-        perform(&mut self.state, owner, Action::ReportUsage { capacity_bytes: None, groups })
+        perform(
+            &mut self.state,
+            owner,
+            Action::Report(NodeReport::ReportUsage { capacity_bytes: None, groups }),
+        )
     }
 
     /// Commits a cut that the node of replica `index` of the group `text` has to compare with its chunks.
@@ -85,7 +93,11 @@ impl World {
         let replicas = 1 << index;
         let update =
             LaneUpdate::Cut { epoch: 5, replicas, compared: 0, segment: 3, length: 512, sequence: 9 };
-        perform(&mut self.state, owner, Action::UpdateLane { group: id, lane: 0, update });
+        perform(
+            &mut self.state,
+            owner,
+            Action::Report(NodeReport::UpdateLane { group: id, lane: 0, update }),
+        );
     }
 
     pub fn stop(&mut self, node: NodeId, down_ms: u64) {
@@ -372,7 +384,11 @@ fn node_that_lost_devices_is_relieved_and_one_without_any_is_healed() {
     assert_eq!(world.step()[0].cause, MoveCause::Full);
     world.settle();
     assert!(!world.state.placer().node_load(N1).is_full());
-    perform(&mut world.state, N1, Action::FailDevice { device: device_on(N1, "/d").id, cause: "EIO".into() });
+    perform(
+        &mut world.state,
+        N1,
+        Action::Report(NodeReport::FailDevice { device: device_on(N1, "/d").id, cause: "EIO".into() }),
+    );
     world.seen.deviceless_ms.insert(N1, 5000);
     world.settle();
     assert_eq!(world.state.catalog().stored_group_count(N1), 0);
@@ -382,7 +398,11 @@ fn node_that_lost_devices_is_relieved_and_one_without_any_is_healed() {
 fn group_moves_to_its_preferred_node_unless_that_has_just_handed_over() {
     let (mut world, node) = (World::of(&[100; 4]), NodeId(4));
     world.create(N1, "db", THREE, GIB);
-    perform(&mut world.state, N1, Action::FollowHost { group: name("db"), node: Some(node) });
+    perform(
+        &mut world.state,
+        N1,
+        Action::Report(NodeReport::FollowHost { group: name("db"), node: Some(node) }),
+    );
     assert_eq!((world.settle(), world.group("db").owner), (GIB, node));
     let mut observer = Observer::default();
     observer.observe(&world.state, 0, 0);
@@ -399,7 +419,11 @@ fn group_moves_to_its_preferred_node_unless_that_has_just_handed_over() {
 fn move_to_a_node_without_a_replica_ends_the_following() {
     let (mut world, to) = (World::of(&[100; 4]), NodeId(4));
     world.create(N1, "db", THREE, GIB);
-    perform(&mut world.state, N1, Action::FollowHost { group: name("db"), node: Some(N1) });
+    perform(
+        &mut world.state,
+        N1,
+        Action::Report(NodeReport::FollowHost { group: name("db"), node: Some(N1) }),
+    );
     world.run(Action::ReplaceHolder { group: name("db"), from: N2, to, cause: MoveCause::Locality });
     world.settle();
     assert_eq!((world.group("db").owner, world.group("db").follows), (to, None));

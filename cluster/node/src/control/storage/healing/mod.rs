@@ -23,7 +23,7 @@ use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Clock, Spawn};
-use ashlar_state::{Action, Group, Name, State};
+use ashlar_state::{Action, Group, Name, NodeReport, State};
 
 use super::dispatch::Dispatcher;
 use super::healing::exclusions::ExclusionLog;
@@ -121,7 +121,7 @@ impl<P: Platform> ReplicaMonitor<P> {
         if self.rebuilder.update(&survey.lanes) && !self.rebuilder.resume() {
             let control = self.control.clone();
             self.rebuild_request.spawn(env, async move {
-                if let Err(error) = control.submit(Action::RebuildReplicas).await {
+                if let Err(error) = control.submit(Action::Report(NodeReport::RebuildReplicas)).await {
                     tracing::warn!("cannot start rebuilding replicas, will retry: {}", error.cause);
                 }
             });

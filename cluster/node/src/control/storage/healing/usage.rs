@@ -8,7 +8,9 @@ use std::time::Duration;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Clock, Instant};
-use ashlar_state::{Action, Group, GroupUsage, HolderRole, NodeId, State, USAGE_REPORTS_MAX, UsageReport};
+use ashlar_state::{
+    Action, Group, GroupUsage, HolderRole, NodeId, NodeReport, State, USAGE_REPORTS_MAX, UsageReport,
+};
 
 use super::{Singleton, Survey};
 use crate::control::storage::dispatch::Dispatcher;
@@ -76,7 +78,7 @@ impl UsageReporter {
         let control = control.clone();
         self.task.spawn(env, async move {
             // The control plane logs a failure.
-            let _ = control.submit(Action::ReportUsage { capacity_bytes, groups }).await;
+            let _ = control.submit(Action::Report(NodeReport::ReportUsage { capacity_bytes, groups })).await;
         });
         Ok(())
     }

@@ -1,5 +1,5 @@
 //! Long-running operations. Each is driven by a task on the control reactor, which submits
-//! [`Action::FinishOperation`] at its end.
+//! [`NodeReport::FinishOperation`] at its end.
 //!
 //! An operation that a shutdown interrupts stays in the control state as running. The next startup resumes a
 //! drain, a rebuild or an optimization, and fails a check.
@@ -15,7 +15,7 @@ use std::time::Duration;
 use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_env::Env;
-use ashlar_state::{Action, State};
+use ashlar_state::{Action, NodeReport, State};
 
 use crate::data::engine::coordinator::is_transient;
 
@@ -31,7 +31,7 @@ const FINISH_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// operation of the same kind can start until then.
 async fn finish(env: &impl Env, control: &ControlHandle, operation: u64, failure: Option<String>) {
     loop {
-        let action = Action::FinishOperation { operation, failure: failure.clone() };
+        let action = Action::Report(NodeReport::FinishOperation { operation, failure: failure.clone() });
         let Err(error) = control.submit(action).await else { return };
         tracing::error!(operation, "cannot record the end of an operation: {}", error.cause);
         if !is_transient(&error) {
