@@ -2,6 +2,8 @@
 //!
 //! The items of the crate's root file count as one more module. An import through one of its re-exports counts as one
 //! of the module that defines the item. Tests are exempt.
+//!
+//! The same check applies to the children of a large module, whose `mod.rs` then takes the place of the root file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +15,12 @@ const ROOT: &str = "crate";
 /// For each module, the modules that it imports, each with the file and line of one such import.
 type Imports<'a> = BTreeMap<&'a str, BTreeMap<&'a str, (&'a str, usize)>>;
 
-/// Reports every import that is part of a cycle, in the crate whose root file is `root`. `files` maps the path of every
-/// Rust file to its text.
+/// Reports every import that is part of a cycle, in the crate or module whose root file is `root`. `files` maps the
+/// path of every Rust file to its text.
 pub fn check(root: &str, files: &BTreeMap<String, String>) -> Vec<Violation> {
     let folder = &root[..root.rfind('/').map_or(0, |at| at + 1)];
+    let below_src = folder.rsplit_once("src/").map_or("", |(_, below)| below);
+    let root_path: Vec<_> = ["crate"].into_iter().chain(below_src.split_terminator('/')).collect();
     let in_crate = files.iter().filter_map(|(path, text)| {
         let module = module_of(path.strip_prefix(folder)?, path == root)?;
         Some((path.as_str(), module, without_tests(&scan(text).code)))
@@ -51,7 +55,9 @@ pub fn check(root: &str, files: &BTreeMap<String, String>) -> Vec<Violation> {
     for (file, module, code) in &sources {
         let Some(from) = module.first() else { continue };
         for at in words(code, "crate").chain(words(code, "super")).filter(|at| !code[..*at].ends_with(':')) {
-            for name in use_tree(&code[at..]).0.iter().filter_map(|path| name_in_root(path, module.len())) {
+            for name in
+                use_tree(&code[at..]).0.iter().filter_map(|path| name_in_root(path, &root_path, module.len()))
+            {
                 let to = homes.get(name).copied().unwrap_or(ROOT);
                 imports.entry(from).or_default().entry(to).or_insert((file, line_of(code, at)));
             }
@@ -74,10 +80,11 @@ fn module_of(path: &str, is_root: bool) -> Option<Vec<&str>> {
     (!is_other_target && !module.contains(&"tests")).then_some(module)
 }
 
-/// Returns the name in the crate's root that `path` leads to from a module at `depth`, if it passes through the root.
-fn name_in_root<'a>(path: &[&'a str], depth: usize) -> Option<&'a str> {
+/// Returns the name in the root that `path` leads to from a module at `depth`, if it passes through the root.
+fn name_in_root<'a>(path: &[&'a str], root_path: &[&str], depth: usize) -> Option<&'a str> {
     let ups = path.iter().take_while(|name| **name == "super").count();
-    let at = if path.first() == Some(&"crate") { 1 } else { Some(ups).filter(|ups| *ups >= depth)? };
+    let at =
+        if path.starts_with(root_path) { root_path.len() } else { Some(ups).filter(|ups| *ups >= depth)? };
     path.get(at).copied()
 }
 
@@ -151,6 +158,16 @@ mod tests {
         assert_eq!(violations("mod a; pub use a::A; struct Root;", b), [""; 0]);
         assert_eq!(violations("mod a; pub use a::A; struct Root(A);", b), ["c/a.rs", "c/b.rs", "c/lib.rs"]);
         assert_eq!(violations("mod a; struct Root(a::A);", b).len(), 3);
+    }
+
+    #[test]
+    fn the_children_of_a_module_are_checked_like_those_of_a_crate() {
+        for (import, count) in [("super::A", 2), ("crate::m::a::A", 2), ("crate::a::A", 0)] {
+            let b = format!("use {import};");
+            let files = [("mod", "pub use a::A;"), ("a", "use super::b::B;"), ("b", b.as_str())];
+            let files = files.map(|(name, text)| (format!("c/src/m/{name}.rs"), text.to_owned()));
+            assert_eq!(check("c/src/m/mod.rs", &files.into()).len(), count, "{import}");
+        }
     }
 
     #[test]

@@ -205,7 +205,7 @@ async fn report(control: &ControlHandle, state: &Arc<State>, scope: Scope) -> Li
         });
     let (history, now_ms) = (control.space_history(), healing::now_ms());
     if is_full {
-        history.record(state, &live, now_ms);
+        history.record(state, &live.storage, now_ms);
     }
     live.last_known = Some(history.at(state, now_ms));
     live

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::peer::{Peers, Request, Response, unexpected_response};
+use super::message::{Request, Response, unexpected_response};
+use super::peer::Peers;
 use super::{IoReport, Live, LiveStorage, PoolSpace, Scope};
 use ashlar_env::Env;
 use ashlar_env::join::join;

@@ -8,9 +8,8 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use uuid::Uuid;
 
-use super::ownership::OwnershipFeed;
-use super::peer::{Request, Response, unexpected_response};
-use super::submit::SaveKey;
+use super::message::{Request, Response, unexpected_response};
+use super::ownership::{Fitness, OwnershipFeed};
 use super::{
     CheckedGroup, ControlMetrics, Diff, DiffQuery, HealingConfig, JoinToken, Live, Scope, SnapshotSpace,
     SpaceHistory,
@@ -21,7 +20,7 @@ use crate::state_copy::{Journal, Payload};
 use ashlar_api::Phase;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Event, GroupId, KeyRing, LaneUpdate, LogAction, MoveCause, Name, NodeId,
-    NodeReport, ProjectName, RESERVED_SEGMENTS, Reason, Severity, State, VolumeId,
+    NodeReport, ProjectName, RESERVED_SEGMENTS, Reason, RecoveryAction, Severity, State, VolumeId,
 };
 
 /// Capacity of each queue to the control task. A submitter waits while its queue is full.
@@ -29,6 +28,9 @@ const QUEUE_MAX: usize = 256;
 
 /// A placeholder that the state machine replaces by the successor of the saved reservation generation.
 const NEXT_GENERATION: u64 = 0;
+
+/// The impact of a request whose commit may or may not have happened.
+pub(super) const OUTCOME_UNKNOWN: &str = "the change may still be applied; earlier changes are intact";
 
 /// The result of a successful action.
 #[derive(Debug, Clone)]
@@ -92,6 +94,30 @@ pub(super) struct Job {
     pub for_startup: bool,
     /// See [`ControlHandle::acting_as`].
     pub actor: Option<Name>,
+}
+
+/// The object of a save. Saves of one object are committed in submission order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SaveKey {
+    Reservation(VolumeId),
+    Lane(GroupId, u16),
+    /// The comparison of the devices with a recovered state, for which the opening of groups waits.
+    Recovery(Option<GroupId>),
+}
+
+impl SaveKey {
+    /// Returns `None` unless `action` is a reservation save, a lane update or a report after a recovery.
+    pub fn of(action: &Action) -> Option<Self> {
+        match action {
+            Action::Report(NodeReport::SetReservation { volume, .. }) => Some(Self::Reservation(*volume)),
+            Action::Report(NodeReport::UpdateLane { group, lane, .. }) => Some(Self::Lane(*group, *lane)),
+            Action::Recovery(RecoveryAction::ConfirmGroup { group, .. }) => {
+                Some(Self::Recovery(Some(*group)))
+            }
+            Action::Recovery(_) if action.is_report() => Some(Self::Recovery(None)),
+            _ => None,
+        }
+    }
 }
 
 /// A request other than an action. It is cancelled if its reply's receiver is dropped.
@@ -320,9 +346,7 @@ impl ControlHandle {
         if queue.send(job).await.is_err() {
             return Err(stopping().into_error(request));
         }
-        answer
-            .await
-            .unwrap_or_else(|_| Err(stopping().into_error(request).impact(super::replica::OUTCOME_UNKNOWN)))
+        answer.await.unwrap_or_else(|_| Err(stopping().into_error(request).impact(OUTCOME_UNKNOWN)))
     }
 
     /// Durably saves the persistent reservation state of a volume.
@@ -461,6 +485,40 @@ impl ControlHandle {
     /// Returns the node's lease and the reassignments of groups, neither of which waits for an action.
     pub fn ownership(&self) -> &OwnershipFeed {
         &self.ownership
+    }
+
+    /// Returns the value of the last [`ControlHandle::set_fitness`].
+    pub fn fitness(&self) -> Fitness {
+        self.ownership.fitness()
+    }
+
+    /// Publishes the fitness of this node's data plane.
+    pub fn set_fitness(&self, fitness: Fitness) {
+        if self.fitness() != fitness {
+            self.ownership.set_fitness(fitness);
+            self.notify();
+        }
+    }
+
+    /// Returns whether `node` knows of no problem of its own, or `None` if it does not answer or is not ready.
+    pub async fn is_fit(&self, node: NodeId) -> Option<bool> {
+        let Ok(Response::IsFit(is_fit)) = self.ask(node, Request::IsFit).await else {
+            return None;
+        };
+        Some(is_fit)
+    }
+
+    /// Waits until this node's data plane hangs, and returns the error for the requests that wait for it.
+    pub(super) async fn hung(&self) -> Reason {
+        let problem = self.wait_for(|| Some(self.fitness()).filter(|it| it.is_hung)?.problem).await;
+        self.local_problem(&problem)
+    }
+
+    /// Returns the error for a request that fails because of `problem`.
+    pub(super) fn local_problem(&self, problem: &str) -> Reason {
+        let state = self.state();
+        let name = state.membership().node_name(state.local_node());
+        Reason::new(ApiErrorKind::Unavailable, format!("on node {name}, {problem}"))
     }
 
     /// Returns this node's master keys.
@@ -634,7 +692,7 @@ impl ControlHandle {
         change: Request,
         request: &str,
     ) -> Result<Option<Uuid>, ApiError> {
-        let unknown = |reason: Reason| reason.into_error(request).impact(super::replica::OUTCOME_UNKNOWN);
+        let unknown = |reason: Reason| reason.into_error(request).impact(OUTCOME_UNKNOWN);
         let Response::Device(result) = self.ask(node, change).await.map_err(unknown)? else {
             return Err(unknown(unexpected_response()));
         };

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use super::healer::millis;
+use super::config::millis;
+use super::data_plane::duration;
 use super::health::{Redundancy, consequences_of_loss, group_health, warnings_of_group};
 use super::views::member_state;
 use super::{ClusterStatus, HealingConfig, Live};
@@ -123,15 +124,6 @@ pub fn healing_warnings(state: &State, live: &Live, now_ms: u64) -> Vec<String> 
         ));
     }
     warnings
-}
-
-/// Formats a duration coarsely, rounded up.
-pub(super) fn duration(ms: u64) -> String {
-    match ms.div_ceil(1000) {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7200 => format!("{} min", seconds.div_ceil(60)),
-        seconds => format!("{} h", seconds.div_ceil(3600)),
-    }
 }
 
 /// Predicts the consequences of `scenario`, which concerns the node `name`.

@@ -4,18 +4,12 @@
 //! The data plane gets all other changes from the reconciler, which may be waiting for a hung disk.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard};
 
-use futures_lite::FutureExt;
-
-use super::ControlHandle;
-use super::peer::Request;
-use super::replica::Replica;
 use crate::machine::Transition;
-use ashlar_env::{Env, Instant};
+use ashlar_env::Instant;
 use ashlar_member::Lease;
-use ashlar_state::{ApiErrorKind, Event, GroupId, NodeId, Reason};
+use ashlar_state::{Event, GroupId};
 
 /// Maximum number of groups that are listed individually.
 const GROUPS_MAX: usize = 4096;
@@ -73,42 +67,6 @@ impl Fitness {
     }
 }
 
-impl ControlHandle {
-    /// Returns the value of the last [`ControlHandle::set_fitness`].
-    pub fn fitness(&self) -> Fitness {
-        self.ownership().latest().fitness.clone()
-    }
-
-    /// Publishes the fitness of this node's data plane.
-    pub fn set_fitness(&self, fitness: Fitness) {
-        if self.fitness() != fitness {
-            self.ownership().latest().fitness = fitness;
-            self.notify();
-        }
-    }
-
-    /// Returns whether `node` knows of no problem of its own, or `None` if it does not answer or is not ready.
-    pub async fn is_fit(&self, node: NodeId) -> Option<bool> {
-        let Ok(super::peer::Response::IsFit(is_fit)) = self.ask(node, Request::IsFit).await else {
-            return None;
-        };
-        Some(is_fit)
-    }
-
-    /// Waits until this node's data plane hangs, and returns the error for the requests that wait for it.
-    pub(super) async fn hung(&self) -> Reason {
-        let problem = self.wait_for(|| Some(self.fitness()).filter(|it| it.is_hung)?.problem).await;
-        self.local_problem(&problem)
-    }
-
-    /// Returns the error for a request that fails because of `problem`.
-    pub(super) fn local_problem(&self, problem: &str) -> Reason {
-        let state = self.state();
-        let name = state.membership().node_name(state.local_node());
-        Reason::new(ApiErrorKind::Unavailable, format!("on node {name}, {problem}"))
-    }
-}
-
 /// The groups whose assignment may have changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnershipChanges {
@@ -146,6 +104,19 @@ impl OwnershipFeed {
         .await
     }
 
+    pub(super) fn set_lease(&self, lease: &Option<Lease>) {
+        self.latest().lease.clone_from(lease);
+        self.changed.notify(usize::MAX);
+    }
+
+    pub(super) fn fitness(&self) -> Fitness {
+        self.latest().fitness.clone()
+    }
+
+    pub(super) fn set_fitness(&self, fitness: Fitness) {
+        self.latest().fitness = fitness;
+    }
+
     /// Records the changes in `transitions`, which are `None` if they are not known.
     pub(super) fn record(&self, transitions: Option<&[Transition]>) {
         let mut latest = self.latest();
@@ -178,20 +149,5 @@ impl OwnershipFeed {
 
     fn latest(&self) -> MutexGuard<'_, Latest> {
         self.latest.lock().expect("no panic while held")
-    }
-}
-
-/// Publishes each grant, renewal and revocation of the member's lease, and tells the member of resignations.
-pub(super) async fn publish_lease<E: Env>(replica: &Replica<E>) -> Infallible {
-    let (member, handle) = (replica.member(), replica.handle());
-    loop {
-        let has_resigned = handle.fitness().has_resigned;
-        member.set_resigned(has_resigned);
-        let lease = member.lease();
-        let feed = handle.ownership();
-        feed.latest().lease.clone_from(&lease);
-        feed.changed.notify(usize::MAX);
-        let resignation = handle.wait_for(|| (handle.fitness().has_resigned != has_resigned).then_some(()));
-        member.lease_changed(lease).or(resignation).await;
     }
 }

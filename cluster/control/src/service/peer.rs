@@ -1,4 +1,4 @@
-//! Requests that a particular node must answer, and their transport between nodes.
+//! Carries a [`Request`] to the node that must answer it, and answers those for this node.
 //!
 //! A call is a [`Call`] in JSON. A reply is a ticket of 8 bytes, followed by a page of the JSON of the
 //! result. If the ticket is not 0, [`Call::NextPage`] fetches more.
@@ -12,20 +12,19 @@ use std::time::Duration;
 
 use futures_lite::FutureExt;
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
-use super::healer::{Healer, Outage};
-use super::protection::transfer::{self, TRANSFER_BYTES_MAX, Transfer};
+use super::healer::Healer;
+use super::message::{Request, Response, Transfer, unexpected_response};
+use super::protection::transfer::{self, TRANSFER_BYTES_MAX};
 use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
-use super::security::certificates::{self, Lifetime, Subject};
+use super::security::certificates;
 use super::security::master_keys::wrap;
 use super::startup::random_uuid;
-use super::{CheckedGroup, ControlHandle, DataPlane, Diff, DiffQuery, Live, Scope, SnapshotSpace, devices};
-use crate::load_history::{LoadQuery, LoadSeries};
+use super::{ControlHandle, DataPlane, devices};
 use crate::machine::{member_id, node_id};
 use ashlar_api::Phase;
 use ashlar_env::Env;
-use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, NodeId, Reason};
+use ashlar_state::{ApiError, ApiErrorKind, NodeId, Reason};
 
 /// Timeout for a data plane's report, after which a response is built without it.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,67 +40,6 @@ const DATA_MARK: u8 = 0;
 const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Maximum number of replies with pages that have not been fetched. A further one evicts the oldest.
 const PAGED_REPLIES_MAX: usize = 16;
-
-/// A request to one node's data plane.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub(super) enum Request {
-    /// Waits until the data plane reflects the caller's state, and briefly until the devices have recorded it.
-    Reconcile,
-    /// Succeeds if the node is ready, has caught up with the caller, can write its control state, and its data
-    /// plane reports no problem.
-    Probe,
-    /// Returns whether a probe would succeed.
-    IsFit,
-    Live(Scope),
-    LoadSeries(LoadQuery),
-    /// Returns for how long the node has seen others not working.
-    Outages,
-    /// Waits until a device has a copy of the state with this revision. Returns false if none can get one.
-    Record {
-        revision: u64,
-    },
-    /// Waits until the node serves a group under this epoch or a later one.
-    AwaitGroup {
-        group: GroupId,
-        epoch: u64,
-    },
-    Diff(DiffQuery),
-    /// Wraps the secrets of an action for a node without the master key.
-    Wrap(#[serde(with = "encoded_action")] Box<Action>),
-    /// Issues a certificate, in DER encoding.
-    Certify {
-        subject: Subject,
-        lifetime: Lifetime,
-    },
-    Transfer {
-        group: GroupId,
-        transfer: Transfer,
-    },
-    SnapshotSpace {
-        group: GroupId,
-        snapshots: Vec<u64>,
-    },
-    PersistSnapshot {
-        group: GroupId,
-        snapshot: u64,
-    },
-    PrepareRestore {
-        group: GroupId,
-        snapshot: u64,
-    },
-    CheckResult {
-        operation: u64,
-    },
-    AddDevice {
-        path: String,
-        size_bytes: Option<u64>,
-        force: bool,
-    },
-    FailMissingDevice {
-        device: Uuid,
-    },
-}
 
 impl Request {
     /// Returns true if the request fails while a data reactor hangs, instead of waiting for it.
@@ -135,28 +73,6 @@ impl Request {
     }
 }
 
-/// The successful result of a [`Request`].
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Response {
-    Done,
-    IsFit(bool),
-    /// A certificate and its intermediates, in DER encoding.
-    Chain(Vec<Vec<u8>>),
-    Recorded(bool),
-    Live(Box<Live>),
-    LoadSeries(LoadSeries),
-    Outages(Vec<(NodeId, Outage)>),
-    Diff(Diff),
-    Wrapped(#[serde(with = "encoded_action")] Box<Action>),
-    #[serde(skip)]
-    Data(Vec<u8>),
-    SnapshotSpace(BTreeMap<u64, SnapshotSpace>),
-    CheckResult(Option<Vec<CheckedGroup>>),
-    /// The device that was added or failed, if any.
-    Device(Result<Option<Uuid>, ApiError>),
-}
-
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum Call {
@@ -168,20 +84,6 @@ enum Call {
     NextPage {
         ticket: u64,
     },
-}
-
-/// Embeds an action as a string, so that its serde code is not compiled again in this crate.
-mod encoded_action {
-    use ashlar_state::Action;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub fn serialize<S: Serializer>(action: &Action, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&String::from_utf8_lossy(&action.encode()))
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Box<Action>, D::Error> {
-        Action::decode(String::deserialize(from)?.as_bytes()).map(Box::new).map_err(serde::de::Error::custom)
-    }
 }
 
 impl Call {
@@ -210,12 +112,6 @@ impl Call {
         }
         Ok(call)
     }
-}
-
-/// Returns the error for a response of the wrong type.
-pub(super) fn unexpected_response() -> Reason {
-    Reason::new(ApiErrorKind::Failed, "another node sent an unexpected response")
-        .hint("verify that all nodes run compatible releases")
 }
 
 /// Decodes `bytes` as a call and as a reply, for fuzzing.

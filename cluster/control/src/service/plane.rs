@@ -1,40 +1,35 @@
 //! The control task, which runs the parts of the control plane on the control reactor.
 
-use std::future::{pending, poll_fn};
 use std::rc::Rc;
-use std::task::Poll;
 use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_lite::FutureExt;
 use futures_lite::future::zip;
 
+use super::concurrency::{CONCURRENCY_MAX, for_each};
 use super::dedup::maintain_block_stores;
 use super::gather::gather;
-use super::handle::{Query, Queues};
+use super::handle::{OUTCOME_UNKNOWN, Query, Queues};
 use super::healer::Healer;
-use super::ownership::publish_lease;
+use super::message::Request;
 use super::peer::Peers;
 use super::protection::scheduler::run_schedules;
 use super::protection::temporaries::expire_temporaries;
 use super::reconciler::Reconciler;
-use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
-use super::security::certificates::{Lifetime, follow_rotations, renew_peer_certificate};
+use super::replica::{Replica, explain};
+use super::security::certificates::{follow_rotations, renew_peer_certificate};
 use super::security::join_tokens;
 use super::security::master_keys::manage_master_keys;
 use super::startup::{catch_up, start_member};
 use super::submit::Submitter;
 use super::upgrade::raise_version;
-use super::{ControlHandle, ControlMetrics, DataPlane, LocalBoxFuture, NodeConfig, Startup};
+use super::{ControlHandle, ControlMetrics, DataPlane, Lifetime, NodeConfig, Startup};
 use crate::machine::member_id;
 use crate::state_copy::snapshot;
 use crate::store::Store;
-use ashlar_env::spawn::yield_now;
-use ashlar_env::{Env, Slots};
+use ashlar_env::Env;
 use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, Reason, State};
-
-/// Maximum number of requests in progress, for each kind: actions, saves, queries and peers' calls.
-const CONCURRENCY_MAX: usize = 512;
 
 /// Timeout for a removed node to leave, which includes the expiry of its lease.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -155,7 +150,8 @@ impl<E: Env> ControlPlane<E> {
                 async || Some(replica.member().next_request().await),
                 |call| peers.serve(call).boxed_local(),
             );
-            match zip(zip(queries, calls), healer.run(&peers)).await.1 {}
+            let healing = healer.run(async |node| peers.ask(node, Request::Outages).await);
+            match zip(zip(queries, calls), healing).await.1 {}
         };
         let halted = async {
             let halt = replica.member().halted().await;
@@ -163,7 +159,7 @@ impl<E: Env> ControlPlane<E> {
                 .impact("the data on the devices is unchanged"))
         };
         let changes = async { match replica.publish_changes().await {} };
-        let lease = async { match publish_lease(replica).await {} };
+        let lease = async { match replica.publish_lease().await {} };
         halted.or(changes).or(lease).or(submissions).or(reconciler).or(services).await
     }
 
@@ -265,52 +261,5 @@ async fn respond<T>(mut reply: oneshot::Sender<T>, work: impl Future<Output = T>
     };
     if let Some(output) = cancelled.or(async { Some(work.await) }).await {
         let _ = reply.send(output);
-    }
-}
-
-/// Runs `start` for each item of `next`, up to [`CONCURRENCY_MAX`] at a time. Returns once `next` has
-/// returned `None` and all work is complete. `next` must be cancel-safe.
-///
-/// Yields after each start and each completion. Either may copy a megabyte, and Raft shares the reactor.
-pub(super) async fn for_each<'a, T>(
-    mut next: impl AsyncFnMut() -> Option<T>,
-    mut start: impl FnMut(T) -> LocalBoxFuture<'a, ()>,
-) {
-    let mut running = Slots::new(CONCURRENCY_MAX);
-    loop {
-        let is_full = running.is_full();
-        let completed = poll_fn(|cx| match running.poll_next(cx) {
-            Poll::Ready(Some(_)) => Poll::Ready(None),
-            Poll::Ready(None) | Poll::Pending => Poll::Pending,
-        });
-        let arrived = async { if is_full { pending().await } else { Some(next().await) } };
-        match completed.or(arrived).await {
-            Some(Some(item)) => assert!(running.insert(start(item)).is_ok(), "a slot is free"),
-            Some(None) => break,
-            None => {}
-        }
-        yield_now().await;
-    }
-    while poll_fn(|cx| running.poll_next(cx)).await.is_some() {}
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-    use std::task::{Context, Waker};
-
-    use super::*;
-
-    #[test]
-    fn a_backlog_of_requests_does_not_occupy_the_reactor() {
-        let (mut backlog, served) = (0..100, Cell::new(0));
-        let serve = |_| async { served.update(|count| count + 1) }.boxed_local();
-        let mut all = std::pin::pin!(for_each(async || backlog.next(), serve));
-        let mut polls = 1;
-        while all.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-            assert!(served.get() <= polls);
-            polls += 1;
-        }
-        assert!(served.get() == 100 && polls >= 100);
     }
 }

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::peer::{Peers, Request};
+use super::message::Request;
+use super::peer::Peers;
 use super::reconciler::RETRY_INTERVAL;
 use super::replica::Replica;
 use ashlar_env::Env;
@@ -99,19 +100,6 @@ fn unconfirmed(state: &State, nodes: &[NodeId], request: &str) -> ApiError {
     ApiError::new(ApiErrorKind::Unavailable, request, cause)
         .impact("the change was committed, but those nodes may still admit hosts as before")
         .hint("reconnect or stop those nodes; a node applies the change when it reaches the cluster again")
-}
-
-/// Returns a warning if `node`, which does not answer, may be serving hosts by an outdated state.
-pub(super) fn stale_access_warning(state: &State, node: NodeId) -> Option<String> {
-    let gateway = state.membership().gateways().find(|gateway| gateway.node_id == node)?;
-    let mut bound = state.catalog().groups_of(node).filter(|(_, group)| !group.has_lanes());
-    bound.next().map(|_| {
-        format!(
-            "node {} may not have the latest access rules: if it is running, it still serves its own volumes to \
-             hosts whose access has been revoked since it was last reachable",
-            gateway.name
-        )
-    })
 }
 
 #[cfg(test)]

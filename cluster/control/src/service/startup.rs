@@ -3,16 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::Storage;
 use super::reconciler::{RETRY_INTERVAL, interrupted, own_intents};
 use super::recovery::take_part;
 use super::replica::{ProposeError, Replica};
 use super::security::master_keys::report_keys;
 use super::upgrade::check_version;
+use super::{HealingConfig, Storage};
 use crate::machine::{ControlMachine, NodeDetails};
 use crate::store::{self, Store};
 use ashlar_env::{Env, Rng};
@@ -64,17 +63,6 @@ impl NodeConfig {
             member,
         }
     }
-}
-
-/// The rules for automatic moves of replicas. By default, only an operator or a full node causes any.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct HealingConfig {
-    /// How long a node may be down before other nodes take its replicas and its vote. With `None`, they never do.
-    pub grace: Option<Duration>,
-    /// Whether utilization and ownership are balanced.
-    pub rebalance: bool,
-    /// The rebuild rate of one owner in bytes per second, for estimates. `None` is unlimited.
-    pub bandwidth_bytes: Option<u64>,
 }
 
 /// How a node gets its control state.

@@ -17,7 +17,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
         state: device.state,
         added_ms: device.added_ms,
         space: live.storage.devices.get(&device.id).copied().unwrap_or_default(),
-        last_known: live.last_known.as_ref().and_then(|last| last.device(live, device)),
+        last_known: live.last_known.as_ref().and_then(|last| last.device(&live.storage, device)),
         backend: selected.map(|selected| selected.backend),
         fallback_reason: selected.and_then(|selected| selected.fallback_reason.clone()),
         fault: live.device_fault(device).cloned(),
@@ -69,7 +69,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         snapshots: group.snapshots.len() as u64,
         clones: sorted_names(clones),
         space: live.storage.groups.get(&group.id).copied().unwrap_or_default(),
-        last_known: live.last_known.as_ref().and_then(|last| last.group(live, group)),
+        last_known: live.last_known.as_ref().and_then(|last| last.group(&live.storage, group)),
         scrub: live.storage.scrubs.get(&group.id).copied(),
     }
 }

@@ -8,19 +8,20 @@ use futures_channel::oneshot;
 use futures_lite::future::{or, zip};
 
 use super::Applied;
-use super::handle::{Job, stopping};
-use super::peer::{Peers, Request};
+use super::handle::{Job, OUTCOME_UNKNOWN, SaveKey, stopping};
+use super::message::{Request, Response, unexpected_response};
+use super::peer::Peers;
 use super::reconciler::{Report, is_for_data_plane};
-use super::replica::{IntentResult, OUTCOME_UNKNOWN, Replica};
+use super::replica::{IntentResult, Replica};
 use super::revocation::Revocation;
-use super::security::master_keys::protect;
+use super::security::master_keys::wrap;
 use crate::machine::Transition;
 use ashlar_api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, MoveCause, Name, NodeId, NodeReport,
-    Placement, Reason, RecoveryAction, State, VolumeId,
+    Action, ApiError, ApiErrorKind, Change, Event, Group, MoveCause, Name, NodeId, NodeReport, Placement,
+    Reason, State,
 };
 
 /// Interval at which a submitter verifies that its intent can still complete.
@@ -32,29 +33,8 @@ const FAILED_CHECKS_MAX: u32 = 3;
 /// Maximum number of times that a command is submitted again because its group has moved while it waited.
 const RESUBMISSIONS_MAX: u32 = 3;
 
-/// The object of a save. Saves of one object are committed in submission order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum SaveKey {
-    Reservation(VolumeId),
-    Lane(GroupId, u16),
-    /// The comparison of the devices with a recovered state, for which the opening of groups waits.
-    Recovery(Option<GroupId>),
-}
-
-impl SaveKey {
-    /// Returns `None` unless `action` is a reservation save, a lane update or a report after a recovery.
-    pub fn of(action: &Action) -> Option<Self> {
-        match action {
-            Action::Report(NodeReport::SetReservation { volume, .. }) => Some(Self::Reservation(*volume)),
-            Action::Report(NodeReport::UpdateLane { group, lane, .. }) => Some(Self::Lane(*group, *lane)),
-            Action::Recovery(RecoveryAction::ConfirmGroup { group, .. }) => {
-                Some(Self::Recovery(Some(*group)))
-            }
-            Action::Recovery(_) if action.is_report() => Some(Self::Recovery(None)),
-            _ => None,
-        }
-    }
-}
+/// Maximum number of peers that a node without the master key asks to wrap an action.
+const HELPERS_MAX: usize = 3;
 
 /// Takes actions from submission to their result.
 pub(super) struct Submitter<'a, E: Env> {
@@ -344,4 +324,36 @@ fn applied(transition: Transition) -> Applied {
         events: transition.events.iter().filter(is_visible).cloned().collect(),
         state: transition.state,
     }
+}
+
+/// Returns `action` as it may enter the log: with a data key if it needs one, and with wrapped secrets. A node that
+/// lacks the master key has a peer do that, so it never sees a data key.
+async fn protect<E: Env>(
+    replica: &Replica<E>,
+    peers: &Peers<'_, E>,
+    action: Action,
+) -> Result<Action, Reason> {
+    let state = replica.state();
+    let Some(key) = state.master_keys().current() else { return Ok(action) };
+    let needs_data_key = matches!(action.without_session(), Action::CreateVolume(new) if new.encrypt);
+    if !needs_data_key && action.wrapping_keys().is_empty() {
+        return Ok(action);
+    }
+    if replica.handle().keys().report().has(key) {
+        return wrap(replica, action).await;
+    }
+    let mut failure =
+        Reason::new(ApiErrorKind::Unavailable, format!("no reachable node has master key {key}"))
+            .hint("see `ashlar master-key status`");
+    let helpers =
+        replica.reachable_nodes().into_iter().filter(|node| state.master_keys().has_key(*node, Some(key)));
+    for node in helpers.take(HELPERS_MAX) {
+        match peers.ask(node, Request::Wrap(Box::new(action.clone()))).await {
+            Ok(Response::Wrapped(wrapped)) => return Ok(*wrapped),
+            Ok(_) => return Err(unexpected_response()),
+            Err(reason) if reason.kind == ApiErrorKind::Unavailable => failure = reason,
+            Err(reason) => return Err(reason),
+        }
+    }
+    Err(failure)
 }

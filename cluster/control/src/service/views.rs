@@ -2,9 +2,10 @@
 
 use core::net::SocketAddr;
 
+use super::data_plane::down_since_ms;
 use super::dedup::{dedup_warnings, domain_views};
 use super::health::{fault_warnings, io_warning, node_health, weak_base_warning};
-use super::space::{capacity_view, down_since_ms, last_known_view, present_space};
+use super::space::{capacity_view, last_known_view, present_space};
 use super::upgrade::version_warning;
 use super::{ClusterStatus, Live, LiveTarget};
 use ashlar_api::{
@@ -39,7 +40,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         operation: state.flattening_of(volume.id).map(|operation| operation.id),
         snapshots: group.snapshots_of(volume.id).count() as u64,
         space: live.storage.volumes.get(&volume.id).copied().unwrap_or_default(),
-        last_known: live.last_known.as_ref().and_then(|last| last.volume(live, volume)),
+        last_known: live.last_known.as_ref().and_then(|last| last.volume(&live.storage, volume)),
         limits: volume.limits,
         attached: attached
             .into_iter()

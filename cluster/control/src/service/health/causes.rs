@@ -7,13 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::dependencies::dependents_warning;
 use super::redundancy::{Outage, Redundancy};
-use super::symptoms::{IoSymptom, io_warning, volumes_by_symptom};
+use super::symptoms::{io_warning, volumes_by_symptom};
 use super::{
     CUT_OFF_WARNING, NO_LEASE_WARNING, has_failed_replicas, listing, node_health, own_health,
     placement_health, spreading_groups,
 };
-use crate::service::Live;
-use crate::service::revocation::stale_access_warning;
+use crate::service::{IoSymptom, Live};
 use ashlar_api::Health;
 use ashlar_state::{Group, GroupId, Name, NodeId, State, Volume};
 
@@ -411,4 +410,17 @@ impl<'a> Faults<'a> {
         self.warnings.extend(warnings.into_iter().take(REASONS_MAX));
         self.warnings.extend(has_more.then(|| format!("further {rest}")));
     }
+}
+
+/// Returns a warning if `node`, which does not answer, may be serving hosts by an outdated state.
+fn stale_access_warning(state: &State, node: NodeId) -> Option<String> {
+    let gateway = state.membership().gateways().find(|gateway| gateway.node_id == node)?;
+    let mut bound = state.catalog().groups_of(node).filter(|(_, group)| !group.has_lanes());
+    bound.next().map(|_| {
+        format!(
+            "node {} may not have the latest access rules: if it is running, it still serves its own volumes to \
+             hosts whose access has been revoked since it was last reachable",
+            gateway.name
+        )
+    })
 }

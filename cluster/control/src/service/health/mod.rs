@@ -21,7 +21,6 @@ pub use self::paths::sole_paths;
 pub(super) use self::redundancy::Redundancy;
 pub(super) use self::single_points::consequences_of_loss;
 pub use self::single_points::{single_points_of_failure, sole_relays};
-pub use self::symptoms::IoSymptom;
 pub(super) use self::symptoms::io_warning;
 use self::symptoms::{io_health, suspects};
 use super::Live;

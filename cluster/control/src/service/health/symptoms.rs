@@ -2,30 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
 use super::listing;
-use crate::service::Live;
+use crate::service::{IoSymptom, Live};
 use ashlar_api::Health;
 use ashlar_state::{NodeId, State, Volume};
-
-/// A problem that a node has observed with the I/O on a volume, in the order of severity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum IoSymptom {
-    /// A command has just ended after it was stuck.
-    Slow,
-    /// Commands have just failed with path errors, and later ones have succeeded.
-    Interrupted,
-    /// A command has been outstanding for more than 3 s.
-    Stuck,
-    /// Commands fail with path errors.
-    PathErrors,
-    /// Commands fail for lack of space.
-    NoSpace,
-    /// Commands fail with medium errors.
-    MediumErrors,
-}
 
 impl IoSymptom {
     fn health(self) -> Health {

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use ashlar_env::Env;
-use ashlar_state::{ApiErrorKind, Group, GroupId, Name, Reason, Snapshot, State, Volume, VolumeId};
-use serde::{Deserialize, Serialize};
+use ashlar_state::{ApiErrorKind, Group, GroupId, Reason, Snapshot, Volume, VolumeId};
 
-use crate::service::peer::{Request, Response, unexpected_response};
+use crate::service::message::{Request, Response, Transfer, unexpected_response};
 use crate::service::replica::Replica;
-use crate::service::{ControlHandle, Diff, LocalBoxFuture, Storage};
+use crate::service::storage::transfer::{ChangesQuery, ImportWrite, SnapshotRead, not_found, owned_group};
+use crate::service::{ControlHandle, Diff, Storage, Transfers};
 use ashlar_api::{ExtentView, Phase};
 
 /// Maximum amount of data in one read or write, in bytes.
@@ -22,93 +22,6 @@ pub const TRANSFER_ZERO_BYTES_MAX: u64 = 1 << 30;
 const CHANGES_MAX: usize = 1 << 16;
 /// The time limit on the owner. It is shorter than that of a call between nodes.
 const TIMEOUT: Duration = Duration::from_secs(25);
-
-/// The arguments of [`ControlHandle::snapshot_changes`].
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ChangesQuery {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The snapshot to compare with, or `None` for zeros.
-    pub from: Option<u64>,
-    /// The snapshot whose extents are listed.
-    pub to: u64,
-    /// Start offset in the volume, in bytes.
-    pub offset_bytes: u64,
-    /// Maximum number of extents.
-    pub extents_max: usize,
-}
-
-/// The arguments of [`ControlHandle::read_snapshot`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SnapshotRead {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The snapshot's sequence number.
-    pub snapshot: u64,
-    /// The extents to read.
-    pub extents: Vec<ExtentView>,
-}
-
-/// The arguments of [`ControlHandle::write_import`].
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ImportWrite {
-    /// The writer's session.
-    pub session: u64,
-    /// The volume.
-    pub volume: VolumeId,
-    /// The extents to write.
-    pub extents: Vec<ExtentView>,
-    /// Their concatenated contents. Between nodes, they follow the serialized request.
-    #[serde(skip)]
-    pub data: Vec<u8>,
-    /// The extents to deallocate.
-    pub zeros: Vec<ExtentView>,
-}
-
-impl std::fmt::Debug for ImportWrite {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ImportWrite").field("session", &self.session).finish_non_exhaustive()
-    }
-}
-
-impl ImportWrite {
-    /// Returns the volume, if `state` lets this write change it.
-    ///
-    /// # Errors
-    /// [`ApiErrorKind::Conflict`] if its session is fenced.
-    pub fn authorize<'a>(&self, state: &'a State, group: GroupId) -> Result<&'a Volume, Reason> {
-        let (name, _) = owned_group(state, group)?;
-        state.imports().check_session(name, self.session)?;
-        let volume =
-            state.catalog().volumes().get(&self.volume).filter(|it| it.group() == *name && !it.is_base());
-        volume.ok_or_else(|| not_found(format!("group {name} has no volume {}", self.volume)))
-    }
-}
-
-/// The engine's side of transfers. The arguments have been validated. Every method may be called at any time, and may
-/// be cancelled.
-pub trait Transfers {
-    /// Returns a page of changes, in whole 4 KiB blocks.
-    fn changes(&self, group: GroupId, query: ChangesQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>>;
-
-    /// Returns the concatenated contents of the extents.
-    fn read(&self, group: GroupId, read: SnapshotRead) -> LocalBoxFuture<'_, Result<Vec<u8>, Reason>>;
-
-    /// Writes durably, after all writes of hosts and of earlier sessions, and before those of later ones.
-    fn write(&self, group: GroupId, write: ImportWrite) -> LocalBoxFuture<'_, Result<(), Reason>>;
-}
-
-/// A request to the owner of a group.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(in crate::service) enum Transfer {
-    Changes(ChangesQuery),
-    Read(SnapshotRead),
-    Write(ImportWrite),
-}
 
 impl ControlHandle {
     /// Returns a page of the extents of `volume` in snapshot `to` that may differ from snapshot `from`. A copy of
@@ -244,20 +157,6 @@ async fn changes(engine: &dyn Transfers, group: &Group, query: ChangesQuery) -> 
         last.length_bytes = last.length_bytes.min(size_bytes - last.offset_bytes);
     }
     Ok(diff)
-}
-
-fn not_found(cause: String) -> Reason {
-    Reason::new(ApiErrorKind::NotFound, cause)
-}
-
-fn owned_group(state: &State, id: GroupId) -> Result<(&Name, &Group), Reason> {
-    let (name, group) =
-        state.catalog().group_by_id(id).ok_or_else(|| not_found("the group was deleted".to_owned()))?;
-    if group.owner != state.local_node() {
-        let cause = format!("group {name} has moved to node {}", state.membership().node_name(group.owner));
-        return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry"));
-    }
-    Ok((name, group))
 }
 
 fn find_snapshot(group: &Group, id: u64) -> Result<&Snapshot, Reason> {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_lite::FutureExt;
 
-use crate::service::peer::{Peers, Request, Response, unexpected_response};
 use crate::service::replica::Replica;
 use crate::service::{Applied, ControlHandle};
 use ashlar_env::Env;
@@ -20,8 +19,6 @@ use ashlar_state::{
 /// The pause after a pass, and its upper limit while a rotation cannot finish.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// Maximum number of peers that a node without the master key asks to wrap an action.
-const HELPERS_MAX: usize = 3;
 
 impl ControlHandle {
     /// Makes `to`, or else the newest key of the nodes' sources, the master key. The secrets are rewrapped in the
@@ -42,39 +39,7 @@ impl ControlHandle {
     }
 }
 
-/// Returns `action` as it may enter the log: with a data key if it needs one, and with wrapped secrets. A node that
-/// lacks the master key has a peer do that, so it never sees a data key.
-pub(in crate::service) async fn protect<E: Env>(
-    replica: &Replica<E>,
-    peers: &Peers<'_, E>,
-    action: Action,
-) -> Result<Action, Reason> {
-    let state = replica.state();
-    let Some(key) = state.master_keys().current() else { return Ok(action) };
-    let needs_data_key = matches!(action.without_session(), Action::CreateVolume(new) if new.encrypt);
-    if !needs_data_key && action.wrapping_keys().is_empty() {
-        return Ok(action);
-    }
-    if replica.handle().keys().report().has(key) {
-        return wrap(replica, action).await;
-    }
-    let mut failure =
-        Reason::new(ApiErrorKind::Unavailable, format!("no reachable node has master key {key}"))
-            .hint("see `ashlar master-key status`");
-    let helpers =
-        replica.reachable_nodes().into_iter().filter(|node| state.master_keys().has_key(*node, Some(key)));
-    for node in helpers.take(HELPERS_MAX) {
-        match peers.ask(node, Request::Wrap(Box::new(action.clone()))).await {
-            Ok(Response::Wrapped(wrapped)) => return Ok(*wrapped),
-            Ok(_) => return Err(unexpected_response()),
-            Err(reason) if reason.kind == ApiErrorKind::Unavailable => failure = reason,
-            Err(reason) => return Err(reason),
-        }
-    }
-    Err(failure)
-}
-
-/// Performs [`protect`] with this node's keys.
+/// Returns `action` with a data key if it needs one, and with its secrets wrapped by this node's master key.
 pub(in crate::service) async fn wrap<E: Env>(
     replica: &Replica<E>,
     mut action: Action,

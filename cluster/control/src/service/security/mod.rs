@@ -1,7 +1,5 @@
 //! Keys, certificates and tokens.
 
-pub(super) mod audit;
 pub(super) mod certificates;
 pub(super) mod join_tokens;
 pub(super) mod master_keys;
-pub(super) mod monitor;

@@ -1,15 +1,12 @@
 //! The capacity and the usable free space of the cluster. `docs/design/health.md` has the design.
 
-mod last_known;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
-pub(super) use self::last_known::down_since_ms;
-pub use self::last_known::{LastKnown, SpaceHistory};
-use super::Live;
 use super::dedup::cluster_space;
+use super::{LastKnown, Live};
 use ashlar_api::{CapacityView, LastKnownClusterSpaceView, SpaceView, usable_bytes};
 use ashlar_state::{Device, DeviceState, NodeId, State};
 
@@ -84,7 +81,7 @@ fn recall_used_bytes(
 ) -> Option<u64> {
     let mut by_node = BTreeMap::new();
     for device in active_devices(state, live) {
-        let recalled = last.device(live, device);
+        let recalled = last.device(&live.storage, device);
         ages_ms.extend(recalled.map(|it| Some(it.age_ms)));
         let space = live.storage.devices.get(&device.id).copied().or(recalled.map(|it| it.space));
         let sum = by_node.entry(device.node).or_insert(Some(0_u64));
@@ -111,7 +108,7 @@ pub(super) fn last_known_view(state: &State, live: &Live) -> Option<LastKnownClu
     let usable_free_bytes = Some(recall_usable_bytes(state, live, last, &mut ages_ms));
     let used_bytes = recall_used_bytes(state, live, last, &mut ages_ms);
     let space = cluster_space(state, &mut |group| {
-        let recalled = last.group(live, group);
+        let recalled = last.group(&live.storage, group);
         ages_ms.extend(recalled.map(|it| it.age_ms));
         live.storage.groups.get(&group.id).copied().or(recalled.map(|it| it.space)).unwrap_or_default()
     });

@@ -1,7 +1,7 @@
 //! Usable free space and last known figures, from a state and reports.
 
 use super::*;
-use crate::service::{device_view, group_view, status_view, volume_view};
+use crate::service::{SpaceHistory, device_view, group_view, status_view, volume_view};
 use ashlar_api::{DeviceSpaceView, Health, Phase};
 use ashlar_state::testing::*;
 use ashlar_state::{Action, Change, GroupUsage, LogAction, NewVolume, NodeReport, Placement, UsageReport};
@@ -65,7 +65,7 @@ fn last_known_figures_have_an_age_and_leave_the_present_ones_alone() {
     let (state, history) = (cluster(3), SpaceHistory::default());
     let seen = |free: &[_], now_ms| {
         let live = report(&state, free);
-        history.record(&state, &live, now_ms);
+        history.record(&state, &live.storage, now_ms);
         Live { last_known: Some(history.at(&state, now_ms)), ..live }
     };
     assert_eq!(last_known_view(&state, &seen(&[Some(30), Some(20), Some(10)], 1000)), None);

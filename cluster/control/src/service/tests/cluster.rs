@@ -10,7 +10,7 @@ use futures_lite::future::zip;
 
 use super::model::{Cluster, Objects, simulate};
 use super::{DISK_FULL, sleep_ms, wait_until};
-use crate::service::replica::OUTCOME_UNKNOWN;
+use crate::service::handle::OUTCOME_UNKNOWN;
 use crate::service::*;
 use ashlar_api::{Health, Phase};
 use ashlar_env::join::join;

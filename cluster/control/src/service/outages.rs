@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::millis;
+use super::config::millis;
 use crate::machine::member_id;
 use ashlar_env::Instant;
 use ashlar_member::Membership;
@@ -17,7 +17,7 @@ use ashlar_state::{NodeId, Observations, Observer, State};
 /// A period in which a node is down, or has no working device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(in crate::service) struct Outage {
+pub(super) struct Outage {
     /// The number of the node's latest incarnation, and whether that lasts. Together they identify the outage.
     incarnation: u64,
     is_up: bool,

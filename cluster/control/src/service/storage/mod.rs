@@ -23,14 +23,17 @@
 //! the state was recovered and may lack them. A restore cannot be undone, so the error of its
 //! failed commit says that it took effect.
 
+pub(super) mod transfer;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::protection::transfer::Transfers;
-use super::{CheckedGroup, LocalBoxFuture};
+use self::transfer::{ChangesQuery, ImportWrite, SnapshotRead};
+use super::CheckedGroup;
 use ashlar_api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use ashlar_env::Env;
 use ashlar_env::timeout::within;
@@ -38,6 +41,9 @@ use ashlar_state::{
     Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume, NodeId,
     NodeReport, OperationKind, Origin, Policy, Reason, State, Tombstone, Volume, VolumeId,
 };
+
+/// A boxed future that stays on its reactor.
+pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// A log-structured volume to be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -390,6 +396,19 @@ pub trait Storage {
 
     /// Reports the engine's runtime state, without device I/O. May be called at any time.
     fn report(&self) -> LocalBoxFuture<'_, LiveStorage>;
+}
+
+/// The engine's side of transfers. The arguments have been validated. Every method may be called at any time, and may
+/// be cancelled.
+pub trait Transfers {
+    /// Returns a page of changes, in whole 4 KiB blocks.
+    fn changes(&self, group: GroupId, query: ChangesQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>>;
+
+    /// Returns the concatenated contents of the extents.
+    fn read(&self, group: GroupId, read: SnapshotRead) -> LocalBoxFuture<'_, Result<Vec<u8>, Reason>>;
+
+    /// Writes durably, after all writes of hosts and of earlier sessions, and before those of later ones.
+    fn write(&self, group: GroupId, write: ImportWrite) -> LocalBoxFuture<'_, Result<(), Reason>>;
 }
 
 /// Performs the engine's part of `action` that precedes the commit. `after` is the expected next state, with

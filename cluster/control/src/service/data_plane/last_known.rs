@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use uuid::Uuid;
 
-use crate::service::Live;
+use crate::service::LiveStorage;
 use ashlar_api::{DeviceSpaceView, LastKnownDeviceSpaceView, LastKnownSpaceView, SpaceView};
 use ashlar_state::{Device, Group, GroupId, NodeId, State, Volume, VolumeId};
 
@@ -35,8 +35,8 @@ impl SpaceHistory {
 
     /// Records a report on all objects, and forgets those that `state` no longer has. Takes time in proportion to
     /// their number, so the control reactor must not call it.
-    pub fn record(&self, state: &State, live: &Live, now_ms: u64) {
-        let (mut figures, new) = (self.figures(), &live.storage);
+    pub fn record(&self, state: &State, new: &LiveStorage, now_ms: u64) {
+        let mut figures = self.figures();
         *figures = Arc::new(Figures {
             volumes: merge(&figures.volumes, &new.volumes, now_ms, |id| {
                 state.catalog().volumes().contains_key(id)
@@ -104,18 +104,26 @@ impl LastKnown {
     }
 
     /// Returns the age of the control state's figures about `node`, which keeps them current while it has a lease.
-    pub(super) fn state_age_ms(&self, node: NodeId) -> Option<u64> {
+    pub(in crate::service) fn state_age_ms(&self, node: NodeId) -> Option<u64> {
         self.down_since_ms.get(&node).map(|time_ms| self.now_ms.saturating_sub(*time_ms))
     }
 
-    pub(in crate::service) fn volume(&self, live: &Live, volume: &Volume) -> Option<LastKnownSpaceView> {
+    pub(in crate::service) fn volume(
+        &self,
+        storage: &LiveStorage,
+        volume: &Volume,
+    ) -> Option<LastKnownSpaceView> {
         let (space, age_ms) = self.recall(&self.figures.volumes, &volume.id)?;
-        (!live.storage.volumes.contains_key(&volume.id))
+        (!storage.volumes.contains_key(&volume.id))
             .then_some(LastKnownSpaceView { age_ms: Some(age_ms), space })
     }
 
-    pub(in crate::service) fn group(&self, live: &Live, group: &Group) -> Option<LastKnownSpaceView> {
-        if live.storage.groups.contains_key(&group.id) {
+    pub(in crate::service) fn group(
+        &self,
+        storage: &LiveStorage,
+        group: &Group,
+    ) -> Option<LastKnownSpaceView> {
+        if storage.groups.contains_key(&group.id) {
             return None;
         }
         if let Some((space, age_ms)) = self.recall(&self.figures.groups, &group.id) {
@@ -131,16 +139,16 @@ impl LastKnown {
 
     pub(in crate::service) fn device(
         &self,
-        live: &Live,
+        storage: &LiveStorage,
         device: &Device,
     ) -> Option<LastKnownDeviceSpaceView> {
         let (space, age_ms) = self.recall(&self.figures.devices, &device.id)?;
-        (device.is_open() && !live.storage.devices.contains_key(&device.id))
+        (device.is_open() && !storage.devices.contains_key(&device.id))
             .then_some(LastKnownDeviceSpaceView { age_ms, space })
     }
 
     /// Returns the free bytes of `node`, whether or not a report has them, and their age.
-    pub(super) fn free_bytes(&self, state: &State, node: NodeId) -> (u64, Option<u64>) {
+    pub(in crate::service) fn free_bytes(&self, state: &State, node: NodeId) -> (u64, Option<u64>) {
         if let Some((bytes, age_ms)) = self.recall(&self.figures.free_bytes, &node) {
             return (bytes, Some(age_ms));
         }

@@ -1,11 +1,15 @@
 //! This node's replica of the control state: proposals, read barriers, and the stream of applied changes.
 
+mod audit;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::security::audit::AuditTrail;
+pub use self::audit::AUDIT_TARGET;
+use self::audit::AuditTrail;
+use super::handle::OUTCOME_UNKNOWN;
 use super::{ClusterStatus, ControlHandle, MemberStatus, Storage};
 use crate::machine::{ControlMachine, Step, Transition, member_id, node_id};
 use crate::store;
@@ -30,9 +34,6 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time that a request waits for a new owner to open a group.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The impact of a request whose commit may or may not have happened.
-pub(super) const OUTCOME_UNKNOWN: &str = "the change may still be applied; earlier changes are intact";
 
 /// The reason why a proposal did not succeed.
 #[derive(Debug)]
@@ -242,6 +243,20 @@ impl<E: Env> Replica<E> {
         loop {
             self.member.changed().await;
             self.refresh();
+        }
+    }
+
+    /// Publishes each grant, renewal and revocation of the member's lease, and tells the member of resignations.
+    pub async fn publish_lease(&self) -> std::convert::Infallible {
+        let (member, handle) = (self.member(), self.handle());
+        loop {
+            let has_resigned = handle.fitness().has_resigned;
+            member.set_resigned(has_resigned);
+            let lease = member.lease();
+            handle.ownership().set_lease(&lease);
+            let resignation =
+                handle.wait_for(|| (handle.fitness().has_resigned != has_resigned).then_some(()));
+            futures_lite::future::or(member.lease_changed(lease), resignation).await;
         }
     }
 

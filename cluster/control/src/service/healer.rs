@@ -4,21 +4,18 @@
 //! vote. Apart from the times of outages, all that it remembers may be lost with the leadership: the work itself is in
 //! the state.
 
-mod outages;
-
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use serde::{Deserialize, Serialize};
 
-pub(super) use self::outages::Outage;
-use self::outages::Outages;
-use super::HealingConfig;
-use super::peer::{Peers, Request, Response};
-use super::plane::for_each;
+use super::HealingReport;
+use super::concurrency::for_each;
+use super::config::millis;
+use super::message::Response;
+use super::outages::{Outage, Outages};
 use super::replica::Replica;
 use super::startup::voter_profile;
 use crate::machine::node_id;
@@ -26,7 +23,7 @@ use ashlar_api::Phase;
 use ashlar_env::join::join;
 use ashlar_env::{Env, Instant};
 use ashlar_member::Profile;
-use ashlar_state::{GroupId, Move, Name, NodeId, Observations, Observer, PlannerSettings, State};
+use ashlar_state::{GroupId, Move, Name, NodeId, Observations, Observer, Reason, State};
 
 /// Interval between two passes.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -44,23 +41,6 @@ const FAILURES_MAX: usize = 1024;
 
 /// Moves that follow each other within this time count as one rebuild.
 const LINGER: Duration = Duration::from_secs(3);
-
-/// The knowledge of the leader that is not in the state.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HealingReport {
-    /// For each node that is down, the milliseconds until it counts as lost. Empty if healing is disabled.
-    pub(super) lost_in_ms: BTreeMap<NodeId, u64>,
-    /// The lost nodes that have neither data nor a vote any more.
-    pub(super) replaced: BTreeSet<NodeId>,
-    /// The bytes of all moves since replicas last were at rest.
-    pub(super) started_bytes: u64,
-    /// Milliseconds since then; `None` while they are at rest.
-    pub(super) elapsed_ms: Option<u64>,
-    /// Whether a node is about to take part in balancing, as after it has joined.
-    pub(super) is_balance_due: bool,
-    /// Why the latest move of a group failed.
-    pub(super) failures: BTreeMap<Name, String>,
-}
 
 /// A period in which replicas move.
 struct Activity {
@@ -103,7 +83,8 @@ impl<'a, E: Env> Healer<'a, E> {
         Self { replica, term, outages, submitting }
     }
 
-    pub async fn run(&self, peers: &Peers<'_, E>) -> Infallible {
+    /// Runs the task. `ask_outages` asks another node for the result of its [`Healer::outages`].
+    pub async fn run(&self, ask_outages: impl AsyncFn(NodeId) -> Result<Response, Reason>) -> Infallible {
         let (to_submitter, moves) = async_channel::bounded(SUBMISSIONS_MAX);
         let plan = async {
             loop {
@@ -126,7 +107,7 @@ impl<'a, E: Env> Healer<'a, E> {
         let outages = async {
             loop {
                 self.next_pass().await;
-                self.compare_outages(peers).await;
+                self.compare_outages(&ask_outages).await;
             }
         };
         plan.or(submit).or(voters).or(outages).await
@@ -138,7 +119,7 @@ impl<'a, E: Env> Healer<'a, E> {
     }
 
     /// Learns from the other voters since when nodes have not been working.
-    async fn compare_outages(&self, peers: &Peers<'_, E>) {
+    async fn compare_outages(&self, ask_outages: &impl AsyncFn(NodeId) -> Result<Response, Reason>) {
         if self.outages.borrow().is_empty() {
             return;
         }
@@ -148,7 +129,7 @@ impl<'a, E: Env> Healer<'a, E> {
         }
         voters.retain(|node| self.replica.reachability(*node).is_ok());
         let compare = async |node: NodeId| {
-            if let Ok(Response::Outages(report)) = peers.ask(node, Request::Outages).await {
+            if let Ok(Response::Outages(report)) = ask_outages(node).await {
                 self.outages.borrow_mut().adopt(&report, self.replica.env().now());
             }
         };
@@ -300,13 +281,6 @@ impl<'a, E: Env> Healer<'a, E> {
     }
 }
 
-impl HealingConfig {
-    pub(super) fn planner_settings(self) -> PlannerSettings {
-        let (heal, grace_ms) = (self.grace.is_some(), self.grace.map_or(u64::MAX, millis));
-        PlannerSettings { heal, balance: self.rebalance, grace_ms, ..PlannerSettings::default() }
-    }
-}
-
 impl Term {
     fn track_activity(&mut self, state: &State, now: Instant) {
         let mut moving = state.catalog().moving_groups().map(|(_, group)| group).peekable();
@@ -325,8 +299,4 @@ impl Term {
         }
         activity.last_seen = now;
     }
-}
-
-pub(super) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

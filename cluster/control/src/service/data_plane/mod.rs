@@ -1,23 +1,21 @@
 //! The interface between the control task and the node that it controls.
 
+mod last_known;
+
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::counts::VolumeCounts;
 use serde::{Deserialize, Serialize};
 
-use super::healing_views::duration;
-use super::{HealingReport, IoSymptom, LastKnown, LiveStorage, Storage};
+pub(super) use self::last_known::down_since_ms;
+pub use self::last_known::{LastKnown, SpaceHistory};
+use super::{LiveStorage, LocalBoxFuture, Storage};
 use crate::load_history::{LoadQuery, LoadSeries};
 use ashlar_api::{IoCountersView, LatencyView, ReactorLoadView};
 use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State, Volume, VolumeId};
-
-/// A boxed future that stays on its reactor.
-pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// The fault of a group without a live owner.
 const NO_OWNER: &str = "none of its replica nodes has a lease";
@@ -176,6 +174,41 @@ impl Scope {
     }
 }
 
+/// A problem that a node has observed with the I/O on a volume, in the order of severity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum IoSymptom {
+    /// A command has just ended after it was stuck.
+    Slow,
+    /// Commands have just failed with path errors, and later ones have succeeded.
+    Interrupted,
+    /// A command has been outstanding for more than 3 s.
+    Stuck,
+    /// Commands fail with path errors.
+    PathErrors,
+    /// Commands fail for lack of space.
+    NoSpace,
+    /// Commands fail with medium errors.
+    MediumErrors,
+}
+
+/// The knowledge of the leader that is not in the state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealingReport {
+    /// For each node that is down, the milliseconds until it counts as lost. Empty if healing is disabled.
+    pub(super) lost_in_ms: BTreeMap<NodeId, u64>,
+    /// The lost nodes that have neither data nor a vote any more.
+    pub(super) replaced: BTreeSet<NodeId>,
+    /// The bytes of all moves since replicas last were at rest.
+    pub(super) started_bytes: u64,
+    /// Milliseconds since then; `None` while they are at rest.
+    pub(super) elapsed_ms: Option<u64>,
+    /// Whether a node is about to take part in balancing, as after it has joined.
+    pub(super) is_balance_due: bool,
+    /// Why the latest move of a group failed.
+    pub(super) failures: BTreeMap<Name, String>,
+}
+
 /// The runtime state of a node or of the cluster, gathered on request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Live {
@@ -294,6 +327,15 @@ impl Live {
     pub(super) fn device_fault<'a>(&'a self, device: &'a Device) -> Option<&'a String> {
         let unknown = self.unknown.get(&device.node).filter(|_| device.is_open());
         self.storage.faults.get(&device.id).or(device.failure.as_ref()).or(unknown)
+    }
+}
+
+/// Formats a duration coarsely, rounded up.
+pub(super) fn duration(ms: u64) -> String {
+    match ms.div_ceil(1000) {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds.div_ceil(60)),
+        seconds => format!("{} h", seconds.div_ceil(3600)),
     }
 }
 

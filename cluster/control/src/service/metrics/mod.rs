@@ -1,5 +1,7 @@
 //! Counters of the control plane.
 
+mod credentials;
+
 use std::sync::Arc;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -8,7 +10,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::CredentialMonitor;
+pub use self::credentials::CredentialMonitor;
 use ashlar_state::ApiErrorKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]

@@ -8,7 +8,7 @@ use ashlar_state::{State, format_utc};
 pub const AUDIT_TARGET: &str = "audit";
 
 /// A node's position in the event log.
-pub(in crate::service) struct AuditTrail {
+pub(super) struct AuditTrail {
     last_id: Cell<u64>,
 }
 
