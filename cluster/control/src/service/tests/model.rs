@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{sleep_ms, wait_until};
+use super::{DISK_FULL, sleep_ms, wait_until};
 use crate::service::*;
 use crate::store::Store;
 use ashlar_api::Phase;
@@ -41,8 +41,12 @@ impl Objects {
 }
 
 /// The data plane of one process.
+#[derive(Default)]
 pub struct Model {
-    env: SimEnv,
+    /// Without it, the engine's operations take no time and cannot be held up.
+    env: Option<SimEnv>,
+    calls: RefCell<Vec<&'static str>>,
+    snapshot_attempts: Cell<u64>,
     objects: Rc<RefCell<Objects>>,
     /// Whether the group of the intent that is being performed spans nodes.
     spans_nodes: Cell<bool>,
@@ -52,7 +56,13 @@ pub struct Model {
     pub hangs: Cell<bool>,
     /// While true, no group is open.
     pub is_opening: Cell<bool>,
-    /// While true, snapshots fail.
+    /// If true, reports never complete.
+    pub live_hangs: Cell<bool>,
+    /// If set, every call waits for a reservation save of this volume.
+    pub saves: RefCell<Option<(ControlHandle, VolumeId)>>,
+    /// A call, and the disk that fills up during it.
+    pub fills_disk: RefCell<Option<(&'static str, MemoryDisk)>>,
+    /// While true, the engine refuses every operation that can fail.
     pub is_full: Cell<bool>,
     pub restores: Cell<u32>,
     pub resyncs: Cell<u32>,
@@ -68,16 +78,61 @@ impl Model {
         self.hosts.replace(state.exports().hosts().keys().cloned().collect());
     }
 
+    /// Returns the names of the calls since the last time.
+    pub fn take(&self) -> Vec<&'static str> {
+        self.calls.take()
+    }
+
+    async fn record(&self, call: &'static str) {
+        self.calls.borrow_mut().push(call);
+        if let Some((_, disk)) = self.fills_disk.borrow_mut().take_if(|(during, _)| *during == call) {
+            disk.set_fault(DISK_FULL);
+        }
+        let saves = self.saves.borrow().clone();
+        if let Some((control, volume)) = saves {
+            control.save_reservation(volume, call.into()).await.unwrap();
+        }
+    }
+
+    async fn delay(&self) {
+        if let Some(env) = &self.env {
+            sleep_ms(env, env.random_below(40)).await;
+        }
+    }
+
+    async fn wait_while(&self, condition: &Cell<bool>) {
+        while condition.get() {
+            sleep_ms(self.env.as_ref().expect("the model has a clock"), 50).await;
+        }
+    }
+
     /// Runs `effect` between two random delays, so that crashes occur before and after it.
-    fn io<'a, T: 'a>(&'a self, effect: impl FnOnce(&mut Objects) -> T + 'a) -> LocalBoxFuture<'a, T> {
+    fn io<'a, T: 'a>(
+        &'a self,
+        call: &'static str,
+        effect: impl FnOnce(&mut Objects) -> T + 'a,
+    ) -> LocalBoxFuture<'a, T> {
         Box::pin(async move {
-            sleep_ms(&self.env, self.env.random_below(40)).await;
+            self.record(call).await;
+            self.delay().await;
             let output = effect(&mut self.objects.borrow_mut());
-            sleep_ms(&self.env, self.env.random_below(40)).await;
-            while self.hangs.get() {
-                sleep_ms(&self.env, 50).await;
-            }
+            self.delay().await;
+            self.wait_while(&self.hangs).await;
             output
+        })
+    }
+
+    /// Like [`Self::io`], but fails without an effect while the devices are full.
+    fn try_io<'a, T: 'a>(
+        &'a self,
+        call: &'static str,
+        effect: impl FnOnce(&mut Objects) -> T + 'a,
+    ) -> LocalBoxFuture<'a, Result<T, Reason>> {
+        self.io(call, move |objects| {
+            if self.is_full.get() {
+                return Err(Reason::new(ApiErrorKind::NoSpace, "the devices are full"));
+            }
+            Ok(effect(objects))
         })
     }
 }
@@ -89,10 +144,13 @@ impl DataPlane for Model {
         action: &'a mut Action,
     ) -> LocalBoxFuture<'a, Result<(), ApiError>> {
         self.spans_nodes.set(state.group_of(action).is_some_and(ashlar_state::Group::spans_nodes));
-        Box::pin(async { Ok(()) })
+        Box::pin(async {
+            self.record("prepare").await;
+            Ok(())
+        })
     }
     fn abandoned<'a>(&'a self, _: &'a Arc<State>, _: &'a Action) -> LocalBoxFuture<'a, ()> {
-        Box::pin(async {})
+        Box::pin(self.record("abandoned"))
     }
     /// Follows the events only, so that a missed one shows.
     fn changed<'a>(&'a self, state: &'a Arc<State>, events: &'a [Event]) -> LocalBoxFuture<'a, ()> {
@@ -106,16 +164,22 @@ impl DataPlane for Model {
                 _ => {}
             }
         }
-        Box::pin(async {})
+        Box::pin(self.record("changed"))
     }
     fn resync<'a>(&'a self, state: &'a Arc<State>) -> LocalBoxFuture<'a, ()> {
         self.resyncs.set(self.resyncs.get() + 1);
-        Box::pin(async { self.follow(state) })
+        Box::pin(async {
+            self.record("resync").await;
+            self.follow(state);
+        })
     }
     fn storage(&self) -> &dyn Storage {
         self
     }
     fn live<'a>(&'a self, _: &'a Arc<State>, _: &'a Scope) -> LocalBoxFuture<'a, Live> {
+        if self.live_hangs.get() {
+            return Box::pin(std::future::pending());
+        }
         let counts = VolumeCounts { reads: 3, ..VolumeCounts::default() };
         let io = self.open.borrow().iter().map(|id| (*id, counts.clone())).collect();
         let warnings = (self.warning_bytes.get() > 0).then(|| "w".repeat(self.warning_bytes.get()));
@@ -130,35 +194,40 @@ impl Storage for Model {
         new: &'a mut NewDevice,
     ) -> LocalBoxFuture<'a, Result<(), Reason>> {
         new.size_bytes.get_or_insert(1 << 40);
-        self.io(|_| Ok(()))
+        self.try_io("add_device", |_| ())
     }
     fn use_device(&self, _: Uuid) -> LocalBoxFuture<'_, ()> {
-        self.io(|_| ())
+        self.io("use_device", |_| ())
     }
     fn close_device(&self, _: Uuid) -> LocalBoxFuture<'_, ()> {
-        self.io(|_| ())
+        self.io("close_device", |_| ())
+    }
+    fn lose_device<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        self.try_io("lose_device", |_| ())
+    }
+    fn reopen_device<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        self.try_io("reopen_device", |_| ())
     }
     fn check_drain<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
-        self.io(|_| Ok(()))
+        self.try_io("check_drain", |_| ())
     }
     fn drain_device(&self, _: Uuid, _: u64) -> LocalBoxFuture<'_, ()> {
-        self.io(|_| ())
+        self.io("drain_device", |_| ())
     }
     fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        self.io(move |objects| {
+        self.try_io("create_volume", move |objects| {
             assert!(
                 self.spans_nodes.get() || objects.volumes.insert((new.group, new.volume)),
                 "an intent is performed at most once"
             );
-            Ok(())
         })
     }
     fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()> {
         assert!(!self.open.borrow().contains(&volume), "a volume is closed before it is deleted");
-        self.io(move |objects| _ = objects.volumes.remove(&(group, volume)))
+        self.io("delete_volume", move |objects| _ = objects.volumes.remove(&(group, volume)))
     }
     fn delete_replicas(&self, group: GroupId, _: u8) -> LocalBoxFuture<'_, ()> {
-        self.io(move |objects| {
+        self.io("delete_replicas", move |objects| {
             objects.volumes.retain(|(own, _)| *own != group);
             objects.snapshots.retain(|(own, _)| *own != group);
             self.deleted_replicas.borrow_mut().push(group);
@@ -166,32 +235,29 @@ impl Storage for Model {
     }
     fn await_group(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
         Box::pin(async {
-            while self.is_opening.get() {
-                sleep_ms(&self.env, 50).await;
-            }
+            self.wait_while(&self.is_opening).await;
             Ok(())
         })
     }
     fn set_policy(&self, _: GroupId, _: Policy) -> LocalBoxFuture<'_, ()> {
-        self.io(|_| ())
+        self.io("set_policy", |_| ())
     }
     fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
-        self.io(move |objects| {
-            if self.is_full.get() {
-                return Err(Reason::new(ApiErrorKind::Failed, "the pool is full"));
-            }
-            let id = self.env.true_time().0;
+        self.snapshot_attempts.update(|count| count + 1);
+        self.try_io("create_snapshot", move |objects| {
+            // The time keeps the numbers rising across restarts and changes of the owner.
+            let id = self.env.as_ref().map_or(0, |env| env.true_time().0) + self.snapshot_attempts.get();
             if objects.volumes.iter().any(|(own, _)| *own == group) {
                 objects.snapshots.insert((group, id));
             }
-            Ok(id)
+            id
         })
     }
     fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, ()> {
-        self.io(move |objects| _ = objects.snapshots.remove(&(group, snapshot)))
+        self.io("delete_snapshot", move |objects| _ = objects.snapshots.remove(&(group, snapshot)))
     }
     fn persist_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        self.io(|_| Ok(()))
+        self.try_io("persist_snapshot", |_| ())
     }
     fn restore_snapshot(
         &self,
@@ -199,31 +265,32 @@ impl Storage for Model {
         _: u64,
         _: Option<VolumeId>,
     ) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        self.io(|_| {
+        self.try_io("restore_snapshot", |_| {
             self.restores.set(self.restores.get() + 1);
-            Ok(())
         })
     }
     fn clone_volume(
         &self,
         LogClone { group, volume: to, .. }: LogClone,
     ) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        self.io(move |objects| {
+        self.try_io("clone_volume", move |objects| {
             objects.volumes.insert((group, to));
-            Ok(())
         })
     }
     fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
-        self.io(move |objects| {
+        self.try_io("diff", move |objects| {
             assert!(objects.snapshots.contains(&(query.group, query.from)), "the owner is asked");
-            Ok(Diff { extents: Vec::new(), next_offset_bytes: Some(7) })
+            Diff { extents: Vec::new(), next_offset_bytes: Some(7) }
         })
     }
     fn snapshot_space(&self, _: GroupId, _: Vec<u64>) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>> {
-        self.io(|_| BTreeMap::new())
+        self.io("snapshot_space", |_| BTreeMap::new())
     }
     fn report(&self) -> LocalBoxFuture<'_, LiveStorage> {
-        Box::pin(async { LiveStorage::default() })
+        Box::pin(async {
+            self.record("report").await;
+            LiveStorage::default()
+        })
     }
 }
 
@@ -336,22 +403,8 @@ impl Cluster {
                     Ok(plane) => plane,
                     Err(error) => return drop(machine.error.replace(Some(error))),
                 };
-            let (open, hosts, hangs, restores, resyncs, warning_bytes) = Default::default();
             let (control, objects) = (plane.handle(), machine.objects.clone());
-            let model = Rc::new(Model {
-                env: env.clone(),
-                objects,
-                open,
-                hosts,
-                hangs,
-                is_opening: Cell::new(false),
-                is_full: Cell::new(false),
-                restores,
-                resyncs,
-                spans_nodes: Cell::default(),
-                deleted_replicas: RefCell::default(),
-                warning_bytes,
-            });
+            let model = Rc::new(Model { env: Some(env.clone()), objects, ..Model::default() });
             machine.process.replace(Some(Process { control: control.clone(), model: model.clone() }));
             let data_plane = model.clone();
             env.spawn(async move {
@@ -365,7 +418,7 @@ impl Cluster {
                     objects.snapshots.retain(|snapshot| listed.snapshots.contains(snapshot));
                     assert_eq!(*objects, listed, "the devices have every listed object");
                 };
-                model.io(delete_unlisted).await;
+                model.io("open", delete_unlisted).await;
                 model.follow(&state);
                 control.set_phase(Phase::Ready);
             }

@@ -97,7 +97,7 @@ fn full_pool_is_reported_once_and_does_not_stop_pruning() {
         cluster.process(0).model.is_full.set(true);
         sleep_ms(env, 4 * INTERVAL_MS).await;
         assert_eq!(periods(&control), taken, "age alone expires nothing");
-        assert!(failure().unwrap().contains("the pool is full"));
+        assert!(failure().unwrap().contains("the devices are full"));
 
         control.submit(schedule(1)).await.unwrap();
         wait_until(env, "the oldest are pruned", || periods(&control) == taken[2..]).await;

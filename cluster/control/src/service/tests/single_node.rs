@@ -1,14 +1,12 @@
 //! The order of the data plane's calls on one node, whose disk fills up.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use futures_channel::oneshot;
 use futures_lite::future::poll_once;
 use uuid::Uuid;
 
+use super::model::Model;
 use super::{DISK_FULL, wait_until};
 use crate::service::*;
 use crate::store::Store;
@@ -17,158 +15,13 @@ use ashlar_env::Spawn;
 use ashlar_member::testing::MemoryDisk;
 use ashlar_sim::{Profile, Sim, SimEnv};
 use ashlar_state::testing::{id_of, log_volume, name, new_device, new_volume, snapshot_name, volume_name};
-use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Event, GroupId, NewClone, NewDevice, NodeReport, Policy, Reason, State,
-    VolumeId,
-};
-
-/// A data plane that records its calls.
-#[derive(Default)]
-struct Recorder {
-    calls: RefCell<Vec<&'static str>>,
-    /// If set, every call waits for a reservation save of this volume.
-    saves: RefCell<Option<(ControlHandle, VolumeId)>>,
-    engine_refuses: Cell<bool>,
-    hangs: Cell<bool>,
-    snapshots: Cell<u64>,
-    /// The disk of the control state.
-    disk: MemoryDisk,
-    /// The call during which the disk fills up.
-    fills_disk: Cell<Option<&'static str>>,
-}
-
-impl Recorder {
-    async fn record(&self, what: &'static str) {
-        self.calls.borrow_mut().push(what);
-        if self.fills_disk.get() == Some(what) {
-            self.fills_disk.set(None);
-            self.disk.set_fault(DISK_FULL);
-        }
-        let saves = self.saves.borrow().clone();
-        if let Some((control, volume)) = saves {
-            control.save_reservation(volume, what.into()).await.unwrap();
-        }
-    }
-
-    fn take(&self) -> Vec<&'static str> {
-        self.calls.take()
-    }
-}
-
-impl DataPlane for Recorder {
-    fn prepare<'a>(
-        &'a self,
-        _: &'a Arc<State>,
-        _: &'a mut Action,
-    ) -> LocalBoxFuture<'a, Result<(), ApiError>> {
-        self.done("prepare", Ok(()))
-    }
-    fn abandoned<'a>(&'a self, _: &'a Arc<State>, _: &'a Action) -> LocalBoxFuture<'a, ()> {
-        Box::pin(self.record("abandoned"))
-    }
-    fn changed<'a>(&'a self, _: &'a Arc<State>, _: &'a [Event]) -> LocalBoxFuture<'a, ()> {
-        Box::pin(self.record("changed"))
-    }
-    fn live<'a>(&'a self, _: &'a Arc<State>, _: &'a Scope) -> LocalBoxFuture<'a, Live> {
-        if self.hangs.get() { Box::pin(std::future::pending()) } else { Box::pin(async { Live::default() }) }
-    }
-    fn resync<'a>(&'a self, _: &'a Arc<State>) -> LocalBoxFuture<'a, ()> {
-        Box::pin(self.record("resync"))
-    }
-    fn storage(&self) -> &dyn Storage {
-        self
-    }
-}
-
-impl Recorder {
-    fn done<T: 'static>(&self, what: &'static str, value: T) -> LocalBoxFuture<'_, T> {
-        Box::pin(async move {
-            self.record(what).await;
-            value
-        })
-    }
-
-    /// Returns `value`, or an error while `engine_refuses` is set.
-    fn answer<T: 'static>(&self, what: &'static str, value: T) -> LocalBoxFuture<'_, Result<T, Reason>> {
-        let error = Reason::new(ApiErrorKind::NoSpace, "the devices are full");
-        let refused = self.engine_refuses.get();
-        self.done(what, if refused { Err(error) } else { Ok(value) })
-    }
-}
-
-impl Storage for Recorder {
-    fn lose_device<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
-        self.answer("lose_device", ())
-    }
-    fn add_device<'a>(
-        &'a self,
-        _: &'a State,
-        new: &'a mut NewDevice,
-    ) -> LocalBoxFuture<'a, Result<(), Reason>> {
-        new.size_bytes.get_or_insert(1 << 40);
-        self.answer("add_device", ())
-    }
-    fn use_device(&self, _: Uuid) -> LocalBoxFuture<'_, ()> {
-        self.done("use_device", ())
-    }
-    fn close_device(&self, _: Uuid) -> LocalBoxFuture<'_, ()> {
-        self.done("close_device", ())
-    }
-    fn reopen_device<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
-        self.answer("reopen_device", ())
-    }
-    fn check_drain<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
-        self.answer("check_drain", ())
-    }
-    fn drain_device(&self, _: Uuid, _: u64) -> LocalBoxFuture<'_, ()> {
-        self.done("drain_device", ())
-    }
-    fn create_volume(&self, _: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        self.answer("create_volume", ())
-    }
-    fn delete_volume(&self, _: GroupId, _: VolumeId) -> LocalBoxFuture<'_, ()> {
-        self.done("delete_volume", ())
-    }
-    fn delete_replicas(&self, _: GroupId, _: u8) -> LocalBoxFuture<'_, ()> {
-        self.done("delete_replicas", ())
-    }
-    fn set_policy(&self, _: GroupId, _: Policy) -> LocalBoxFuture<'_, ()> {
-        self.done("set_policy", ())
-    }
-    fn create_snapshot(&self, _: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
-        self.answer("create_snapshot", self.snapshots.replace(self.snapshots.get() + 1) + 10)
-    }
-    fn delete_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, ()> {
-        self.done("delete_snapshot", ())
-    }
-    fn persist_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        self.answer("persist_snapshot", ())
-    }
-    fn restore_snapshot(
-        &self,
-        _: GroupId,
-        _: u64,
-        _: Option<VolumeId>,
-    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        self.answer("restore_snapshot", ())
-    }
-    fn clone_volume(&self, _: LogClone) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        self.answer("clone_volume", ())
-    }
-    fn diff(&self, _: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
-        self.answer("diff", Diff::default())
-    }
-    fn snapshot_space(&self, _: GroupId, _: Vec<u64>) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>> {
-        self.done("snapshot_space", BTreeMap::new())
-    }
-    fn report(&self) -> LocalBoxFuture<'_, LiveStorage> {
-        self.done("report", LiveStorage::default())
-    }
-}
+use ashlar_state::{Action, ApiError, ApiErrorKind, NewClone, NodeReport, State, VolumeId};
 
 struct Bench {
     control: ControlHandle,
-    node: Rc<Recorder>,
+    node: Rc<Model>,
+    /// The disk of the control state.
+    disk: MemoryDisk,
     env: SimEnv,
     stop: oneshot::Sender<()>,
     stopped: oneshot::Receiver<()>,
@@ -178,28 +31,32 @@ struct Bench {
 fn simulate(test: impl AsyncFnOnce(Bench) + 'static) {
     let sim = Sim::new(1, Profile::fault_free());
     sim.goal_on(sim.node("node", 1), 0, |env| async move {
-        test(Bench::start(env, Recorder::default()).await).await
+        test(Bench::start(env, MemoryDisk::default()).await).await
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 impl Bench {
-    /// Stops the task and starts another on the same disk, with `node` as its data plane.
-    async fn restart(self, node: Recorder) -> Self {
+    /// Stops the task and starts another on the same disk, with a new data plane.
+    async fn restart(self) -> Self {
         self.stop.send(()).unwrap();
         self.stopped.await.unwrap();
-        Self::start(self.env, Recorder { disk: self.node.disk.clone(), ..node }).await
+        Self::start(self.env, self.disk).await
+    }
+
+    fn fill_disk_during(&self, call: &'static str) {
+        self.node.fills_disk.replace(Some((call, self.disk.clone())));
     }
 
     /// Makes the disk writable again, and waits until no intent is left.
     async fn free_space(&self) {
-        self.node.disk.set_fault(None);
+        self.disk.set_fault(None);
         wait_until(&self.env, "all intents have ended", || self.control.state().intents().all().is_empty())
             .await;
     }
 
-    async fn start(env: SimEnv, node: Recorder) -> Self {
-        let (store, node) = (Store::in_memory(node.disk.executor(env.clone())), Rc::new(node));
+    async fn start(env: SimEnv, disk: MemoryDisk) -> Self {
+        let (store, node) = (Store::in_memory(disk.executor(env.clone())), Rc::new(Model::default()));
         let config = NodeConfig { member: ashlar_member::testing::config(), ..NodeConfig::new(name("node")) };
         let plane =
             ControlPlane::start(env.clone(), store, config, Startup::Normal, ControlMetrics::default());
@@ -213,7 +70,7 @@ impl Bench {
         });
         control.wait_until_current().await.unwrap();
         control.set_phase(Phase::Ready);
-        Bench { control, node, env, stop, stopped }
+        Bench { control, node, disk, env, stop, stopped }
     }
 
     async fn create(&self, name: &str) -> Result<Applied, ApiError> {
@@ -228,7 +85,7 @@ fn full_disk_refuses_changes_and_preserves_the_state() {
         assert_eq!(bench.node.take(), ["prepare", "changed"]);
         let before = bench.control.state();
 
-        bench.node.disk.set_fault(DISK_FULL);
+        bench.disk.set_fault(DISK_FULL);
         for _ in 0..3 {
             let error = bench.create("b").await.unwrap_err();
             assert_eq!((error.kind, error.kind.http_status()), (ApiErrorKind::NoSpace, 507));
@@ -237,7 +94,7 @@ fn full_disk_refuses_changes_and_preserves_the_state() {
             assert_eq!(bench.node.take(), Vec::<&str>::new());
             assert_eq!(bench.control.state(), before);
         }
-        bench.node.disk.set_fault(None);
+        bench.disk.set_fault(None);
         bench.create("b").await.unwrap();
         assert_eq!(bench.control.state().catalog().volumes().len(), 2);
     });
@@ -247,7 +104,7 @@ fn full_disk_refuses_changes_and_preserves_the_state() {
 fn only_operators_are_refused_while_the_reserve_is_incomplete() {
     simulate(async |bench| {
         let operator = bench.control.acting_as(name("alice"));
-        bench.node.disk.set_reserve_short(true);
+        bench.disk.set_reserve_short(true);
         let done = bench.create("a").await.unwrap();
         let error = operator.submit(Action::CreateVolume(new_volume("b"))).await.unwrap_err();
         assert_eq!((error.kind, &*error.request), (ApiErrorKind::NoSpace, "create volume b"));
@@ -257,7 +114,7 @@ fn only_operators_are_refused_while_the_reserve_is_incomplete() {
             .submit(Action::Report(NodeReport::SetReservation { volume, generation: 1, blob: vec![9] }))
             .await
             .unwrap();
-        bench.node.disk.set_reserve_short(false);
+        bench.disk.set_reserve_short(false);
         operator.submit(Action::CreateVolume(new_volume("b"))).await.unwrap();
     });
 }
@@ -269,7 +126,7 @@ fn no_op_is_not_persisted() {
         bench.node.take();
         let before = bench.control.state();
         // The disk would refuse it.
-        bench.node.disk.set_fault(DISK_FULL);
+        bench.disk.set_fault(DISK_FULL);
         let same =
             Action::ResizeVolume { volume: volume_name("a"), size_bytes: 1 << 20, allow_shrink: false };
         let done = bench.control.submit(same).await.unwrap();
@@ -289,7 +146,7 @@ fn reservation_saves_bypass_the_data_plane() {
             |generation| Action::Report(NodeReport::SetReservation { volume, generation, blob: vec![9] });
         bench.control.submit(save(1)).await.unwrap();
         assert_eq!(bench.node.take(), Vec::<&str>::new());
-        bench.node.disk.set_fault(DISK_FULL);
+        bench.disk.set_fault(DISK_FULL);
         assert_eq!(bench.control.submit(save(2)).await.unwrap_err().kind, ApiErrorKind::NoSpace);
         assert_eq!(bench.node.take(), Vec::<&str>::new());
         assert_eq!(
@@ -358,8 +215,8 @@ fn stop_drains_the_queue() {
 fn report_of_a_hung_data_plane_times_out() {
     simulate(async |bench| {
         let state = bench.control.state();
-        assert_eq!(bench.control.live(&state, Scope::All).await, Live::default());
-        bench.node.hangs.set(true);
+        assert_eq!(bench.control.live(&state, Scope::All).await, Live { connections: 1, ..Live::default() });
+        bench.node.live_hangs.set(true);
         assert!(bench.control.live(&state, Scope::All).await.warnings[0].contains("did not answer"));
         bench.create("a").await.unwrap();
     });
@@ -401,7 +258,7 @@ fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
                 bench.node.take();
             }
             let before = bench.control.state();
-            bench.node.fills_disk.set(Some(done));
+            bench.fill_disk_during(done);
             let error = bench.control.submit(action.clone()).await.unwrap_err();
             assert_eq!(error.kind, ApiErrorKind::NoSpace, "{error:?}");
             // A restore cannot be undone.
@@ -413,7 +270,7 @@ fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
             bench.free_space().await;
             assert_eq!(bench.node.take(), Vec::from_iter(undo.is_none().then_some("changed")));
 
-            bench.node.engine_refuses.set(true);
+            bench.node.is_full.set(true);
             let error = bench.control.submit(action.clone()).await.unwrap_err();
             assert_eq!((error.request, error.cause.as_str()), (action.describe(), "the devices are full"));
             assert_eq!(bench.node.take(), ["prepare", done, "abandoned"]);
@@ -427,7 +284,7 @@ fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
                 (state.catalog().volumes().clone(), Vec::from_iter(groups), state.devices().all().clone())
             };
             assert_eq!(objects(&bench.control.state()), objects(&before));
-            bench.node.engine_refuses.set(false);
+            bench.node.is_full.set(false);
 
             bench.control.submit(action).await.unwrap();
             let mut calls = vec!["prepare", done, "changed"];
@@ -437,7 +294,7 @@ fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
         }
         let state = bench.control.state();
         // Two numbers went to snapshots that were not committed.
-        assert_eq!(state.catalog().groups()[&name("db")].snapshots.keys().copied().collect::<Vec<_>>(), [12]);
+        assert_eq!(state.catalog().groups()[&name("db")].snapshots.keys().copied().collect::<Vec<_>>(), [3]);
         assert_eq!(state.devices().all()[&id_of("/d1")].size_bytes, 1 << 40);
     });
 }
@@ -449,12 +306,12 @@ fn no_device_is_undo_while_nothing_can_be_kept() {
         bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
         bench.node.take();
         let reopen = Action::ReopenDevice { device: id_of("/d1"), clear_failure: false };
-        bench.node.disk.set_fault(DISK_FULL);
+        bench.disk.set_fault(DISK_FULL);
         for _ in 0..2 {
             assert_eq!(bench.control.submit(reopen.clone()).await.unwrap_err().kind, ApiErrorKind::NoSpace);
             assert_eq!(bench.node.take(), Vec::<&str>::new());
         }
-        bench.node.disk.set_fault(None);
+        bench.disk.set_fault(None);
         bench.control.submit(reopen).await.unwrap();
         assert_eq!(bench.node.take(), ["prepare", "reopen_device", "changed"]);
     });
@@ -489,11 +346,11 @@ fn engine_deletes_only_after_the_commit() {
             ),
             (drained, &["prepare", "changed", "close_device"]),
         ] {
-            bench.node.disk.set_fault(DISK_FULL);
+            bench.disk.set_fault(DISK_FULL);
             bench.control.submit(action.clone()).await.unwrap_err();
             let before = bench.node.take();
             assert!(before.iter().all(|call| *call == "prepare"), "{before:?}");
-            bench.node.disk.set_fault(None);
+            bench.disk.set_fault(None);
             bench.control.submit(action).await.unwrap();
             assert_eq!(bench.node.take(), calls);
         }
@@ -503,10 +360,10 @@ fn engine_deletes_only_after_the_commit() {
 #[test]
 fn action_that_failed_on_a_full_disk_is_not_performed_after_a_restart() {
     simulate(async |bench| {
-        bench.node.fills_disk.set(Some("prepare"));
+        bench.fill_disk_during("prepare");
         assert_eq!(bench.create("a").await.unwrap_err().kind, ApiErrorKind::NoSpace);
         assert_eq!(bench.control.state().intents().all().len(), 1);
-        let bench = bench.restart(Recorder::default()).await;
+        let bench = bench.restart().await;
         bench.free_space().await;
         assert!(bench.control.state().catalog().volumes().is_empty());
         assert_eq!(bench.node.take(), Vec::<&str>::new());
@@ -518,9 +375,9 @@ fn tombstones_survive_a_restart() {
     simulate(async move |bench| {
         bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
         bench.control.submit(Action::CreateVolume(log_volume("db"))).await.unwrap();
-        bench.node.fills_disk.set(Some("delete_replicas"));
+        bench.fill_disk_during("delete_replicas");
         bench.control.submit(Action::DeleteVolume { volume: volume_name("db") }).await.unwrap();
-        let bench = bench.restart(Recorder::default()).await;
+        let bench = bench.restart().await;
         bench.free_space().await;
         let is_cleared =
             || bench.control.state().tombstones().of(ashlar_state::NodeId::FIRST).next().is_none();
@@ -534,7 +391,7 @@ fn hot_removed_device_is_closed_even_if_the_store_is_full() {
     simulate(async |bench| {
         bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
         bench.node.take();
-        bench.node.disk.set_fault(DISK_FULL);
+        bench.disk.set_fault(DISK_FULL);
         bench
             .control
             .submit(Action::Report(NodeReport::LoseDevice { device: id_of("/d1") }))
