@@ -1,4 +1,5 @@
-//! A control reactor on tokio, so that the fake data plane can use tokio's timers.
+//! A control reactor on tokio. The environments of `ashlar-sim` cannot do this job: the HTTP server and the store wake
+//! the control task from other threads in real time, and nodes join over real sockets.
 
 use std::cell::RefCell;
 use std::io::{IoSlice, IoSliceMut};

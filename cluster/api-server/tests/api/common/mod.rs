@@ -63,6 +63,9 @@ pub struct FakeNode {
     registry: Registry,
 }
 
+/// Supplies the sessions, figures and errors that the API renders, and is steered from the test's thread in real time.
+/// The model in the tests of `ashlar-control` has another job: it checks the order of calls across simulated crashes,
+/// and so must accept the repeated deletions that this one rejects.
 struct FakeDataPlane(Arc<FakeNode>);
 
 impl DataPlane for FakeDataPlane {
