@@ -35,10 +35,10 @@ mod event;
 mod executor;
 pub mod faults;
 pub mod marks;
-pub mod no_alloc;
 pub mod planted;
 pub mod rng;
 pub mod scenario;
+pub mod script;
 pub mod selection;
 mod world;
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use ashlar_env::buf::MAX_BYTES;
 use ashlar_env::units::{BlockSize, VolumeId};
-use ashlar_env::{BufMut, Clock, DiskError, Env, Volume};
+use ashlar_env::{BufMut, DiskError, Env, Volume};
 use ashlar_iscsi::limits::Limits;
 use ashlar_iscsi::scsi::Shared;
 use ashlar_iscsi::server::Server;
@@ -25,13 +25,14 @@ use ashlar_iscsi::view::{Access, AluaState, Portal, Target, Targets, Unit};
 use ashlar_iscsi::wire::bhs::{FINAL, opcode};
 use ashlar_iscsi::wire::request::{DataOut, Login, ScsiCommand};
 use ashlar_iscsi::wire::response::{R2t, ScsiResponse};
+use ashlar_sim::script::{ADDRESS, Pipe, ScriptEnv, SingleReactorMesh};
 use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::bytes::{self, Digests, Received};
 use crate::disk::ScriptDisk;
-use crate::env::{ADDRESS, Pipe, ScriptEnv, SingleReactorMesh};
+use crate::env::{advance_and_measure, new_env};
 use crate::script::Script;
 
 /// The operations of script records. In most records, the first byte selects a connection.
@@ -126,7 +127,7 @@ pub fn run(data: &[u8]) {
 
 impl Fixture {
     fn new(how: u8, piece: usize) -> Self {
-        let env = ScriptEnv::new();
+        let env = new_env();
         let disk = ScriptDisk::new(DISK_BYTES, how & 8 != 0);
         let settings = Settings {
             id: VOLUME,
@@ -141,7 +142,7 @@ impl Fixture {
             env.clone(),
             SingleReactorMesh,
             limits,
-            SingleReactorMesh::REACTOR,
+            SingleReactorMesh::HERE,
             Arc::new(Shared::default()),
             1,
         );
@@ -231,9 +232,7 @@ impl Fixture {
     }
 
     fn advance(&mut self, time: Duration) {
-        let env = self.env.clone();
-        let grown = allocation_counter::measure(|| env.advance(env.now().plus(time)));
-        self.grown_bytes += grown.bytes_current;
+        self.grown_bytes += advance_and_measure(&self.env, time);
     }
 
     /// Runs the server until it is idle and checks its output.
@@ -282,7 +281,7 @@ impl Fixture {
         self.settle();
         assert_eq!((self.server.connections(), self.server.sessions().len()), (0, 0));
         assert!(self.hosts.iter().all(|host| host.pipe.is_closed()));
-        let fresh = ScriptEnv::new();
+        let fresh = new_env();
         assert_eq!(self.env.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
         assert!(self.env.task_count() <= self.tasks + 2, "{} tasks leaked", self.env.task_count());
         self.hosts.clear();

@@ -15,9 +15,10 @@ use ashlar_iscsi::login::chap::{Algorithm, Challenge};
 use ashlar_iscsi::login::{Login, Verdict};
 use ashlar_iscsi::view::{Access, Credentials, Host, Portal, Secret, Target, Targets};
 use ashlar_iscsi::wire::{request, text};
+use ashlar_sim::script::ADDRESS;
 use zerocopy::FromZeros;
 
-use crate::env::{ADDRESS, ScriptEnv};
+use crate::env::new_env;
 use crate::script::Script;
 
 /// A target that admits any initiator.
@@ -63,7 +64,7 @@ fn targets() -> Targets {
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let how = script.byte();
-    let challenge = Challenge::generate(&ScriptEnv::new());
+    let challenge = Challenge::generate(&new_env());
     let mut login = Login::new(Arc::new(targets()), ADDRESS, challenge.clone());
     let mut proved = false;
     while !script.is_at_end() {

@@ -20,10 +20,11 @@ use ashlar_iscsi::scsi::{
     Attribute, Cdb, Completion, Data, Nexus, NexusName, Request, Shared, Status, Step, Units,
 };
 use ashlar_iscsi::view::{Access, AluaState, Portal, Target, Unit};
+use ashlar_sim::script::{ADDRESS, ScriptEnv};
 use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 
 use crate::disk::ScriptDisk;
-use crate::env::{ADDRESS, ScriptEnv};
+use crate::env::new_env;
 use crate::script::Script;
 
 type TestVolume = BlockVolume<ScriptEnv, ScriptDisk, NoStore>;
@@ -56,7 +57,7 @@ pub fn run(data: &[u8]) {
 
 impl Fixture {
     fn new() -> Self {
-        let env = ScriptEnv::new();
+        let env = new_env();
         let volumes = [1, 2].map(|number| volume(&env, number));
         let unit = |volume: &TestVolume| Unit {
             volume: volume.info(),
@@ -161,7 +162,7 @@ impl Fixture {
         self.nexuses.clear();
         self.env.settle();
         assert!(self.env.task_count() <= self.tasks + 2, "{} tasks leaked", self.env.task_count());
-        let fresh = ScriptEnv::new();
+        let fresh = new_env();
         assert_eq!(self.env.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
         self.env.close();
     }

@@ -1,6 +1,6 @@
 //! A flood of commands on one connection must not delay another connection: each gets a bounded time slice.
 
-use ashlar_sim::no_alloc::NoAllocEnv;
+use ashlar_sim::script::ScriptEnv;
 
 use super::host::{Host, Kind};
 use super::{BLOCKS, null, serve};
@@ -15,7 +15,7 @@ const BYTES: usize = 4096;
 
 #[test]
 fn a_flood_is_served_in_time_slices() {
-    let env = NoAllocEnv::new();
+    let env = ScriptEnv::no_alloc();
     serve(&env, &null(&env));
     let [mut light, mut flood] =
         ["iqn.quiet", "iqn.flood"].map(|name| Host::log_in(&env, name, Digests::default()));

@@ -7,7 +7,7 @@ use ashlar_iscsi::wire::bhs::FINAL;
 use ashlar_iscsi::wire::request::{DataOut, Login, ScsiCommand};
 use ashlar_iscsi::wire::response::{DataIn, R2t, ScsiResponse};
 use ashlar_iscsi::wire::{BHS_BYTES, Bhs, opcode, padding};
-use ashlar_sim::no_alloc::{NoAllocEnv, Pipe};
+use ashlar_sim::script::{Pipe, ScriptEnv};
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros};
 
@@ -27,7 +27,7 @@ pub enum Kind {
 
 /// A session.
 pub struct Host {
-    env: NoAllocEnv,
+    env: ScriptEnv,
     pipe: Rc<Pipe>,
     digests: Digests,
     cmd_sn: u32,
@@ -43,9 +43,9 @@ pub struct Batch {
 }
 
 impl Host {
-    pub fn log_in(env: &NoAllocEnv, name: &str, digests: Digests) -> Self {
+    pub fn log_in(env: &ScriptEnv, name: &str, digests: Digests) -> Self {
         let mut host =
-            Self { env: env.clone(), pipe: env.open_pipe(), digests: Digests::default(), cmd_sn: 1 };
+            Self { env: env.clone(), pipe: env.open_connection(), digests: Digests::default(), cmd_sn: 1 };
         let digest = |on| if on { "CRC32C" } else { "None" };
         let keys = format!(
             "InitiatorName={name} TargetName={TARGET} HeaderDigest={} DataDigest={} MaxRecvDataSegmentLength=262144",
@@ -56,7 +56,7 @@ impl Host {
         (header.opcode, header.flags, header.cid) = (0x43, 0x87, U16::new(1));
         header.cmd_sn = U32::new(host.cmd_sn);
         let login = bytes::pdu(host.digests, &header, &bytes::text(&keys));
-        host.pipe.to_server.borrow_mut().extend(login);
+        host.pipe.send(&login);
         host.await_completions(1, &mut []);
         host.digests = digests;
         // The unit attention of a new session.
@@ -114,7 +114,7 @@ impl Host {
             self.update_digest(&mut batch.bytes[at..]);
             self.cmd_sn += 1;
         }
-        self.pipe.to_server.borrow_mut().extend_from_slice(&batch.bytes);
+        self.pipe.send(&batch.bytes);
     }
 
     /// Recomputes the header digest.
@@ -171,6 +171,6 @@ impl Host {
         assert_eq!((r2t.offset.get(), r2t.wanted_bytes.get()), (0, header.length.data_bytes()));
         header.ttt = r2t.ttt;
         self.update_digest(pdu);
-        self.pipe.to_server.borrow_mut().extend_from_slice(pdu);
+        self.pipe.send(pdu);
     }
 }

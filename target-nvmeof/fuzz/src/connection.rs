@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use ashlar_env::buf::BufOwner;
 use ashlar_env::units::{BlockSize, VolumeId};
-use ashlar_env::{BufMut, Clock, DiskError, Env, Volume};
+use ashlar_env::{BufMut, DiskError, Env, Volume};
 use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
@@ -24,11 +24,12 @@ use ashlar_nvmeof::transport::STAGING_BYTES_BEFORE_CONNECT;
 use ashlar_nvmeof::view::{Access, AnaState, Fabric, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, io as opcode};
 use ashlar_nvmeof::wire::{Sqe, Status};
+use ashlar_sim::script::{ADDRESS, Pipe, ScriptEnv, SingleReactorMesh};
 use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 
 use crate::bytes::{self, Digests, Identity};
 use crate::disk::ScriptDisk;
-use crate::env::{ADDRESS, Pipe, ScriptEnv, SingleReactorMesh};
+use crate::env::{advance_and_measure, new_env};
 use crate::output::{Output, TargetPdu};
 use crate::script::Script;
 
@@ -120,7 +121,7 @@ pub fn run(data: &[u8]) {
 
 impl Fixture {
     fn new(how: u8, piece: usize) -> Self {
-        let env = ScriptEnv::new();
+        let env = new_env();
         let disk = ScriptDisk::new(DISK_BYTES, how & 16 != 0);
         let server = new_server(&env, &disk);
         server.listen(ADDRESS).expect("the address is free");
@@ -221,9 +222,7 @@ impl Fixture {
     }
 
     fn advance(&mut self, time: Duration) {
-        let env = self.env.clone();
-        let grown = allocation_counter::measure(|| env.advance(env.now().plus(time)));
-        self.grown_bytes += grown.bytes_current;
+        self.grown_bytes += advance_and_measure(&self.env, time);
     }
 
     /// Runs the server until it is idle and checks its output.
@@ -318,7 +317,7 @@ impl Fixture {
         self.settle();
         assert_eq!((self.server.connections(), self.server.controllers().len()), (0, 0));
         assert!(self.hosts.iter().all(|host| host.pipe.is_closed()));
-        let fresh = ScriptEnv::new();
+        let fresh = new_env();
         assert_eq!(self.env.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
         // The volume spawns one task of its own once an operation has had to wait.
         assert!(self.env.task_count() <= self.tasks + 1, "{} tasks leaked", self.env.task_count());
@@ -412,7 +411,7 @@ pub(crate) fn new_server(env: &ScriptEnv, disk: &ScriptDisk) -> TestServer {
         first_session: 1,
     };
     let server =
-        TestServer::new(env.clone(), SingleReactorMesh, limits, SingleReactorMesh::REACTOR, Some(manager));
+        TestServer::new(env.clone(), SingleReactorMesh, limits, SingleReactorMesh::HERE, Some(manager));
     server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone()));
     server
 }

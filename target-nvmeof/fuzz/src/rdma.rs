@@ -15,12 +15,13 @@ use ashlar_env::{BufMut, Clock, DiskError, Env, Spawn};
 use ashlar_nvmeof::wire::rdma::KeyedSgl;
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_nvmeof::wire::{Sqe, Status};
+use ashlar_sim::script::{ADDRESS, ScriptEnv};
 use zerocopy::IntoBytes;
 
 use crate::bytes;
 use crate::connection::{DISK_BYTES, SETTLE_TIMEOUT, TestServer, identity, new_server};
 use crate::disk::ScriptDisk;
-use crate::env::{ADDRESS, ScriptEnv};
+use crate::env::new_env;
 use crate::queue_pair::{Peer, ScriptRdma};
 use crate::script::Script;
 
@@ -75,7 +76,7 @@ pub fn keyed(sqe: Sqe) -> Sqe {
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let how = script.byte();
-    let (env, disk) = (ScriptEnv::new(), ScriptDisk::new(DISK_BYTES, how & 4 != 0));
+    let (env, disk) = (new_env(), ScriptDisk::new(DISK_BYTES, how & 4 != 0));
     let device = ScriptRdma::default();
     env.add_device(device.clone());
     let server = new_server(&env, &disk);
@@ -172,11 +173,7 @@ impl Fixture {
         self.advance(SETTLE_TIMEOUT);
         assert_eq!((self.server.connections(), self.server.controllers().len()), (0, 0));
         assert!(self.hosts.iter().all(|host| !host.borrow().is_open));
-        assert_eq!(
-            self.env.buffers().free_count(),
-            ScriptEnv::new().buffers().free_count(),
-            "buffers leaked"
-        );
+        assert_eq!(self.env.buffers().free_count(), new_env().buffers().free_count(), "buffers leaked");
         // The volume spawns one task of its own once an operation has had to wait.
         assert!(self.env.task_count() <= tasks + 1, "{} tasks leaked", self.env.task_count());
         self.hosts.clear();

@@ -1,7 +1,7 @@
 //! Fairness: time slices are bounded, so a flood of commands on one connection does not starve another.
 
 use ashlar_nvmeof::wire::sqe::io;
-use ashlar_sim::no_alloc::NoAllocEnv;
+use ashlar_sim::script::ScriptEnv;
 
 use super::host::Host;
 use super::{BLOCKS, null, serve};
@@ -16,7 +16,7 @@ const BYTES: usize = 4096;
 
 #[test]
 fn a_flood_is_served_in_time_slices() {
-    let env = NoAllocEnv::new();
+    let env = ScriptEnv::no_alloc();
     serve(&env, &null(&env));
     let [mut light, flood] = [(); 2].map(|()| Host::connect(&env, Digests::NONE, FLOOD + 1));
     let mut one = light.batch([(io::READ, 8)].into_iter(), BLOCKS);

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_nvmeof::wire::fabrics::property;
 use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, Header, R2t, flags, kind};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, io};
-use ashlar_sim::no_alloc::{NoAllocEnv, Pipe};
+use ashlar_sim::script::{Pipe, ScriptEnv};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::bytes::{self, Digests, Identity};
@@ -18,7 +18,7 @@ const BLOCKS_IN_CAPSULE: u32 = 16;
 
 /// A controller with one I/O queue.
 pub struct Host {
-    env: NoAllocEnv,
+    env: ScriptEnv,
     io: Rc<Pipe>,
     digests: Digests,
     /// The controller lasts as long as its admin connection.
@@ -36,7 +36,7 @@ pub struct Batch {
 /// Runs the executor until `count` successful completions have arrived, answering R2Ts from `data`. Returns
 /// DW0 of the last completion.
 fn await_completions(
-    env: &NoAllocEnv,
+    env: &ScriptEnv,
     pipe: &Pipe,
     count: u16,
     digests: Digests,
@@ -78,20 +78,20 @@ fn answer(pipe: &Pipe, r2t: &R2t, digests: Digests, data: &mut [Vec<u8>]) {
     assert_eq!((r2t.offset, r2t.length), (header.offset, header.length), "an R2T for all of the data");
     header.ttag = r2t.ttag;
     bytes::update_header_digest(digests, pdu, size_of::<DataPdu>());
-    pipe.to_server.borrow_mut().extend_from_slice(pdu);
+    pipe.send(pdu);
 }
 
 impl Host {
     /// Connects an admin queue, enables the controller, and connects an I/O queue of `entries`.
-    pub fn connect(env: &NoAllocEnv, digests: Digests, entries: u16) -> Self {
+    pub fn connect(env: &ScriptEnv, digests: Digests, entries: u16) -> Self {
         let identity = Identity {
             host_id: [1; 16],
             host_nqn: "nqn.2014-08.org.example:host".into(),
             subsystem: NQN.into(),
         };
-        let (admin, io) = (env.open_pipe(), env.open_pipe());
+        let (admin, io) = (env.open_connection(), env.open_connection());
         let call = |pipe: &Pipe, bytes: &[u8]| {
-            pipe.to_server.borrow_mut().extend_from_slice(bytes);
+            pipe.send(bytes);
             await_completions(env, pipe, 1, digests, &mut [])
         };
         call(&admin, &bytes::ic_req(digests));
@@ -129,7 +129,7 @@ impl Host {
 
     /// Sends a batch.
     pub fn send(&self, batch: &Batch) {
-        self.io.to_server.borrow_mut().extend_from_slice(batch.capsules.as_bytes());
+        self.io.send(batch.capsules.as_bytes());
     }
 
     /// Returns the number of received bytes that have not been processed.

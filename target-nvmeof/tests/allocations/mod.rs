@@ -17,7 +17,7 @@ use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
 use ashlar_nvmeof::view::{Access, AnaState, Fabric, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::io;
-use ashlar_sim::no_alloc::{ADDRESS, NoAllocDisk, NoAllocEnv, SingleReactorMesh};
+use ashlar_sim::script::{ADDRESS, NoAllocDisk, ScriptEnv, SingleReactorMesh};
 use ashlar_volume::{BlockVolume, NoStore, Null, Reservations, Settings, scratch_pool};
 use host::Host;
 
@@ -41,7 +41,7 @@ const MIXED: Mix = |n| match n % 4 {
 };
 
 /// Serves `volume`.
-fn serve<V: Volume>(env: &NoAllocEnv, volume: &V) {
+fn serve<V: Volume>(env: &ScriptEnv, volume: &V) {
     let manager = ManagerConfig {
         limits: Limits::default(),
         cntlid_min: 1,
@@ -62,8 +62,8 @@ fn serve<V: Volume>(env: &NoAllocEnv, volume: &V) {
 }
 
 /// Runs the same load twice and returns the number of allocations in the second run.
-fn allocations<V: Volume>(volume: impl FnOnce(&NoAllocEnv) -> V, digests: Digests, mix: Mix) -> u64 {
-    let env = NoAllocEnv::new();
+fn allocations<V: Volume>(volume: impl FnOnce(&ScriptEnv) -> V, digests: Digests, mix: Mix) -> u64 {
+    let env = ScriptEnv::no_alloc();
     serve(&env, &volume(&env));
     let mut host = Host::connect(&env, digests, DEPTH + 1);
     let mut batch = host.batch((0..DEPTH).map(mix), BLOCKS);
@@ -95,11 +95,11 @@ fn targets(volume: &impl Volume) -> Targets {
     }
 }
 
-fn null(_: &NoAllocEnv) -> Null {
+fn null(_: &ScriptEnv) -> Null {
     Null::new(VOLUME, BlockSize::B512, BLOCKS).unwrap()
 }
 
-fn memory(env: &NoAllocEnv, deferred: bool) -> BlockVolume<NoAllocEnv, NoAllocDisk> {
+fn memory(env: &ScriptEnv, deferred: bool) -> BlockVolume<ScriptEnv, NoAllocDisk> {
     let settings = Settings {
         id: VOLUME,
         block_size: BlockSize::B512,

@@ -16,7 +16,7 @@ use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::slots::Slots;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Env, Spawn};
-use ashlar_sim::no_alloc::{NoAllocDisk, NoAllocEnv};
+use ashlar_sim::script::{NoAllocDisk, ScriptEnv};
 
 const DEVICE_BYTES: u64 = 128 << 20;
 const BLOCK: u64 = 4096;
@@ -27,16 +27,16 @@ const ROUNDS: u64 = 5;
 /// Allocations allowed per log record: the two parts of the chunk store operation, for each replica.
 const PER_RECORD: u64 = 4;
 
-type TestDisk = VolumeDisk<NoAllocEnv, ChunkStore<NoAllocEnv, NoAllocDisk>>;
+type TestDisk = VolumeDisk<ScriptEnv, ChunkStore<ScriptEnv, NoAllocDisk>>;
 
 struct Bench {
-    env: NoAllocEnv,
+    env: ScriptEnv,
     disk: TestDisk,
-    _lane: Lane<NoAllocEnv, ChunkStore<NoAllocEnv, NoAllocDisk>>,
+    _lane: Lane<ScriptEnv, ChunkStore<ScriptEnv, NoAllocDisk>>,
 }
 
 /// Returns data that differs per block, and is compressible unless `compression` is `None`.
-fn data(env: &NoAllocEnv, seed: u64, blocks: u64, compression: Compression) -> Buf {
+fn data(env: &ScriptEnv, seed: u64, blocks: u64, compression: Compression) -> Buf {
     let mut buf = env.buffers().try_alloc((blocks * BLOCK) as usize).unwrap();
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     for word in buf.as_chunks_mut::<8>().0 {
@@ -56,7 +56,7 @@ impl Bench {
     }
 
     fn with_key(is_async: bool, compression: Compression, key: Option<XtsKey>) -> Self {
-        let env = NoAllocEnv::new();
+        let env = ScriptEnv::no_alloc();
         let created = async {
             let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
             let disk = NoAllocDisk::new(DEVICE_BYTES, is_async);
@@ -200,7 +200,7 @@ fn encryption_does_not_allocate() {
 #[test]
 fn allocation_counter_works() {
     assert_eq!(allocation_counter::measure(|| drop(std::hint::black_box(Box::new(1)))).count_total, 1);
-    let env = NoAllocEnv::new();
+    let env = ScriptEnv::no_alloc();
     env.spawn(async {});
     env.poll_tasks();
 }

@@ -8,18 +8,18 @@ use ashlar_env::Env;
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::{ByteRange, VolumeId};
-use ashlar_sim::no_alloc::{NoAllocDisk, NoAllocEnv};
+use ashlar_sim::script::{NoAllocDisk, ScriptEnv};
 
 const BLOCK: u64 = 4096;
 const BLOCKS: u64 = 64;
 
-type Store = ChunkStore<NoAllocEnv, NoAllocDisk>;
+type Store = ChunkStore<ScriptEnv, NoAllocDisk>;
 
 /// Creates a volume on `device` with every third block overwritten and every fifth block discarded.
 async fn scattered(
-    env: &NoAllocEnv,
+    env: &ScriptEnv,
     device: NoAllocDisk,
-) -> (Lane<NoAllocEnv, Store>, VolumeDisk<NoAllocEnv, Store>) {
+) -> (Lane<ScriptEnv, Store>, VolumeDisk<ScriptEnv, Store>) {
     let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
     let store = ChunkStore::format(env.clone(), device, options).await.unwrap();
     let id = LaneId { key: LaneKey(1), index: 0 };
@@ -35,7 +35,7 @@ async fn scattered(
     (lane, disk)
 }
 
-fn filled(env: &NoAllocEnv, with: u8) -> Buf {
+fn filled(env: &ScriptEnv, with: u8) -> Buf {
     let mut buf = env.buffers().try_alloc(BLOCK as usize).unwrap();
     buf.fill(with);
     buf.freeze()
@@ -49,7 +49,7 @@ fn expected(at: u64) -> u8 {
 #[test]
 fn reads_return_the_written_data() {
     for is_async in [false, true] {
-        let env = NoAllocEnv::new();
+        let env = ScriptEnv::no_alloc();
         env.run(async {
             let (_lane, disk) = scattered(&env, NoAllocDisk::new(128 << 20, is_async)).await;
             for (start, len) in
@@ -68,7 +68,7 @@ fn reads_return_the_written_data() {
 
 #[test]
 fn corruption_is_detected() {
-    let env = NoAllocEnv::new();
+    let env = ScriptEnv::no_alloc();
     env.run(async {
         let device = NoAllocDisk::new(128 << 20, false);
         let (_lane, disk) = scattered(&env, device.clone()).await;

@@ -14,7 +14,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Buf, Clock, Spawn, Volume, VolumeError};
 use ashlar_forwarding::{Route, Way, watch_notices};
 use ashlar_sim::conformance::sleep;
-use ashlar_sim::no_alloc::NoAllocDisk;
+use ashlar_sim::script::NoAllocDisk;
 use ashlar_sim::{Control, Crash, Profile, Sim, SimEnv};
 use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 use futures_lite::future::zip;

@@ -11,7 +11,7 @@ use ashlar_env::{Buf, Volume, VolumeError};
 use ashlar_forwarding::{Forwarded, Limits, Local, Route, Way};
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::sleep;
-use ashlar_sim::no_alloc::NoAllocDisk;
+use ashlar_sim::script::NoAllocDisk;
 use ashlar_volume::striped::{Components, assembly_pool, part_info};
 use ashlar_volume::{
     BlockVolume, NoStore, Reservations, Settings, SharedReservations, Striped, scratch_pool,

@@ -14,7 +14,7 @@ use ashlar_peer::ConnectionError::{
 use ashlar_peer::Encryption::{Optional, Required};
 use ashlar_peer::testing::{self, Planted, RawConnection, frame};
 use ashlar_peer::{Cause, Config, NodeId, Refusal};
-use ashlar_sim::no_alloc::NoAllocEnv;
+use ashlar_sim::script::ScriptEnv;
 use ashlar_sim::{Prng, Profile, SimStream};
 
 use crate::cluster::*;
@@ -175,7 +175,7 @@ fn a_client_rejects_bad_replies() {
         (frame(4, 0, 0, [0, 101, 0], &[0; 101]), Protocol("a reply exceeds its space")),
         (frame(2, 0, 0, [0; 3], &[]), Protocol("the server sent a client's frame")),
     ] {
-        assert_eq!(testing::feed_client(&testing::endpoint(NoAllocEnv::new()), &bytes, 7), expected);
+        assert_eq!(testing::feed_client(&testing::endpoint(ScriptEnv::no_alloc()), &bytes, 7), expected);
     }
 }
 
@@ -243,7 +243,7 @@ fn a_real_node_rejects_the_insecure_primitives() {
 /// `UPDATE_EXPECTED=1` rewrites the corpus.
 #[test]
 fn the_fuzz_corpus_and_its_mutations_cause_no_panic() {
-    let (endpoint, mut rng) = (testing::endpoint(NoAllocEnv::new()), Prng::new(1));
+    let (endpoint, mut rng) = (testing::endpoint(ScriptEnv::no_alloc()), Prng::new(1));
     for (name, seed) in testing::fuzz_seeds(&endpoint) {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/peer").join(name);
         if std::env::var_os("UPDATE_EXPECTED").is_some() {

@@ -14,7 +14,7 @@ use ashlar_env::slots::Slots;
 use ashlar_env::units::BlockSize;
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Env, Volume};
-use ashlar_sim::no_alloc::NoAllocDisk;
+use ashlar_sim::script::NoAllocDisk;
 use ashlar_volume::remote::MeshMessage;
 use ashlar_volume::{BlockVolume, Exchange, Null, Reservations, VolumeMessage};
 

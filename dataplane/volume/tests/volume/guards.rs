@@ -12,7 +12,7 @@ use ashlar_env::units::BlockSize;
 use ashlar_env::volume::{Issuer, Operation, Outcome};
 use ashlar_env::{Buf, Clock, Instant, Spawn, Volume, VolumeError};
 use ashlar_sim::conformance::sleep;
-use ashlar_sim::no_alloc::NoAllocDisk;
+use ashlar_sim::script::NoAllocDisk;
 use ashlar_sim::{Control, Profile, Sim, SimEnv};
 use ashlar_volume::{
     BlockVolume, BoxedOperation, Gate, Lease, LeaseGuard, LeasePublisher, NoStore, Reservations, Start,
