@@ -6,7 +6,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
 use crate::common::mesh::mesh;
-use crate::common::{TestEnv, issuer, range, settings, volume_id};
+use crate::common::{issuer, range, settings, volume_id};
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::Durability;
 use ashlar_env::mesh::ReactorId;
@@ -14,17 +14,17 @@ use ashlar_env::slots::Slots;
 use ashlar_env::units::BlockSize;
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Env, Volume};
-use ashlar_sim::script::NoAllocDisk;
+use ashlar_sim::script::{NoAllocDisk, ScriptEnv};
 use ashlar_volume::remote::MeshMessage;
 use ashlar_volume::{BlockVolume, Exchange, Null, Reservations, VolumeMessage};
 
 const DEPTH: u64 = 32;
 
-fn env() -> TestEnv {
-    TestEnv::with_pool(1, BufPool::on_heap(PoolPlan { limits: [3 * DEPTH as usize, 0, 0, 0, 0] }))
+fn env() -> ScriptEnv {
+    ScriptEnv::seeded(1, BufPool::on_heap(PoolPlan { limits: [3 * DEPTH as usize, 0, 0, 0, 0] }))
 }
 
-fn block_volume(env: &TestEnv, yields: bool) -> BlockVolume<TestEnv, NoAllocDisk> {
+fn block_volume(env: &ScriptEnv, yields: bool) -> BlockVolume<ScriptEnv, NoAllocDisk> {
     let disk = NoAllocDisk::new(1 << 20, yields);
     let settings = settings(BlockSize::B4096, Reservations::default());
     BlockVolume::new(env.clone(), disk, settings, ashlar_volume::NoStore).unwrap()
@@ -33,7 +33,7 @@ fn block_volume(env: &TestEnv, yields: bool) -> BlockVolume<TestEnv, NoAllocDisk
 /// Runs reads, writes and flushes at full queue depth, some of them overlapping. `background` polls other
 /// tasks.
 fn rounds<F: Future>(
-    env: &TestEnv,
+    env: &ScriptEnv,
     slots: &mut Slots<F>,
     mut start: impl FnMut(Operation) -> F,
     mut background: impl FnMut(&mut Context<'_>),

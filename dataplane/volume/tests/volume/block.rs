@@ -1,22 +1,23 @@
 //! Compares a block volume with a byte array, one operation at a time.
 
-use crate::common::{MemoryDisk, TestEnv, disk_info, filled, issuer, range, serve, settings};
+use crate::common::{MemoryDisk, disk_info, filled, issuer, new_env, range, serve, settings};
 use ashlar_env::buf::{Buf, MAX_BYTES};
 use ashlar_env::disk::{DiskError, DiskInfo, Durability};
 use ashlar_env::reservation::ReservationAction;
 use ashlar_env::units::{BlockSize, Lba};
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Volume, VolumeError};
+use ashlar_sim::script::ScriptEnv;
 use ashlar_volume::{BlockVolume, NoStore, OpenError, Reservations, ResizeError};
 use proptest::prelude::*;
 
-type Served = BlockVolume<TestEnv, MemoryDisk, NoStore>;
+type Served = BlockVolume<ScriptEnv, MemoryDisk, NoStore>;
 
-fn execute(env: &TestEnv, volume: &Served, operation: Operation) -> Result<Outcome, VolumeError> {
+fn execute(env: &ScriptEnv, volume: &Served, operation: Operation) -> Result<Outcome, VolumeError> {
     env.run(volume.execute(issuer(1), operation))
 }
 
-fn read(env: &TestEnv, volume: &Served, first: u64, blocks: u64) -> Vec<u8> {
+fn read(env: &ScriptEnv, volume: &Served, first: u64, blocks: u64) -> Vec<u8> {
     match execute(env, volume, Operation::Read { range: range(first, blocks) }) {
         Ok(Outcome::Data(data)) => data.to_vec(),
         other => panic!("not data: {other:?}"),
@@ -37,7 +38,7 @@ impl Model {
     }
 }
 
-fn check_step(env: &TestEnv, volume: &Served, model: &mut Model, (what, first, blocks, byte): Step) {
+fn check_step(env: &ScriptEnv, volume: &Served, model: &mut Model, (what, first, blocks, byte): Step) {
     let total = volume.info().blocks;
     let first = first % total;
     let blocks = blocks.min(total - first).min((MAX_BYTES / model.block) as u64);
@@ -107,7 +108,7 @@ proptest! {
         zeroes in any::<bool>(),
         steps in proptest::collection::vec((0..8_u8, 0..1000_u64, 1..40_u64, any::<u8>()), 1..40),
     ) {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let mut info = disk_info(256 << 10, disk_block);
         (info.discard_granularity_bytes, info.discard_zeroes) = discard;
         let block_size = if small_blocks { BlockSize::B512 } else { BlockSize::B4096 };
@@ -126,7 +127,7 @@ proptest! {
 
 #[test]
 fn maximum_size_transfers_may_be_unaligned() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let (volume, disk) = serve(&env, disk_info(4 << 20, 4096), BlockSize::B512);
     let data: Vec<u8> = (0..MAX_BYTES).map(|at| (at / 512 + at) as u8).collect();
     let write = Operation::Write {
@@ -148,7 +149,7 @@ fn maximum_size_transfers_may_be_unaligned() {
 
 #[test]
 fn durability_reaches_the_disk() {
-    let env = TestEnv::new(2);
+    let env = new_env(2);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     let write = |durability| Operation::Write { range: range(0, 1), data: Buf::zeroes(512), durability };
     execute(&env, &volume, write(Durability::Fua)).unwrap();
@@ -159,7 +160,7 @@ fn durability_reaches_the_disk() {
 
 #[test]
 fn a_disk_without_a_cache_is_not_flushed() {
-    let env = TestEnv::new(2);
+    let env = new_env(2);
     let info = DiskInfo { volatile_cache: false, ..disk_info(64 << 10, 512) };
     let (volume, disk) = serve(&env, info, BlockSize::B512);
     execute(&env, &volume, Operation::Flush).unwrap();
@@ -168,7 +169,7 @@ fn a_disk_without_a_cache_is_not_flushed() {
 
 #[test]
 fn unmap_discards_whole_granules_only_if_discard_zeroes() {
-    let env = TestEnv::new(3);
+    let env = new_env(3);
     let unmap = || Operation::Unmap { ranges: Box::new([range(1, 30)]) };
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     execute(&env, &volume, unmap()).unwrap();
@@ -181,7 +182,7 @@ fn unmap_discards_whole_granules_only_if_discard_zeroes() {
 
 #[test]
 fn disk_errors_map_to_volume_errors() {
-    let env = TestEnv::new(4);
+    let env = new_env(4);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 4096), BlockSize::B512);
     let write = |blocks: u64| Operation::Write {
         range: range(0, blocks),
@@ -206,7 +207,7 @@ fn disk_errors_map_to_volume_errors() {
 
 #[test]
 fn out_of_range_and_read_only_operations_are_rejected() {
-    let env = TestEnv::new(5);
+    let env = new_env(5);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let beyond = Operation::Read { range: range(15, 2) };
     assert_eq!(execute(&env, &volume, beyond).unwrap_err(), VolumeError::OutOfRange);
@@ -222,8 +223,8 @@ fn out_of_range_and_read_only_operations_are_rejected() {
 
 #[test]
 fn a_disk_smaller_than_one_block_is_rejected() {
-    let env = TestEnv::new(6);
-    let disk = env.disk(disk_info(3584, 512));
+    let env = new_env(6);
+    let disk = MemoryDisk::new(&env, disk_info(3584, 512));
     let error =
         BlockVolume::new(env.clone(), disk, settings(BlockSize::B4096, Reservations::default()), NoStore)
             .err()
@@ -233,7 +234,7 @@ fn a_disk_smaller_than_one_block_is_rejected() {
 
 #[test]
 fn geometry_comes_from_the_disk() {
-    let env = TestEnv::new(7);
+    let env = new_env(7);
     let info = DiskInfo { discard_granularity_bytes: 65536, ..disk_info(1 << 20, 4096) };
     let (volume, _) = serve(&env, info, BlockSize::B512);
     let info = volume.info();
@@ -246,7 +247,7 @@ fn geometry_comes_from_the_disk() {
 
 #[test]
 fn shrinking_must_be_requested() {
-    let env = TestEnv::new(8);
+    let env = new_env(8);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     assert_eq!(env.run(volume.resize(128 << 10, false)).unwrap().blocks, 32);
     let refused = env.run(volume.resize(64 << 10, false)).unwrap_err();
@@ -266,7 +267,7 @@ fn shrinking_must_be_requested() {
 
 #[test]
 fn persistence_requires_a_store() {
-    let env = TestEnv::new(9);
+    let env = new_env(9);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     let register = |persist| Operation::Reserve(ReservationAction::Register { key: 1, persist });
     assert_eq!(execute(&env, &volume, register(Some(true))).unwrap_err(), VolumeError::Unsupported);

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use crate::common::{MemoryDisk, TestEnv, disk_info, filled, issuer, range, serve, serve_with, volume_id};
+use crate::common::{MemoryDisk, disk_info, filled, issuer, new_env, range, serve, serve_with, volume_id};
 use ashlar_env::disk::Durability;
 use ashlar_env::reservation::{
     Access, Nexus, NexusAction, NoticeKind, ReservationAction as Action, ReservationType as Type,
@@ -16,10 +16,11 @@ use ashlar_env::reservation::{
 use ashlar_env::spawn::yield_now;
 use ashlar_env::units::{BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome};
-use ashlar_env::{Spawn, Volume, VolumeError};
+use ashlar_env::{Rng, Spawn, Volume, VolumeError};
+use ashlar_sim::script::ScriptEnv;
 use ashlar_volume::{BlockVolume, ReservationStore, Reservations, StoreError};
 
-type Served = BlockVolume<TestEnv, MemoryDisk>;
+type Served = BlockVolume<ScriptEnv, MemoryDisk>;
 
 async fn read(volume: &Served, first: u64, blocks: u64) -> Vec<u8> {
     match volume.execute(issuer(1), Operation::Read { range: range(first, blocks) }).await {
@@ -28,13 +29,13 @@ async fn read(volume: &Served, first: u64, blocks: u64) -> Vec<u8> {
     }
 }
 
-fn write(env: &TestEnv, first: u64, bytes: &[u8], block: usize) -> Operation {
+fn write(env: &ScriptEnv, first: u64, bytes: &[u8], block: usize) -> Operation {
     let range = range(first, (bytes.len() / block) as u64);
     Operation::Write { range, data: filled(env, bytes), durability: Durability::Cached }
 }
 
 /// Runs `count` tasks concurrently to completion.
-fn all(env: &TestEnv, count: usize, mut task: impl FnMut(usize, Rc<Cell<usize>>)) {
+fn all(env: &ScriptEnv, count: usize, mut task: impl FnMut(usize, Rc<Cell<usize>>)) {
     let done = Rc::new(Cell::new(0));
     (0..count).for_each(|n| task(n, Rc::clone(&done)));
     env.run(async {
@@ -47,7 +48,7 @@ fn all(env: &TestEnv, count: usize, mut task: impl FnMut(usize, Rc<Cell<usize>>)
 #[test]
 fn concurrent_writes_within_one_disk_block_are_not_lost() {
     for seed in 0..40 {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 4096), BlockSize::B512);
         all(&env, 8, |n, done| {
             let (env, volume) = (env.clone(), volume.clone());
@@ -73,7 +74,7 @@ fn concurrent_writes_within_one_disk_block_are_not_lost() {
 #[test]
 fn a_read_never_sees_a_partial_write() {
     for seed in 0..40 {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
         all(&env, 6, |n, done| {
             let (env, volume) = (env.clone(), volume.clone());
@@ -95,7 +96,7 @@ fn a_read_never_sees_a_partial_write() {
 #[test]
 fn a_compare_and_write_counter_loses_no_increment() {
     for (seed, disk_block) in (0..30).map(|seed| (seed, if seed % 2 == 0 { 512 } else { 4096 })) {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let (volume, _) = serve(&env, disk_info(64 << 10, disk_block), BlockSize::B512);
         let misses = Rc::new(Cell::new(0));
         all(&env, 4, |_, done| {
@@ -127,7 +128,7 @@ fn a_compare_and_write_counter_loses_no_increment() {
 #[test]
 fn a_write_issued_after_an_unmap_survives() {
     for seed in 0..40 {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
         let ranges = Box::new([range(0, 20), range(40, 8), range(44, 10)]);
         // The host aborts it immediately; it continues in the background.
@@ -147,7 +148,7 @@ fn a_write_issued_after_an_unmap_survives() {
 #[test]
 fn crossing_copies_do_not_deadlock() {
     for (seed, disk_block) in (0..40).map(|seed| (seed, if seed % 2 == 0 { 512 } else { 4096 })) {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let (volume, _) = serve(&env, disk_info(64 << 10, disk_block), BlockSize::B512);
         all(&env, 6, |n, done| {
             let volume = volume.clone();
@@ -168,11 +169,11 @@ fn crossing_copies_do_not_deadlock() {
 #[test]
 fn dropped_operations_complete_and_release_their_locks() {
     for seed in 0..60 {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 4096), BlockSize::B512);
         // Sub-block writes, each dropped after a few polls, on the same block of the disk.
         for n in 0..8_u64 {
-            let polls = env.rng().below(4) + 1;
+            let polls = env.random_below(4) + 1;
             let write = write(&env, n, &[n as u8 + 1; 512], 512);
             let mut execution = Box::pin(volume.execute(issuer(1), write));
             env.run(async {
@@ -196,7 +197,7 @@ fn dropped_operations_complete_and_release_their_locks() {
 
 #[test]
 fn an_unpolled_operation_has_no_effect() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     drop(volume.execute(issuer(1), write(&env, 0, &[1; 512], 512)));
     env.run(read(&volume, 0, 1));
@@ -232,7 +233,7 @@ impl ReservationStore for Store {
 
 #[test]
 fn a_reservation_is_acknowledged_once_stored_and_survives_a_restart() {
-    let env = TestEnv::new(2);
+    let env = new_env(2);
     let store = Store::default();
     let fresh = Reservations::default();
     let info = disk_info(64 << 10, 512);
@@ -261,7 +262,7 @@ fn a_reservation_is_acknowledged_once_stored_and_survives_a_restart() {
 
 #[test]
 fn a_persistent_nexus_registration_survives_a_restart() {
-    let env = TestEnv::new(5);
+    let env = new_env(5);
     let (store, info) = (Store::default(), disk_info(64 << 10, 512));
     let (volume, _) = serve_with(&env, info, BlockSize::B512, Reservations::default(), store.clone());
     let nexus = Arc::new(Nexus::new("iqn.2026-01.test:a", [7; 6], 3).unwrap());
@@ -291,7 +292,7 @@ fn a_persistent_nexus_registration_survives_a_restart() {
 
 #[test]
 fn an_spc2_reservation_excludes_other_hosts_and_is_not_persisted() {
-    let env = TestEnv::new(4);
+    let env = new_env(4);
     let store = Store::default();
     let (volume, _) =
         serve_with(&env, disk_info(64 << 10, 512), BlockSize::B512, Reservations::default(), store.clone());
@@ -314,7 +315,7 @@ fn an_spc2_reservation_excludes_other_hosts_and_is_not_persisted() {
 
 #[test]
 fn reservation_actions_produce_reports_and_notifications() {
-    let env = TestEnv::new(3);
+    let env = new_env(3);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     let act = |by, action| match env.run(volume.execute(issuer(by), Operation::Reserve(action))).unwrap() {
         Outcome::Reservation { report, notices } => (report, notices),
@@ -335,7 +336,7 @@ fn reservation_actions_produce_reports_and_notifications() {
 #[test]
 fn preempt_and_abort_waits_for_the_preempted_writes() {
     for seed in 0..40 {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let (volume, disk) = serve(&env, disk_info(256 << 10, 512), BlockSize::B512);
         let act = |by, action| env.run(volume.execute(issuer(by), Operation::Reserve(action))).unwrap();
         act(1, Action::Register { key: 1, persist: None });
@@ -376,7 +377,7 @@ fn preempt_and_abort_waits_for_the_preempted_writes() {
 
 #[test]
 fn a_preempted_host_stops_in_the_middle_of_a_long_operation() {
-    let env = TestEnv::new(5);
+    let env = new_env(5);
     let (volume, disk) = serve(&env, disk_info(8 << 20, 4096), BlockSize::B512);
     disk.forbid_zeroes();
     let act = |by, action| env.run(volume.execute(issuer(by), Operation::Reserve(action))).unwrap();
@@ -391,7 +392,7 @@ fn a_preempted_host_stops_in_the_middle_of_a_long_operation() {
 #[test]
 fn shrinking_waits_for_commands_beyond_the_new_end() {
     for seed in 0..20 {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
         let beyond = write(&env, 64, &[3; 16 * 512], 512);
         let mut beyond = pin!(volume.execute(issuer(1), beyond));
@@ -420,7 +421,7 @@ fn shrinking_waits_for_commands_beyond_the_new_end() {
 fn reads_wait_for_buffers_without_a_deadlock() {
     for seed in 0..20 {
         let plan = ashlar_env::buf::PoolPlan { limits: [3, 0, 0, 0, 0] };
-        let env = TestEnv::with_pool(seed, ashlar_env::BufPool::on_heap(plan));
+        let env = ScriptEnv::seeded(seed, ashlar_env::BufPool::on_heap(plan));
         let (volume, _) = serve(&env, disk_info(64 << 10, 4096), BlockSize::B512);
         all(&env, 9, |n, done| {
             let (env, volume) = (env.clone(), volume.clone());
@@ -446,7 +447,7 @@ fn reads_wait_for_buffers_without_a_deadlock() {
 
 #[test]
 fn memory_reads_are_synchronous_unless_locked_or_reserved() {
-    let env = TestEnv::new(3);
+    let env = new_env(3);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     let try_read = |first, host| {
         let read = Operation::Read { range: range(first, 4) };

@@ -7,13 +7,14 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use crate::common::mesh::{TestMesh, mesh};
-use crate::common::{TestEnv, disk_info, filled, issuer, range, serve, volume_id};
+use crate::common::{disk_info, filled, issuer, new_env, range, serve, volume_id};
 use ashlar_env::buf::{Buf, BufPool, PoolPlan};
 use ashlar_env::disk::Durability;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::units::BlockSize;
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Slots, Spawn, Volume, VolumeError};
+use ashlar_sim::script::ScriptEnv;
 use ashlar_volume::remote::Event;
 use ashlar_volume::{Exchange, Null, Start, VolumeMessage, future_enum};
 
@@ -45,7 +46,7 @@ type EventLog = Rc<RefCell<Vec<String>>>;
 
 /// Creates reactors with running exchanges, and a log of the events that they receive.
 fn reactors<V: Volume>(
-    env: &TestEnv,
+    env: &ScriptEnv,
     n: u16,
     capacity: usize,
 ) -> (Vec<Node<V>>, Vec<TestMesh<NodeMessage>>, EventLog) {
@@ -68,7 +69,7 @@ fn reactors<V: Volume>(
 #[test]
 fn many_operations_from_all_reactors_reach_the_owner_through_short_links() {
     for seed in 0..30 {
-        let env = TestEnv::with_pool(seed, BufPool::on_heap(PoolPlan { limits: [400, 0, 0, 0, 0] }));
+        let env = ScriptEnv::seeded(seed, BufPool::on_heap(PoolPlan { limits: [400, 0, 0, 0, 0] }));
         let (nodes, ..) = reactors(&env, 3, 2);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
         let info = volume.info();
@@ -107,7 +108,7 @@ fn many_operations_from_all_reactors_reach_the_owner_through_short_links() {
 #[test]
 fn any_number_of_waiting_operations_leaves_room_for_the_one_that_they_wait_for() {
     let pool = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] });
-    let env = TestEnv::with_pool(1, pool.clone());
+    let env = ScriptEnv::seeded(1, pool.clone());
     let (nodes, ..) = reactors(&env, 2, 8192);
     let (volume, _disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
@@ -123,7 +124,7 @@ fn any_number_of_waiting_operations_leaves_room_for_the_one_that_they_wait_for()
 
 #[test]
 fn a_dropped_call_completes_and_frees_its_slot() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let (nodes, ..) = reactors(&env, 2, 4);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
@@ -143,7 +144,7 @@ fn a_dropped_call_completes_and_frees_its_slot() {
 
 #[test]
 fn errors_are_forwarded_and_a_missing_volume_is_reported() {
-    let env = TestEnv::new(2);
+    let env = new_env(2);
     let (nodes, ..) = reactors(&env, 2, 4);
     let null = Null::new(volume_id(9), BlockSize::B512, 100).unwrap();
     let remote = nodes[1].remote(ReactorId(0), null.info());
@@ -159,7 +160,7 @@ fn errors_are_forwarded_and_a_missing_volume_is_reported() {
 
 #[test]
 fn a_resize_is_announced_to_reactors_with_a_remote_handle() {
-    let env = TestEnv::new(3);
+    let env = new_env(3);
     let (nodes, ends, events) = reactors::<Null>(&env, 3, 1);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
@@ -179,7 +180,7 @@ fn a_resize_is_announced_to_reactors_with_a_remote_handle() {
 
 #[test]
 fn any_volume_fits_the_slots_of_a_connection() {
-    let env = TestEnv::new(4);
+    let env = new_env(4);
     let (nodes, ..) = reactors(&env, 2, 4);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());

@@ -10,30 +10,31 @@ use ashlar_env::buf::Buf;
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Instant};
+use ashlar_sim::script::ScriptEnv;
 use ashlar_volume::Replaceable;
 use proptest::prelude::*;
 
-use crate::common::{MemoryDisk, TestEnv, disk_info, filled};
+use crate::common::{MemoryDisk, disk_info, filled, new_env};
 
 const RANGE: ByteRange = ByteRange { start: 0, len: 4096 };
 
-fn replaceable(env: &TestEnv, info: DiskInfo) -> (Replaceable<MemoryDisk>, MemoryDisk) {
-    let disk = env.disk(info);
+fn replaceable(env: &ScriptEnv, info: DiskInfo) -> (Replaceable<MemoryDisk>, MemoryDisk) {
+    let disk = MemoryDisk::new(env, info);
     (Replaceable::new(env.clone(), disk.clone()), disk)
 }
 
-fn write(env: &TestEnv, disk: &Replaceable<MemoryDisk>, durability: Durability) -> Result<(), DiskError> {
+fn write(env: &ScriptEnv, disk: &Replaceable<MemoryDisk>, durability: Durability) -> Result<(), DiskError> {
     env.run(disk.write(0, filled(env, &[7; 4096]), durability))
 }
 
-fn read(env: &TestEnv, disk: &Replaceable<MemoryDisk>) -> Result<Vec<u8>, DiskError> {
+fn read(env: &ScriptEnv, disk: &Replaceable<MemoryDisk>) -> Result<Vec<u8>, DiskError> {
     use ashlar_env::Env;
     env.run(disk.read(0, env.buffers().try_alloc(4096).unwrap())).map(|buf| buf.to_vec())
 }
 
 #[test]
 fn a_flushed_disk_resumes_after_reinsertion() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let (disk, there) = replaceable(&env, disk_info(64 << 10, 4096));
     write(&env, &disk, Durability::Cached).unwrap();
     env.run(disk.flush()).unwrap();
@@ -50,7 +51,7 @@ fn a_flushed_disk_resumes_after_reinsertion() {
 
 #[test]
 fn a_disk_without_a_cache_loses_nothing() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let info = DiskInfo { volatile_cache: false, ..disk_info(64 << 10, 4096) };
     let (disk, _) = replaceable(&env, info);
     write(&env, &disk, Durability::Cached).unwrap();
@@ -60,7 +61,7 @@ fn a_disk_without_a_cache_loses_nothing() {
 /// A flush covers only the writes that had completed when it started.
 #[test]
 fn a_write_concurrent_with_a_flush_may_be_lost() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let (disk, _) = replaceable(&env, disk_info(64 << 10, 4096));
     let mut flush = pin!(disk.flush());
     let mut cx = Context::from_waker(Waker::noop());
@@ -72,7 +73,7 @@ fn a_write_concurrent_with_a_flush_may_be_lost() {
 
 #[test]
 fn a_failed_disk_is_not_reported_as_merely_missing() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let (disk, there) = replaceable(&env, disk_info(64 << 10, 4096));
     there.fail_next(DiskError::Medium("injected failure".into()));
     assert!(env.run(disk.flush()).is_err());
@@ -106,8 +107,8 @@ impl Clock for Stopped {
 /// The kernel fails I/O in flight before it reports the removal.
 #[test]
 fn a_failure_during_removal_is_retryable() {
-    let env = TestEnv::new(1);
-    let (there, resumed) = (env.disk(disk_info(64 << 10, 4096)), Rc::new(Cell::new(false)));
+    let env = new_env(1);
+    let (there, resumed) = (MemoryDisk::new(&env, disk_info(64 << 10, 4096)), Rc::new(Cell::new(false)));
     let disk = Replaceable::new(Stopped(Rc::clone(&resumed)), there.clone());
     let mut cx = Context::from_waker(Waker::noop());
     for is_removed in [true, false] {
@@ -132,13 +133,13 @@ fn a_failure_during_removal_is_retryable() {
 
 #[test]
 fn a_different_disk_is_rejected() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let before = disk_info(64 << 10, 4096);
     let (disk, there) = replaceable(&env, before);
     disk.hot_remove();
-    let larger = env.disk(disk_info(128 << 10, 4096));
+    let larger = MemoryDisk::new(&env, disk_info(128 << 10, 4096));
     assert_eq!(disk.reinsert(larger).unwrap_err(), "its size is 131072 bytes, expected 65536");
-    let uncached = env.disk(DiskInfo { volatile_cache: false, ..before });
+    let uncached = MemoryDisk::new(&env, DiskInfo { volatile_cache: false, ..before });
     assert!(disk.reinsert(uncached).is_err() && disk.is_removed());
     disk.reinsert(there).unwrap();
 }
@@ -146,7 +147,7 @@ fn a_different_disk_is_rejected() {
 /// A write in flight at the removal does not count for the reinserted disk.
 #[test]
 fn a_completion_after_removal_is_retryable() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let (disk, there) = replaceable(&env, disk_info(64 << 10, 4096));
     let mut late = pin!(disk.write(0, Buf::zeroes(4096), Durability::Cached));
     let mut cx = Context::from_waker(Waker::noop());
@@ -182,7 +183,7 @@ proptest! {
     /// No flush succeeds after a disk was removed with unflushed writes.
     #[test]
     fn no_flush_succeeds_after_writes_were_lost(steps in steps()) {
-        let env = TestEnv::new(7);
+        let env = new_env(7);
         let (disk, _) = replaceable(&env, disk_info(64 << 10, 4096));
         let mut is_dirty = false;
         for step in steps {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crate::common::mesh::{Message, TestMesh, mesh};
 use crate::common::part::Part;
-use crate::common::{MemoryDisk, TestEnv, TestRng, disk_info, filled, issuer, range, volume_id};
+use crate::common::{MemoryDisk, disk_info, filled, issuer, new_env, range, volume_id};
 use ashlar_env::buf::{Buf, BufPool, PoolPlan};
 use ashlar_env::disk::Durability;
 use ashlar_env::mesh::{Mesh, ReactorId};
@@ -14,7 +14,8 @@ use ashlar_env::stripes::{Stripes, part_id};
 use ashlar_env::units::{BlockRange, BlockSize, Lba};
 use ashlar_env::volume::{Extent, Operation, Outcome};
 use ashlar_env::vote::Ballot;
-use ashlar_env::{Spawn, Volume, VolumeError};
+use ashlar_env::{Rng, Spawn, Volume, VolumeError};
+use ashlar_sim::script::ScriptEnv;
 use ashlar_volume::striped::{Components, assembly_pool, info_of};
 use ashlar_volume::{
     BlockVolume, Exchange, NoStore, Reservations, Settings, SharedReservations, Striped, scratch_pool,
@@ -27,10 +28,10 @@ const SHIFT: u32 = 2;
 const BLOCKS: u64 = 50;
 const BLOCK: usize = 512;
 
-type Whole = Striped<TestEnv, Part<TestEnv, MemoryDisk, TestMesh<Message>>>;
+type Whole = Striped<ScriptEnv, Part<ScriptEnv, MemoryDisk, TestMesh<Message>>>;
 
 /// Returns each reactor's handle to the volume.
-fn volumes(env: &TestEnv) -> Vec<Whole> {
+fn volumes(env: &ScriptEnv) -> Vec<Whole> {
     let ends = mesh(PARTS as u16, 2);
     let nodes: Vec<Exchange<_, _, _>> = ends.iter().map(|end| Exchange::new(end.clone())).collect();
     nodes.iter().for_each(|node| env.spawn(node.clone().run(|_| {})));
@@ -44,7 +45,7 @@ fn volumes(env: &TestEnv) -> Vec<Whole> {
             reservations: shared.clone(),
             scratch: scratch_pool(),
         };
-        let disk = env.disk(disk_info(stripes.len_in_part(at, BLOCKS) * BLOCK as u64, 512));
+        let disk = MemoryDisk::new(env, disk_info(stripes.len_in_part(at, BLOCKS) * BLOCK as u64, 512));
         BlockVolume::new(env.clone(), disk, settings, NoStore).unwrap()
     };
     let parts: Vec<_> = (0..PARTS).map(part).collect();
@@ -64,13 +65,13 @@ fn volumes(env: &TestEnv) -> Vec<Whole> {
     nodes.iter().zip(&ends).map(volume).collect()
 }
 
-fn random_range(rng: &TestRng) -> BlockRange {
-    let first = rng.below(BLOCKS);
-    range(first, 1 + rng.below((BLOCKS - first).min(20)))
+fn random_range(env: &ScriptEnv) -> BlockRange {
+    let first = env.random_below(BLOCKS);
+    range(first, 1 + env.random_below((BLOCKS - first).min(20)))
 }
 
 /// Runs all tasks until `is_done` returns true. Panics on a deadlock.
-fn run_until(env: &TestEnv, is_done: impl Fn() -> bool) {
+fn run_until(env: &ScriptEnv, is_done: impl Fn() -> bool) {
     env.run(async {
         for _ in 0..1_000_000 {
             if is_done() {
@@ -83,14 +84,13 @@ fn run_until(env: &TestEnv, is_done: impl Fn() -> bool) {
 }
 
 /// Applies one random operation to both the volume and `bytes`, and checks the result.
-fn step(env: &TestEnv, volume: &Whole, bytes: &mut [u8]) {
-    let rng = env.rng();
+fn step(env: &ScriptEnv, volume: &Whole, bytes: &mut [u8]) {
     let durability = Durability::Cached;
-    let some = random_range(rng);
+    let some = random_range(env);
     let at = |range: BlockRange| range.first().0 as usize * BLOCK..range.end().0 as usize * BLOCK;
     let execute_now = |operation| env.run(volume.execute(issuer(1), operation));
-    let data: Vec<u8> = (0..at(some).len()).map(|_| rng.next() as u8).collect();
-    match rng.below(8) {
+    let data: Vec<u8> = (0..at(some).len()).map(|_| env.random_u64() as u8).collect();
+    match env.random_below(8) {
         0 => {
             let Ok(Outcome::Data(read)) = execute_now(Operation::Read { range: some }) else {
                 panic!("a read failed")
@@ -107,20 +107,20 @@ fn step(env: &TestEnv, volume: &Whole, bytes: &mut [u8]) {
             execute_now(Operation::WriteZeroes { range: some, free: false, durability }).unwrap();
         }
         3 => {
-            let other = random_range(rng);
+            let other = random_range(env);
             bytes[at(some)].fill(0);
             bytes[at(other)].fill(0);
             execute_now(Operation::Unmap { ranges: Box::new([some, other]) }).unwrap();
         }
         4 | 5 => {
             let mut expected = bytes[at(some)].to_vec();
-            let wrong = rng.below(2 * expected.len() as u64) as usize;
+            let wrong = env.random_below(2 * expected.len() as u64) as usize;
             let is_equal = wrong >= expected.len();
             if !is_equal {
                 expected[wrong] ^= 1;
             }
             let (expected, data) = (filled(env, &expected), filled(env, &data));
-            let ended = if rng.below(2) == 0 {
+            let ended = if env.random_below(2) == 0 {
                 execute_now(Operation::Compare { range: some, expected })
             } else {
                 if is_equal {
@@ -132,7 +132,7 @@ fn step(env: &TestEnv, volume: &Whole, bytes: &mut [u8]) {
             assert_eq!(ended.map(drop), if is_equal { Ok(()) } else { Err(miscompare) });
         }
         6 => {
-            let to = Lba(rng.below(BLOCKS - some.blocks() + 1));
+            let to = Lba(env.random_below(BLOCKS - some.blocks() + 1));
             let target = BlockRange::new(to, some.blocks()).unwrap();
             let copied = execute_now(Operation::Copy { sources: Box::new([some]), to, durability });
             if some.overlaps(target) {
@@ -155,7 +155,7 @@ fn step(env: &TestEnv, volume: &Whole, bytes: &mut [u8]) {
 #[test]
 fn a_striped_volume_matches_a_byte_array_model() {
     for seed in 0..12 {
-        let env = TestEnv::new(seed);
+        let env = new_env(seed);
         let volumes = volumes(&env);
         let info = volumes[0].info();
         assert_eq!((info.blocks, info.atomic_boundary_blocks), (BLOCKS, 1 << SHIFT));
@@ -174,7 +174,7 @@ fn a_striped_volume_matches_a_byte_array_model() {
 #[test]
 fn compare_and_write_across_parts_is_atomic() {
     for seed in 0..30 {
-        let env = TestEnv::with_pool(seed, BufPool::on_heap(PoolPlan { limits: [200, 0, 0, 0, 0] }));
+        let env = ScriptEnv::seeded(seed, BufPool::on_heap(PoolPlan { limits: [200, 0, 0, 0, 0] }));
         let volumes = volumes(&env);
         let (swaps, running) = (Rc::new(Cell::new(0_u8)), Rc::new(Cell::new(0)));
         for host in 0..6_u8 {
@@ -219,7 +219,7 @@ fn compare_and_write_across_parts_is_atomic() {
 
 #[test]
 fn a_compare_and_write_across_parts_follows_the_decision_of_its_caller() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let (volume, pair) = (volumes(&env).remove(0), range(11, 2));
     for commits in [false, true] {
         let (ballot, vote) = Ballot::open();
@@ -239,7 +239,7 @@ fn a_compare_and_write_across_parts_follows_the_decision_of_its_caller() {
 
 #[test]
 fn an_aborted_copy_starts_no_further_step() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let (volume, durability) = (volumes(&env).remove(0), Durability::Cached);
     let data = filled(&env, &[1; 4 * BLOCK]);
     env.run(volume.execute(issuer(1), Operation::Write { range: range(4, 4), data, durability })).unwrap();
@@ -252,7 +252,7 @@ fn an_aborted_copy_starts_no_further_step() {
 
 #[test]
 fn reservations_apply_to_all_parts_immediately() {
-    let env = TestEnv::new(1);
+    let env = new_env(1);
     let volumes = volumes(&env);
     let execute_now =
         |by: u8, reactor: usize, operation| env.run(volumes[reactor].execute(issuer(by), operation));

@@ -1,49 +1,44 @@
-//! A test environment for volumes: an executor that picks the next task at random, and a disk that transfers
-//! one block at a time in random order, so that any missing lock causes a torn write.
+//! Helpers for tests of volumes. Tasks run in random order, and the disk transfers one block at a time in random order,
+//! so that any missing lock causes a torn write.
 #![allow(dead_code, reason = "each test uses a part")]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn, ready};
-use std::net::SocketAddr;
-use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Poll, Waker};
 
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
-use ashlar_env::net::NetError;
 use ashlar_env::reservation::HostId;
 use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
 use ashlar_env::volume::Issuer;
-use ashlar_env::{Clock, Env, Instant, Net, Rng, Spawn};
+use ashlar_env::{Env, Rng, Spawn};
+use ashlar_sim::Prng;
+use ashlar_sim::script::ScriptEnv;
 use ashlar_volume::{BlockVolume, NoStore, ReservationStore, Reservations, Settings, scratch_pool};
 
 pub mod mesh;
-pub mod no_net;
 pub mod part;
-use no_net::{NoListener, NoStream};
 
 /// A block volume over a fresh disk.
 pub fn serve(
-    env: &TestEnv,
+    env: &ScriptEnv,
     info: DiskInfo,
     block_size: BlockSize,
-) -> (BlockVolume<TestEnv, MemoryDisk>, MemoryDisk) {
+) -> (BlockVolume<ScriptEnv, MemoryDisk>, MemoryDisk) {
     serve_with(env, info, block_size, Reservations::default(), NoStore)
 }
 
 /// Creates a block volume on a fresh disk, with the given reservations and store.
 pub fn serve_with<S: ReservationStore>(
-    env: &TestEnv,
+    env: &ScriptEnv,
     info: DiskInfo,
     block_size: BlockSize,
     reservations: Reservations,
     store: S,
-) -> (BlockVolume<TestEnv, MemoryDisk, S>, MemoryDisk) {
-    let disk = env.disk(info);
+) -> (BlockVolume<ScriptEnv, MemoryDisk, S>, MemoryDisk) {
+    let disk = MemoryDisk::new(env, info);
     let volume = BlockVolume::new(env.clone(), disk.clone(), settings(block_size, reservations), store);
     (volume.unwrap(), disk)
 }
@@ -54,7 +49,7 @@ pub fn settings(block_size: BlockSize, reservations: Reservations) -> Settings {
 }
 
 /// A buffer of the reactor with these bytes.
-pub fn filled(env: &TestEnv, bytes: &[u8]) -> Buf {
+pub fn filled(env: &ScriptEnv, bytes: &[u8]) -> Buf {
     let mut buf = env.buffers().try_alloc(bytes.len()).unwrap();
     buf.copy_from_slice(bytes);
     buf.freeze()
@@ -76,159 +71,9 @@ pub fn issuer(n: u8) -> Issuer {
     Issuer::new(host(n), u64::from(n))
 }
 
-/// A generator of numbers (splitmix64).
-pub struct TestRng(Cell<u64>);
-
-impl TestRng {
-    pub fn new(seed: u64) -> Self {
-        Self(Cell::new(seed))
-    }
-
-    pub fn next(&self) -> u64 {
-        self.0.set(self.0.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
-        let mut z = self.0.get();
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&self, bound: u64) -> u64 {
-        self.next() % bound.max(1)
-    }
-}
-
-struct Flag(AtomicBool);
-
-impl Wake for Flag {
-    fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::SeqCst);
-    }
-}
-
-struct Task {
-    future: Pin<Box<dyn Future<Output = ()>>>,
-    woken: Arc<Flag>,
-}
-
-struct World {
-    rng: TestRng,
-    pool: BufPool,
-    spawned: RefCell<Vec<Task>>,
-    disks: RefCell<Vec<MemoryDisk>>,
-}
-
-#[derive(Clone)]
-pub struct TestEnv(Rc<World>);
-
-impl TestEnv {
-    pub fn new(seed: u64) -> Self {
-        Self::with_pool(seed, BufPool::on_heap(PoolPlan { limits: [16, 8, 4, 4, 4] }))
-    }
-
-    pub fn with_pool(seed: u64, pool: BufPool) -> Self {
-        Self(Rc::new(World {
-            rng: TestRng::new(seed),
-            pool,
-            spawned: RefCell::default(),
-            disks: RefCell::default(),
-        }))
-    }
-
-    pub fn disk(&self, info: DiskInfo) -> MemoryDisk {
-        let disk = MemoryDisk::new(info);
-        self.0.disks.borrow_mut().push(disk.clone());
-        disk
-    }
-
-    pub fn rng(&self) -> &TestRng {
-        &self.0.rng
-    }
-
-    /// Runs all tasks and disks in random order until `main` completes.
-    pub fn run<T>(&self, main: impl Future<Output = T>) -> T {
-        let mut main = pin!(main);
-        let main_woken = Arc::new(Flag(AtomicBool::new(true)));
-        let mut tasks: Vec<Task> = Vec::new();
-        let mut idle = 0;
-        loop {
-            tasks.append(&mut self.0.spawned.borrow_mut());
-            let pick = self.0.rng.below(tasks.len() as u64 + 2) as usize;
-            let mut progress = false;
-            if pick == tasks.len() {
-                if main_woken.0.swap(false, Ordering::SeqCst) {
-                    progress = true;
-                    let waker = Waker::from(Arc::clone(&main_woken));
-                    if let Poll::Ready(output) = main.as_mut().poll(&mut Context::from_waker(&waker)) {
-                        self.0.spawned.borrow_mut().append(&mut tasks);
-                        return output;
-                    }
-                }
-            } else if pick > tasks.len() {
-                for disk in &*self.0.disks.borrow() {
-                    progress |= disk.step(&self.0.rng);
-                }
-            } else if tasks[pick].woken.0.swap(false, Ordering::SeqCst) {
-                progress = true;
-                let waker = Waker::from(Arc::clone(&tasks[pick].woken));
-                if tasks[pick].future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
-                    drop(tasks.swap_remove(pick));
-                }
-            }
-            idle = if progress { 0 } else { idle + 1 };
-            assert!(idle < 100_000, "deadlock: no task or disk has made progress");
-        }
-    }
-}
-
-impl Spawn for TestEnv {
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let woken = Arc::new(Flag(AtomicBool::new(true)));
-        self.0.spawned.borrow_mut().push(Task { future: Box::pin(task), woken });
-    }
-}
-
-impl Clock for TestEnv {
-    fn now(&self) -> Instant {
-        Instant(0)
-    }
-
-    fn wall_ms(&self) -> u64 {
-        0
-    }
-
-    fn sleep_until(&self, _: Instant) -> impl Future<Output = ()> + Unpin + 'static {
-        ready(())
-    }
-}
-
-impl Rng for TestEnv {
-    fn random_u64(&self) -> u64 {
-        self.0.rng.next()
-    }
-}
-
-impl Net for TestEnv {
-    type Stream = NoStream;
-    type Listener = NoListener;
-    type Accepted = ();
-
-    fn listen(&self, _: SocketAddr) -> Result<NoListener, NetError> {
-        Err(NetError::Other("no network here".into()))
-    }
-
-    fn adopt(&self, (): ()) -> Result<NoStream, NetError> {
-        Err(NetError::Reset)
-    }
-
-    fn connect(&self, _: SocketAddr) -> impl Future<Output = Result<NoStream, NetError>> {
-        ready(Err(NetError::Reset))
-    }
-}
-
-impl Env for TestEnv {
-    fn buffers(&self) -> &BufPool {
-        &self.0.pool
-    }
+/// Creates an environment with buffers for a few concurrent commands.
+pub fn new_env(seed: u64) -> ScriptEnv {
+    ScriptEnv::seeded(seed, BufPool::on_heap(PoolPlan { limits: [16, 8, 4, 4, 4] }))
 }
 
 /// Returns the properties of a test disk with a volatile cache and a discard that zeroes.
@@ -269,6 +114,8 @@ struct State {
     pending: Vec<Pending>,
     finished: BTreeMap<u64, Finished>,
     wakers: BTreeMap<u64, Waker>,
+    /// Wakes the task that moves the blocks.
+    mover: Option<Waker>,
     next_ticket: u64,
     zeroes_unsupported: bool,
     resizable: bool,
@@ -284,10 +131,20 @@ pub struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    fn new(info: DiskInfo) -> Self {
+    pub fn new(env: &ScriptEnv, info: DiskInfo) -> Self {
         let bytes = vec![0; info.size_bytes as usize];
         let state = State { bytes, resizable: true, ..State::default() };
-        Self { info: Rc::new(Cell::new(info)), state: Rc::new(RefCell::new(state)) }
+        let disk = Self { info: Rc::new(Cell::new(info)), state: Rc::new(RefCell::new(state)) };
+        let (moved, mut rng) = (disk.clone(), Prng::new(env.random_u64()));
+        env.spawn(poll_fn(move |cx| {
+            if moved.step(&mut rng) {
+                cx.waker().wake_by_ref();
+            } else {
+                moved.state.borrow_mut().mover = Some(cx.waker().clone());
+            }
+            Poll::Pending
+        }));
+        disk
     }
 
     pub fn bytes(&self) -> Vec<u8> {
@@ -328,6 +185,9 @@ impl MemoryDisk {
             state.finished.insert(ticket, Err(DiskError::OutOfRange));
         } else {
             state.pending.push(Pending { ticket, start, len, done: 0, work });
+            if let Some(mover) = state.mover.take() {
+                mover.wake();
+            }
         }
         let shared = Rc::clone(&self.state);
         poll_fn(move |cx| {
@@ -351,14 +211,14 @@ impl MemoryDisk {
     }
 
     /// Moves one block of one operation.
-    fn step(&self, rng: &TestRng) -> bool {
+    fn step(&self, rng: &mut Prng) -> bool {
         let block = u64::from(self.info.get().block_bytes);
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
         if state.pending.is_empty() {
             return false;
         }
-        let at = rng.below(state.pending.len() as u64) as usize;
+        let at = rng.index(state.pending.len());
         let op = &mut state.pending[at];
         if op.done < op.len {
             let done = op.done as usize;
