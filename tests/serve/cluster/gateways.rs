@@ -13,23 +13,28 @@ const NOT_READY: u8 = 2;
 const RESERVE_6: [u8; 6] = [0x16, 0, 0, 0, 0, 0];
 const WRITE_10: [u8; 10] = [0x2A, 0, 0, 0, 0, 0, 0, 0, 1, 0];
 
-fn login(node: &Node, host: &str) -> Initiator {
+pub fn login(node: &Node, host: &str) -> Initiator {
     wait_until_exported(node, "db");
     Initiator::login(&node.iscsi, &format!("iqn.2026-11.test:{host}"), Some("iqn.2026-11.io.ashlar:db"))
         .unwrap()
 }
 
 /// Runs a command on LUN 1, and repeats it after unit attentions and path errors, as hosts do.
-fn retried(node: &Node, initiator: &mut Initiator, cdb: &[u8], out: &[u8], take: u32) -> Response {
+pub fn retried(node: &Node, initiator: &mut Initiator, cdb: &[u8], out: &[u8], take: u32) -> Response {
+    with_retries(node, || initiator.command(1, cdb, out, take))
+}
+
+/// Repeats `command` after unit attentions and path errors.
+pub fn with_retries(node: &Node, mut command: impl FnMut() -> Response) -> Response {
     let mut last = None;
     node.wait_until("the command completes", || {
-        let response = last.insert(initiator.command(1, cdb, out, take));
+        let response = last.insert(command());
         !matches!(response.sense, Some((UNIT_ATTENTION | NOT_READY, _)))
     });
     last.unwrap()
 }
 
-fn write(node: &Node, initiator: &mut Initiator) -> u8 {
+pub fn write(node: &Node, initiator: &mut Initiator) -> u8 {
     retried(node, initiator, &WRITE_10, &[7; BLOCK_BYTES], 0).status
 }
 

@@ -24,6 +24,7 @@ mod secrecy;
 mod status;
 mod testbed;
 mod upgrade;
+mod write_path;
 
 use std::process::Command;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! A minimal iSCSI initiator that sends one command at a time over a real socket (RFC 7143).
+//! A minimal iSCSI initiator that sends commands over a real socket (RFC 7143).
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -211,6 +211,11 @@ impl Initiator {
 
     /// Runs a command on logical unit `lun` that sends `out` or receives up to `take` bytes.
     pub fn command(&mut self, lun: u16, cdb: &[u8], out: &[u8], take: u32) -> Response {
+        self.send_command(lun, cdb, out, take);
+        self.next_response()
+    }
+
+    fn send_command(&mut self, lun: u16, cdb: &[u8], out: &[u8], take: u32) {
         let (direction, expected) = match (out.len() as u32, take) {
             (0, 0) => (0, 0),
             (0, _) => (ScsiCommand::READ, take),
@@ -220,6 +225,10 @@ impl Initiator {
         let header = requests::command(&self.ctx, direction, cdb, expected);
         self.ctx.cmd_sn += 1;
         self.stream.write_all(&bytes::pdu(self.ctx.digests, &header, out)).unwrap();
+    }
+
+    /// Waits for the next command to complete.
+    pub fn next_response(&mut self) -> Response {
         let mut data = Vec::new();
         loop {
             let answer = self.recv();
@@ -273,12 +282,37 @@ impl Initiator {
         withheld
     }
 
+    /// Sends a write of one block without waiting for the response. Returns the task tag.
+    pub fn start_write(&mut self, lun: u16, lba: u32, block: &[u8]) -> u32 {
+        self.send_command(lun, &transfer(0x2A, lba), block, 0);
+        self.ctx.tag
+    }
+
+    /// Waits for the next PDU, which must be a ping, and leaves it unread and unanswered.
+    pub fn wait_for_ping(&self) {
+        let first_byte = self.unread.first().copied().unwrap_or_else(|| {
+            let mut byte = [0];
+            self.stream.peek(&mut byte).unwrap();
+            byte[0]
+        });
+        assert_eq!(first_byte, opcode::NOP_IN);
+    }
+
+    /// Sends ABORT TASK for the command with `tag`.
+    pub fn abort(&mut self, lun: u16, tag: u32) {
+        self.manage(function::ABORT_TASK, lun, tag);
+    }
+
     /// Sends LOGICAL UNIT RESET.
     pub fn reset(&mut self, lun: u16) {
+        self.manage(function::LOGICAL_UNIT_RESET, lun, NO_TAG);
+    }
+
+    fn manage(&mut self, function: u8, lun: u16, referenced_tag: u32) {
         self.ctx.tag += 1;
-        let request = requests::manage(&self.ctx, function::LOGICAL_UNIT_RESET, lun, NO_TAG);
+        let request = requests::manage(&self.ctx, function, lun, referenced_tag);
         let answer = self.exchange(&request, opcode::TASK_MANAGEMENT_RESPONSE);
-        assert_eq!(answer.bhs.specific[0], 0, "the reset failed");
+        assert_eq!(answer.bhs.specific[0], 0, "task management function {function} failed");
     }
 
     /// Sends TEST UNIT READY until no unit attention is pending for this nexus.

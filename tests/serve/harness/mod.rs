@@ -3,6 +3,7 @@
 #[allow(dead_code, reason = "shared with tests that use more of it")]
 #[path = "../../../target-iscsi/tests/common/bytes.rs"]
 mod bytes;
+pub mod copy_tokens;
 pub mod image;
 pub mod initiator;
 pub mod node;

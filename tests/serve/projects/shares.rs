@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, TcpStream};
 use ashlar_api::{QosChange, UpdateVolumeRequest};
 use ashlar_env::buf::PoolPlan;
 use ashlar_iscsi::scsi::copy::registry::RUNNING_MAX;
-use ashlar_iscsi::scsi::token::rod::{TOKEN_BYTES, TOKENS_MAX, TOKENS_PER_NEXUS_MAX};
-use ashlar_iscsi::scsi::token::{POPULATE_TOKEN, RECEIVE_INFORMATION, WRITE_USING_TOKEN};
+use ashlar_iscsi::scsi::token::rod::{TOKENS_MAX, TOKENS_PER_NEXUS_MAX};
 use ashlar_nvmeof::view::DISCOVERY_NQN;
 use ashlar_perf::client::{Controller, HostOptions};
 
 use super::tenants::{MIB, Tenants, configured, export, initiator_name};
-use crate::harness::initiator::{GOOD, Initiator, LoginStatus, Response};
+use crate::harness::copy_tokens::{copy, copy_information, create_token};
+use crate::harness::initiator::{GOOD, Initiator, LoginStatus};
 use crate::protocols::iscsi::iqn;
 
 const OUT_OF_RESOURCES: LoginStatus = (3, 2);
@@ -120,60 +120,10 @@ fn a_project_that_takes_all_buffers_leaves_another_working() {
     }
 }
 
-/// Builds the CDB of a command for copies with tokens. `list` identifies the copy.
-fn token_cdb(opcode: u8, action: u8, list: u32, length_bytes: usize) -> [u8; 16] {
-    let mut cdb = [0; 16];
-    let list_offset = if action == RECEIVE_INFORMATION { 2 } else { 6 };
-    cdb[..2].copy_from_slice(&[opcode, action]);
-    cdb[list_offset..list_offset + 4].copy_from_slice(&list.to_be_bytes());
-    cdb[10..14].copy_from_slice(&(length_bytes as u32).to_be_bytes());
-    cdb
-}
-
-/// Sends a command whose parameters are `header`, and one range of 1 MiB that starts at `first_mib`.
-fn send_with_range(
-    session: &mut Initiator,
-    action: u8,
-    list: u32,
-    header: &[u8],
-    first_mib: u64,
-) -> Response {
-    let blocks = (MIB / 512) as u32;
-    let first = first_mib * u64::from(blocks);
-    let mut parameters = [header, &[0, 16], &first.to_be_bytes(), &blocks.to_be_bytes(), &[0; 4]].concat();
-    let length_bytes = parameters.len();
-    parameters[..2].copy_from_slice(&(length_bytes as u16 - 2).to_be_bytes());
-    session.command(1, &token_cdb(0x83, action, list, length_bytes), &parameters, 0)
-}
-
-/// Returns the response to RECEIVE ROD TOKEN INFORMATION.
-fn copy_information(session: &mut Initiator, list: u32) -> Vec<u8> {
-    session.command(1, &token_cdb(0x84, RECEIVE_INFORMATION, list, 1024), &[], 1024).data
-}
-
-/// Asks for a token for the first MiB, which lasts for 10 minutes.
-fn create_token(session: &mut Initiator) -> Result<Vec<u8>, Response> {
-    let mut header = [0; 14];
-    header[4..8].copy_from_slice(&600_u32.to_be_bytes());
-    let response = send_with_range(session, POPULATE_TOKEN, 0, &header, 0);
-    if response.status != GOOD {
-        return Err(response);
-    }
-    let information = copy_information(session, 0);
-    Ok(information[information.len() - TOKEN_BYTES..].to_vec())
-}
-
-/// Copies the data of `token` to the second MiB, and returns the status.
-fn copy(session: &mut Initiator, list: u32, token: &[u8], is_background: bool) -> u8 {
-    let mut header = [&[0; 16][..], token, &[0; 6]].concat();
-    header[2] = is_background.into();
-    send_with_range(session, WRITE_USING_TOKEN, list, &header, 1).status
-}
-
 fn assert_shop_works_and_copies(tenants: &Tenants) {
     let mut session = tenants.assert_shop_works("shop.db");
     let token = create_token(&mut session).unwrap();
-    assert_eq!(copy(&mut session, 1, &token, false), GOOD);
+    assert_eq!(copy(&mut session, 1, &token, false).status, GOOD);
     assert_eq!(session.read(1, (MIB / 512) as u32), session.read(1, 0));
 }
 
@@ -209,13 +159,13 @@ fn a_project_that_takes_all_copies_leaves_another_working() {
     // At this rate a copy takes minutes. Only the first one passes at once, and leaves the volume in debt.
     let limits = Some(QosChange { bandwidth_max_bytes: Some(4096), ..QosChange::default() });
     tenants.acme.update_volume("acme.db", &UpdateVolumeRequest { limits, ..Default::default() }).unwrap();
-    assert_eq!(copy(&mut session, 1, &token, false), GOOD);
+    assert_eq!(copy(&mut session, 1, &token, false).status, GOOD);
 
     let share = RUNNING_MAX as u32 / 2;
     for list in 0..share {
-        assert_eq!(copy(&mut session, list, &token, true), GOOD);
+        assert_eq!(copy(&mut session, list, &token, true).status, GOOD);
     }
-    assert_eq!(copy(&mut session, share, &token, true), TASK_SET_FULL);
+    assert_eq!(copy(&mut session, share, &token, true).status, TASK_SET_FULL);
     assert_shop_works_and_copies(&tenants);
     assert!((0..share).all(|list| copy_information(&mut session, list)[5] == IN_BACKGROUND));
 }
