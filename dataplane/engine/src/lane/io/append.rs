@@ -1,5 +1,6 @@
 //! Admission of operations to the log, and what happens to them when it is out of space.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use ashlar_env::Env;
@@ -36,6 +37,9 @@ pub(crate) struct Appender<E: Env, C: Chunks> {
     space: Rc<FreeSpace<E, C>>,
     reservation: Rc<SpaceReservation<E, C>>,
     headroom: Rc<Headroom<E, C>>,
+
+    /// The lane's count of changes when the last operation that has failed for lack of space began its GC rounds.
+    exhausted_at_changes: Cell<Option<u64>>,
 }
 
 impl<E: Env, C: Chunks> Appender<E, C> {
@@ -56,6 +60,7 @@ impl<E: Env, C: Chunks> Appender<E, C> {
             space: Rc::clone(space),
             reservation: Rc::clone(reservation),
             headroom: Rc::clone(headroom),
+            exhausted_at_changes: Cell::default(),
         }
     }
 
@@ -88,6 +93,7 @@ impl<E: Env, C: Chunks> Appender<E, C> {
     /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
     pub(super) async fn append_locked(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
         let (mut stalled_rounds, mut reclaimed_bytes_max, mut has_waited) = (0, i64::MIN, false);
+        let mut full_at_changes = None;
         loop {
             match self.base.log().append(op()).await {
                 Ok(()) => {
@@ -97,6 +103,7 @@ impl<E: Env, C: Chunks> Appender<E, C> {
                     return self.conclude(Ok(()));
                 }
                 Err(LogError::Full) if stalled_rounds < self.stalled_rounds_max() => {
+                    full_at_changes.get_or_insert(self.base.shared.changes.get());
                     // While GC makes progress, delay the write instead of failing it. Only a new maximum is
                     // progress, because gains and losses may alternate forever.
                     let before = reclaimed_bytes_max.max(self.space.reclaimed_bytes());
@@ -109,6 +116,10 @@ impl<E: Env, C: Chunks> Appender<E, C> {
                 // This lane gains nothing more. Ask the others on its stores, then wait for those on other nodes.
                 Err(LogError::Full) if Box::pin(self.base.segments.request_gc()).await => stalled_rounds = 0,
                 Err(LogError::Full) if Box::pin(self.space.wait_for_remote_gc()).await => has_waited = true,
+                Err(LogError::Full) => {
+                    self.exhausted_at_changes.update(|known| known.max(full_at_changes));
+                    return self.conclude(Err(LogError::Full));
+                }
                 failed => return self.conclude(failed),
             }
         }
@@ -143,8 +154,16 @@ impl<E: Env, C: Chunks> Appender<E, C> {
     /// Returns the limit on GC rounds without progress. Reserved space is guaranteed to exist, but may take
     /// more rounds to reclaim. So may that of many victims, because the checkpoint of a round can outweigh its gain.
     fn stalled_rounds_max(&self) -> u32 {
-        let expects_gain = self.reservation.is_active() || self.space.has_many_victims();
-        if expects_gain { STALLED_ROUNDS_MAX_EXTENDED } else { STALLED_ROUNDS_MAX }
+        if self.reservation.is_active() {
+            return STALLED_ROUNDS_MAX_EXTENDED;
+        }
+        // An earlier operation has run all its rounds in vain, and nothing has been logged since that could have made
+        // garbage. Repeating those rounds for each operation would delay its error, and copy the same data again and
+        // again. One round remains, because a repair or the end of an export can free data without a log record.
+        if self.exhausted_at_changes.get() == Some(self.base.shared.changes.get()) {
+            return 1;
+        }
+        if self.space.has_many_victims() { STALLED_ROUNDS_MAX_EXTENDED } else { STALLED_ROUNDS_MAX }
     }
 
     /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.

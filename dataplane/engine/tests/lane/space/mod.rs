@@ -4,5 +4,6 @@ mod accounting;
 mod capacity;
 mod cross_lane_gc;
 mod full_file_system;
+mod full_lane;
 mod headroom;
 pub mod thick;
