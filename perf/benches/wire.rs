@@ -2,11 +2,11 @@
 
 use std::hint::black_box;
 
+use ashlar_load::client::Digests;
+use ashlar_load::client::io;
+use ashlar_load::client::raw::capsule;
 use ashlar_nvmeof::wire::pdu::{CapsuleCmd, CapsuleResp, Header, kind};
 use ashlar_nvmeof::wire::{Cqe, Status};
-use ashlar_perf::client::Digests;
-use ashlar_perf::client::io;
-use ashlar_perf::client::raw::capsule;
 use criterion::{Criterion, criterion_group, criterion_main};
 use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, IntoBytes};

@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::Violation;
 
 /// The packages of the release build.
-pub const PACKAGES: [&str; 2] = ["ashlar", "ashlar-perf"];
+pub const PACKAGES: [&str; 3] = ["ashlar", "ashlar-load", "ashlar-perf"];
 
 const SIMULATORS: [&str; 3] = ["ashlar-sim", "ashlar-target-sim", "ashlar-cluster-sim"];
 

@@ -7,7 +7,7 @@ mod publishing;
 
 use ashlar_attach::{Cluster, Connection, ErrorKind, HostId, Owner, Result, VolumeOptions};
 use ashlar_client::credentials::Credentials;
-use ashlar_perf::client::{Data, HostOptions, io};
+use ashlar_load::client::{Data, HostOptions, io};
 
 use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, cli_ok};
 

@@ -30,9 +30,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use ashlar_api::{Health, MemberState};
+use ashlar_load::client::{Data, io};
+use ashlar_load::load::multipath::{HostPlan, Multipath, Paths, Plan};
 use ashlar_nvmeof::wire::Sqe;
-use ashlar_perf::client::{Data, io};
-use ashlar_perf::load::multipath::{HostPlan, Multipath, Paths, Plan};
 
 use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, cli_ok, nqn};
 

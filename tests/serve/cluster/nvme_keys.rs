@@ -1,6 +1,6 @@
 //! The NVMe keys of a host on all gateways.
 
-use ashlar_perf::client::HostOptions;
+use ashlar_load::client::HostOptions;
 
 use super::failover::replicated;
 use super::*;

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use ashlar_api::{AddDeviceRequest, DeviceState};
+use ashlar_load::client::{Controller, Data, Queue, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Controller, Data, Queue, io};
 use ashlar_state::Backing;
 
 use super::fixture::{DEVICE_BYTES, Fixture, Killer, TARGET, wait_for_devices};
@@ -57,7 +57,7 @@ impl Writer {
         self.try_write(mib, round).unwrap()
     }
 
-    fn try_write(&mut self, mib: u64, round: u8) -> ashlar_perf::client::Result<Status> {
+    fn try_write(&mut self, mib: u64, round: u8) -> ashlar_load::client::Result<Status> {
         self.stamp(mib, round);
         let write = io::write(self.nsid, mib * SECTORS, SECTORS as u32, false);
         let sent = self.queue.call(write, Data::ToController(MIB as u32), &self.data, TIMEOUT)?;

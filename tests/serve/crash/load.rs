@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use ashlar_load::client::{Data, HostOptions, Queue, RX_BYTES, fabrics, io};
+use ashlar_load::load::Fault;
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, HostOptions, Queue, RX_BYTES, fabrics, io};
-use ashlar_perf::load::Fault;
 use zerocopy::little_endian::U32;
 
 use super::model::{BLOCK_BYTES, BLOCKS_MAX, Kind, Model, Op, SECTOR_BYTES, SnapshotModel};
@@ -92,7 +92,7 @@ impl Running<'_> {
         model: &Shared,
         random: &mut Random,
         more: bool,
-    ) -> ashlar_perf::client::Result<bool> {
+    ) -> ashlar_load::client::Result<bool> {
         let mut model = model.lock().expect("no other thread panics");
         while let Some(slot) = queue.next_slot().filter(|_| more) {
             let Some(op) = model.plan(random) else { break };

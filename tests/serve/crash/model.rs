@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use ashlar_perf::load::{Fault, Known, check_sectors, fill_sectors};
+use ashlar_load::load::{Fault, Known, check_sectors, fill_sectors};
 
 use crate::harness::random::Random;
 

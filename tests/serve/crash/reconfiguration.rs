@@ -173,8 +173,8 @@ fn compression_is_switched_under_load() {
     let mut host = node.connect(TARGET);
     let compressible = vec![0x42; 8 * BLOCK_BYTES];
     for block in (0..BLOCKS).step_by(8) {
-        let write = ashlar_perf::client::io::write(1, block * 8, 64, false);
-        let data = ashlar_perf::client::Data::ToController(compressible.len() as u32);
+        let write = ashlar_load::client::io::write(1, block * 8, 64, false);
+        let data = ashlar_load::client::Data::ToController(compressible.len() as u32);
         assert_eq!(host.call(write, data, &compressible).0, Status::SUCCESS);
     }
     let deadline = Instant::now() + TIMEOUT;

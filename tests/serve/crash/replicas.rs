@@ -7,8 +7,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use ashlar_api::{CheckRequest, CreateVolumeRequest, DeviceState, Health, OperationState};
+use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, io};
 use ashlar_state::Backing;
 
 use super::fixture::{DEVICE_BYTES, Fixture, TARGET, wait_for_devices};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_csi::NodeSettings;
 use ashlar_csi::proto::*;
-use ashlar_perf::client::{Data, io};
+use ashlar_load::client::{Data, io};
 use futures_lite::future::race;
 use tonic::Code;
 

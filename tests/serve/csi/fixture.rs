@@ -15,7 +15,7 @@ use ashlar_csi::proto::controller_client::ControllerClient;
 use ashlar_csi::proto::node_client::NodeClient;
 use ashlar_csi::proto::*;
 use ashlar_csi::{Controller, Machine, NodeSettings};
-use ashlar_perf::client::HostOptions;
+use ashlar_load::client::HostOptions;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use ashlar_api::UpdateVolumeRequest;
+use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, io};
 use ashlar_state::Backing;
 
 use crate::harness::node::{Node, NodeDir, cli_ok, volume};

@@ -6,8 +6,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use ashlar_api::Backing;
+use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, io};
 use serde_json::Value;
 
 use crate::harness::node::{Node, NodeDir, TIMEOUT, cli_ok, volume};

@@ -12,8 +12,8 @@ use ashlar_api::{
 };
 use ashlar_client::Client;
 use ashlar_client::credentials::{Credentials, TOKEN_FILE};
+use ashlar_load::client::{Controller, Data, HostOptions, Queue, io};
 use ashlar_nvmeof::wire::{Sqe, Status};
-use ashlar_perf::client::{Controller, Data, HostOptions, Queue, io};
 use ashlar_state::{Backing, QosLimits};
 use tempfile::TempDir;
 
@@ -366,12 +366,12 @@ pub struct Host {
 pub const TRANSFER_BYTES: usize = 64 << 10;
 
 impl Host {
-    pub fn connect(options: &HostOptions) -> ashlar_perf::client::Result<Self> {
+    pub fn connect(options: &HostOptions) -> ashlar_load::client::Result<Self> {
         Self::connect_for(options, TRANSFER_BYTES)
     }
 
     /// Connects with a queue for transfers of up to `transfer_bytes`.
-    pub fn connect_for(options: &HostOptions, transfer_bytes: usize) -> ashlar_perf::client::Result<Self> {
+    pub fn connect_for(options: &HostOptions, transfer_bytes: usize) -> ashlar_load::client::Result<Self> {
         let mut controller = Controller::connect(options)?;
         controller.request_io_queues(1)?;
         let queue = controller.io_queue(1, 16, transfer_bytes, true)?;

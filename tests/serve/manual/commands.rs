@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use ashlar_perf::load::{self, Options};
+use ashlar_load::load::{self, Options};
 use clap::Parser;
 
 use super::{ashlar, docs, start_node};

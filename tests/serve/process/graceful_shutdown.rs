@@ -3,8 +3,8 @@
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use ashlar_load::client::{Data, HostOptions, Queue, RX_BYTES, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, HostOptions, Queue, RX_BYTES, io};
 
 use crate::harness::node::{Host, NodeDir, TIMEOUT, TRANSFER_BYTES};
 
@@ -45,7 +45,7 @@ fn load(options: HostOptions, host: u64, block_bytes: u32) -> JoinHandle<WriteHi
         let mut in_slot = vec![(0, 0); 16];
         let (mut next, mut version) = (0, 1);
         let (mut buffer, mut done) = (vec![0; RX_BYTES], Vec::new());
-        let mut step = |queue: &mut Queue, seen: &mut WriteHistory| -> ashlar_perf::client::Result<()> {
+        let mut step = |queue: &mut Queue, seen: &mut WriteHistory| -> ashlar_load::client::Result<()> {
             while let Some(slot) = queue.next_slot() {
                 // Writes complete out of order, so wait until the block's previous write has completed.
                 if seen.sent[next] != seen.acknowledged[next] {

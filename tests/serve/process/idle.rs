@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fs::{self, DirEntry};
 use std::time::Duration;
 
-use ashlar_perf::client::{Controller, HostOptions};
+use ashlar_load::client::{Controller, HostOptions};
 use ashlar_state::Backing;
 
 use crate::harness::node::{NodeDir, volume};

@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use ashlar_api::{HostList, TargetView, UpdateTargetRequest, VolumeView};
+use ashlar_load::client::fabrics::command;
+use ashlar_load::client::{Data, HostOptions};
 use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::io as opcode;
-use ashlar_perf::client::fabrics::command;
-use ashlar_perf::client::{Data, HostOptions};
 use ashlar_state::Backing;
 use zerocopy::little_endian::U32;
 

@@ -9,8 +9,8 @@ use ashlar_api::{
     EnableMirrorRequest, EventQuery, UpdateGroupRequest,
 };
 use ashlar_client::Client;
+use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, io};
 use ashlar_state::{INTENTS_PER_NODE_MAX, LABEL_CHARS_MAX, LANES_MAX};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::json;

@@ -1,8 +1,8 @@
 //! A tenant's day on the command line, and the quotas of projects and remotes.
 
 use ashlar_api::{MirrorState, Role};
+use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, io};
 
 use super::Caller;
 use crate::harness::image::noise;

@@ -6,8 +6,8 @@ use ashlar_api::{QosChange, UpdateVolumeRequest};
 use ashlar_env::buf::PoolPlan;
 use ashlar_iscsi::scsi::copy::registry::RUNNING_MAX;
 use ashlar_iscsi::scsi::token::rod::{TOKENS_MAX, TOKENS_PER_NEXUS_MAX};
+use ashlar_load::client::{Controller, HostOptions};
 use ashlar_nvmeof::view::DISCOVERY_NQN;
-use ashlar_perf::client::{Controller, HostOptions};
 
 use super::tenants::{MIB, Tenants, configured, export, initiator_name};
 use crate::harness::copy_tokens::{copy, copy_information, create_token};

@@ -4,8 +4,8 @@ use std::fmt::Debug;
 
 use ashlar_api::{AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, CreateVolumeRequest};
 use ashlar_client::{Client, Reply};
+use ashlar_load::client::{Data, HostOptions, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, HostOptions, io};
 use ashlar_state::Backing;
 
 use crate::attach::token;

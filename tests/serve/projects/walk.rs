@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_api::{CheckRequest, MirrorState, Role};
-use ashlar_perf::client::HostOptions;
+use ashlar_load::client::HostOptions;
 use serde_json::Value;
 
 use super::Caller;

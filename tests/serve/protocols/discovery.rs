@@ -1,8 +1,8 @@
 //! The discovery log, on I/O ports and on discovery-only ports.
 
+use ashlar_load::client::{ClientError, Controller, HostOptions};
 use ashlar_nvmeof::view::DISCOVERY_NQN;
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{ClientError, Controller, HostOptions};
 
 use crate::harness::node::{Host, Node, NodeDir, nqn};
 

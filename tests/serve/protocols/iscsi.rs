@@ -4,9 +4,9 @@ use ashlar_api::{
     ApiErrorKind, AttachVolumeRequest, ChapMode, ChapRequest, CreateHostRequest, CreateTargetRequest,
     UpdateTargetRequest, UpdateVolumeRequest,
 };
+use ashlar_load::client::{Data, HostOptions, io};
 use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::{admin, io as opcode};
-use ashlar_perf::client::{Data, HostOptions, io};
 use ashlar_state::ChapSecret;
 
 use crate::harness::initiator::*;

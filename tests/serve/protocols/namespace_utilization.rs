@@ -2,9 +2,9 @@
 
 use std::cell::RefCell;
 
+use ashlar_load::client::{Data, fabrics, io};
 use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::io as opcode;
-use ashlar_perf::client::{Data, fabrics, io};
 
 use crate::harness::node::{NodeDir, TRANSFER_BYTES, cli_ok};
 

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use ashlar_api::Backing;
 use ashlar_attach::KeyDirectory;
+use ashlar_load::client::HostOptions;
 use ashlar_nvmeof::view::DhchapKeys;
-use ashlar_perf::client::HostOptions;
 
 use crate::attach::{writes, writes_block};
 use crate::harness::initiator::{Initiator, NOT_AUTHORIZED};

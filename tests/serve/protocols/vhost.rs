@@ -7,10 +7,10 @@ use std::process::Command;
 
 use ashlar_api::CreateVolumeRequest;
 use ashlar_env::ipc::SharedMemory;
+use ashlar_load::load::{Options, run};
+use ashlar_load::vhost::{Device, Guest, Socket};
 use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::io as opcode;
-use ashlar_perf::load::{Options, run};
-use ashlar_perf::vhost::{Device, Guest, Socket};
 use ashlar_runtime::sealed_memory;
 use ashlar_state::Backing;
 use ashlar_vhost::block::kind;

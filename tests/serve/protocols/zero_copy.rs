@@ -1,7 +1,7 @@
 //! Memory copies of host data between real sockets and files, as counted by `/metrics`, under loads that
 //! verify their reads.
 
-use ashlar_perf::load::{Options, run};
+use ashlar_load::load::{Options, run};
 use ashlar_state::Backing;
 use clap::Parser;
 

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use ashlar_api::{
     ApiErrorKind, AttachVolumeRequest, Backing, DeviceState, OperationState, UpdateVolumeRequest, VolumeView,
 };
+use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, io};
 
 use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, cli_ok, volume};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_api::{ApiErrorKind, Backing, CreateVolumeRequest, UpdateVolumeRequest};
-use ashlar_perf::client::HostOptions;
+use ashlar_load::client::HostOptions;
 
 use crate::harness::initiator::Initiator;
 use crate::harness::node::{Host, NodeDir, cli_ok, volume};

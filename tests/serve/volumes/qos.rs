@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_load::client::{Data, HostOptions, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, HostOptions, io};
 use ashlar_state::Backing;
 
 use crate::harness::node::{Host, Node, NodeDir, volume};

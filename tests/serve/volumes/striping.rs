@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use ashlar_api::{AttachVolumeRequest, Backing, CreateVolumeRequest, UpdateVolumeRequest};
+use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, io};
 
 use crate::harness::node::{Host, NodeDir, TRANSFER_BYTES, cli_ok, volume};
 

@@ -4,8 +4,8 @@
 use std::fs;
 
 use ashlar_api::Backing;
+use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, io};
 
 use crate::harness::node::{Node, NodeDir, cli_ok, volume};
 

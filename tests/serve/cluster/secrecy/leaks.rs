@@ -8,8 +8,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 
 use ashlar_control::store::{FILE_NAME, read_state};
+use ashlar_load::client::HostOptions;
 use ashlar_nvmeof::view::{DhchapKey, DhchapKeys, Hash, TlsKey};
-use ashlar_perf::client::HostOptions;
 use ashlar_state::{KeyRing, MasterKey, Name};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use md5::{Digest, Md5};

@@ -6,8 +6,8 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 use ashlar_api::{MirrorState, MirrorView};
+use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::{Data, io};
 
 use crate::harness::node::{Host, Node, NodeDir, TRANSFER_BYTES, cli_ok};
 

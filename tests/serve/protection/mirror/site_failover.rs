@@ -1,8 +1,8 @@
 //! The failover of many groups by one command, with their targets and hosts.
 
 use ashlar_api::MirrorState;
+use ashlar_load::client::HostOptions;
 use ashlar_nvmeof::wire::Status;
-use ashlar_perf::client::HostOptions;
 use ashlar_state::MirrorRole;
 
 use super::site::Site;
@@ -37,7 +37,7 @@ impl Site {
     }
 
     /// Connects with the keys that `home` has issued.
-    fn connect_shop(&self, home: &Self) -> ashlar_perf::client::Result<Host> {
+    fn connect_shop(&self, home: &Self) -> ashlar_load::client::Result<Host> {
         Host::connect(&with_keys(self.shop(), &home.dir.path("keys")))
     }
 

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use crate::fake::{BLOCK_BYTES, BLOCKS, Fake, InjectedFault};
+use ashlar_load::client::raw::{RawClient, Received};
+use ashlar_load::client::{ClientError, Controller, Data, Digests, HostOptions, Queue, Reply, io};
 use ashlar_nvmeof::wire::pdu::kind;
 use ashlar_nvmeof::wire::{Sqe, Status};
-use ashlar_perf::client::raw::{RawClient, Received};
-use ashlar_perf::client::{ClientError, Controller, Data, Digests, HostOptions, Queue, Reply, io};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -3,8 +3,8 @@
 use std::net::TcpListener;
 use std::process::ExitCode;
 
-use ashlar_perf::echo::serve;
-use ashlar_perf::load::pin_to;
+use ashlar_load::echo::serve;
+use ashlar_load::load::pin_to;
 use clap::Parser;
 
 /// Answer command capsules with zeros, as fast as a plain epoll server can. For `ashlar-load --raw-echo`.

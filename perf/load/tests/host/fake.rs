@@ -8,11 +8,11 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use ashlar_load::client::Digests;
+use ashlar_load::client::raw::pdu;
 use ashlar_nvmeof::wire::pdu::{CapsuleCmd, CapsuleResp, DataPdu, Header, IcReq, IcResp, R2t, flags, kind};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, admin, fabrics, io};
 use ashlar_nvmeof::wire::{Cqe, Sqe, Status};
-use ashlar_perf::client::Digests;
-use ashlar_perf::client::raw::pdu;
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 

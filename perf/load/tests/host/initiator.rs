@@ -2,8 +2,8 @@
 //! these tests check what the initiator rejects.
 
 use crate::portal::{BLOCK_BYTES, BLOCKS, InjectedFault, Portal};
-use ashlar_perf::client::{ClientError, Digests, Result};
-use ashlar_perf::iscsi::{Capacity, Data, InitiatorOptions, Outcome, Reply, Session, SessionOptions, cdb};
+use ashlar_load::client::{ClientError, Digests, Result};
+use ashlar_load::iscsi::{Capacity, Data, InitiatorOptions, Outcome, Reply, Session, SessionOptions, cdb};
 
 const TARGET: &str = "iqn.2026-01.test:fake";
 

@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ashlar_perf::load::multipath::{HostPlan, Multipath, MultipathError, Paths, Plan};
+use ashlar_load::load::multipath::{HostPlan, Multipath, MultipathError, Paths, Plan};
 use clap::Parser;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use ashlar_iscsi::wire::response::{
     DataIn, LoginResponse, LogoutResponse, Numbers, R2t, Reject, ScsiResponse,
 };
 use ashlar_iscsi::wire::{Length, opcode};
-use ashlar_perf::iscsi::wire::{BHS_BYTES, Request, Response, answer, flags, request};
+use ashlar_load::iscsi::wire::{BHS_BYTES, Request, Response, answer, flags, request};
 use zerocopy::big_endian::{U16, U32};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 

@@ -2,8 +2,8 @@
 
 use crate::fake::{Fake, InjectedFault};
 use crate::portal::{self, Portal};
-use ashlar_perf::echo;
-use ashlar_perf::load::{LoadError, Options, Report, run};
+use ashlar_load::echo;
+use ashlar_load::load::{LoadError, Options, Report, run};
 use clap::Parser;
 
 #[derive(Parser)]

@@ -4,7 +4,7 @@
 
 use std::process::ExitCode;
 
-use ashlar_perf::load::{LoadError, Options, pin_to, run};
+use ashlar_load::load::{LoadError, Options, pin_to, run};
 use clap::Parser;
 
 /// Load an NVMe/TCP, iSCSI or vhost-user-blk target from one core and report rates, latencies and the target's CPU time.
