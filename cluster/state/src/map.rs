@@ -1,15 +1,56 @@
 //! Persistent ordered collections. A clone takes constant time and shares its entries with the original; a
 //! change copies only the path to the changed entry.
 
+use std::any::Any;
 use std::fmt;
+use std::marker::PhantomData;
 use std::ops::{AddAssign, Index, RangeBounds, SubAssign};
 
 use rpds::RedBlackTreeMapSync;
+use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// An ordered map with the read methods and the serialized form of a `BTreeMap`.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Map<K: Ord, V>(RedBlackTreeMapSync<K, V>);
+///
+/// The tree does not know the type of the values. Its code is large, and would otherwise be compiled for each of the
+/// 80 kinds of map in the state, instead of once for each type of key.
+#[derive(Clone)]
+pub struct Map<K: Ord, V>(RedBlackTreeMapSync<K, Erased>, PhantomData<V>);
+
+/// A type that a [`Map`] can have as its values.
+pub trait Value: Any + Send + Sync {
+    /// Returns a clone of the value in a box.
+    fn boxed_clone(&self) -> Box<dyn Value>;
+}
+
+impl<V: Any + Clone + Send + Sync> Value for V {
+    fn boxed_clone(&self) -> Box<dyn Value> {
+        Box::new(self.clone())
+    }
+}
+
+/// A value in the tree of a `Map<K, V>`. Its type is `V`, because only [`Map::insert`] adds values.
+struct Erased(Box<dyn Value>);
+
+impl Erased {
+    fn get<V: Any>(&self) -> &V {
+        <dyn Any>::downcast_ref(&*self.0).expect("all values of a map have one type")
+    }
+
+    fn get_mut<V: Any>(&mut self) -> &mut V {
+        <dyn Any>::downcast_mut(&mut *self.0).expect("all values of a map have one type")
+    }
+}
+
+impl Clone for Erased {
+    fn clone(&self) -> Self {
+        Self((*self.0).boxed_clone())
+    }
+}
+
+fn typed<'a, K, V: Any>((key, value): (&'a K, &'a Erased)) -> (&'a K, &'a V) {
+    (key, value.get())
+}
 
 /// Passes on an item of an iteration. Tests allocate here, so that an allocation count also detects scans.
 fn step<T>(item: T) -> T {
@@ -18,7 +59,7 @@ fn step<T>(item: T) -> T {
     item
 }
 
-impl<K: Ord, V> Map<K, V> {
+impl<K: Ord, V: Value> Map<K, V> {
     /// Returns true if `other` is an unmodified clone of this map. Takes constant time.
     pub fn is_clone_of(&self, other: &Self) -> bool {
         self.0.ptr_eq(&other.0)
@@ -36,12 +77,12 @@ impl<K: Ord, V> Map<K, V> {
 
     /// Returns the value of `key`.
     pub fn get(&self, key: &K) -> Option<&V> {
-        self.0.get(key)
+        self.0.get(key).map(Erased::get)
     }
 
     /// Returns the entry of `key`.
     pub fn get_key_value(&self, key: &K) -> Option<(&K, &V)> {
-        self.0.get_key_value(key)
+        self.0.get_key_value(key).map(typed)
     }
 
     /// Returns true if `key` has an entry.
@@ -51,32 +92,32 @@ impl<K: Ord, V> Map<K, V> {
 
     /// Returns the entry with the lowest key.
     pub fn first_key_value(&self) -> Option<(&K, &V)> {
-        self.0.first()
+        self.0.first().map(typed)
     }
 
     /// Returns the entry with the highest key.
     pub fn last_key_value(&self) -> Option<(&K, &V)> {
-        self.0.last()
+        self.0.last().map(typed)
     }
 
     /// Returns the entries, ordered by key.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> + ExactSizeIterator {
-        self.0.iter().map(step)
+        self.0.iter().map(|entry| step(typed(entry)))
     }
 
     /// Returns the keys in order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + ExactSizeIterator {
-        self.iter().map(|(key, _)| key)
+        self.0.keys().map(step)
     }
 
     /// Returns the values, ordered by key.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + ExactSizeIterator {
-        self.iter().map(|(_, value)| value)
+        self.0.iter().map(|(_, value)| step(value.get()))
     }
 
     /// Returns the entries with keys in `range`, in order. Panics if the range starts after its end.
     pub fn range<R: RangeBounds<K>>(&self, range: R) -> impl DoubleEndedIterator<Item = (&K, &V)> {
-        self.0.range(range).map(step)
+        self.0.range(range).map(|entry| step(typed(entry)))
     }
 
     /// Returns the keys that only one of the two maps has, in order. Takes linear time, unless they are clones.
@@ -94,13 +135,13 @@ impl<K: Ord, V> Map<K, V> {
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
-        self.0.insert_mut(key, value);
+        self.0.insert_mut(key, Erased(Box::new(value)));
     }
 }
 
-impl<K: Ord + Clone, V: Clone> Map<K, V> {
+impl<K: Ord + Clone, V: Value + Clone> Map<K, V> {
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.0.get_mut(key)
+        self.0.get_mut(key).map(Erased::get_mut)
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
@@ -145,17 +186,26 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
 
 impl<K: Ord, V> Default for Map<K, V> {
     fn default() -> Self {
-        Self(RedBlackTreeMapSync::new_sync())
+        Self(RedBlackTreeMapSync::new_sync(), PhantomData)
     }
 }
 
-impl<K: Ord + fmt::Debug, V: fmt::Debug> fmt::Debug for Map<K, V> {
+impl<K: Ord, V: Value + PartialEq> PartialEq for Map<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        let [ours, theirs] = [self, other].map(|map| map.0.iter().map(typed::<K, V>));
+        self.is_clone_of(other) || (self.len() == other.len() && ours.eq(theirs))
+    }
+}
+
+impl<K: Ord, V: Value + Eq> Eq for Map<K, V> {}
+
+impl<K: Ord + fmt::Debug, V: Value + fmt::Debug> fmt::Debug for Map<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()
     }
 }
 
-impl<K: Ord, V> Index<&K> for Map<K, V> {
+impl<K: Ord, V: Value> Index<&K> for Map<K, V> {
     type Output = V;
 
     fn index(&self, key: &K) -> &V {
@@ -163,7 +213,7 @@ impl<K: Ord, V> Index<&K> for Map<K, V> {
     }
 }
 
-impl<'a, K: Ord + Send + Sync, V: Send + Sync> IntoIterator for &'a Map<K, V> {
+impl<'a, K: Ord + Send + Sync, V: Value> IntoIterator for &'a Map<K, V> {
     type Item = (&'a K, &'a V);
     type IntoIter = Box<dyn Iterator<Item = Self::Item> + Send + 'a>;
 
@@ -172,21 +222,43 @@ impl<'a, K: Ord + Send + Sync, V: Send + Sync> IntoIterator for &'a Map<K, V> {
     }
 }
 
-impl<K: Ord, V> FromIterator<(K, V)> for Map<K, V> {
+impl<K: Ord, V: Value> FromIterator<(K, V)> for Map<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
-        Self(entries.into_iter().collect())
+        let mut map = Self::default();
+        for (key, value) in entries {
+            map.insert(key, value);
+        }
+        map
     }
 }
 
-impl<K: Ord + Serialize, V: Serialize> Serialize for Map<K, V> {
+impl<K: Ord + Serialize, V: Value + Serialize> Serialize for Map<K, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.iter())
     }
 }
 
-impl<'de, K: Ord + Deserialize<'de>, V: Deserialize<'de>> Deserialize<'de> for Map<K, V> {
+impl<'de, K: Ord + Deserialize<'de>, V: Value + Deserialize<'de>> Deserialize<'de> for Map<K, V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        RedBlackTreeMapSync::deserialize(deserializer).map(Self)
+        deserializer.deserialize_map(Entries(Self::default()))
+    }
+}
+
+/// Adds the entries of a serialized map to a [`Map`].
+struct Entries<K: Ord, V>(Map<K, V>);
+
+impl<'de, K: Ord + Deserialize<'de>, V: Value + Deserialize<'de>> Visitor<'de> for Entries<K, V> {
+    type Value = Map<K, V>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<Map<K, V>, A::Error> {
+        while let Some((key, value)) = entries.next_entry()? {
+            self.0.insert(key, value);
+        }
+        Ok(self.0)
     }
 }
 
@@ -234,9 +306,9 @@ impl<'de, T: Ord + Deserialize<'de>> Deserialize<'de> for Set<T> {
 /// A set of items per key. Keys without items are not stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct MultiMap<K: Ord, T: Ord>(Map<K, Set<T>>);
+pub(crate) struct MultiMap<K: Ord, T: Ord + Clone + Value>(Map<K, Set<T>>);
 
-impl<K: Ord + Clone, T: Ord + Clone> MultiMap<K, T> {
+impl<K: Ord + Clone, T: Ord + Clone + Value> MultiMap<K, T> {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -273,7 +345,7 @@ impl<K: Ord + Clone, T: Ord + Clone> MultiMap<K, T> {
     }
 }
 
-impl<K: Ord, T: Ord> Default for MultiMap<K, T> {
+impl<K: Ord, T: Ord + Clone + Value> Default for MultiMap<K, T> {
     fn default() -> Self {
         Self(Map::default())
     }

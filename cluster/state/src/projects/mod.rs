@@ -22,6 +22,7 @@ use crate::error::{conflict, ensure, list_names, not_found};
 use crate::exports::Exports;
 use crate::imports::Imports;
 use crate::intents::Intents;
+use crate::map::Value;
 use crate::mirror::Mirrors;
 use crate::model::event::Outcome;
 use crate::operations::Operations;
@@ -207,7 +208,7 @@ impl<'a> Tenancy<'a> {
 
     /// Checks that no object has a name within `project`.
     fn check_unused(self, project: &ProjectName) -> Result<(), Reason> {
-        fn names<V>(map: &Map<Name, V>, project: &ProjectName) -> Vec<String> {
+        fn names<V: Value>(map: &Map<Name, V>, project: &ProjectName) -> Vec<String> {
             within(map, project).map(|(name, _)| name.to_string()).collect()
         }
         let domains = self.catalog.dedup_domains().into_iter().map(Name::to_string);
@@ -242,6 +243,9 @@ impl<'a> Tenancy<'a> {
 }
 
 /// Returns the entries of `map` whose names are within `project`.
-fn within<'a, V>(map: &'a Map<Name, V>, project: &'a ProjectName) -> impl Iterator<Item = (&'a Name, &'a V)> {
+fn within<'a, V: Value>(
+    map: &'a Map<Name, V>,
+    project: &'a ProjectName,
+) -> impl Iterator<Item = (&'a Name, &'a V)> {
     map.range(project.first_name()..).take_while(|(name, _)| project.contains(name.as_str()))
 }
