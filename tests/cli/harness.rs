@@ -7,8 +7,10 @@ use std::thread::JoinHandle;
 
 use serde_json::Value;
 
+use crate::binary;
+
 pub fn ashlar(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+    let mut command = Command::new(binary::path());
     command.args(arguments).env_remove("ASHLAR_API").stdin(Stdio::null());
     // The CA of a node on this machine would make the client speak HTTPS to a mock node.
     command.env("ASHLAR_TOKEN_FILE", "/nowhere/admin.token").env_remove("ASHLAR_CA_FILE");

@@ -1,6 +1,8 @@
 //! Tests of the built binary's command line: exit codes, stdout and stderr, and API requests. A mock node
 //! answers each request with a prepared reply.
 
+#[path = "../serve/harness/binary.rs"]
+mod binary;
 mod errors;
 mod expected;
 mod harness;

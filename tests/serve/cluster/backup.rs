@@ -8,6 +8,7 @@ use ashlar_api::OperationState;
 
 use super::failover::{name_of, owner_of, run_eventually};
 use super::*;
+use crate::harness::binary;
 use crate::harness::image::noise;
 use crate::harness::random::Random;
 
@@ -24,7 +25,7 @@ fn with_credentials(mut command: Command, line: &str, secret: &str) -> (i32, Str
 /// Runs a command line without a cluster.
 #[track_caller]
 fn offline(line: &str, code: i32, text: &str) {
-    let (actual, output) = with_credentials(Command::new(env!("CARGO_BIN_EXE_ashlar")), line, SECRET_KEY);
+    let (actual, output) = with_credentials(Command::new(binary::path()), line, SECRET_KEY);
     assert!(actual == code && output.contains(text), "{line}: {actual}: {output}");
 }
 

@@ -8,6 +8,7 @@ use ashlar_state::{KeyId, KeyRing, MasterKey, Name, State};
 
 use super::failover::run_eventually;
 use super::*;
+use crate::harness::binary;
 use crate::harness::initiator::Initiator;
 
 const CHAP: (&str, &str) = ("iqn.2026-11.com.example:h", "a-chap-secret-1");
@@ -200,7 +201,7 @@ fn the_offline_check_of_an_encrypted_group_needs_the_master_key() {
     node.crash();
     for (key, code, text) in [(9, 1, "encrypted, not checked"), (1, 0, "0 snapshots, 1 block,")] {
         write_keys(&dir, &[key]);
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        let mut command = Command::new(binary::path());
         command.args(["debug", "check", "--data"]).arg(dir.data());
         let output = command.arg("--master-key-file").arg(dir.path("keys")).output().unwrap();
         let report = String::from_utf8_lossy(&output.stdout);

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use super::failover::{name_of, replicated, run_eventually};
 use super::master_keys::{add_chap_host, admits_host, key_id, member_with_key, write_keys};
 use super::*;
+use crate::harness::binary;
 use crate::harness::node::expect_startup_error;
 
 fn wipe(dir: &NodeDir) {
@@ -225,7 +226,7 @@ fn container(dir: &NodeDir) -> Command {
         .replace("/var/lib/ashlar", dir.data().to_str().unwrap())
         .replace("/etc/ashlar/ashlar.toml", dir.config().to_str().unwrap())
         .replace("/proc/self/mountinfo", dir.path("mountinfo").to_str().unwrap())
-        .replace("exec ashlar", concat!("exec ", env!("CARGO_BIN_EXE_ashlar")));
+        .replace("exec ashlar", &format!("exec {}", binary::path()));
     let mut command = Command::new("sh");
     command
         .args(["-c", &script])

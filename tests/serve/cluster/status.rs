@@ -1,6 +1,7 @@
 //! What an operator sees and is asked while nodes are down or about to be, through a context with all of them.
 
 use super::*;
+use crate::harness::binary;
 
 #[test]
 fn a_context_outlives_a_hung_node_and_shows_its_last_known_figures() {
@@ -10,7 +11,7 @@ fn a_context_outlives_a_hung_node_and_shows_its_last_known_figures() {
     run(&a, "volume create solo --size 16MiB --replicas 1 --node a");
     let home = tempfile::tempdir().unwrap();
     let cli = |line: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        let mut command = Command::new(binary::path());
         let output = command.env_clear().env("HOME", home.path()).args(line.split(' ')).output().unwrap();
         (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };

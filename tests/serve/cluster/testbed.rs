@@ -8,6 +8,7 @@ use ashlar_state::{GroupId, Name};
 
 use super::failover::run_eventually;
 use super::*;
+use crate::harness::binary;
 use crate::harness::node::TRANSFER_BYTES;
 use crate::harness::random::Random;
 
@@ -245,7 +246,7 @@ fn assert_no_orphans(nodes: &[(String, NodeDir)]) {
     let mut segments: BTreeMap<String, BTreeSet<usize>> = BTreeMap::new();
     for (name, dir) in nodes.iter().filter(|(_, dir)| dir.path("disk").exists()) {
         let node = state.membership().find_node(&Name::parse(name).unwrap()).unwrap().node_id;
-        let mut dump = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        let mut dump = Command::new(binary::path());
         let output =
             dump.args(["debug", "dump", "--device"]).arg(dir.path("disk")).arg("slots").output().unwrap();
         assert!(output.status.success(), "{output:?}");

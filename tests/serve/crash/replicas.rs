@@ -13,6 +13,7 @@ use ashlar_state::Backing;
 
 use super::fixture::{DEVICE_BYTES, Fixture, TARGET, wait_for_devices};
 use super::model::BLOCK_BYTES;
+use crate::harness::binary;
 use crate::harness::node::{Host, Node, TRANSFER_BYTES, volume};
 use crate::harness::scratch_fs::{ScratchFs, set_failing};
 
@@ -74,7 +75,7 @@ fn wait_until_rebuilt(node: &Node) {
 
 /// Checks `devices` of the stopped node, using its control state. Returns the exit code and stdout.
 fn offline_check(fixture: &Fixture, devices: &[&Path]) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+    let mut command = Command::new(binary::path());
     command.args(["debug", "check", "--data"]).arg(fixture.dir.data()).arg("--device").args(devices);
     let output = command.output().unwrap();
     (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned())

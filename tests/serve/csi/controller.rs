@@ -12,6 +12,7 @@ use futures_lite::future::race;
 use tonic::Code;
 
 use super::fixture::*;
+use crate::harness::binary;
 use crate::harness::node::cli_ok;
 
 #[tokio::test]
@@ -277,7 +278,7 @@ impl Drop for KillOnDrop {
 async fn command_restarts_after_a_crash_and_serves_only_its_mode() {
     let fixture = Fixture::new();
     let socket = fixture.dir.path("csi.sock");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+    let mut command = Command::new(binary::path());
     command.args(["csi", "--mode", "controller", "--api", &fixture.node.api, "--token-file"]);
     command.arg(fixture.dir.data().join("admin.token")).stderr(Stdio::null());
     command.env("CSI_ENDPOINT", format!("unix://{}", socket.display()));

@@ -12,13 +12,14 @@ use ashlar_state::DEVICE_BYTES_MIN;
 use uuid::Uuid;
 
 use super::identity::assert_rejected;
+use crate::harness::binary;
 use crate::harness::node::NodeDir;
 
 const ADVICE: &str = "ashlar backup create";
 
 /// Runs an `ashlar debug` command that must fail without reporting corruption. Returns its output.
 fn refused_debug(arguments: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_ashlar")).arg("debug").args(arguments).output().unwrap();
+    let output = Command::new(binary::path()).arg("debug").args(arguments).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.code() == Some(1) && !text.contains("corrupt"), "{text}");
     text

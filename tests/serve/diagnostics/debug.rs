@@ -10,12 +10,13 @@ use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 use uuid::Uuid;
 
+use crate::harness::binary;
 use crate::harness::node::{NodeDir, TIMEOUT, cli_ok, volume};
 use crate::harness::slots::chunks_on;
 
 /// Runs `ashlar debug` with `arguments`. Returns the exit code and the output.
 fn debug(arguments: &[&str], device: &Path) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+    let mut command = Command::new(binary::path());
     command.arg("debug").args(&arguments[..1]).arg("--device").arg(device).args(&arguments[1..]);
     let output = command.output().unwrap();
     let text = [output.stdout, output.stderr].concat();

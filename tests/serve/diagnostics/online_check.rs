@@ -11,6 +11,7 @@ use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 
 use super::debug::flip;
+use crate::harness::binary;
 use crate::harness::initiator::Initiator;
 use crate::harness::node::{Host, Node, NodeDir, TRANSFER_BYTES, cli_ok, volume};
 
@@ -122,7 +123,7 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
 }
 
 fn offline_cli(arguments: &[&str]) -> (i32, String) {
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_ashlar")).args(arguments).output().unwrap();
+    let output = std::process::Command::new(binary::path()).args(arguments).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 

@@ -17,6 +17,8 @@ use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_state::{Backing, QosLimits};
 use tempfile::TempDir;
 
+use crate::harness::binary;
+
 /// Timeout for a startup, a shutdown or a check on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -69,7 +71,7 @@ impl NodeDir {
 
     /// Returns the `ashlar serve` command for this directory, without running it.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        let mut command = Command::new(binary::path());
         command.arg("serve").arg("--config").arg(self.config());
         command
             .env_remove("ASHLAR_LOG")
@@ -278,7 +280,7 @@ impl Node {
 
     /// Returns the CLI with the address and the credentials of this node.
     pub fn cli_command(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        let mut command = Command::new(binary::path());
         command.env("ASHLAR_API", &self.api).env("ASHLAR_TOKEN_FILE", self.data.join(TOKEN_FILE));
         command.env_remove("ASHLAR_CA_FILE");
         command

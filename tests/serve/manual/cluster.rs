@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::docs;
 use crate::cluster::network::{HOSTS, Network, address};
+use crate::harness::binary;
 use crate::harness::node::{NodeDir, TIMEOUT};
 
 const NODES: [&str; 3] = ["rack1-a", "rack2-a", "rack3-a"];
@@ -97,7 +98,7 @@ impl Site<'_> {
         if machine != OPERATOR {
             command = self.network.on_node(machine, &command);
         }
-        let programs = Path::new(env!("CARGO_BIN_EXE_ashlar")).parent().unwrap().display();
+        let programs = Path::new(binary::path()).parent().unwrap().display();
         let (path, home) = (format!("{programs}:{}", std::env::var("PATH").unwrap()), self.home(machine));
         command.env_clear().env("PATH", path).env("HOME", &home).current_dir(&home).stdin(Stdio::null());
         command

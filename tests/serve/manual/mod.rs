@@ -7,6 +7,7 @@ mod reference;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use crate::harness::binary;
 use crate::harness::node::{Node, NodeDir};
 
 /// Returns the absolute path of a file of the manual.
@@ -16,7 +17,7 @@ fn docs(path: &str) -> PathBuf {
 
 /// Runs a command that needs no node. The environment is empty, so the terminal cannot affect the output.
 fn ashlar(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_ashlar")).args(arguments).env_clear().output().unwrap()
+    Command::new(binary::path()).args(arguments).env_clear().output().unwrap()
 }
 
 /// Starts a node with one device file, like `ashlar serve` without options, but on free ports.

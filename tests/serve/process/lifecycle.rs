@@ -12,6 +12,7 @@ use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_state::Backing;
 use zerocopy::little_endian::U32;
 
+use crate::harness::binary;
 use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, volume};
 
 const MIB: u64 = 1 << 20;
@@ -133,7 +134,7 @@ pub fn run_in_network_namespace(dir: &NodeDir, script: &str) -> Option<String> {
     let unshare = |script: &str| {
         let mut command = Command::new("timeout");
         command.args([&TIMEOUT.as_secs().to_string(), "unshare", "-rn", "sh", "-c", script]);
-        command.arg(env!("CARGO_BIN_EXE_ashlar")).arg(dir.data());
+        command.arg(binary::path()).arg(dir.data());
         command.env("ASHLAR_TOKEN_FILE", dir.data().join("admin.token"));
         command.env_remove("ASHLAR_API").env_remove("ASHLAR_CA_FILE").output().unwrap()
     };

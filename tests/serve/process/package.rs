@@ -8,6 +8,7 @@ use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
+use crate::harness::binary;
 use crate::harness::node::{NodeDir, cli_ok};
 
 fn packaged(name: &str) -> PathBuf {
@@ -37,7 +38,7 @@ fn exactly_the_configured_disks_are_granted() {
     // A stand-in that prints its arguments.
     std::os::unix::fs::symlink("/bin/echo", dir.path("udevadm")).unwrap();
     std::os::unix::fs::symlink("/dev/full", dir.path("link")).unwrap();
-    let programs = Path::new(env!("CARGO_BIN_EXE_ashlar")).parent().unwrap();
+    let programs = Path::new(binary::path()).parent().unwrap();
     let search_path = format!("{}:{}:/usr/bin:/bin", dir.path("").display(), programs.display());
     // Returns the calls of udevadm, and the conditions of the rules.
     let grant = |config: &str| {
@@ -90,7 +91,7 @@ fn the_tokens_of_the_helm_chart_can_do_only_what_their_pods_need() {
         fs::create_dir_all(dir.path(directory)).unwrap();
     }
     std::os::unix::fs::symlink(dir.data(), dir.path("root/var/lib/ashlar")).unwrap();
-    let programs = Path::new(env!("CARGO_BIN_EXE_ashlar")).parent().unwrap();
+    let programs = Path::new(binary::path()).parent().unwrap();
     let job = Command::new(packaged("../image/ashlar-kubernetes"))
         .args(["client-secrets", "1", "kube", "operator", "viewer", "monitor"])
         .env("PATH", format!("{}:/usr/bin:/bin", programs.display()))

@@ -11,6 +11,7 @@ use ashlar_api::{ApiErrorKind, CreateVolumeRequest};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 
+use crate::harness::binary;
 use crate::harness::node::{NodeDir, cli_ok, expect_startup_error, overwrite, volume};
 
 const MIB: u64 = 1 << 20;
@@ -123,7 +124,7 @@ fn unprivileged(dir: &NodeDir) -> Command {
         let copy = dir.path("ashlar");
         // Copy in a separate process. Children of other tests briefly inherit the files that this process has
         // open for writing, and an executable that is open for writing cannot be run.
-        let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_ashlar")).arg(&copy).status().unwrap();
+        let copied = Command::new("cp").arg(binary::path()).arg(&copy).status().unwrap();
         assert!(copied.success());
         fs::set_permissions(dir.path(""), Permissions::from_mode(0o755)).unwrap();
         command = Command::new(copy);

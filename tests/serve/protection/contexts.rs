@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use crate::harness::binary;
 use crate::harness::node::{NodeDir, cli_ok};
 
 #[test]
@@ -12,7 +13,7 @@ fn context_selects_one_cluster_and_its_token_reaches_no_other() {
     let [east_token, west_token] =
         dirs.each_ref().map(|dir| dir.data().join("admin.token").display().to_string());
     let expect = |variables: &[(&str, &str)], line: &str, code: i32, text: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        let mut command = Command::new(binary::path());
         command.env_clear().env("HOME", home.path()).envs(variables.iter().copied()).current_dir(home.path());
         let output = command.args(line.split(' ')).output().unwrap();
         let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();

@@ -12,6 +12,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
 use super::*;
+use crate::harness::binary;
 use crate::harness::node::expect_startup_error;
 
 /// Adds lines to an existing table of the configuration.
@@ -105,8 +106,7 @@ fn tokens_expire_on_every_node_and_a_revocation_names_silent_nodes() {
 fn holder_and_keyless(lifetime: &str) -> ([NodeDir; 2], [Node; 2]) {
     let dirs = ["a", "b"].map(member);
     let key = dirs[0].path("master.key");
-    let generated =
-        Command::new(env!("CARGO_BIN_EXE_ashlar")).args(["master-key", "generate"]).arg(&key).output();
+    let generated = Command::new(binary::path()).args(["master-key", "generate"]).arg(&key).output();
     assert!(generated.unwrap().status.success());
     configure(&dirs[0], "a", &format!("[security]\nmaster_key_file = {key:?}"));
     configure(&dirs[1], "b", "roles = [\"storage\", \"control\"]");

@@ -16,6 +16,7 @@ use md5::{Digest, Md5};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::harness::binary;
 use crate::harness::initiator::Initiator;
 use crate::harness::node::expect_startup_error;
 use crate::harness::slots::{chunks_on, superblock_of};
@@ -431,7 +432,7 @@ fn no_output_contains_a_secret() {
     chunks.iter().for_each(|(_, label)| audit.secret("the secret of a segment", &label.secret.0[..]));
     audit.secret("the secret of a device", &superblock_of(device).secret.0[..]);
     for structure in ["superblock", "slots"] {
-        let mut dump = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+        let mut dump = Command::new(binary::path());
         let dump = dump.args(["debug", "dump", "--device"]).arg(device).arg(structure).output().unwrap();
         assert!(dump.status.success(), "{dump:?}");
         audit.output("a dump of the device", dump.stdout);
