@@ -12,6 +12,7 @@ mod documents;
 mod fuzzing;
 mod memcpy;
 mod modules;
+mod profiles;
 mod release;
 mod scan;
 mod text;
@@ -66,6 +67,11 @@ fn modules_of_the_control_service_form_no_import_cycle() {
 #[test]
 fn release_build_has_no_planted_bugs_and_no_simulator() {
     assert_no_violations(release::check(&release::PACKAGES));
+}
+
+#[test]
+fn release_build_optimises_the_whole_data_path() {
+    assert_no_violations(profiles::check(include_str!("../../Cargo.toml"), &Workspace::load().packages));
 }
 
 #[test]
