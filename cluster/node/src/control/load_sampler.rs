@@ -19,7 +19,7 @@ use crate::settings::Protocol;
 pub(super) struct LoadSampler<P: Platform> {
     pub env: P::Env,
     pub control: ControlHandle,
-    pub reactors: Reactors<P>,
+    pub reactors: Reactors,
     /// The counters of the targets, by data reactor.
     pub counters: Vec<TargetCounters>,
     pub history: Rc<RefCell<LoadHistory>>,

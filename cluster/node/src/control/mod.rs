@@ -1,4 +1,5 @@
-//! What runs on the control reactor. It reaches the data reactors only by calls.
+//! What runs on the control reactor. It reaches the data reactors only by calls, which see the
+//! trait objects of `data::interface`.
 //!
 //! | Module | Contents |
 //! |---|---|

@@ -28,8 +28,9 @@ use super::storage::NodeStorage;
 use super::volumes::Volumes;
 use super::{disks, report, slices};
 use crate::counters::Counters;
-use crate::data::{Common, PeerSetup, Reactor, Reactors, has_peers, open_data_port, report_power_loss};
-use crate::platform::Platform;
+use crate::data::interface::DynReactor;
+use crate::data::{Common, PeerSetup, Reactors, Setup, has_peers, open_data_port, report_power_loss};
+use crate::platform::{Platform, ReactorSetup};
 use crate::settings::Settings;
 
 /// How long a shutdown waits for the commands that hosts have in flight.
@@ -44,7 +45,7 @@ pub struct Node<P: Platform> {
     platform: Rc<P>,
     settings: Rc<Settings>,
     control: ControlHandle,
-    reactors: Reactors<P>,
+    reactors: Reactors,
     disks: Rc<Disks<P>>,
     storage: Rc<NodeStorage<P>>,
     volumes: Rc<Volumes<P>>,
@@ -104,18 +105,21 @@ impl<P: Platform> Node<P> {
             peers,
         );
         for (id, inbox) in reactors.ids().zip(inboxes) {
-            let (all, common, engine) = (reactors.clone(), common.clone(), storage.engine_setup());
-            platform.spawn_on(
-                id,
-                Box::new(move |env, mesh| Reactor::start(&env, &mesh, all, common, engine, inbox)),
-            );
+            let setup = Setup {
+                reactors: reactors.clone(),
+                common: common.clone(),
+                engine: storage.engine_setup(),
+                inbox,
+            };
+            platform.start_reactor(id, ReactorSetup(Box::new(setup)));
         }
         if let Some(port) = port {
-            let opened = open_data_port(port, control.clone(), reactors.clone(), storage.device_reactor());
+            let opened =
+                open_data_port::<P>(port, control.clone(), reactors.clone(), storage.device_reactor());
             platform.env().spawn(opened);
         }
         let counters = Counters {
-            reactors: reactors.run_on_all(Reactor::counters).await.into_iter().rev().collect(),
+            reactors: reactors.run_on_all(DynReactor::counters).await.into_iter().rev().collect(),
             storage: reactors.run_on_all(|it| it.engine().counters()).await.into_iter().rev().collect(),
             engine: storage.counters(),
             throttles: exports.throttles(),
@@ -207,7 +211,7 @@ impl<P: Platform> Node<P> {
 
         let (env, monitor, control) = (self.platform.env(), self.monitor.clone(), self.control.clone());
         env.spawn(async move { monitor.run().await });
-        let sampler = LoadSampler {
+        let sampler = LoadSampler::<P> {
             env: env.clone(),
             control: control.clone(),
             reactors: self.reactors.clone(),
@@ -238,13 +242,13 @@ impl<P: Platform> Node<P> {
         self.control.set_phase(Phase::Draining);
         let env = self.platform.env();
         let deadline = env.now().plus(DRAIN_TIMEOUT);
-        self.reactors.run_on_all(Reactor::drain).await;
-        while self.reactors.run_on_all(Reactor::connections).await.iter().any(|count| *count > 0)
+        self.reactors.run_on_all(DynReactor::drain).await;
+        while self.reactors.run_on_all(DynReactor::connections).await.iter().any(|count| *count > 0)
             && env.now() < deadline
         {
             env.sleep_until(env.now().plus(DRAIN_POLL_INTERVAL)).await;
         }
-        let flush = |id| self.reactors.call(id, |reactor| async move { reactor.volumes().flush().await });
+        let flush = |id| self.reactors.call(id, async |reactor| reactor.volumes().flush().await);
         join(self.reactors.ids().map(flush)).await;
         self.groups.stop().await;
         self.storage.stop().await;

@@ -13,8 +13,9 @@ use ashlar_volume::Symptom;
 use futures_lite::future::or;
 
 use super::slices;
-use crate::data::{Reactor, ReactorReport, Reactors};
-use crate::platform::{Platform, ReactorLoad};
+use crate::data::interface::DynReactor;
+use crate::data::{ReactorReport, Reactors};
+use crate::platform::ReactorLoad;
 
 /// How long a report waits for a reactor: less than the control plane waits for the report.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -25,10 +26,10 @@ const ANSWER_STEPS: u32 = 6;
 ///
 /// # Errors
 /// The cause, if a reactor does not answer in time.
-pub(crate) async fn ask_reactors<P: Platform>(
+pub(crate) async fn ask_reactors(
     clock: &impl Clock,
     state: &State,
-    reactors: &Reactors<P>,
+    reactors: &Reactors,
 ) -> Result<Vec<(ReactorId, ReactorReport)>, String> {
     let ask = |id| async move {
         let expired = async {
@@ -37,7 +38,7 @@ pub(crate) async fn ask_reactors<P: Platform>(
             }
             None
         };
-        (id, or(async { Some(reactors.run(id, Reactor::report).await) }, expired).await)
+        (id, or(async { Some(reactors.run(id, DynReactor::report).await) }, expired).await)
     };
     let answers = join(reactors.ids().map(ask)).await;
     let silent: Vec<_> =

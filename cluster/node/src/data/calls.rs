@@ -1,14 +1,19 @@
 //! Control messages to the data reactors.
 //!
 //! Each reactor has a queue of closures and a task that runs them in order. A closure receives the reactor's
-//! state, which is reachable in no other way.
+//! state, which is reachable in no other way. Closures and their outputs are boxed, so that the code which carries them
+//! is compiled only once.
 
+use std::any::Any;
 use std::future::{Future, poll_fn};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::Poll;
+use std::task::{Context, Poll};
 
+use ashlar_control::service::LocalBoxFuture;
+use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::{ReactorId, Spawn};
 use ashlar_state::{ApiErrorKind, Reason};
@@ -17,6 +22,7 @@ use crossbeam_channel::{Receiver, Sender};
 use event_listener::Event;
 use futures_channel::oneshot;
 
+use super::interface::{DynReactor, unbox};
 use super::{Claims, Reactor};
 use crate::platform::Platform;
 
@@ -29,9 +35,16 @@ const NOTIFICATIONS_MAX: usize = 1 << 16;
 /// The number of jobs that a reactor starts before it lets I/O run.
 const BATCH_MAX: usize = 16;
 
-type Job<P> = Box<dyn FnOnce(Rc<Reactor<P>>) + Send>;
+/// The output of a call.
+pub(crate) type Output = Box<dyn Any + Send>;
+/// Takes the output of a call to its caller.
+pub(crate) type Answer = oneshot::Sender<Output>;
+/// Creates the future of a call, on the called reactor.
+pub(crate) type Task = Box<dyn FnOnce(Rc<dyn DynReactor>) -> LocalBoxFuture<'static, Output> + Send>;
+type Request = Box<dyn FnOnce(Rc<dyn DynReactor>, Answer) + Send>;
+type Job = Box<dyn FnOnce(Rc<dyn DynReactor>) + Send>;
 
-type Queue<P> = (Sender<Job<P>>, Arc<Signals>);
+type Queue = (Sender<Job>, Arc<Signals>);
 
 /// The reactor stopped before it replied, because the node is shutting down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,6 +63,60 @@ impl From<Stopped> for String {
     }
 }
 
+/// A call whose output has no type. It is sent when it is first polled.
+pub(crate) type Call = LocalBoxFuture<'static, Result<Output, Stopped>>;
+
+/// The result of a call, or [`Stopped`] if a reactor has stopped.
+#[must_use = "a call is sent only when it is polled"]
+pub(crate) struct Reply<T> {
+    call: Call,
+    unbox: fn(Box<dyn Any>) -> T,
+}
+
+impl<T: 'static> Reply<T> {
+    /// Wraps a call whose output is a `T`.
+    pub fn of(call: Call) -> Self {
+        Self { call, unbox }
+    }
+
+    /// Wraps the result of [`concurrently`] or [`sequentially`], for calls whose outputs are each a `T`.
+    pub fn of_all(calls: Call) -> Reply<Vec<T>> {
+        let unbox = |outputs| {
+            let mut values = Vec::new();
+            for output in unbox::<Vec<Output>>(outputs) {
+                values.push(unbox(output));
+            }
+            values
+        };
+        Reply { call: calls, unbox }
+    }
+}
+
+impl<T> Future for Reply<T> {
+    type Output = Result<T, Stopped>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let output = std::task::ready!(self.call.as_mut().poll(cx))?;
+        Poll::Ready(Ok((self.unbox)(output)))
+    }
+}
+
+/// Makes all `calls` at once.
+pub(crate) fn concurrently(calls: Vec<Call>) -> Call {
+    Box::pin(async move { Ok(Box::new(join(calls).await.into_iter().collect::<Result<Vec<_>, _>>()?) as _) })
+}
+
+/// Makes each of `calls` after the previous one has returned.
+pub(crate) fn sequentially(calls: Vec<Call>) -> Call {
+    Box::pin(async move {
+        let mut outputs = Vec::with_capacity(calls.len());
+        for call in calls {
+            outputs.push(call.await?);
+        }
+        Ok(Box::new(outputs) as _)
+    })
+}
+
 /// The wakeups of one queue.
 #[derive(Default)]
 struct Signals {
@@ -61,20 +128,15 @@ struct Signals {
 }
 
 /// A handle to all data reactors of a node, for use on any reactor. Clones are cheap.
-pub(crate) struct Reactors<P: Platform> {
-    queues: Arc<[Queue<P>]>,
+#[derive(Clone)]
+pub(crate) struct Reactors {
+    queues: Arc<[Queue]>,
     claims: Claims,
 }
 
-impl<P: Platform> Clone for Reactors<P> {
-    fn clone(&self) -> Self {
-        Self { queues: Arc::clone(&self.queues), claims: self.claims.clone() }
-    }
-}
-
-impl<P: Platform> Reactors<P> {
+impl Reactors {
     /// Creates the queues of `count` reactors, and returns their receiving ends in reactor order.
-    pub fn new(count: u16) -> (Self, Vec<Inbox<P>>) {
+    pub fn new(count: u16) -> (Self, Vec<Inbox>) {
         let queue = |_| {
             // Unbounded only in that it allocates on demand: both kinds of sender check its length.
             let (sender, jobs) = crossbeam_channel::unbounded();
@@ -96,7 +158,7 @@ impl<P: Platform> Reactors<P> {
     }
 
     /// Returns the ids of the data reactors in ascending order.
-    pub fn ids(&self) -> impl DoubleEndedIterator<Item = ReactorId> + use<P> {
+    pub fn ids(&self) -> impl DoubleEndedIterator<Item = ReactorId> + use<> {
         (0..self.count()).map(ReactorId)
     }
 
@@ -104,7 +166,32 @@ impl<P: Platform> Reactors<P> {
     ///
     /// The call is sent on the first poll, or as soon as the queue has space. From then on it runs to
     /// completion even if the returned future is dropped.
-    pub fn call<T, F, C>(
+    pub fn call<T: Send + 'static>(
+        &self,
+        id: ReactorId,
+        task: impl AsyncFnOnce(&dyn DynReactor) -> T + Send + 'static,
+    ) -> Reply<T> {
+        Reply::of(
+            self.call_boxed(id, Box::new(|it| Box::pin(async move { Box::new(task(&*it).await) as _ }))),
+        )
+    }
+
+    /// Like [`Self::call`], for a task that is already boxed.
+    pub fn call_boxed(&self, id: ReactorId, task: Task) -> Call {
+        self.request(id, Box::new(|reactor, answer| reactor.spawn_call(task(Rc::clone(&reactor)), answer)))
+    }
+
+    fn request(&self, id: ReactorId, request: Request) -> Call {
+        let (answer, output) = oneshot::channel();
+        let sent = self.clone().send(id, Box::new(|reactor| request(reactor, answer)));
+        Box::pin(async move {
+            sent.await;
+            output.await.map_err(|_| Stopped)
+        })
+    }
+
+    /// Like [`Self::call`], between data reactors. Host I/O may wait for it, so it boxes neither futures nor the output.
+    pub(super) fn call_typed<P: Platform, T, F, C>(
         &self,
         id: ReactorId,
         task: C,
@@ -115,8 +202,9 @@ impl<P: Platform> Reactors<P> {
         C: FnOnce(Rc<Reactor<P>>) -> F + Send + 'static,
     {
         let (reply, output) = oneshot::channel();
-        let job: Job<P> = Box::new(move |reactor| {
-            let env = reactor.env().clone();
+        let job: Job = Box::new(move |reactor| {
+            let reactor = Reactor::<P>::downcast(reactor);
+            let env = reactor.env.clone();
             let task = task(reactor);
             env.spawn(async move { drop(reply.send(task.await)) });
         });
@@ -128,21 +216,19 @@ impl<P: Platform> Reactors<P> {
     }
 
     /// Runs the synchronous `task` on reactor `id` and returns its output. See [`Self::call`].
-    pub async fn run<T: Send + 'static>(
+    pub fn run<T: Send + 'static>(
         &self,
         id: ReactorId,
-        task: impl FnOnce(&Reactor<P>) -> T + Send + 'static,
-    ) -> Result<T, Stopped> {
-        let (reply, output) = oneshot::channel();
-        self.clone().send(id, Box::new(move |reactor| drop(reply.send(task(&reactor))))).await;
-        output.await.map_err(|_| Stopped)
+        task: impl FnOnce(&dyn DynReactor) -> T + Send + 'static,
+    ) -> Reply<T> {
+        Reply::of(self.request(id, Box::new(|reactor, answer| drop(answer.send(Box::new(task(&*reactor)))))))
     }
 
     /// Runs the synchronous `task` on each reactor in turn, and returns the outputs of those that are still
     /// running. Reactor 0 is last, because it announces changes to hosts.
     pub async fn run_on_all<T: Send + 'static>(
         &self,
-        task: impl FnOnce(&Reactor<P>) -> T + Clone + Send + 'static,
+        task: impl FnOnce(&dyn DynReactor) -> T + Clone + Send + 'static,
     ) -> Vec<T> {
         let mut outputs = Vec::new();
         for id in self.ids().rev() {
@@ -152,7 +238,7 @@ impl<P: Platform> Reactors<P> {
     }
 
     /// Queues `task` for reactor `id` without waiting. Returns false if the reactor is hung or has stopped.
-    pub fn notify(&self, id: ReactorId, task: impl FnOnce(Rc<Reactor<P>>) + Send + 'static) -> bool {
+    pub fn notify(&self, id: ReactorId, task: impl FnOnce(Rc<dyn DynReactor>) + Send + 'static) -> bool {
         let (sender, signals) = &self.queues[usize::from(id.0)];
         let is_sent = sender.len() < NOTIFICATIONS_MAX && sender.send(Box::new(task)).is_ok();
         signals.receiver.wake();
@@ -170,7 +256,7 @@ impl<P: Platform> Reactors<P> {
     }
 
     /// Queues `job` once there is space. Drops it if the reactor has stopped.
-    async fn send(self, id: ReactorId, job: Job<P>) {
+    async fn send(self, id: ReactorId, job: Job) {
         let (sender, signals) = &self.queues[usize::from(id.0)];
         let is_full = || sender.len() >= CALLS_MAX && !signals.is_closed.load(Ordering::SeqCst);
         while is_full() {
@@ -185,14 +271,14 @@ impl<P: Platform> Reactors<P> {
 }
 
 /// The receiving end of a reactor's queue. Dropping it fails all queued and future calls.
-pub(crate) struct Inbox<P: Platform> {
-    jobs: Receiver<Job<P>>,
+pub(crate) struct Inbox {
+    jobs: Receiver<Job>,
     signals: Arc<Signals>,
 }
 
-impl<P: Platform> Inbox<P> {
+impl Inbox {
     /// Runs jobs for as long as the reactor runs.
-    pub async fn run(self, reactor: Rc<Reactor<P>>) {
+    pub async fn run(self, reactor: Rc<dyn DynReactor>) {
         loop {
             poll_fn(|cx| {
                 self.signals.receiver.register(cx.waker());
@@ -207,7 +293,7 @@ impl<P: Platform> Inbox<P> {
     }
 }
 
-impl<P: Platform> Drop for Inbox<P> {
+impl Drop for Inbox {
     fn drop(&mut self) {
         self.signals.is_closed.store(true, Ordering::SeqCst);
         self.signals.has_space.notify(usize::MAX);

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,7 +15,7 @@ use ashlar_iscsi::scsi::Shared;
 use ashlar_nvmeof::server::Confirmation;
 use ashlar_volume::qos::Throttle;
 
-use super::{ISCSI_SESSION_BIT, MANAGER_REACTOR, Reactors, VHOST_REACTOR_SHIFT, VHOST_SESSION_BIT};
+use super::{ISCSI_SESSION_BIT, MANAGER_REACTOR, Reactor, Reactors, VHOST_REACTOR_SHIFT, VHOST_SESSION_BIT};
 use crate::platform::Platform;
 use crate::settings::{Planted, Protocol};
 
@@ -28,7 +29,7 @@ pub(super) struct SessionNumbers {
 
 /// Reaches every session of the node from any reactor, through the reactor that manages the sessions.
 pub(super) struct NodeHosts<P: Platform> {
-    reactors: Reactors<P>,
+    reactors: Reactors,
     scsi: Arc<Shared>,
     /// Has the write policies of the sessions on this reactor.
     throttle: Throttle<P::Env>,
@@ -38,7 +39,7 @@ pub(super) struct NodeHosts<P: Platform> {
 
 impl<P: Platform> NodeHosts<P> {
     pub fn new(
-        reactors: Reactors<P>,
+        reactors: Reactors,
         scsi: Arc<Shared>,
         throttle: Throttle<P::Env>,
         sessions: SessionNumbers,
@@ -58,8 +59,8 @@ fn locate(session: u64, reactors: u16) -> (Protocol, ReactorId) {
 }
 
 /// Notifies the node's NVMe hosts of reservation changes.
-pub(super) fn notify_nvme<P: Platform>(reactors: &Reactors<P>, notices: Vec<Notice>) {
-    if !reactors.notify(MANAGER_REACTOR, move |reactor| reactor.nvme.notify(&notices)) {
+pub(super) fn notify_nvme(reactors: &Reactors, notices: Vec<Notice>) {
+    if !reactors.notify(MANAGER_REACTOR, move |reactor| reactor.notify_nvme(&notices)) {
         tracing::warn!("cannot notify NVMe hosts of a reservation change: reactor 0 does not respond");
     }
 }
@@ -70,7 +71,7 @@ impl<P: Platform> Hosts for NodeHosts<P> {
             return Box::pin(std::future::ready(Liveness::Proven));
         }
         let (protocol, id) = locate(session, self.reactors.count());
-        let answer = self.reactors.call(id, move |reactor| async move {
+        let answer = self.reactors.call_typed(id, move |reactor: Rc<Reactor<P>>| async move {
             match protocol {
                 Protocol::Nvme => reactor.nvme.confirm(session).await,
                 Protocol::Iscsi => reactor.iscsi.confirm(session).await,
@@ -100,10 +101,13 @@ impl<P: Platform> Hosts for NodeHosts<P> {
 
     fn disconnect(&self, session: u64) {
         let (protocol, id) = locate(session, self.reactors.count());
-        let is_sent = self.reactors.notify(id, move |reactor| match protocol {
-            Protocol::Nvme => reactor.nvme.end_session(session),
-            Protocol::Iscsi => reactor.iscsi.end_session(session),
-            Protocol::Vhost => reactor.vhost.end_session(session),
+        let is_sent = self.reactors.notify(id, move |reactor| {
+            let reactor = Reactor::<P>::downcast(reactor);
+            match protocol {
+                Protocol::Nvme => reactor.nvme.end_session(session),
+                Protocol::Iscsi => reactor.iscsi.end_session(session),
+                Protocol::Vhost => reactor.vhost.end_session(session),
+            }
         });
         if !is_sent {
             tracing::warn!(session, "cannot end a session: reactor {} does not respond", id.0);

@@ -1,14 +1,15 @@
 //! The state of one data reactor: its share of both targets, its volume handles, and its part of the engine.
 
-mod calls;
+pub(crate) mod calls;
 mod claims;
-pub(crate) mod disk;
+mod disk;
 mod either;
 pub(crate) mod engine;
 mod gateway_volume;
 pub(crate) mod hangs;
 mod histories;
 mod hosts;
+pub(crate) mod interface;
 mod owner_volume;
 mod parents;
 mod peers;
@@ -29,7 +30,6 @@ use std::sync::{Arc, Weak};
 use ashlar_control::service::ControlHandle;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::ipc::{Accounts, MissingPages};
-use ashlar_env::net::NetError;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
@@ -37,7 +37,6 @@ use ashlar_env::volume::Issuer;
 use ashlar_env::{Clock, Instant, Mesh, Net, ReactorId, Spawn};
 use ashlar_forwarding::BootId;
 use ashlar_iscsi::scsi::Shared;
-use ashlar_iscsi::scsi::space::Space;
 use ashlar_iscsi::server::SessionReport;
 use ashlar_nvmeof::authentication::Worker;
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
@@ -51,20 +50,21 @@ use ashlar_volume::{Lease, Symptom};
 use crate::counters::TargetCounters;
 pub(crate) use crate::data::calls::{Inbox, Reactors, Stopped};
 pub(crate) use crate::data::claims::{Claim, Claims, Writer};
-pub(crate) use crate::data::disk::{LogDisk, NodeDisk};
+use crate::data::disk::{LogDisk, NodeDisk};
 use crate::data::engine::{Engine, EngineSetup};
 use crate::data::gateway_volume::GatewayVolume;
 use crate::data::histories::Histories;
 use crate::data::hosts::SessionNumbers;
-pub(crate) use crate::data::peers::{PeerSetup, Peers, open_data_port};
+use crate::data::peers::Peers;
+pub(crate) use crate::data::peers::{PeerSetup, open_data_port};
 use crate::data::port_groups::PortGroupChanges;
 use crate::data::rejection_log::RejectionLog;
 pub(crate) use crate::data::reservations::report_power_loss;
 pub(crate) use crate::data::routing::{has_peers, routed_info};
-use crate::data::volume_table::TableSetup;
-pub(crate) use crate::data::volume_table::{Part, VolumeSpec, VolumeTable};
+pub(crate) use crate::data::volume_table::{Part, VolumeSpec};
+use crate::data::volume_table::{TableSetup, VolumeTable};
 use crate::platform::message::Message;
-use crate::platform::{DiskAccess, MeshMessage, Platform};
+use crate::platform::{DiskAccess, MeshMessage, Platform, ReactorSetup};
 use crate::settings::{FlowLimits, Planted, Protocol, Settings, TargetLimits};
 
 /// The reactor that accepts connections and runs the NVMe controller manager and the iSCSI session registry.
@@ -91,7 +91,7 @@ type IscsiServer<P> = ashlar_iscsi::server::Server<
     MeshMessage<P>,
     <P as Platform>::Mesh,
 >;
-pub(crate) type VhostServer<P> = ashlar_vhost::server::Server<<P as DiskAccess>::Env, GatewayVolume<P>>;
+type VhostServer<P> = ashlar_vhost::server::Server<<P as DiskAccess>::Env, GatewayVolume<P>>;
 
 /// The parameters and the shared state with which every data reactor of a node starts.
 #[derive(Clone)]
@@ -111,12 +111,12 @@ pub(crate) struct Common {
 }
 
 impl Common {
-    pub fn new<P: Platform>(
+    pub fn new(
         dh_worker: Arc<dyn Worker>,
         settings: &Settings,
         control: ControlHandle,
         access_lease: Lease,
-        reactors: &Reactors<P>,
+        reactors: &Reactors,
         peers: Option<PeerSetup>,
     ) -> Self {
         let scsi = Arc::<Shared>::default();
@@ -147,8 +147,23 @@ impl Common {
     }
 }
 
+/// The contents of a [`ReactorSetup`].
+pub(crate) struct Setup {
+    pub reactors: Reactors,
+    pub common: Common,
+    pub engine: EngineSetup,
+    pub inbox: Inbox,
+}
+
+/// Sets up the current reactor as a data reactor, and spawns the tasks that receive its messages and calls.
+///
+/// The whole data path is compiled in the crate that instantiates this function.
+pub fn start_reactor<P: Platform>(env: &P::Env, mesh: &P::Mesh, setup: ReactorSetup) {
+    Reactor::<P>::start(env, mesh, interface::unbox(setup.0));
+}
+
 /// One data reactor's part of the node. Other reactors reach it through [`Reactors`].
-pub(crate) struct Reactor<P: Platform> {
+struct Reactor<P: Platform> {
     this: std::rc::Weak<Self>,
     env: P::Env,
     nvme: NvmeServer<P>,
@@ -162,15 +177,7 @@ pub(crate) struct Reactor<P: Platform> {
 }
 
 impl<P: Platform> Reactor<P> {
-    /// Sets up the current reactor, and spawns the tasks that receive its messages and calls.
-    pub fn start(
-        env: &P::Env,
-        mesh: &P::Mesh,
-        reactors: Reactors<P>,
-        common: Common,
-        engine: EngineSetup<P>,
-        inbox: Inbox<P>,
-    ) {
+    fn start(env: &P::Env, mesh: &P::Mesh, Setup { reactors, common, engine, inbox }: Setup) {
         let Common {
             limits,
             vhost_accounts,
@@ -222,13 +229,13 @@ impl<P: Platform> Reactor<P> {
             Box::pin(async move { changes.submit(target, group, state).await })
         }));
 
-        let engine = Engine::new(env, mesh, &peers, engine);
+        let engine = Engine::<P>::new(env, mesh, &peers, engine);
         let throttle = Throttle::new(env.clone());
         let setup = TableSetup {
             boot: BootId(first_session),
             claims: reactors.claims().clone(),
             control: control.clone(),
-            hosts: Rc::new(hosts::NodeHosts::new(
+            hosts: Rc::new(hosts::NodeHosts::<P>::new(
                 reactors.clone(),
                 Arc::clone(&scsi),
                 throttle.clone(),
@@ -247,7 +254,7 @@ impl<P: Platform> Reactor<P> {
         let volumes = VolumeTable::new(env, mesh, setup);
         // Other nodes watch the notices of one reactor only.
         volumes.routing().owner().divert_notices(move |batch| {
-            let published = reactors.call(MANAGER_REACTOR, move |reactor| async move {
+            let published = reactors.call_typed(MANAGER_REACTOR, move |reactor: Rc<Self>| async move {
                 reactor.volumes.routing().owner().publish_notices(batch).await;
             });
             // It fails only while the node is stopping.
@@ -290,16 +297,9 @@ impl<P: Platform> Reactor<P> {
         })
     }
 
-    pub fn vhost(&self) -> &VhostServer<P> {
-        &self.vhost
-    }
-
-    pub fn env(&self) -> &P::Env {
-        &self.env
-    }
-
-    pub fn engine(&self) -> &Rc<Engine<P>> {
-        &self.engine
+    /// Recovers the type of the reactor that a job has received.
+    fn downcast(reactor: Rc<dyn std::any::Any>) -> Rc<Self> {
+        reactor.downcast().expect("all reactors of a node have the same platform")
     }
 
     /// Prepares the reactor for connections from other nodes.
@@ -335,10 +335,6 @@ impl<P: Platform> Reactor<P> {
         if let (Some(endpoint), Ok(stream)) = (self.peers.endpoint(), self.env.adopt(accepted)) {
             endpoint.accept(stream);
         }
-    }
-
-    pub fn volumes(&self) -> &VolumeTable<P> {
-        &self.volumes
     }
 
     pub fn counters(&self) -> TargetCounters {
@@ -393,11 +389,6 @@ impl<P: Platform> Reactor<P> {
         bound.map_err(|error| error.to_string())
     }
 
-    /// Accepts NVMe/RDMA connections at `address` whenever that is possible. `report` gets the result of each attempt.
-    pub async fn listen_rdma(&self, address: SocketAddr, report: impl Fn(Option<&NetError>) + 'static) {
-        self.nvme.listen_rdma(address, report).await;
-    }
-
     /// Lifts all QoS limits, and closes each connection once its commands have completed.
     pub fn drain(&self) {
         self.volumes.set_limits(Arc::default());
@@ -406,19 +397,9 @@ impl<P: Platform> Reactor<P> {
         self.vhost.drain();
     }
 
-    /// Sets the free space that thin volumes share. iSCSI hosts are notified when it becomes low.
-    pub fn set_space(&self, space: Space) {
-        self.scsi.set_space(space);
-    }
-
     /// Returns the number of connections of all protocols.
     pub fn connections(&self) -> usize {
         self.nvme.connections() + self.iscsi.connections() + self.vhost.connections()
-    }
-
-    /// Returns the volumes on which a command of this reactor's hosts has failed with a medium error since the last call.
-    pub fn take_medium_errors(&self) -> Vec<VolumeId> {
-        self.volumes.take_medium_errors()
     }
 
     pub fn report(&self) -> ReactorReport {

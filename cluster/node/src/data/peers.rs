@@ -15,9 +15,10 @@ use ashlar_peer::{
 };
 use ashlar_state::{KeyRotation, NodeId, PublicKey, State};
 
+use super::Reactors;
 use super::engine::lane_call_services;
+use super::interface::DynReactor;
 use super::routing::has_peers;
-use super::{Reactor, Reactors};
 use crate::platform::Platform;
 use crate::settings::{FlowLimits, Settings};
 
@@ -196,12 +197,12 @@ fn has_several_devices(state: &State) -> bool {
 pub(crate) async fn open_data_port<P: Platform>(
     port: DataPort<P::Env>,
     control: ControlHandle,
-    reactors: Reactors<P>,
+    reactors: Reactors,
     device_reactor: ReactorId,
 ) {
     control.wait_for(|| has_peers(&control.state()).then_some(())).await;
     // No operation may be forwarded here while a reactor still bypasses the order of a volume's updates.
-    reactors.run_on_all(Reactor::set_has_peers).await;
+    reactors.run_on_all(DynReactor::set_has_peers).await;
     let next = Cell::new(device_reactor.0);
     let handovers: Vec<Arc<()>> = (0..reactors.count()).map(|_| Arc::default()).collect();
     port.open(move |destination, stream| {
@@ -218,7 +219,7 @@ pub(crate) async fn open_data_port<P: Platform>(
         {
             let permit = Arc::clone(waiting);
             reactors.notify(id, move |reactor| {
-                reactor.accept_peer(accepted);
+                reactor.accept_peer(Box::new(accepted));
                 drop(permit);
             });
         }

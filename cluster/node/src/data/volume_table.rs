@@ -574,7 +574,13 @@ impl<P: Platform> VolumeTable<P> {
     /// Waits for the operations that had started on this reactor before a log-structured volume was detached.
     pub(super) async fn drain_detached(&self, id: VolumeId) {
         self.routing.update(&self.control.state());
-        for gate in self.routing.gates(id) {
+        self.drain_gates(&[id]).await;
+    }
+
+    /// Waits for the operations that have passed this reactor's current gates of `volumes`.
+    pub(super) async fn drain_gates(&self, volumes: &[VolumeId]) {
+        let gates: Vec<_> = volumes.iter().flat_map(|id| self.routing.gates(*id)).collect();
+        for gate in gates {
             gate.drained().await;
         }
     }

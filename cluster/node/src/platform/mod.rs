@@ -17,8 +17,10 @@ pub use self::disks::*;
 /// The message type of the mesh between the data reactors of platform `P`.
 pub type MeshMessage<P> = Message<<<P as DiskAccess>::Env as Net>::Accepted>;
 
-/// A function that runs once on a data reactor, with its environment and its end of the mesh.
-pub type ReactorSetup<P> = Box<dyn FnOnce(<P as DiskAccess>::Env, <P as Platform>::Mesh) + Send>;
+/// All that a data reactor needs to start. A [`Platform`] passes it to [`start_reactor`](crate::start_reactor).
+///
+/// Its contents are opaque, because they belong to the code above this interface.
+pub struct ReactorSetup(pub(crate) Box<dyn std::any::Any + Send>);
 
 /// A machine with reactors, disks and network addresses: Linux, or a simulated node.
 ///
@@ -34,8 +36,10 @@ pub trait Platform: DiskAccess + Sized + 'static {
     /// Returns the number of data reactors, at least 1.
     fn reactors(&self) -> u16;
 
-    /// Runs `setup` on a data reactor. The node calls this once per reactor.
-    fn spawn_on(&self, reactor: ReactorId, setup: ReactorSetup<Self>);
+    /// Runs [`start_reactor`](crate::start_reactor) on a data reactor. The node calls this once per reactor.
+    ///
+    /// An implementation that is neither generic nor inlined keeps the data path in its own crate.
+    fn start_reactor(&self, reactor: ReactorId, setup: ReactorSetup);
 
     /// Returns how a data reactor has spent its time since it started.
     fn load(&self, reactor: ReactorId) -> ReactorLoad;

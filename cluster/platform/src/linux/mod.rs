@@ -146,9 +146,11 @@ impl Platform for Linux {
         self.reactors.len() as u16
     }
 
-    fn spawn_on(&self, reactor: ReactorId, setup: ReactorSetup<Self>) {
-        let spawned =
-            self.reactors[usize::from(reactor.0)].spawn(|env, mesh| async move { setup(env, mesh) });
+    /// Inlining would compile the data path in the crate of the caller.
+    #[inline(never)]
+    fn start_reactor(&self, reactor: ReactorId, setup: ReactorSetup) {
+        let spawned = self.reactors[usize::from(reactor.0)]
+            .spawn(|env, mesh| async move { ashlar_node::start_reactor::<Self>(&env, &mesh, setup) });
         spawned.expect("a reactor's inbox is empty at startup");
     }
 

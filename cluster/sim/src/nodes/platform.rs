@@ -167,9 +167,11 @@ impl Platform for SimPlatform {
         self.meshes.len() as u16
     }
 
-    fn spawn_on(&self, reactor: ReactorId, setup: ReactorSetup<Self>) {
+    fn start_reactor(&self, reactor: ReactorId, setup: ReactorSetup) {
         let mesh = self.meshes[usize::from(reactor.0)].clone();
-        self.control.spawn_on(self.env.node(), reactor.0, |env| async move { setup(env, mesh) });
+        self.control.spawn_on(self.env.node(), reactor.0, |env| async move {
+            ashlar_node::start_reactor::<Self>(&env, &mesh, setup)
+        });
     }
 
     fn load(&self, _: ReactorId) -> ReactorLoad {

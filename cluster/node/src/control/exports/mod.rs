@@ -48,7 +48,7 @@ pub(crate) struct Exports<P: Platform> {
     platform: Rc<P>,
     settings: Rc<Settings>,
     control: ControlHandle,
-    reactors: Reactors<P>,
+    reactors: Reactors,
     storage: Rc<NodeStorage<P>>,
     volumes: Rc<Volumes<P>>,
     /// The NVMe ports for I/O, on both fabrics.
@@ -132,7 +132,7 @@ impl<P: Platform> Exports<P> {
         platform: Rc<P>,
         settings: Rc<Settings>,
         control: ControlHandle,
-        reactors: Reactors<P>,
+        reactors: Reactors,
         storage: Rc<NodeStorage<P>>,
         volumes: Rc<Volumes<P>>,
     ) -> Rc<Self> {
@@ -210,8 +210,8 @@ impl<P: Platform> Exports<P> {
     /// Returns after the first attempt. The reactor makes further ones.
     async fn listen_rdma(&self, address: SocketAddr) {
         let failures = self.rdma_failures.clone();
-        let listening = self.reactors.call(MANAGER_REACTOR, move |reactor| async move {
-            reactor.listen_rdma(address, move |error| failures.record(address, error)).await;
+        let listening = self.reactors.call(MANAGER_REACTOR, async move |reactor| {
+            reactor.listen_rdma(address, Box::new(move |error| failures.record(address, error))).await;
         });
         // A reactor stops only with its node.
         let _ = listening.await;

@@ -18,7 +18,6 @@ use ashlar_vhost::view::{Grant, Sockets};
 
 use crate::control::slices::Pacer;
 use crate::data::Reactors;
-use crate::platform::Platform;
 
 /// The sockets of a node.
 #[derive(Clone, Debug, Default)]
@@ -53,15 +52,14 @@ impl SocketTable {
 
     /// Ends the connections that have lost their grant. It must precede any change of the other targets, which may
     /// withdraw the handles of volumes.
-    pub async fn restrict<P: Platform>(&self, reactors: &Reactors<P>) {
-        join(self.shares().map(|(id, sockets)| reactors.run(id, move |it| it.vhost().restrict(sockets))))
-            .await;
+    pub async fn restrict(&self, reactors: &Reactors) {
+        join(self.shares().map(|(id, sockets)| reactors.run(id, move |it| it.restrict_vhost(sockets)))).await;
     }
 
     /// Creates and removes sockets. It must follow the changes of the other targets, which update the handles of volumes.
-    pub async fn publish<P: Platform>(&self, reactors: &Reactors<P>) {
+    pub async fn publish(&self, reactors: &Reactors) {
         let publish = |(id, sockets): (ReactorId, Arc<Sockets>)| {
-            reactors.call(id, move |it| async move { it.vhost().publish(sockets).await })
+            reactors.call(id, async move |it| it.publish_vhost(sockets).await)
         };
         join(self.shares().map(publish)).await;
     }

@@ -88,13 +88,13 @@ impl Queue {
 pub(super) struct Admission<P: Platform> {
     env: P::Env,
     control: ControlHandle,
-    reactors: Reactors<P>,
+    reactors: Reactors,
     queue: RefCell<Queue>,
     is_polling: Cell<bool>,
 }
 
 impl<P: Platform> Admission<P> {
-    pub fn new(env: P::Env, control: ControlHandle, reactors: Reactors<P>) -> Rc<Self> {
+    pub fn new(env: P::Env, control: ControlHandle, reactors: Reactors) -> Rc<Self> {
         Rc::new(Self { env, control, reactors, queue: RefCell::default(), is_polling: Cell::new(false) })
     }
 

@@ -73,7 +73,7 @@ impl<P: Platform> Groups<P> {
     pub fn new(
         env: P::Env,
         control: ControlHandle,
-        reactors: Reactors<P>,
+        reactors: Reactors,
         storage: Rc<NodeStorage<P>>,
         volumes: Rc<Volumes<P>>,
         planted: Planted,

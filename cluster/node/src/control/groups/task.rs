@@ -39,7 +39,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 pub(super) struct Host<P: Platform> {
     pub env: P::Env,
     pub control: ControlHandle,
-    pub reactors: Reactors<P>,
+    pub reactors: Reactors,
     pub storage: Rc<NodeStorage<P>>,
     pub volumes: Rc<Volumes<P>>,
     /// The number and the lease of this process's incarnation.
@@ -62,7 +62,7 @@ impl<P: Platform> Host<P> {
     pub fn new(
         env: P::Env,
         control: ControlHandle,
-        reactors: Reactors<P>,
+        reactors: Reactors,
         storage: Rc<NodeStorage<P>>,
         volumes: Rc<Volumes<P>>,
     ) -> Self {

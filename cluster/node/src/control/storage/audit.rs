@@ -10,7 +10,6 @@ use ashlar_engine::ids::{Epoch, LaneKey, SegmentId};
 use ashlar_engine::lane::{LaneError, LaneReport};
 use ashlar_engine::lane_set::lane_of;
 use ashlar_engine::log::Cut;
-use ashlar_engine::log::recover::has_diverged;
 use ashlar_env::Clock;
 use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_state::{
@@ -20,7 +19,6 @@ use ashlar_state::{
 use super::dispatch::Dispatcher;
 use super::inventory::PoolInventory;
 use super::placement::GroupLane;
-use crate::data::engine::drivers::ALIGN_BYTES;
 use crate::data::engine::{data_key, snapshot_number};
 use crate::platform::Platform;
 
@@ -30,8 +28,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Reports on the pool whenever the state asks for that. Never returns.
 pub(super) async fn audit_pool<P: Platform>(
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
-    inventory: Rc<PoolInventory<P>>,
+    dispatcher: Rc<Dispatcher>,
+    inventory: Rc<PoolInventory>,
     control: ControlHandle,
 ) {
     let is_unconfirmed = |state: &State| state.history().is_pool_unconfirmed(state.local_node());
@@ -51,7 +49,7 @@ pub(super) async fn audit_pool<P: Platform>(
     }
 }
 
-async fn confirm_pool<P: Platform>(dispatcher: &Dispatcher<P>, control: &ControlHandle) -> Option<()> {
+async fn confirm_pool(dispatcher: &Dispatcher, control: &ControlHandle) -> Option<()> {
     let stored = dispatcher.on_pool(async |pool| pool.stored_lanes()).await.ok()?;
     // Another node may have created a group since.
     control.read_barrier().await.ok()?;
@@ -64,9 +62,9 @@ async fn confirm_pool<P: Platform>(dispatcher: &Dispatcher<P>, control: &Control
     control.submit(Action::Recovery(report)).await.ok().map(drop)
 }
 
-async fn check_cut<P: Platform>(
-    dispatcher: &Dispatcher<P>,
-    inventory: &PoolInventory<P>,
+async fn check_cut(
+    dispatcher: &Dispatcher,
+    inventory: &PoolInventory,
     control: &ControlHandle,
     lane: GroupId,
     LaneCut { epoch, segment, length, sequence, .. }: LaneCut,
@@ -79,9 +77,7 @@ async fn check_cut<P: Platform>(
     // Without the master key, the node cannot tell.
     let has_diverged = match data_key(control, id) {
         Ok(key) => {
-            let check = dispatcher.on_pool(async move |pool| {
-                has_diverged(pool.env(), pool.chunks(), id, key, ALIGN_BYTES, cut).await
-            });
+            let check = dispatcher.on_pool(async move |pool| pool.has_diverged(id, key, cut).await);
             check.await.ok()?
         }
         Err(_) => false,
@@ -100,8 +96,8 @@ async fn check_cut<P: Platform>(
 ///
 /// # Errors
 /// If that is not known to be decided.
-pub(super) async fn audit_group<P: Platform>(
-    dispatcher: &Dispatcher<P>,
+pub(super) async fn audit_group(
+    dispatcher: &Dispatcher,
     control: &ControlHandle,
     id: GroupId,
     epoch: u64,
@@ -141,8 +137,8 @@ pub(super) async fn audit_group<P: Platform>(
 
 /// Creates the `bases` that the lanes of group `id` lack, if they have their snapshots. A base never changes, so it is
 /// the same as the lost one.
-async fn restore_bases<P: Platform>(
-    dispatcher: &Dispatcher<P>,
+async fn restore_bases(
+    dispatcher: &Dispatcher,
     id: GroupId,
     bases: Vec<(VolumeId, Origin)>,
 ) -> Result<(), String> {

@@ -58,7 +58,7 @@ fn flattenings(state: &State) -> impl Iterator<Item = (&Operation, VolumeId, &Gr
 
 pub(super) struct CloneMonitor<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     planted: Planted,
     /// By operation.
@@ -69,7 +69,7 @@ pub(super) struct CloneMonitor<P: Platform> {
 impl<P: Platform> CloneMonitor<P> {
     pub fn new(
         env: P::Env,
-        dispatcher: Rc<Dispatcher<P>>,
+        dispatcher: Rc<Dispatcher>,
         control: ControlHandle,
         planted: Planted,
     ) -> Rc<Self> {

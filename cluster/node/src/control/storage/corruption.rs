@@ -9,8 +9,8 @@ use ashlar_engine::ids::LaneKey;
 use ashlar_env::{Clock, Instant, Spawn};
 use ashlar_state::{GroupId, Severity, VolumeId};
 
-use super::dispatch::{Dispatcher, call};
-use crate::data::{Reactor, Stopped};
+use super::dispatch::Dispatcher;
+use crate::data::Stopped;
 use crate::platform::Platform;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
@@ -33,7 +33,7 @@ impl<K: Ord + Copy> Reported<K> {
 }
 
 /// Polls the reactors until they stop. Wakes none while the cluster has no log-structured volume.
-pub(super) async fn watch<P: Platform>(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) {
+pub(super) async fn watch<P: Platform>(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) {
     let (mut groups, mut volumes) = (Reported(BTreeMap::new()), Reported(BTreeMap::new()));
     // The number of corruptions in each group at its last report.
     let mut known = BTreeMap::<GroupId, u64>::new();
@@ -57,9 +57,7 @@ pub(super) async fn watch<P: Platform>(env: P::Env, dispatcher: Rc<Dispatcher<P>
 }
 
 /// Returns the number of unrepaired corruptions of each group that has any, and the volumes with new medium errors.
-async fn poll<P: Platform>(
-    dispatcher: &Dispatcher<P>,
-) -> Result<(BTreeMap<GroupId, u64>, Vec<VolumeId>), Stopped> {
+async fn poll(dispatcher: &Dispatcher) -> Result<(BTreeMap<GroupId, u64>, Vec<VolumeId>), Stopped> {
     let lanes = dispatcher.on_all(async |engine| {
         let count = |key: LaneKey| Some((key, engine.lanes().lane(key)?.scrub_totals().1));
         engine.lanes().open_lanes().into_iter().filter_map(count).filter(|it| it.1 > 0).collect::<Vec<_>>()
@@ -70,8 +68,7 @@ async fn poll<P: Platform>(
     }
     let mut failing = Vec::new();
     for id in dispatcher.reactors().ids() {
-        let volumes =
-            call(dispatcher.reactors(), id, async |reactor: &Reactor<P>| reactor.take_medium_errors());
+        let volumes = dispatcher.reactors().call(id, async |reactor| reactor.volumes().take_medium_errors());
         failing.extend(volumes.await?.into_iter().map(|id| VolumeId(id.0)));
     }
     Ok((corrupt, failing))

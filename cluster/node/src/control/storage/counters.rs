@@ -13,7 +13,7 @@ use ashlar_env::Clock;
 use super::dispatch::Dispatcher;
 use super::report::{add_scrub, scrub_view};
 use crate::counters::EngineCounters;
-use crate::data::engine::Engine;
+use crate::data::interface::DynEngine;
 use crate::platform::Platform;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,8 +28,8 @@ struct Sample {
 }
 
 impl Sample {
-    async fn take<P: Platform>(engine: &Engine<P>) -> Self {
-        let (lanes, now_ms) = (engine.lanes(), engine.env().wall_ms());
+    async fn take(engine: &dyn DynEngine) -> Self {
+        let (lanes, now_ms) = (engine.lanes(), engine.wall_ms());
         let ((scrubbed_bytes, corruptions), replication) = (lanes.scrub_totals(), lanes.replication().await);
         Self {
             scrubbed_bytes,
@@ -57,7 +57,7 @@ impl Accumulator {
 /// Updates `counters` periodically until the data reactors stop. Wakes no reactor while there are no lanes.
 pub(super) async fn sample<P: Platform>(
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     counters: Arc<EngineCounters>,
 ) {
     let [mut scrubbed, mut repaired, mut unrepaired]: [Accumulator; 3] = Default::default();

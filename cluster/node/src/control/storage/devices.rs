@@ -25,10 +25,9 @@ use super::placement::DevicePlacement;
 use super::recorder::Recorder;
 use crate::control::disks::{Disks, FoundDisk, POLL_INTERVAL, Wait};
 use crate::data::Stopped;
-use crate::data::engine::DeviceDisk;
 use crate::data::engine::claim::DeviceClaim;
-use crate::data::engine::drivers::DrivenDevices;
 use crate::data::hangs::LOCAL_DATA_FACTOR;
+use crate::data::interface::{AnyDisk, AttachedDisk, DynDevices};
 use crate::ownership;
 use crate::ownership::lane_keys;
 use crate::platform::{OpenDisk, Platform, is_pci_path};
@@ -81,9 +80,9 @@ impl MissingDevices {
 
 /// Moves devices into and out of the pool, and closes the groups that cannot do without one.
 pub(super) struct Devices<P: Platform> {
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     disks: Rc<Disks<P>>,
-    inventory: Rc<PoolInventory<P>>,
+    inventory: Rc<PoolInventory>,
     lanes: Rc<GroupLanes<P>>,
     recorder: Rc<Recorder<P>>,
     control: ControlHandle,
@@ -95,9 +94,9 @@ pub(super) struct Devices<P: Platform> {
 
 impl<P: Platform> Devices<P> {
     pub fn new(
-        dispatcher: Rc<Dispatcher<P>>,
+        dispatcher: Rc<Dispatcher>,
         disks: Rc<Disks<P>>,
-        inventory: Rc<PoolInventory<P>>,
+        inventory: Rc<PoolInventory>,
         lanes: Rc<GroupLanes<P>>,
         recorder: Rc<Recorder<P>>,
         control: ControlHandle,
@@ -457,8 +456,9 @@ impl<P: Platform> Devices<P> {
         // An NVMe controller can be read only by attaching it to a reactor.
         let disk = self.disks.open_device(&path, Wait::ForClose).await.ok()?;
         let reactor = self.dispatcher.device_reactor();
-        let read =
-            self.dispatcher.on_engine(reactor, async move |engine| engine.devices().read_claim(disk).await);
+        let read = self
+            .dispatcher
+            .on_engine(reactor, async move |engine| engine.devices().read_claim(AnyDisk::new(disk)).await);
         match read.await.ok()?? {
             Ok(claim) if claim.is_imitation_in(&self.control.state()) => Some(DiskContents::Other),
             Ok(claim) => {
@@ -482,7 +482,7 @@ impl<P: Platform> Devices<P> {
         &self,
         id: Uuid,
         disk: &P::OpenDisk,
-        task: impl AsyncFnOnce(&DrivenDevices<P>, DeviceDisk<P>) -> T + Clone + Send + 'static,
+        task: impl AsyncFnOnce(&dyn DynDevices, AttachedDisk) -> T + Clone + Send + 'static,
     ) -> Result<T, String> {
         let pool_reactor = self.dispatcher.device_reactor();
         // The controller's other namespaces may be pass-through volumes, which run on the pool's reactor.
@@ -496,7 +496,7 @@ impl<P: Platform> Devices<P> {
                     if devices.hung_devices().contains(&id) {
                         return Ok(None);
                     }
-                    Ok(Some(task(devices, devices.attach(disk, id)?).await))
+                    Ok(Some(task(devices, devices.attach(AnyDisk::new(disk), id)?).await))
                 });
             match outcome.await? {
                 Ok(output) => {
@@ -525,7 +525,10 @@ impl<P: Platform> Devices<P> {
             return Err(cause);
         }
         self.recorder.attach(id, self.placement.borrow_mut().place(id, None), position);
-        let _ = self.dispatcher.on_all(async move |engine| engine.devices().add_read_handle(id, disk)).await;
+        let _ = self
+            .dispatcher
+            .on_all(async move |engine| engine.devices().add_read_handle(id, AnyDisk::new(disk)))
+            .await;
         Ok(())
     }
 
@@ -556,9 +559,9 @@ impl<P: Platform> Devices<P> {
                 let reactor = self.dispatcher.device_reactor();
                 let device = recorded.and_then(|id| state.devices().all().get(&id));
                 let may_be_resized = device.is_none_or(|device| is_resized(device, &disk));
-                let read = self
-                    .dispatcher
-                    .on_engine(reactor, async move |it| it.devices().read_state_area(disk).await);
+                let read = self.dispatcher.on_engine(reactor, async move |it| {
+                    it.devices().read_state_area(AnyDisk::new(disk)).await
+                });
                 match read.await?? {
                     stored if stored.lacks_first_superblock && may_be_resized => {
                         Err(OpenError::UnprovenSuperblock.to_string())

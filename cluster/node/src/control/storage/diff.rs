@@ -9,13 +9,13 @@ use ashlar_state::Reason;
 use super::dispatch::Dispatcher;
 use super::error::reason;
 use super::placement::GroupLane;
-use crate::data::engine::{Engine, snapshot_number};
-use crate::platform::Platform;
+use crate::data::engine::snapshot_number;
+use crate::data::interface::DynEngine;
 
 pub(super) const BLOCK_BYTES: u64 = ashlar_engine::ids::BLOCK_BYTES as u64;
 
 /// Returns the page of changed extents that `query` asks for.
-pub(super) async fn query<P: Platform>(dispatcher: &Dispatcher<P>, query: DiffQuery) -> Result<Diff, Reason> {
+pub(super) async fn query(dispatcher: &Dispatcher, query: DiffQuery) -> Result<Diff, Reason> {
     let pages = dispatcher.on_group(query.group, async move |engine, lane| {
         query_part(engine, lane, &query).await.map(|page| (lane, page))
     });
@@ -24,11 +24,7 @@ pub(super) async fn query<P: Platform>(dispatcher: &Dispatcher<P>, query: DiffQu
 }
 
 /// Returns a page of one lane's changes, with offsets in its part of the volume.
-async fn query_part<P: Platform>(
-    engine: &Engine<P>,
-    part: GroupLane,
-    query: &DiffQuery,
-) -> Result<Diff, LaneError> {
+async fn query_part(engine: &dyn DynEngine, part: GroupLane, query: &DiffQuery) -> Result<Diff, LaneError> {
     let lane = engine.lanes().lane(part.key).ok_or(LaneError::Closed)?;
     let volume = lane.number_of(VolumeId(query.volume.0)).ok_or(LaneError::NoVolume)?;
     let offset_bytes = part.part_bytes(query.offset_bytes);

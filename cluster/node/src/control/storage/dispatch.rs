@@ -5,45 +5,27 @@
 
 use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
-use ashlar_control::service::LocalBoxFuture;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::ReactorId;
-use ashlar_env::join::join;
 use ashlar_state::GroupId;
 
 use super::placement::{GroupLane, LanePlacement};
-use crate::data::engine::{DevicePool, Engine, LaneDirectory};
-use crate::data::{Reactor, Reactors, Stopped};
-use crate::platform::Platform;
-
-/// The result of a call, or [`Stopped`] if a reactor has stopped.
-pub(super) type Reply<T> = LocalBoxFuture<'static, Result<T, Stopped>>;
-
-type Task<P, T> = Box<dyn FnOnce(Rc<Reactor<P>>) -> LocalBoxFuture<'static, T> + Send>;
-
-/// Runs `task` on `reactor`.
-pub(super) fn call<P: Platform, T: Send + 'static>(
-    reactors: &Reactors<P>,
-    reactor: ReactorId,
-    task: impl AsyncFnOnce(&Reactor<P>) -> T + Send + 'static,
-) -> Reply<T> {
-    // These calls are rare. Boxing instantiates the channel code once per result type, not per call site.
-    let task: Task<P, T> = Box::new(move |reactor| Box::pin(async move { task(&reactor).await }));
-    Box::pin(reactors.call(reactor, task))
-}
+use crate::data::calls::{Call, Reply, Task, concurrently, sequentially};
+use crate::data::engine::LaneDirectory;
+use crate::data::interface::{DynEngine, DynPool, DynReactor};
+use crate::data::{Reactors, Stopped};
 
 /// Routes calls to the reactor that has the pool, or to the reactors that run a group's lanes.
-pub(super) struct Dispatcher<P: Platform> {
-    reactors: Reactors<P>,
+pub(super) struct Dispatcher {
+    reactors: Reactors,
     placement: RefCell<LanePlacement>,
     directory: LaneDirectory,
 }
 
-impl<P: Platform> Dispatcher<P> {
-    pub fn new(reactors: Reactors<P>) -> Self {
+impl Dispatcher {
+    pub fn new(reactors: Reactors) -> Self {
         Self {
             placement: RefCell::new(LanePlacement::new(reactors.count())),
             reactors,
@@ -51,7 +33,7 @@ impl<P: Platform> Dispatcher<P> {
         }
     }
 
-    pub fn reactors(&self) -> &Reactors<P> {
+    pub fn reactors(&self) -> &Reactors {
         &self.reactors
     }
 
@@ -95,25 +77,26 @@ impl<P: Platform> Dispatcher<P> {
     pub fn on_engine<T: Send + 'static>(
         &self,
         reactor: ReactorId,
-        task: impl AsyncFnOnce(&Engine<P>) -> T + Send + 'static,
+        task: impl AsyncFnOnce(&dyn DynEngine) -> T + Send + 'static,
     ) -> Reply<T> {
-        call(&self.reactors, reactor, async move |reactor: &Reactor<P>| task(reactor.engine()).await)
+        Reply::of(self.reactors.call_boxed(reactor, engine_task(task)))
     }
 
     /// Runs `task` on the reactor that has the pool.
     pub fn on_pool<T: Send + 'static>(
         &self,
-        task: impl AsyncFnOnce(&DevicePool<P>) -> T + Send + 'static,
+        task: impl AsyncFnOnce(&dyn DynPool) -> T + Send + 'static,
     ) -> Reply<T> {
-        let task = async move |reactor: &Reactor<P>| task(reactor.engine().pool()).await;
-        call(&self.reactors, self.device_reactor(), task)
+        let task: Task =
+            Box::new(|it| Box::pin(async move { Box::new(task(it.engine().pool()).await) as _ }));
+        Reply::of(self.reactors.call_boxed(self.device_reactor(), task))
     }
 
     /// Runs `task` on the reactor of the lane `key`.
     pub fn on_lane<T: Send + 'static>(
         &self,
         key: LaneKey,
-        task: impl AsyncFnOnce(&Engine<P>) -> T + Send + 'static,
+        task: impl AsyncFnOnce(&dyn DynEngine) -> T + Send + 'static,
     ) -> Reply<T> {
         self.on_engine(self.place(key), task)
     }
@@ -122,39 +105,41 @@ impl<P: Platform> Dispatcher<P> {
     pub fn on_group<T: Send + 'static>(
         &self,
         group: GroupId,
-        task: impl AsyncFnOnce(&Engine<P>, GroupLane) -> T + Clone + Send + 'static,
+        task: impl AsyncFnOnce(&dyn DynEngine, GroupLane) -> T + Clone + Send + 'static,
     ) -> Reply<Vec<T>> {
-        self.on_group_reactors(group, async move |reactor: &Reactor<P>, lane| {
-            task(reactor.engine(), lane).await
-        })
+        Reply::of_all(self.call_group(group, &|lane| {
+            let task = task.clone();
+            Box::new(move |it| Box::pin(async move { Box::new(task(it.engine(), lane).await) as _ }))
+        }))
     }
 
     /// Like [`Self::on_group`], for tasks that need more of a reactor than its engine.
     pub fn on_group_reactors<T: Send + 'static>(
         &self,
         group: GroupId,
-        task: impl AsyncFnOnce(&Reactor<P>, GroupLane) -> T + Clone + Send + 'static,
+        task: impl AsyncFnOnce(&dyn DynReactor, GroupLane) -> T + Clone + Send + 'static,
     ) -> Reply<Vec<T>> {
-        let lanes = self.placement().lanes(group);
-        let mut replies = Vec::with_capacity(lanes.len());
-        for lane in lanes {
+        Reply::of_all(self.call_group(group, &|lane| {
             let task = task.clone();
-            let task = async move |reactor: &Reactor<P>| task(reactor, lane).await;
-            replies.push(call(&self.reactors, self.place(lane.key), task));
-        }
-        concurrently(replies)
+            Box::new(move |it| Box::pin(async move { Box::new(task(&*it, lane).await) as _ }))
+        }))
+    }
+
+    fn call_group(&self, group: GroupId, task: &dyn Fn(GroupLane) -> Task) -> Call {
+        let lanes = self.placement().lanes(group).into_iter();
+        concurrently(lanes.map(|lane| self.reactors.call_boxed(self.place(lane.key), task(lane))).collect())
     }
 
     /// Runs `task` on every engine in turn, ending with the one that has the pool.
     pub fn on_all<T: Send + 'static>(
         &self,
-        task: impl AsyncFnOnce(&Engine<P>) -> T + Clone + Send + 'static,
+        task: impl AsyncFnOnce(&dyn DynEngine) -> T + Clone + Send + 'static,
     ) -> Reply<Vec<T>> {
-        let mut replies = Vec::new();
-        for reactor in self.reactors.ids() {
-            replies.push(self.on_engine(reactor, task.clone()));
-        }
-        sequentially(replies)
+        Reply::of_all(self.call_all(&|| engine_task(task.clone())))
+    }
+
+    fn call_all(&self, task: &dyn Fn() -> Task) -> Call {
+        sequentially(self.reactors.ids().map(|id| self.reactors.call_boxed(id, task())).collect())
     }
 
     /// Returns the replication status of all open lanes.
@@ -189,16 +174,6 @@ impl<P: Platform> Dispatcher<P> {
     }
 }
 
-fn concurrently<T: 'static>(replies: Vec<Reply<T>>) -> Reply<Vec<T>> {
-    Box::pin(async move { join(replies).await.into_iter().collect() })
-}
-
-fn sequentially<T: 'static>(replies: Vec<Reply<T>>) -> Reply<Vec<T>> {
-    Box::pin(async move {
-        let mut results = Vec::with_capacity(replies.len());
-        for reply in replies {
-            results.push(reply.await?);
-        }
-        Ok(results)
-    })
+fn engine_task<T: Send + 'static>(task: impl AsyncFnOnce(&dyn DynEngine) -> T + Send + 'static) -> Task {
+    Box::new(|it| Box::pin(async move { Box::new(task(it.engine()).await) as _ }))
 }

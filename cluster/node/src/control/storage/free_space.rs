@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use ashlar_api::Phase;
 use ashlar_control::service::{ControlHandle, PoolSpace, Scope};
-use ashlar_engine::store::pool::{Capacity, Pool};
-use ashlar_env::{Clock, Disk, Env, Instant};
+use ashlar_engine::store::pool::Capacity;
+use ashlar_env::{Clock, Instant};
 use ashlar_iscsi::scsi::space::Space;
 use ashlar_state::State;
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
 use crate::data::Stopped;
+use crate::data::interface::DynChunks;
 use crate::platform::Platform;
 
 /// Maximum lifetime of a cached count of reclaimable bytes.
@@ -42,9 +43,9 @@ impl ReplicaCounts {
 
     /// Returns the capacity for the replica count with the smallest free share. On devices of unequal size,
     /// groups with more replicas run out of space first. `reclaimable_bytes`, by device, count as free.
-    pub fn tightest_capacity<E: Env, D: Disk>(
+    pub fn tightest_capacity(
         &self,
-        pool: &Pool<E, D>,
+        pool: &dyn DynChunks,
         reclaimable_bytes: &BTreeMap<Uuid, u64>,
     ) -> Capacity {
         let free_share =
@@ -57,7 +58,7 @@ impl ReplicaCounts {
 /// Measures the free space, counting reclaimable space as free.
 pub(super) struct FreeSpace<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     gauge: Gauge,
     /// The fullest pool of the cluster at the last poll. `None` in a cluster of one.
@@ -69,7 +70,7 @@ pub(super) struct FreeSpace<P: Platform> {
 impl<P: Platform> FreeSpace<P> {
     pub fn new(
         env: P::Env,
-        dispatcher: Rc<Dispatcher<P>>,
+        dispatcher: Rc<Dispatcher>,
         control: ControlHandle,
         warn_below_percent: u8,
     ) -> Self {

@@ -13,7 +13,6 @@ use super::dispatch::Dispatcher;
 use super::placement::GroupLane;
 use crate::data::engine::SharedInventory;
 use crate::ownership;
-use crate::platform::Platform;
 
 /// Returns a predicate for the chunks of a lane that do not belong on this node, if others do. The owner does not
 /// list the indexes that the node has had before.
@@ -29,14 +28,14 @@ pub(super) fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) 
 }
 
 /// Tells the pool, and through it the owners of its lanes, how complete its listings are.
-pub(super) struct PoolInventory<P: Platform> {
-    dispatcher: Rc<Dispatcher<P>>,
+pub(super) struct PoolInventory {
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     published: SharedInventory,
 }
 
-impl<P: Platform> PoolInventory<P> {
-    pub fn new(dispatcher: Rc<Dispatcher<P>>, control: ControlHandle, published: SharedInventory) -> Self {
+impl PoolInventory {
+    pub fn new(dispatcher: Rc<Dispatcher>, control: ControlHandle, published: SharedInventory) -> Self {
         Self { dispatcher, control, published }
     }
 

@@ -10,19 +10,18 @@ use ashlar_state::{ApiErrorKind, Group, Name, NewVolume, Reason, State};
 use super::devices::MissingDevices;
 use super::dispatch::Dispatcher;
 use crate::data::engine::FENCES_MIN;
-use crate::platform::Platform;
 
 /// Admission control for new lanes.
-pub(super) struct LaneLimit<P: Platform> {
-    dispatcher: Rc<Dispatcher<P>>,
+pub(super) struct LaneLimit {
+    dispatcher: Rc<Dispatcher>,
     missing_devices: MissingDevices,
     /// The last exact number of lanes plus all lanes admitted since. Counting visits every group, so it is
     /// repeated only when this bound exceeds the limit.
     upper_bound: Cell<Option<usize>>,
 }
 
-impl<P: Platform> LaneLimit<P> {
-    pub fn new(dispatcher: Rc<Dispatcher<P>>, missing_devices: MissingDevices) -> Self {
+impl LaneLimit {
+    pub fn new(dispatcher: Rc<Dispatcher>, missing_devices: MissingDevices) -> Self {
         Self { dispatcher, missing_devices, upper_bound: Cell::new(None) }
     }
 

@@ -27,7 +27,8 @@ use super::inventory::PoolInventory;
 use super::multi_lane;
 use super::placement::GroupLane;
 use super::recorder::Recorder;
-use crate::data::engine::{ControlCoordinator, Engine, Lane, code_of, compression_of};
+use crate::data::engine::{code_of, compression_of};
+use crate::data::interface::{DynEngine, DynLane};
 use crate::platform::Platform;
 
 /// How long a request for fewer replicas waits for the verification of the remaining ones.
@@ -68,10 +69,10 @@ pub(crate) enum CloseMode {
 
 /// Opens and closes the lanes of groups, and tracks which groups are served.
 pub(crate) struct GroupLanes<P: Platform> {
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     recorder: Rc<Recorder<P>>,
     control: ControlHandle,
-    inventory: Rc<PoolInventory<P>>,
+    inventory: Rc<PoolInventory>,
     status: RefCell<BTreeMap<GroupId, Status>>,
     /// The numbers of the recoveries in progress.
     recoveries: RefCell<BTreeSet<u64>>,
@@ -81,10 +82,10 @@ pub(crate) struct GroupLanes<P: Platform> {
 
 impl<P: Platform> GroupLanes<P> {
     pub(super) fn new(
-        dispatcher: Rc<Dispatcher<P>>,
+        dispatcher: Rc<Dispatcher>,
         recorder: Rc<Recorder<P>>,
         control: ControlHandle,
-        inventory: Rc<PoolInventory<P>>,
+        inventory: Rc<PoolInventory>,
     ) -> Self {
         let (status, recoveries, recovery_count, changed) = Default::default();
         Self { dispatcher, recorder, control, inventory, status, recoveries, recovery_count, changed }
@@ -112,11 +113,10 @@ impl<P: Platform> GroupLanes<P> {
         let min_replicas = group.policy.usual_min_replicas().into();
         let control = self.control.clone();
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
-            let coordinator = ControlCoordinator::new(engine.env().clone(), control, epoch);
-            engine.lanes().declare(
-                lane.key,
-                LanePlacement { nodes, holders, shards, min_replicas, coordinator: Rc::new(coordinator) },
-            );
+            let coordinator = engine.new_coordinator(control, epoch);
+            engine
+                .lanes()
+                .declare(lane.key, LanePlacement { nodes, holders, shards, min_replicas, coordinator });
         });
         declared.await?;
         Ok(group.clone())
@@ -219,7 +219,7 @@ impl<P: Platform> GroupLanes<P> {
         let control = self.control.clone();
         let results = self.dispatcher.on_group(id, async move |engine, lane| {
             let Some(lane) = engine.lanes().lane(lane.key) else { return engine.lanes().is_open(lane.key) };
-            let deleted = delete_orphans::<P>(&lane, &control, id).await;
+            let deleted = delete_orphans(&*lane, &control, id).await;
             deleted.unwrap_or_else(|error| {
                 tracing::warn!(group = ?LaneKey(id.0), "cannot delete orphaned volumes and snapshots: {error}");
                 false
@@ -419,11 +419,11 @@ impl<P: Platform> GroupLanes<P> {
     async fn on_lanes<T: Send + 'static>(
         &self,
         id: GroupId,
-        task: impl AsyncFnOnce(&Lane<P>) -> T + Clone + Send + 'static,
+        task: impl AsyncFnOnce(&dyn DynLane) -> T + Clone + Send + 'static,
     ) -> Result<Vec<Option<T>>, Reason> {
         let results =
             self.dispatcher.on_group(id, async move |engine, lane| match engine.lanes().lane(lane.key) {
-                Some(lane) => Some(Some(task(&lane).await)),
+                Some(lane) => Some(Some(task(&*lane).await)),
                 None => (!engine.lanes().is_open(lane.key)).then_some(None),
             });
         Ok(results.await?.into_iter().flatten().collect())
@@ -480,7 +480,7 @@ fn all_verified(results: Vec<Option<Result<(), LaneError>>>) -> Result<(), Reaso
 }
 
 /// Closes a lane. Returns false if it is not complete as `mode` demands.
-async fn close_lane<P: Platform>(engine: &Engine<P>, key: LaneKey, mode: CloseMode) -> bool {
+async fn close_lane(engine: &dyn DynEngine, key: LaneKey, mode: CloseMode) -> bool {
     let lanes = engine.lanes();
     let is_complete = match (mode, lanes.lane(key)) {
         (CloseMode::Abandon, _) => true,
@@ -500,11 +500,7 @@ async fn close_lane<P: Platform>(engine: &Engine<P>, key: LaneKey, mode: CloseMo
 
 /// Deletes the volumes and snapshots of `lane` that the control state does not list. Returns false if it has left
 /// them, because an intent may still commit one.
-async fn delete_orphans<P: Platform>(
-    lane: &Lane<P>,
-    control: &ControlHandle,
-    id: GroupId,
-) -> Result<bool, LaneError> {
+async fn delete_orphans(lane: &dyn DynLane, control: &ControlHandle, id: GroupId) -> Result<bool, LaneError> {
     // In this order, every object in the report has a pending intent or a final outcome in the state.
     let (report, state) = (lane.report(), control.state());
     let Some((name, group)) = state.catalog().group_by_id(id) else { return Ok(true) };

@@ -1,6 +1,6 @@
 //! The node's log-structured storage.
 //!
-//! Every data reactor has an [`Engine`] with some of the node's lanes, and the last one also owns the
+//! Every data reactor has an engine with some of the node's lanes, and the last one also owns the
 //! devices. Everything else runs on the control reactor and calls the engines through `dispatch`.
 //! [`NodeStorage`] wires these components together and implements [`Storage`], which documents when each
 //! method is called.
@@ -93,21 +93,21 @@ pub(crate) struct NodeStorage<P: Platform> {
     env: P::Env,
     control: ControlHandle,
     disks: Rc<Disks<P>>,
-    engine_setup: EngineSetup<P>,
-    dispatcher: Rc<Dispatcher<P>>,
+    engine_setup: EngineSetup,
+    dispatcher: Rc<Dispatcher>,
     missing_devices: MissingDevices,
     devices: Rc<Devices<P>>,
     device_timeout: Duration,
     recorder: Rc<Recorder<P>>,
     /// The paths of the devices in the configuration at startup.
     configured: Vec<String>,
-    inventory: Rc<PoolInventory<P>>,
+    inventory: Rc<PoolInventory>,
     lanes: Rc<GroupLanes<P>>,
-    replicas: Rc<StoredReplicas<P>>,
-    volumes: LogVolumes<P>,
-    lane_limit: LaneLimit<P>,
+    replicas: Rc<StoredReplicas>,
+    volumes: LogVolumes,
+    lane_limit: LaneLimit,
     snapshots: Snapshots<P>,
-    transfers: LaneTransfers<P>,
+    transfers: LaneTransfers,
     drainer: Rc<Drainer<P>>,
     rebuilder: Rc<Rebuilder<P>>,
     checker: Rc<Checker<P>>,
@@ -117,11 +117,11 @@ pub(crate) struct NodeStorage<P: Platform> {
 }
 
 impl<P: Platform> NodeStorage<P> {
-    /// Creates the storage without devices. Each of `reactors` needs an [`Engine`] before [`Self::start`].
+    /// Creates the storage without devices. Each of `reactors` needs an engine before [`Self::start`].
     pub fn new(
         platform: Rc<P>,
         disks: Rc<Disks<P>>,
-        reactors: Reactors<P>,
+        reactors: Reactors,
         control: ControlHandle,
         settings: &Settings,
     ) -> Rc<Self> {
@@ -198,8 +198,8 @@ impl<P: Platform> NodeStorage<P> {
         self.rebuilder.set_bandwidth(bytes_per_second);
     }
 
-    /// Returns the parameters for the [`Engine`] of each data reactor.
-    pub fn engine_setup(&self) -> EngineSetup<P> {
+    /// Returns the parameters for the engine of each data reactor.
+    pub fn engine_setup(&self) -> EngineSetup {
         self.engine_setup.clone()
     }
 
@@ -234,16 +234,17 @@ impl<P: Platform> NodeStorage<P> {
             ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), lanes, rebuilder)
                 .run(),
         );
-        let clones = CloneMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), self.planted);
+        let clones =
+            CloneMonitor::<P>::new(env.clone(), dispatcher.clone(), self.control.clone(), self.planted);
         env.spawn(clones.run());
-        env.spawn(counters::sample(env.clone(), dispatcher.clone(), self.counters()));
-        env.spawn(corruption::watch(env.clone(), dispatcher.clone(), self.control.clone()));
+        env.spawn(counters::sample::<P>(env.clone(), dispatcher.clone(), self.counters()));
+        env.spawn(corruption::watch::<P>(env.clone(), dispatcher.clone(), self.control.clone()));
         self.devices.open_all(state, drop_newer).await;
         // Abandoned devices may have been forgotten.
         let state = &self.control.state();
         self.devices.enable_failed_if_needed(state).await;
         self.inventory.update(state).await;
-        env.spawn(audit::audit_pool(
+        env.spawn(audit::audit_pool::<P>(
             env.clone(),
             dispatcher.clone(),
             self.inventory.clone(),
@@ -253,7 +254,7 @@ impl<P: Platform> NodeStorage<P> {
         self.replicas.sweep(&BTreeSet::new()).await;
         env.spawn(self.replicas.clone().run_sweeps(env.clone()));
         env.spawn(self.free_space.clone().watch_cluster());
-        env.spawn(Optimizer::new(env.clone(), dispatcher.clone(), self.control.clone()).run());
+        env.spawn(Optimizer::<P>::new(env.clone(), dispatcher.clone(), self.control.clone()).run());
     }
 
     /// Resumes the operations of `state` that this node performs.

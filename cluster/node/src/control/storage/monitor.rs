@@ -14,12 +14,12 @@ use ashlar_iscsi::scsi::space::Space;
 use ashlar_state::{Action, DeviceState, NodeReport, State};
 use uuid::Uuid;
 
-use super::dispatch::{Dispatcher, call};
+use super::dispatch::Dispatcher;
 use super::free_space::{FreeSpace, ReplicaCounts};
 use super::operations::Rebuilder;
 use crate::control::disks::POLL_INTERVAL;
-use crate::data::engine::DevicePool;
-use crate::data::{Reactor, Stopped};
+use crate::data::Stopped;
+use crate::data::interface::{DynPool, DynReactor};
 use crate::ownership;
 use crate::platform::Platform;
 
@@ -46,7 +46,7 @@ struct PoolStatus {
 }
 
 impl PoolStatus {
-    fn read<P: Platform>(pool: &DevicePool<P>, counts: &ReplicaCounts) -> Self {
+    fn read(pool: &dyn DynPool, counts: &ReplicaCounts) -> Self {
         let (stores, pool) = (pool.devices(), pool.chunks());
         let devices = stores.iter().map(|store| {
             let StoreStatus { size_bytes, failure, is_gone, restored_superblocks, .. } = store.status();
@@ -85,7 +85,7 @@ struct Observation {
 /// Polls the pool on behalf of the control plane.
 pub(super) struct DeviceMonitor<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     free_space: Rc<FreeSpace<P>>,
     rebuilder: Rc<Rebuilder<P>>,
@@ -100,7 +100,7 @@ pub(super) struct DeviceMonitor<P: Platform> {
 impl<P: Platform> DeviceMonitor<P> {
     pub fn new(
         env: P::Env,
-        dispatcher: Rc<Dispatcher<P>>,
+        dispatcher: Rc<Dispatcher>,
         control: ControlHandle,
         free_space: Rc<FreeSpace<P>>,
         rebuilder: Rc<Rebuilder<P>>,
@@ -186,8 +186,8 @@ impl<P: Platform> DeviceMonitor<P> {
         let space = self.free_space.for_hosts();
         if self.published_space.replace(space) != Some(space) {
             // The targets of all reactors share this value.
-            let publish = async move |reactor: &Reactor<P>| reactor.set_space(space);
-            call(self.dispatcher.reactors(), self.dispatcher.device_reactor(), publish).await?;
+            let publish = async move |reactor: &dyn DynReactor| reactor.set_space(space);
+            self.dispatcher.reactors().call(self.dispatcher.device_reactor(), publish).await?;
         }
         Ok(())
     }

@@ -52,7 +52,7 @@ struct Copy {
 /// The writer of the copies.
 pub(crate) struct Recorder<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     copies: RefCell<BTreeMap<Uuid, Rc<Copy>>>,
     /// False until the devices were opened at startup.
@@ -66,7 +66,7 @@ pub(crate) struct Recorder<P: Platform> {
 }
 
 impl<P: Platform> Recorder<P> {
-    pub(super) fn new(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
+    pub(super) fn new(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) -> Self {
         let (copies, has_started, snapshot, is_taking_snapshot, recorded, changed) = Default::default();
         Self {
             env,

@@ -19,7 +19,6 @@ use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
 use super::inventory::{PoolInventory, lost_part};
-use crate::platform::Platform;
 use crate::settings::Planted;
 
 /// The delay of a sweep, in which the owner closes a deleted group. It also limits the rate of sweeps.
@@ -40,9 +39,9 @@ fn is_retained(state: &State, lane: GroupId) -> bool {
 }
 
 /// Deletes the chunks that no longer belong on this node.
-pub(super) struct StoredReplicas<P: Platform> {
-    dispatcher: Rc<Dispatcher<P>>,
-    inventory: Rc<PoolInventory<P>>,
+pub(super) struct StoredReplicas {
+    dispatcher: Rc<Dispatcher>,
+    inventory: Rc<PoolInventory>,
     control: ControlHandle,
     planted: Planted,
     /// The lanes whose tombstones arrived since the last sweep was scheduled.
@@ -55,10 +54,10 @@ pub(super) struct StoredReplicas<P: Platform> {
     requested: WaitList,
 }
 
-impl<P: Platform> StoredReplicas<P> {
+impl StoredReplicas {
     pub fn new(
-        dispatcher: Rc<Dispatcher<P>>,
-        inventory: Rc<PoolInventory<P>>,
+        dispatcher: Rc<Dispatcher>,
+        inventory: Rc<PoolInventory>,
         control: ControlHandle,
         planted: Planted,
     ) -> Self {
@@ -199,7 +198,7 @@ impl<P: Platform> StoredReplicas<P> {
             let last_epoch = Epoch(state.lanes().writer(GroupId(key.0), 0).epoch);
             let deleted = self
                 .dispatcher
-                .on_pool(async move |pool| pool.chunks().discard_part(key, last_epoch, is_lost).await);
+                .on_pool(async move |pool| pool.chunks().discard_part(key, last_epoch, &is_lost).await);
             let Some(deleted) = self.unless_paused(deleted).await else { return false };
             match deleted {
                 Ok(Ok(false)) => {}

@@ -8,20 +8,15 @@ use ashlar_control::service::{LiveStorage, Progress};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneReport, ReplicationStatus, ScrubProgress, VolumeReport};
 use ashlar_engine::store::StoreStatus;
-use ashlar_env::Clock;
 use ashlar_state::{GroupId, VolumeId};
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
 use crate::control::slices;
-use crate::data::engine::{Engine, Lane};
-use crate::platform::Platform;
+use crate::data::interface::{DynEngine, DynLane};
 
 /// Returns the status of all devices and operations, and of the groups in `only` or of all groups.
-pub(super) async fn collect<P: Platform>(
-    dispatcher: &Dispatcher<P>,
-    only: Option<&BTreeSet<GroupId>>,
-) -> LiveStorage {
+pub(super) async fn collect(dispatcher: &Dispatcher, only: Option<&BTreeSet<GroupId>>) -> LiveStorage {
     let lanes_of = |group: &GroupId| dispatcher.placement().lanes(*group);
     let keys: Option<Vec<_>> = only.map(|only| only.iter().flat_map(lanes_of).map(|lane| lane.key).collect());
     let Ok(reactors) = dispatcher.on_all(async move |engine| EngineStatus::read(engine, keys).await).await
@@ -70,18 +65,18 @@ struct DeviceStatus {
 
 impl EngineStatus {
     /// Reads the status of the reactor's lanes among `only`, or of all its lanes.
-    async fn read<P: Platform>(engine: &Engine<P>, only: Option<Vec<LaneKey>>) -> Self {
+    async fn read(engine: &dyn DynEngine, only: Option<Vec<LaneKey>>) -> Self {
         let is_full_report = only.is_none();
         let keys = only.unwrap_or_else(|| engine.lanes().open_lanes());
         let mut lanes = Vec::new();
         for key in keys {
-            engine.lanes().updated_lane(key).await;
+            engine.lanes().update_lane(key).await;
             lanes.extend(LaneStatus::read(engine, key));
         }
         // A refresh visits every lane, which a report on unshared volumes does not need.
         if is_full_report || lanes.iter().flat_map(|lane| &lane.report.volumes).any(|volume| volume.may_share)
         {
-            engine.shared_space().refresh(engine.env(), engine.lanes());
+            engine.refresh_shared_bytes();
         }
         let stores = engine.local_pool().map(|pool| pool.devices()).unwrap_or_default();
         let devices = stores.iter().map(|store| {
@@ -116,10 +111,10 @@ struct LaneStatus {
 }
 
 impl LaneStatus {
-    fn read<P: Platform>(engine: &Engine<P>, key: LaneKey) -> Option<Self> {
+    fn read(engine: &dyn DynEngine, key: LaneKey) -> Option<Self> {
         let report = engine.lanes().report(key)?;
         let lane = engine.lanes().lane(key);
-        let lane = lane.as_ref();
+        let lane = lane.as_deref();
         let scrub = lane.filter(|_| engine.is_scrub_enabled()).map(|lane| lane.scrub_progress());
         let replication = lane.map(|lane| lane.replication_status());
         let too_few = replication.filter(|it| it.writable < it.min_replicas);
@@ -141,18 +136,14 @@ impl LaneStatus {
         let is_degraded = |it: &ReplicationStatus| it.degraded_segments > 0 || !it.absent.is_empty();
         Some(Self {
             key,
-            shared_bytes: report
-                .volumes
-                .iter()
-                .map(|it| engine.shared_space().shared_bytes(key, it))
-                .collect(),
+            shared_bytes: report.volumes.iter().map(|it| engine.shared_bytes(key, it)).collect(),
             report,
-            scrub: scrub.map(|scrub| scrub_view(scrub, engine.env().wall_ms())),
+            scrub: scrub.map(|scrub| scrub_view(scrub, engine.wall_ms())),
             degraded_bytes: replication.filter(is_degraded).map(|it| it.degraded_bytes),
             moving_bytes: replication.map_or(0, |it| it.moving_bytes),
             outdated_stripes: replication.map_or(0, |it| it.shards.outdated_stripes),
             undersized_stripes: replication.map_or(0, |it| it.shards.undersized_stripes),
-            outage: lane.and_then(outage::<P>).or(too_few).or(unreadable).or(unreachable),
+            outage: lane.and_then(outage).or(too_few).or(unreadable).or(unreachable),
         })
     }
 
@@ -213,7 +204,7 @@ impl LaneStatus {
 }
 
 /// Returns why an open lane cannot serve all reads and writes, if that is so.
-fn outage<P: Platform>(lane: &Lane<P>) -> Option<String> {
+fn outage(lane: &dyn DynLane) -> Option<String> {
     match (lane.failure(), lane.lost_segments()) {
         (Some(failure), _) => Some(format!("writes fail: {failure}")),
         (None, 0) => None,

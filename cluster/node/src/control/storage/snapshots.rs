@@ -16,7 +16,8 @@ use super::dispatch::Dispatcher;
 use super::error::{first_error, is_outage, reason};
 use super::multi_lane;
 use crate::data::Writer;
-use crate::data::engine::{Engine, Lane, snapshot_number};
+use crate::data::engine::snapshot_number;
+use crate::data::interface::{DynEngine, DynLane};
 use crate::platform::Platform;
 
 /// How long a request waits for the writes of a group's former writers. The node's other requests wait meanwhile.
@@ -25,12 +26,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The snapshot operations of [`ashlar_control::service::Storage`].
 pub(super) struct Snapshots<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
 }
 
 impl<P: Platform> Snapshots<P> {
-    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
+    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) -> Self {
         Self { env, dispatcher, control }
     }
 
@@ -80,7 +81,8 @@ impl<P: Platform> Snapshots<P> {
     /// Waits until a restore to `snapshot` would complete quickly.
     pub async fn prepare_restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
         self.drain_writers(group).await?;
-        self.on_lanes(group, async move |lane| lane.prepare_restore(snapshot_number(snapshot)).await).await
+        self.on_lanes(group, async move |lane| lane.prepare_restore(snapshot_number(snapshot).into()).await)
+            .await
     }
 
     /// Returns true if a group is importing, or a write of an import has outlived it.
@@ -167,22 +169,22 @@ impl<P: Platform> Snapshots<P> {
     async fn on_lanes(
         &self,
         group: GroupId,
-        task: impl AsyncFnOnce(&Lane<P>) -> Result<(), LaneError> + Clone + Send + 'static,
+        task: impl AsyncFnOnce(&dyn DynLane) -> Result<(), LaneError> + Clone + Send + 'static,
     ) -> Result<(), Reason> {
         let results = self.dispatcher.on_group(group, async move |engine, lane| {
-            task(&engine.lanes().lane(lane.key).ok_or(LaneError::Closed)?).await
+            task(&*engine.lanes().lane(lane.key).ok_or(LaneError::Closed)?).await
         });
         results.await?.into_iter().collect::<Result<(), _>>().map_err(reason)
     }
 }
 
-async fn lane_space<P: Platform>(
-    engine: &Engine<P>,
+async fn lane_space(
+    engine: &dyn DynEngine,
     key: LaneKey,
     snapshots: &BTreeSet<u64>,
 ) -> BTreeMap<u64, SnapshotSpace> {
     let Some(lane) = engine.lanes().lane(key) else { return BTreeMap::new() };
-    let exclusive = engine.exclusive_space().query(engine.env(), key, lane.clone(), snapshots).await;
+    let exclusive = engine.exclusive_bytes(key, snapshots).await;
     let existing = lane.report().snapshots.into_iter().filter(|snapshot| !snapshot.deleted);
     let space = existing.filter_map(|snapshot| {
         let id = u64::from(snapshot.number);

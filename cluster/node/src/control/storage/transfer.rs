@@ -15,16 +15,15 @@ use ashlar_env::disk::{DiskError, Durability};
 use ashlar_env::join::join;
 use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::{ByteRange, VolumeId};
-use ashlar_env::{Disk, Env};
 use ashlar_state::{ApiErrorKind, GroupId, Reason};
 
 use super::diff::{BLOCK_BYTES, merge, page};
 use super::dispatch::Dispatcher;
 use super::error::reason;
 use super::placement::GroupLane;
-use crate::data::engine::{Engine, Lane, snapshot_number};
+use crate::data::engine::snapshot_number;
+use crate::data::interface::{DynEngine, DynLane};
 use crate::data::{Claim, Writer};
-use crate::platform::Platform;
 
 /// Maximum size of one write to a lane, in bytes.
 const PIECE_BYTES: u64 = 256 << 10;
@@ -67,13 +66,13 @@ struct ClaimedWrite {
 }
 
 /// The node's implementation of [`Transfers`].
-pub(super) struct LaneTransfers<P: Platform> {
-    dispatcher: Rc<Dispatcher<P>>,
+pub(super) struct LaneTransfers {
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
 }
 
-impl<P: Platform> LaneTransfers<P> {
-    pub fn new(dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
+impl LaneTransfers {
+    pub fn new(dispatcher: Rc<Dispatcher>, control: ControlHandle) -> Self {
         Self { dispatcher, control }
     }
 
@@ -88,7 +87,7 @@ impl<P: Platform> LaneTransfers<P> {
     }
 }
 
-impl<P: Platform> Transfers for LaneTransfers<P> {
+impl Transfers for LaneTransfers {
     fn changes(&self, group: GroupId, query: ChangesQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
         Box::pin(async move {
             self.stripes(group)?;
@@ -150,18 +149,18 @@ fn not_open() -> Reason {
     Reason::new(ApiErrorKind::Unavailable, "the volume is not open").hint("see `ashlar status`, then retry")
 }
 
-fn find_volume<P: Platform>(
-    engine: &Engine<P>,
+fn find_volume(
+    engine: &dyn DynEngine,
     part: GroupLane,
     volume: ashlar_state::VolumeId,
-) -> Result<(Lane<P>, VolumeNumber), LaneError> {
+) -> Result<(Box<dyn DynLane>, VolumeNumber), LaneError> {
     let lane = engine.lanes().lane(part.key).ok_or(LaneError::Closed)?;
     let number = lane.number_of(VolumeId(volume.0)).ok_or(LaneError::NoVolume)?;
     Ok((lane, number))
 }
 
-async fn changes_of_part<P: Platform>(
-    engine: &Engine<P>,
+async fn changes_of_part(
+    engine: &dyn DynEngine,
     part: GroupLane,
     query: ChangesQuery,
 ) -> Result<Diff, LaneError> {
@@ -173,8 +172,8 @@ async fn changes_of_part<P: Platform>(
     Ok(page(&ranges, next, offset_bytes, query.extents_max))
 }
 
-async fn read_part<P: Platform>(
-    engine: &Engine<P>,
+async fn read_part(
+    engine: &dyn DynEngine,
     part: GroupLane,
     read: &SnapshotRead,
 ) -> Result<Vec<u8>, LaneError> {
@@ -185,16 +184,12 @@ async fn read_part<P: Platform>(
 }
 
 /// Writes below the volume layer, so that neither reservations nor the read-only flag apply.
-async fn write_part<P: Platform>(
-    engine: &Engine<P>,
-    part: GroupLane,
-    claimed: &ClaimedWrite,
-) -> Result<(), Reason> {
+async fn write_part(engine: &dyn DynEngine, part: GroupLane, claimed: &ClaimedWrite) -> Result<(), Reason> {
     let ClaimedWrite { write, control, .. } = claimed;
     // Called for each piece: the lane may have been reopened after another owner has served a later session.
     let current_disk = || {
         let size_bytes = part.part_bytes(write.authorize(&control.state(), part.group)?.size_bytes);
-        let disk = engine.served().disk(part.part_id(VolumeId(write.volume.0)));
+        let disk = engine.served_disk(part.part_id(VolumeId(write.volume.0)));
         disk.filter(|disk| disk.info().size_bytes == size_bytes).ok_or_else(not_open)
     };
     let zeros = write.zeros.iter().map(|extent| {
@@ -205,7 +200,7 @@ async fn write_part<P: Platform>(
     let pieces = pieces.map(|piece| (piece.range, Some(piece.data_offset)));
     let steps: Vec<_> = zeros.filter(|(range, _)| range.len > 0).chain(pieces).collect();
     // Hosts that wait for this write may hold all buffers of the reactor.
-    let buffers = engine.env().pool(PoolPlan::for_bytes(TRANSFER_BYTES_MAX));
+    let buffers = engine.new_buffers(PoolPlan::for_bytes(TRANSFER_BYTES_MAX));
     let perform = async |(range, data_offset): (ByteRange, Option<usize>)| -> Result<(), Reason> {
         let Some(offset) = data_offset else {
             return current_disk()?.discard(range).await.map_err(write_reason);

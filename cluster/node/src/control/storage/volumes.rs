@@ -15,17 +15,17 @@ use ashlar_state::{ApiErrorKind, GroupId, Reason};
 use super::dispatch::Dispatcher;
 use super::error::{first_error, growth_reason, reason};
 use super::placement::GroupLane;
-use crate::data::engine::{Engine, code_of, compression_of, snapshot_number};
+use crate::data::engine::{code_of, compression_of, snapshot_number};
+use crate::data::interface::DynEngine;
 use crate::data::{Part, VolumeSpec};
-use crate::platform::Platform;
 
 /// The operations on log-structured volumes.
-pub(super) struct LogVolumes<P: Platform> {
-    dispatcher: Rc<Dispatcher<P>>,
+pub(super) struct LogVolumes {
+    dispatcher: Rc<Dispatcher>,
 }
 
-impl<P: Platform> LogVolumes<P> {
-    pub fn new(dispatcher: Rc<Dispatcher<P>>) -> Self {
+impl LogVolumes {
+    pub fn new(dispatcher: Rc<Dispatcher>) -> Self {
         Self { dispatcher }
     }
 
@@ -100,7 +100,7 @@ impl<P: Platform> LogVolumes<P> {
             .dispatcher
             .on_group(group, async move |engine, lane| {
                 let deleted = engine.lanes().delete_volume(lane.key, volume).await;
-                engine.exclusive_space().forget(lane.key);
+                engine.forget_exclusive_bytes(lane.key);
                 deleted
             })
             .await;
@@ -127,8 +127,7 @@ impl<P: Platform> LogVolumes<P> {
             let part =
                 VolumeSpec { id: lane.part_id(volume), size_bytes: lane.part_bytes(spec.size_bytes), ..spec };
             let parent = spec.parent.map(|base| reactor.parent(base, lane.stripes, lane.index));
-            let disk = reactor.engine().served().open(lane.key, volume, &part, parent, may_resize).await?;
-            reactor.volumes().open_log(&part, disk).map(|info| (lane.key, info))
+            reactor.open_log(lane.key, volume, &part, parent, may_resize).await.map(|info| (lane.key, info))
         });
         let results = results.await?;
         let is_open: Vec<_> = results.iter().map(Result::is_ok).collect();
@@ -167,11 +166,7 @@ impl<P: Platform> LogVolumes<P> {
     }
 }
 
-async fn create_part<P: Platform>(
-    engine: &Engine<P>,
-    lane: GroupLane,
-    new: &LogVolume,
-) -> Result<(), Reason> {
+async fn create_part(engine: &dyn DynEngine, lane: GroupLane, new: &LogVolume) -> Result<(), Reason> {
     let (lanes, id, size_bytes) = (engine.lanes(), VolumeId(new.volume.0), lane.part_bytes(new.size_bytes));
     let compression = compression_of(new.policy.compression);
     if !new.is_first && !lanes.is_open(lane.key) {
@@ -179,7 +174,7 @@ async fn create_part<P: Platform>(
             .hint("see `ashlar status`, then retry"));
     }
     // A lane that was opened during this intent, and is still unwritten, has the volume already.
-    if lanes.unwritten_disk(lane.key, id, new.block_size_bytes).is_some() {
+    if lanes.has_unwritten(lane.key, id, new.block_size_bytes) {
         return Ok(());
     }
     let created = if new.thick {
@@ -195,15 +190,15 @@ async fn create_part<P: Platform>(
 
 /// Grows a lane's part of a volume to its share of `volume_bytes`. Returns the part's previous size in bytes,
 /// if it was smaller.
-async fn grow_part<P: Platform>(
-    engine: &Engine<P>,
+async fn grow_part(
+    engine: &dyn DynEngine,
     part: GroupLane,
     volume: VolumeId,
     volume_bytes: u64,
 ) -> Result<Option<u64>, Reason> {
     let size_bytes = part.part_bytes(volume_bytes);
     if let Some(old_bytes) =
-        engine.lanes().resize_unwritten(part.key, volume, |old| old.max(size_bytes)).await
+        engine.lanes().resize_unwritten(part.key, volume, &|old| old.max(size_bytes)).await
     {
         return Ok((old_bytes < size_bytes).then_some(old_bytes));
     }
@@ -218,13 +213,13 @@ async fn grow_part<P: Platform>(
     Ok(old_bytes)
 }
 
-async fn resize_part<P: Platform>(
-    engine: &Engine<P>,
+async fn resize_part(
+    engine: &dyn DynEngine,
     key: LaneKey,
     volume: VolumeId,
     size_bytes: u64,
 ) -> Result<(), LaneError> {
-    if engine.lanes().resize_unwritten(key, volume, |_| size_bytes).await.is_some() {
+    if engine.lanes().resize_unwritten(key, volume, &|_| size_bytes).await.is_some() {
         return Ok(());
     }
     let lane = engine.lanes().lane(key).ok_or(LaneError::Closed)?;

@@ -9,8 +9,7 @@ use uuid::Uuid;
 use super::dispatch::Dispatcher;
 use super::error::is_commit_failure;
 use super::placement::{GroupLane, LanePlacement};
-use crate::data::engine::Engine;
-use crate::platform::Platform;
+use crate::data::interface::DynEngine;
 
 /// Maximum number of corruptions that are listed individually for a lane.
 const CORRUPTIONS_LISTED_MAX: usize = 5;
@@ -19,7 +18,7 @@ const CORRUPTIONS_LISTED_MAX: usize = 5;
 const STALL_POLLS: u64 = 3;
 
 /// Adds the warnings and impairments of all reactors to `live`.
-pub(super) async fn collect<P: Platform>(dispatcher: &Dispatcher<P>, state: &State, live: &mut Live) {
+pub(super) async fn collect(dispatcher: &Dispatcher, state: &State, live: &mut Live) {
     let findings = dispatcher.on_all(async |engine| findings(engine).await).await.unwrap_or_default();
     let placement = dispatcher.placement();
     for finding in findings.into_iter().flatten() {
@@ -38,7 +37,7 @@ enum Finding {
     Failure { lane: LaneKey, error: LaneError },
 }
 
-async fn findings<P: Platform>(engine: &Engine<P>) -> Vec<Finding> {
+async fn findings(engine: &dyn DynEngine) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(pool) = engine.local_pool() {
         for store in pool.devices() {

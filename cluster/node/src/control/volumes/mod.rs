@@ -23,6 +23,7 @@ use super::disks::{Backoff, Disks, POLL_INTERVAL};
 use super::storage::NodeStorage;
 use super::volumes::images::{Images, failure_fault};
 use crate::data::hangs::LOCAL_DATA_FACTOR;
+use crate::data::interface::AnyDisk;
 use crate::data::{Part, Reactors, VolumeSpec};
 use crate::platform::{OpenDisk, Platform};
 
@@ -54,7 +55,7 @@ impl OpenVolume {
 /// operations.
 pub(crate) struct Volumes<P: Platform> {
     platform: Rc<P>,
-    reactors: Reactors<P>,
+    reactors: Reactors,
     storage: Rc<NodeStorage<P>>,
     images: Images<P>,
     /// How long the disk of a pass-through volume may hang.
@@ -71,7 +72,7 @@ pub(crate) struct Volumes<P: Platform> {
 impl<P: Platform> Volumes<P> {
     pub fn new(
         platform: Rc<P>,
-        reactors: Reactors<P>,
+        reactors: Reactors,
         disks: Rc<Disks<P>>,
         storage: Rc<NodeStorage<P>>,
         device_timeout: Duration,
@@ -197,7 +198,7 @@ impl<P: Platform> Volumes<P> {
                 let (attached, timeout) = (disk.clone(), self.image_timeout);
                 let info = self
                     .reactors
-                    .run(home, move |it| it.volumes().open_image(&spec, attached, timeout))
+                    .run(home, move |it| it.volumes().open_image(&spec, AnyDisk::new(attached), timeout))
                     .await??;
                 self.images.set_open(info.id, disk);
                 (home, info)
@@ -248,8 +249,7 @@ impl<P: Platform> Volumes<P> {
         }
         let failed = |cause: String| Reason::new(ApiErrorKind::Failed, cause);
         let home = self.home(id).ok_or_else(|| failed(OFFLINE.into()))?;
-        let grow =
-            self.reactors.call(home, move |it| async move { it.volumes().grow_disk(id, size_bytes).await });
+        let grow = self.reactors.call(home, async move |it| it.volumes().grow_disk(id, size_bytes).await);
         grow.await?.map_err(failed)
     }
 
@@ -275,9 +275,8 @@ impl<P: Platform> Volumes<P> {
         let mut parts = Vec::with_capacity(open.parts.len());
         for (index, &(home, part)) in open.parts.iter().enumerate() {
             let size_bytes = stripes.len_in_part(index, size_bytes);
-            let resize = self
-                .reactors
-                .call(home, move |it| async move { it.volumes().resize(part.id, size_bytes).await });
+            let resize =
+                self.reactors.call(home, async move |it| it.volumes().resize(part.id, size_bytes).await);
             parts.push((home, resize.await??));
         }
         self.publish(OpenVolume::new(id, parts, open.is_log)).await;
@@ -328,8 +327,10 @@ impl<P: Platform> Volumes<P> {
         let reinsert = async {
             let disk = self.images.reopen(state, volume, path).await?;
             let attached = disk.clone();
-            let reinserted =
-                self.reactors.run(home, move |it| it.volumes().reinsert_image(id, attached)).await?;
+            let reinserted = self
+                .reactors
+                .run(home, move |it| it.volumes().reinsert_image(id, AnyDisk::new(attached)))
+                .await?;
             reinserted
                 .map_err(|cause| format!("{path} does not match the volume's original disk: {cause}"))?;
             Ok::<_, String>(disk)

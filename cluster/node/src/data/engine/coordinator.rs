@@ -57,7 +57,7 @@ impl SharedInventory {
 type Commit<T = ()> = LocalBoxFuture<'static, Result<T, CommitError>>;
 
 /// A coordinator whose decisions take effect once they are durable in the control state.
-pub(crate) struct ControlCoordinator<E> {
+pub(in crate::data) struct ControlCoordinator<E> {
     env: E,
     control: ControlHandle,
     /// The epoch under which the group was opened. The control state refuses commits under any other.

@@ -49,7 +49,7 @@ const ERASE_IMITATION: &str =
     "nothing was changed; reconnect the real disk. If nothing on this one is needed, --force erases it";
 
 /// The devices that this reactor drives.
-pub(crate) struct DrivenDevices<P: Platform> {
+pub(in crate::data) struct DrivenDevices<P: Platform> {
     env: P::Env,
     driver: Rc<Driver<P::Env, DeviceDisk<P>>>,
     /// The slot size of devices that are formatted from now on.

@@ -22,7 +22,7 @@ use ashlar_volume::Lease;
 use futures_lite::future::or;
 
 use super::Engine;
-use crate::data::{Peers, Reactors};
+use crate::data::{Peers, Reactor, Reactors};
 use crate::ownership::lane_keys;
 use crate::platform::Platform;
 
@@ -107,7 +107,7 @@ impl<P: Platform> Clone for LaneCalls<P> {
 struct Inner<P: Platform> {
     env: P::Env,
     reactor: ReactorId,
-    reactors: Reactors<P>,
+    reactors: Reactors,
     control: ControlHandle,
     directory: LaneDirectory,
     peers: Rc<Peers<P::Env>>,
@@ -123,7 +123,7 @@ impl<P: Platform> LaneCalls<P> {
     pub fn start(
         env: &P::Env,
         reactor: ReactorId,
-        reactors: Reactors<P>,
+        reactors: Reactors,
         control: ControlHandle,
         directory: LaneDirectory,
         peers: &Rc<Peers<P::Env>>,
@@ -186,8 +186,9 @@ impl<P: Platform> LaneCalls<P> {
     /// Calls a lane of this node.
     async fn call_local(&self, key: LaneKey, request: Buf) -> Result<Buf, CallError> {
         let reactor = get(&self.0.directory.0.reactors, key).ok_or(CallError::Unavailable)?;
-        let served =
-            self.0.reactors.call(reactor, move |it| async move { serve(it.engine(), key, request).await });
+        let served = self.0.reactors.call_typed(reactor, move |it: Rc<Reactor<P>>| async move {
+            serve(&it.engine, key, request).await
+        });
         served.await.unwrap_or(Err(CallError::Unavailable))
     }
 

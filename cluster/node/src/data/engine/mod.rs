@@ -7,13 +7,13 @@ pub(crate) mod drivers;
 mod exclusive_space;
 mod lane_calls;
 mod peers;
-pub(crate) mod pool;
+pub(super) mod pool;
 mod served;
 mod shared_space;
-mod verifier;
+pub(super) mod verifier;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +21,9 @@ use std::time::Duration;
 use ashlar_chunk_service::Clients;
 use ashlar_control::service::{ControlHandle, Progress};
 use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
-use ashlar_engine::ids::SnapshotNumber;
+use ashlar_engine::ids::{LaneKey, SnapshotNumber};
 use ashlar_engine::lane::{Compression, LaneConfig};
-use ashlar_engine::lane_set::{LaneSet, PoolLane};
+use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::remote::AnyPool;
 use ashlar_engine::store::{Driver, Pool, StoreMessage};
 use ashlar_env::{Mesh, ReactorId, Spawn};
@@ -33,19 +33,18 @@ use super::engine::drivers::DrivenDevices;
 use super::engine::exclusive_space::ExclusiveSpace;
 use super::engine::lane_calls::LaneCalls;
 use super::engine::peers::ControlCluster;
+use super::engine::pool::DevicePool;
 use super::engine::served::ServedDisks;
 use super::engine::shared_space::SharedSpace;
 use super::engine::verifier::Verifier;
 use super::hangs::WatchedDisk;
 use super::{Peers, Reactors};
 use crate::counters::StorageCounters;
-pub(crate) use crate::data::engine::coordinator::{
-    ControlCoordinator, SharedInventory, data_key, is_transient,
-};
+pub(crate) use crate::data::engine::coordinator::{SharedInventory, data_key, is_transient};
 pub use crate::data::engine::drivers::check_offline;
 pub(crate) use crate::data::engine::lane_calls::LaneDirectory;
 pub(crate) use crate::data::engine::lane_calls::lane_call_services;
-pub(crate) use crate::data::engine::pool::{DevicePool, FENCES_MIN};
+pub(crate) use crate::data::engine::pool::FENCES_MIN;
 use crate::platform::{DiskAccess, Platform};
 use crate::settings::Settings;
 
@@ -54,12 +53,12 @@ use crate::settings::Settings;
 const SLOW_DEVICE_LATENCY: Duration = Duration::from_secs(2);
 
 /// The disk of a device, as the engine sees it.
-pub(crate) type DeviceDisk<P> = WatchedDisk<<P as DiskAccess>::Disk>;
-pub(crate) type Lanes<P> = LaneSet<<P as DiskAccess>::Env, DeviceDisk<P>>;
-pub(crate) type Lane<P> = PoolLane<<P as DiskAccess>::Env, DeviceDisk<P>>;
+pub(super) type DeviceDisk<P> = WatchedDisk<<P as DiskAccess>::Disk>;
+pub(super) type Lanes<P> = LaneSet<<P as DiskAccess>::Env, DeviceDisk<P>>;
 
 /// The parameters of [`Engine::new`], which are the same for all reactors.
-pub(crate) struct EngineSetup<P: Platform> {
+#[derive(Clone)]
+pub(crate) struct EngineSetup {
     device_reactor: ReactorId,
     config: LaneConfig,
     slot_bytes: u32,
@@ -67,25 +66,12 @@ pub(crate) struct EngineSetup<P: Platform> {
     control: ControlHandle,
     inventory: SharedInventory,
     directory: LaneDirectory,
-    reactors: Reactors<P>,
+    reactors: Reactors,
 }
 
-impl<P: Platform> Clone for EngineSetup<P> {
-    fn clone(&self) -> Self {
-        let (control, inventory) = (self.control.clone(), self.inventory.clone());
-        Self {
-            control,
-            inventory,
-            directory: self.directory.clone(),
-            reactors: self.reactors.clone(),
-            ..*self
-        }
-    }
-}
-
-impl<P: Platform> EngineSetup<P> {
+impl EngineSetup {
     pub(crate) fn new(
-        reactors: Reactors<P>,
+        reactors: Reactors,
         device_reactor: ReactorId,
         directory: LaneDirectory,
         settings: &Settings,
@@ -113,7 +99,7 @@ impl<P: Platform> EngineSetup<P> {
 }
 
 /// The lanes of one reactor and their access to the node's devices.
-pub(crate) struct Engine<P: Platform> {
+pub(super) struct Engine<P: Platform> {
     env: P::Env,
     lanes: Lanes<P>,
     driver: Rc<Driver<P::Env, DeviceDisk<P>>>,
@@ -133,7 +119,7 @@ pub(crate) struct Engine<P: Platform> {
 
 impl<P: Platform> Engine<P> {
     /// Creates the engine of the calling reactor.
-    pub fn new(env: &P::Env, mesh: &P::Mesh, peers: &Rc<Peers<P::Env>>, setup: EngineSetup<P>) -> Rc<Self> {
+    pub fn new(env: &P::Env, mesh: &P::Mesh, peers: &Rc<Peers<P::Env>>, setup: EngineSetup) -> Rc<Self> {
         let EngineSetup {
             device_reactor,
             config,
@@ -247,6 +233,16 @@ impl<P: Platform> Engine<P> {
 
     pub(crate) fn verifier(&self) -> &Verifier<P> {
         &self.verifier
+    }
+
+    /// Returns the exclusive bytes of those `snapshots` of a lane that are known within a few seconds.
+    pub(crate) async fn exclusive_bytes(
+        &self,
+        key: LaneKey,
+        snapshots: &BTreeSet<u64>,
+    ) -> BTreeMap<u64, u64> {
+        let Some(lane) = self.lanes.lane(key) else { return BTreeMap::new() };
+        self.exclusive_space.query(&self.env, key, lane, snapshots).await
     }
 
     pub(crate) fn exclusive_space(&self) -> &ExclusiveSpace {

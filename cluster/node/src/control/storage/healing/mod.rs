@@ -82,7 +82,7 @@ impl Singleton {
 /// Polls the replicas of the node's groups.
 pub(super) struct ReplicaMonitor<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     lanes: Rc<GroupLanes<P>>,
     rebuilder: Rc<Rebuilder<P>>,
@@ -95,7 +95,7 @@ pub(super) struct ReplicaMonitor<P: Platform> {
 impl<P: Platform> ReplicaMonitor<P> {
     pub fn new(
         env: P::Env,
-        dispatcher: Rc<Dispatcher<P>>,
+        dispatcher: Rc<Dispatcher>,
         control: ControlHandle,
         lanes: Rc<GroupLanes<P>>,
         rebuilder: Rc<Rebuilder<P>>,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::lane::ReplicationStatus;
-use ashlar_env::{Clock, Instant};
+use ashlar_env::{Env, Instant};
 use ashlar_state::{
     Action, Group, GroupUsage, HolderRole, NodeId, NodeReport, State, USAGE_REPORTS_MAX, UsageReport,
 };
@@ -17,7 +17,6 @@ use crate::control::storage::dispatch::Dispatcher;
 use crate::data::Stopped;
 use crate::ownership;
 use crate::ownership::lane_keys;
-use crate::platform::Platform;
 
 /// The shortest time between two reports that change only byte counts.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,11 +37,11 @@ pub(super) struct UsageReporter {
 
 impl UsageReporter {
     /// Starts a report if `survey` differs enough from the control state.
-    pub async fn report<P: Platform>(
+    pub async fn report(
         &mut self,
-        env: &P::Env,
+        env: &impl Env,
         control: &ControlHandle,
-        dispatcher: &Dispatcher<P>,
+        dispatcher: &Dispatcher,
         survey: &Survey,
     ) -> Result<(), Stopped> {
         let state = &survey.state;
@@ -85,8 +84,8 @@ impl UsageReporter {
 }
 
 /// Returns the usage of `group`, or `None` if it is not known.
-async fn measure<P: Platform>(
-    dispatcher: &Dispatcher<P>,
+async fn measure(
+    dispatcher: &Dispatcher,
     survey: &Survey,
     group: &Group,
 ) -> Result<Option<GroupUsage>, Stopped> {
@@ -132,8 +131,8 @@ async fn measure<P: Platform>(
 
 /// Returns [`GroupUsage::held_bytes`] of `group`, or `None` if a lane has closed. The survey reads the control state before
 /// the `lanes`, so these have every snapshot of the group's revision.
-async fn measure_held<P: Platform>(
-    dispatcher: &Dispatcher<P>,
+async fn measure_held(
+    dispatcher: &Dispatcher,
     group: &Group,
     lanes: &[&ReplicationStatus],
 ) -> Result<Option<u64>, Stopped> {

@@ -23,12 +23,12 @@ type Targets = BTreeMap<Name, Vec<LaneKey>>;
 /// Runs checks and collects their findings.
 pub(crate) struct Checker<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
 }
 
 impl<P: Platform> Checker<P> {
-    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
+    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) -> Self {
         Self { env, dispatcher, control }
     }
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use ashlar_config::Bytes;
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::chunks::{ChunkStat, Chunks};
+use ashlar_engine::chunks::ChunkStat;
 use ashlar_engine::ids::LaneKey;
-use ashlar_engine::store::pool::{Pool, PoolError};
+use ashlar_engine::store::pool::{PoolError, Progress};
 use ashlar_engine::store::reserve_slots;
-use ashlar_env::{Clock, Disk, Env, Spawn};
+use ashlar_env::{Clock, Spawn};
 use ashlar_state::GroupId;
 use ashlar_state::{ApiErrorKind, Reason};
 use uuid::Uuid;
@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::{finish, is_shutting_down};
 use crate::control::storage::dispatch::Dispatcher;
 use crate::data::Stopped;
-use crate::data::engine::Engine;
+use crate::data::interface::{DynChunks, DynEngine};
 use crate::platform::Platform;
 
 /// Maximum number of rounds that seal the open segments and move them. Each round leaves fewer.
@@ -44,7 +44,7 @@ const CHUNK_BYTES_ESTIMATE: u64 = 16 << 20;
 /// Admits and runs drains.
 pub(crate) struct Drainer<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
 }
 
@@ -79,7 +79,7 @@ impl From<Stopped> for DrainError {
 }
 
 impl<P: Platform> Drainer<P> {
-    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
+    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) -> Self {
         Self { env, dispatcher, control }
     }
 
@@ -199,16 +199,12 @@ impl<P: Platform> Drainer<P> {
     }
 }
 
-async fn move_sealed_chunks<P: Platform>(
-    engine: &Engine<P>,
-    device: Uuid,
-    operation: u64,
-) -> Result<Pass, String> {
-    let drained = engine.pool().chunks().drain(device, |progress| {
+async fn move_sealed_chunks(engine: &dyn DynEngine, device: Uuid, operation: u64) -> Result<Pass, String> {
+    let report = |progress: Progress| {
         let remaining_bytes = (progress.chunks_total - progress.chunks_moved) as u64 * CHUNK_BYTES_ESTIMATE;
         engine.progress().set(operation, progress.bytes_moved, progress.bytes_moved + remaining_bytes);
-    });
-    match drained.await {
+    };
+    match engine.pool().chunks().drain(device, &report).await {
         Ok(drained) if !drained.unreadable.is_empty() => {
             let stats = drained.unreadable.iter().filter_map(|id| engine.pool().chunks().stat(*id));
             Ok(Pass::Unreadable(stats.collect()))
@@ -221,7 +217,7 @@ async fn move_sealed_chunks<P: Platform>(
 }
 
 /// Has the lanes of a reactor rebuild their `unreadable` chunks. Owners on other nodes see them in their listings.
-fn start_repairs<P: Platform>(engine: &Engine<P>, unreadable: &[ChunkStat]) {
+fn start_repairs(engine: &dyn DynEngine, unreadable: &[ChunkStat]) {
     for chunks in unreadable.chunk_by(|one, next| one.id.lane.key == next.id.lane.key) {
         if let Some(lane) = engine.lanes().lane(chunks[0].id.lane.key) {
             lane.unblock_drain(chunks);
@@ -230,7 +226,7 @@ fn start_repairs<P: Platform>(engine: &Engine<P>, unreadable: &[ChunkStat]) {
 }
 
 /// Seals the open segments of all lanes of a reactor.
-async fn roll_segments<P: Platform>(engine: &Engine<P>) -> Result<(), String> {
+async fn roll_segments(engine: &dyn DynEngine) -> Result<(), String> {
     let mut rolled = Ok(());
     for key in engine.lanes().open_lanes() {
         if let Some(lane) = engine.lanes().lane(key) {
@@ -240,8 +236,8 @@ async fn roll_segments<P: Platform>(engine: &Engine<P>) -> Result<(), String> {
     rolled.map_err(|error| error.to_string())
 }
 
-fn check_capacity<E: Env, D: Disk>(
-    pool: &Pool<E, D>,
+fn check_capacity(
+    pool: &dyn DynChunks,
     device: Uuid,
     replicas: usize,
     usage: &[LaneUsage],
@@ -284,7 +280,7 @@ const fn compacted_chunks(live_bytes: u64, chunk_bytes: u64) -> u64 {
 }
 
 /// Returns how many chunks of `device` do not fit into the unreserved free slots of the other devices.
-fn shortfall<E: Env, D: Disk>(pool: &Pool<E, D>, device: Uuid) -> u64 {
+fn shortfall(pool: &dyn DynChunks, device: Uuid) -> u64 {
     let stores = pool.devices();
     let Some(drained) = stores.iter().find(|store| store.device() == device) else { return 0 };
     let others = stores.iter().map(|store| store.info()).filter(|info| info.device != device && !info.failed);

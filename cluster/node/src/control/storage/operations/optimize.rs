@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, Scope};
+use ashlar_engine::dedup::CallError;
 use ashlar_engine::dedup::message::Request;
-use ashlar_engine::dedup::{CallError, Domains};
 use ashlar_engine::ids::LaneKey;
 use ashlar_env::{Clock, Spawn};
 use ashlar_state::{GroupId, OperationKind, State};
@@ -28,13 +28,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs the node's optimizations.
 pub(crate) struct Optimizer<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     running: RefCell<BTreeSet<u64>>,
 }
 
 impl<P: Platform> Optimizer<P> {
-    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Rc<Self> {
+    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) -> Rc<Self> {
         Rc::new(Self { env, dispatcher, control, running: RefCell::default() })
     }
 

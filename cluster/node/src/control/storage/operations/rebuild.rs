@@ -53,7 +53,7 @@ struct Run {
 /// Runs the node's rebuilds.
 pub(crate) struct Rebuilder<P: Platform> {
     env: P::Env,
-    dispatcher: Rc<Dispatcher<P>>,
+    dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     budget: RebuildBudget,
     stall_time: Cell<Duration>,
@@ -69,7 +69,7 @@ impl<P: Platform> Rebuilder<P> {
     /// Creates a rebuilder that copies at most `bytes_per_second`, unless that is 0.
     pub fn new(
         env: P::Env,
-        dispatcher: Rc<Dispatcher<P>>,
+        dispatcher: Rc<Dispatcher>,
         control: ControlHandle,
         bytes_per_second: u64,
     ) -> Self {
@@ -186,7 +186,7 @@ impl<P: Platform> Rebuilder<P> {
         let reactor = self.dispatcher.placement().reactor_of(key).unwrap_or(self.dispatcher.device_reactor());
         let rebuilt = self.dispatcher.on_engine(reactor, async move |engine| {
             let mut counted = 0;
-            let count = |done: u64, _| {
+            let mut count = |done: u64, _| {
                 let bytes = done.saturating_sub(std::mem::replace(&mut counted, done));
                 for counter in &counters {
                     counter.fetch_add(bytes, Ordering::Relaxed);
@@ -196,7 +196,7 @@ impl<P: Platform> Rebuilder<P> {
                 let stalled = |()| LaneError::Unavailable("the rebuild makes no progress".to_owned());
                 Err(preempted.await.map_or(LaneError::Closed, stalled))
             };
-            or(preempted, engine.lanes().rebuild_lane(key, &budget, count)).await
+            or(preempted, engine.lanes().rebuild_lane(key, &budget, &mut count)).await
         });
         let rebuilt = rebuilt.await.unwrap_or(Err(LaneError::Closed));
         let was_unsuccessful = !matches!(rebuilt, Ok(1..) | Err(LaneError::Closed));

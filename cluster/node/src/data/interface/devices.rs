@@ -1,0 +1,117 @@
+//! The interface to the pool, and to the devices that a reactor drives.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ashlar_control::service::LocalBoxFuture;
+use ashlar_engine::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
+use ashlar_engine::encryption::XtsKey;
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use ashlar_engine::log::Cut;
+use ashlar_engine::log::recover::has_diverged;
+use ashlar_engine::store::pool::{Capacity, Drained, Pool, PoolDevice, PoolError, Progress};
+use ashlar_engine::store::{Attachment, OpenError, StateError, StoreStatus, StoredState};
+use ashlar_env::{Disk, Env};
+use ashlar_state::{Device, History, Position, Reason, State};
+use uuid::Uuid;
+
+use super::{AnyDisk, unbox};
+use crate::data::engine::claim::DeviceClaim;
+use crate::data::engine::drivers::{ALIGN_BYTES, DrivenDevices};
+use crate::data::engine::pool::DevicePool;
+use crate::platform::Platform;
+
+/// The disk of a device on its driver, before the device is formatted or opened.
+pub(crate) struct AttachedDisk(Box<dyn Any>);
+
+interface! {
+    /// The devices that one reactor drives.
+    trait DynDevices for [P: Platform] DrivenDevices<P> {
+        fn attach(&self, disk: AnyDisk, id: Uuid) -> std::io::Result<AttachedDisk>
+            = Ok(AttachedDisk(Box::new(self.attach(unbox(disk.0), id)?)));
+        async fn format(&self, disk: AttachedDisk, id: Uuid, force: bool, fences_min: usize, state: &'a State)
+            -> Result<(Attachment, DeviceClaim), Reason>
+            = self.format(unbox(disk.0), id, force, fences_min, state);
+        async fn open(
+            &self,
+            disk: AttachedDisk,
+            device: &'a Device,
+            is_returning: bool,
+            is_resized: bool,
+            history: Option<&'a History>,
+        ) -> Result<Option<(Attachment, Option<Position>)>, String>
+            = self.open(unbox(disk.0), device, is_returning, is_resized, history);
+        fn add_read_handle(&self, device: Uuid, disk: AnyDisk) = self.add_read_handle(device, unbox(disk.0));
+        fn release(&self, device: Uuid);
+
+        async fn read_claim(&self, disk: AnyDisk) -> Option<Result<DeviceClaim, OpenError>>
+            = self.read_claim(unbox(disk.0));
+        async fn read_state_area(&self, disk: AnyDisk) -> Result<StoredState, String>
+            = self.read_state_area(unbox(disk.0));
+        async fn write_state(&self, id: Uuid, payload: &'a [u8], is_first: bool)
+            -> Option<Result<(), StateError>>;
+
+        fn tick(&self);
+        fn stalled_devices(&self) -> Vec<(Uuid, u64)>;
+        fn abandon(&self, device: Uuid);
+        fn hung_devices(&self) -> BTreeSet<Uuid>;
+    }
+}
+
+interface! {
+    /// The pool of open devices.
+    trait DynPool for [P: Platform] DevicePool<P> {
+        fn chunks(&self) -> &dyn DynChunks;
+        fn devices(&self) -> Vec<Rc<dyn DynDevice>> = DynChunks::devices(self.chunks());
+
+        async fn add(&self, attachment: Attachment, id: Uuid, is_closed: bool) -> Result<(), String>;
+        fn enable_writes(&self, device: Uuid) -> bool;
+        fn enable_failed(&self, failed: &[Uuid], writable_min: usize) -> Vec<Uuid>;
+        async fn grow(&self, device: Uuid, size_bytes_min: u64) -> Option<u64>;
+        async fn remove(&self, device: Uuid);
+        fn start_refresh(&self);
+        fn start_probes(&self);
+
+        fn stored_lanes(&self) -> BTreeSet<LaneKey>;
+        fn usable_bytes(&self) -> u64;
+        fn fences_max(&self) -> usize;
+        fn backing_warnings(&self) -> Vec<(Uuid, String)>;
+        async fn has_diverged(&self, lane: LaneId, key: Option<XtsKey>, cut: Cut) -> bool
+            = has_diverged(self.env(), self.chunks(), lane, key, ALIGN_BYTES, cut);
+    }
+}
+
+interface! {
+    /// The engine's pool of chunk stores.
+    trait DynChunks for [E: Env, D: Disk] Pool<E, D> {
+        fn devices(&self) -> Vec<Rc<dyn DynDevice>> = self.devices().into_iter().map(|it| it as _).collect();
+        fn writable_devices(&self) -> usize;
+        fn accepts_chunks(&self, device: Uuid) -> bool;
+        fn reserved_chunks(&self) -> u64;
+        fn capacity(&self, replicas: u8, reclaimable_bytes: &BTreeMap<Uuid, u64>) -> Capacity;
+        async fn apportion(&self, bytes_by_lane: &'a BTreeMap<LaneKey, u64>) -> BTreeMap<Uuid, u64>;
+
+        fn close(&self, device: Uuid) -> Result<(), PoolError>;
+        async fn drain(&self, device: Uuid, progress: &'a dyn Fn(Progress)) -> Result<Drained, PoolError>;
+        async fn close_if_empty(&self, device: Uuid) -> Result<usize, PoolError>;
+
+        fn stat(&self, id: ChunkId) -> Option<ChunkStat> = Chunks::stat(self, id);
+        fn fence_of(&self, key: LaneKey) -> Epoch;
+        async fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey>;
+        async fn parts(&self) -> BTreeMap<LaneKey, Vec<ChunkId>>;
+        async fn discard(&self, key: LaneKey, last_epoch: Epoch) -> Result<(), StoreError>;
+        async fn discard_part(&self, key: LaneKey, last_epoch: Epoch, matches: &'a dyn Fn(ChunkId) -> bool)
+            -> Result<bool, StoreError>;
+        fn sweep_shadowed(&self);
+    }
+}
+
+interface! {
+    /// A device in the pool.
+    trait DynDevice for [E: Env, D: Disk] PoolDevice<E, D> {
+        fn device(&self) -> Uuid;
+        fn info(&self) -> StoreInfo;
+        fn status(&self) -> StoreStatus;
+    }
+}
