@@ -3,8 +3,8 @@
 use std::fmt::Display;
 
 use ashlar_config::{Config, LoadError};
-use ashlar_platform::NodeHandle;
-use ashlar_platform::master_keys::KeyReader;
+use ashlar_daemon::NodeHandle;
+use ashlar_daemon::master_keys::KeyReader;
 use ashlar_state::{Action, ApiError, NodeChange};
 use futures_lite::future::block_on;
 

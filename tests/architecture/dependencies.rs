@@ -1,6 +1,7 @@
 //! Allowed dependencies between crates. `env` and `codec` depend on no workspace crate. Targets, volumes and
 //! the engine depend on `env` and `codec`, and both targets on `target-common`. `runtime` and `sim` implement
-//! `env`. Only the binary and `platform` depend on `runtime`. The host drivers use the API without its server.
+//! `env`. Only the binary, `platform` and `daemon` depend on `runtime`. The host drivers use the API
+//! without its server.
 
 use crate::Violation;
 
@@ -183,6 +184,20 @@ const TABLE: &[Row] = &[
         false,
     ),
     row(
+        "ashlar-daemon",
+        &[
+            "ashlar-config",
+            "ashlar-control",
+            "ashlar-env",
+            "ashlar-node",
+            "ashlar-platform",
+            "ashlar-runtime",
+            "ashlar-state",
+        ],
+        &[],
+        false,
+    ),
+    row(
         "ashlar-attach",
         &["ashlar-api", "ashlar-client", "ashlar-config", "ashlar-crypto", "ashlar-state", "ashlar-tls"],
         &[],
@@ -237,6 +252,7 @@ const TABLE: &[Row] = &[
             "ashlar-console",
             "ashlar-control",
             "ashlar-csi",
+            "ashlar-daemon",
             "ashlar-docker",
             "ashlar-engine",
             "ashlar-env",

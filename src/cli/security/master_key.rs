@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use ashlar_api::{AbandonMasterKeyRequest, MasterKeyView, RotateMasterKeyRequest};
-use ashlar_platform::master_keys::read_file;
+use ashlar_daemon::master_keys::read_file;
 use ashlar_state::{KeyId, MASTER_KEYS_MAX, MasterKey, parse_master_keys};
 use clap::Subcommand;
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_config::{Config, Cores, Reactors, Spin};
+use ashlar_control::service::LocalBoxFuture;
 use ashlar_env::{Instant, ReactorId};
 use ashlar_node::platform::authentication::Worker;
 use ashlar_node::platform::{MeshMessage, Platform, ReactorLoad, ReactorSetup};
@@ -25,6 +26,9 @@ mod disks;
 
 /// The message type of the reactors' mesh.
 pub type Message = MeshMessage<Linux>;
+
+/// Creates the main task of the control reactor.
+type ControlTask = Box<dyn FnOnce(Linux) -> LocalBoxFuture<'static, ()> + Send>;
 
 /// The running reactors of this process. Dropping it stops them and drops their tasks.
 pub struct Machine {
@@ -114,15 +118,13 @@ impl Machine {
     ///
     /// # Errors
     /// The reactor did not accept the task.
-    pub(crate) fn spawn_control<F: Future<Output = ()> + 'static>(
-        &self,
-        task: impl FnOnce(Linux) -> F + Send + 'static,
-    ) -> Result<(), NoReply> {
+    pub fn spawn_control(&self, task: ControlTask) -> Result<(), NoReply> {
         let (reactors, budget) = (self.data.reactors().to_vec(), self.budget.clone());
         let dh_worker = Arc::clone(&self.dh_worker);
         let passthrough_paths = self.passthrough_paths.clone();
-        self.control.reactors()[0]
-            .spawn(move |env, _| task(Linux { env, reactors, budget, dh_worker, passthrough_paths }))
+        self.control.reactors()[0].spawn(move |env, _| async move {
+            task(Linux { env, reactors, budget, dh_worker, passthrough_paths }).await
+        })
     }
 }
 

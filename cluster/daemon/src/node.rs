@@ -9,12 +9,12 @@ use ashlar_control::store::StoreFile;
 use ashlar_env::Spawn;
 use ashlar_node::platform::Platform;
 use ashlar_node::{Addresses, CannotListen, Counters, Node, Settings};
+use ashlar_platform::{Linux, Machine};
 use ashlar_runtime::ReactorEnv;
 use ashlar_state::{ApiError, ApiErrorKind};
 use futures_lite::future::zip;
 
 use crate::NodeSignals;
-use crate::linux::{Linux, Machine};
 
 /// A request from the main thread, run on the control reactor.
 type Call = Box<dyn FnOnce(&ReactorEnv, Rc<Node<Linux>>) + Send>;
@@ -79,7 +79,9 @@ impl NodeHandle {
             };
             zip(run_calls, run_plane).await;
         };
-        machine.spawn_control(task).map_err(|error| failed("start the node", &error))?;
+        machine
+            .spawn_control(Box::new(|platform| Box::pin(task(platform))))
+            .map_err(|error| failed("start the node", &error))?;
         let created = signals.wait_for(&on_created).map_err(|error| failed("start the node", &error))?;
         Ok(created.transpose()?.map(|(control, counters)| Self { control, counters, calls, ended }))
     }
