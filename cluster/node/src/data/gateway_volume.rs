@@ -180,3 +180,13 @@ impl<P: Platform> Clone for Routed<P> {
         }
     }
 }
+
+/// Returns the size of an operation's future on a gateway and on an owner, in bytes. Every command in flight takes
+/// that much memory. This function instantiates none of their code.
+#[must_use]
+pub const fn operation_future_bytes<P: Platform>() -> (usize, usize) {
+    const fn output_bytes<V, F>(_: &impl Fn(V, Issuer, Operation) -> F) -> usize {
+        size_of::<F>()
+    }
+    (output_bytes(&GatewayVolume::<P>::execute), output_bytes(&OwnerVolume::<P>::execute))
+}

@@ -53,6 +53,7 @@ pub(crate) use crate::data::claims::{Claim, Claims, Writer};
 use crate::data::disk::{LogDisk, NodeDisk};
 use crate::data::engine::{Engine, EngineSetup};
 use crate::data::gateway_volume::GatewayVolume;
+pub use crate::data::gateway_volume::operation_future_bytes;
 use crate::data::histories::Histories;
 use crate::data::hosts::SessionNumbers;
 use crate::data::peers::Peers;

@@ -213,4 +213,11 @@ mod tests {
             |ms: u64| Linux::next_poll(Instant(ms * 1_000_000), Duration::from_secs(1)).0 / 1_000_000;
         assert_eq!([6500, 7000, 7499, 7500].map(next_ms), [8000, 8000, 8000, 9000]);
     }
+
+    #[test]
+    fn the_futures_of_operations_stay_small() {
+        let (gateway_bytes, owner_bytes) = ashlar_node::operation_future_bytes::<Linux>();
+        assert!(gateway_bytes <= 328, "{gateway_bytes} bytes on a gateway");
+        assert!(owner_bytes <= 192, "{owner_bytes} bytes on an owner");
+    }
 }
