@@ -375,7 +375,10 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
     }
 
     fn is_local(&self) -> bool {
-        !matches!(self, Self::Remote(_, None))
+        match self {
+            Self::Local(_) | Self::Remote(_, Some(_)) => true,
+            Self::Remote(chunk, None) => chunk.is_local(),
+        }
     }
 
     fn secret(&self) -> SegmentSecret {

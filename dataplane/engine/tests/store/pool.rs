@@ -9,6 +9,7 @@ use ashlar_engine::chunks::{Chunk, Chunks, Reservation, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind};
 use ashlar_engine::ids::{REPLICAS_MAX, SecretGenerator, SegmentSecret};
 use ashlar_engine::log::{Coordinator, LocalCoordinator, Planted, fencing};
+use ashlar_engine::remote::AnyStore;
 use ashlar_engine::segment::{FenceMode, Segments};
 use ashlar_engine::store::pool::{PoolError, ReplicaStore};
 use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
@@ -457,7 +458,7 @@ fn segment_gets_a_new_number_if_its_device_fails_during_creation() {
             (chunk_id(0, 0).lane, Rc::new(LocalCoordinator::default()));
         let segments = Segments::new(
             lane,
-            vec![pool],
+            vec![AnyStore::Local(ReplicaStore::all(&pool, 1).remove(0))],
             fencing(&coordinator, lane, Epoch(1), Planted::default()),
             SecretGenerator::random(&env),
         );
@@ -465,7 +466,7 @@ fn segment_gets_a_new_number_if_its_device_fails_during_creation() {
         let created = segments.create(SegmentKind::Log, Epoch(1), segments.all()).await;
         let (segment, replicas) = created.unwrap();
         let (id, chunk) = (chunk_id(segment.0, 0), &replicas[0].chunk);
-        assert_eq!(chunk.device(), device(1));
+        assert_eq!(chunk.device(), Some(device(1)));
         let mut buf = env.buffers().alloc(512).await;
         fill(id, 0, 0, &mut buf);
         chunk.append(Epoch(1), 0, &[buf.freeze()]).await.unwrap();

@@ -8,17 +8,14 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use ashlar_engine::chunks::Chunks;
-use ashlar_engine::lane::Lane;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Env, Rng};
-use ashlar_sim::SimEnv;
 use ashlar_sim::check::Value;
 use ashlar_sim::check::stamp::{Corruption, value_of};
 use ashlar_sim::check::volume::{VolumeChecker, WriteEnd};
 
-use crate::harness::world::World;
+use crate::harness::world::{SimLane, World};
 
 /// The errors that do not fail the test.
 #[derive(Clone, Copy, Debug, Default)]
@@ -111,7 +108,7 @@ impl Host {
     }
 
     /// Performs one random operation as `writer`.
-    pub async fn step(&self, lane: &Lane<SimEnv, impl Chunks>, writer: u32) {
+    pub async fn step(&self, lane: &SimLane, writer: u32) {
         let env = self.world.env();
         while self.is_paused.get() {
             env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
@@ -153,7 +150,7 @@ impl Host {
         self.is_paused.set(false);
     }
 
-    pub async fn read(&self, lane: &Lane<SimEnv, impl Chunks>, first: u64, count: u64) {
+    pub async fn read(&self, lane: &SimLane, first: u64, count: u64) {
         let range = self.range(first, count);
         let pool = self.world.env().buffers().clone();
         let mut done = 0;
@@ -187,14 +184,7 @@ impl Host {
     }
 
     /// Writes `count` blocks starting at `first`. The blocks in `holes` are filled with zeros.
-    pub async fn write(
-        &self,
-        lane: &Lane<SimEnv, impl Chunks>,
-        writer: u32,
-        first: u64,
-        count: u64,
-        holes: Range<u64>,
-    ) {
+    pub async fn write(&self, lane: &SimLane, writer: u32, first: u64, count: u64, holes: Range<u64>) {
         let range = self.range(first, count);
         let mut data = self.world.env().buffers().alloc(range.len as usize).await;
         let writer = self.first_writer.get() + writer;
@@ -204,7 +194,7 @@ impl Host {
         self.end(ticket, result);
     }
 
-    pub async fn clear(&self, lane: &Lane<SimEnv, impl Chunks>, first: u64, count: u64, unmap: bool) {
+    pub async fn clear(&self, lane: &SimLane, first: u64, count: u64, unmap: bool) {
         let range = self.range(first, count);
         let ticket = self.ledger.borrow_mut().begin_zeroes(first, count, true);
         let disk = lane.disk(self.number, self.block);
@@ -257,7 +247,7 @@ impl Host {
     }
 
     /// Reads the whole volume and checks it against the ledger.
-    pub async fn read_all(&self, lane: &Lane<SimEnv, impl Chunks>) {
+    pub async fn read_all(&self, lane: &SimLane) {
         let step = (16 << 10) / u64::from(self.block);
         for first in (0..self.blocks).step_by(step as usize) {
             self.read(lane, first, step.min(self.blocks - first)).await;
@@ -269,7 +259,7 @@ impl Host {
     }
 
     /// Returns the contents of volume `number`, which must have this volume's size and no writers.
-    pub async fn read_volume(&self, lane: &Lane<SimEnv, impl Chunks>, number: u32) -> Option<Vec<u8>> {
+    pub async fn read_volume(&self, lane: &SimLane, number: u32) -> Option<Vec<u8>> {
         let (pool, disk) = (self.world.env().buffers().clone(), lane.disk(number, 512));
         let size = self.size_bytes();
         let mut bytes = Vec::new();
@@ -322,7 +312,7 @@ impl Host {
 
     /// Copies `count` blocks from `from` to `to`. The volume must have no concurrent writers, and `bytes`
     /// must be its full contents.
-    pub async fn copy(&self, lane: &Lane<SimEnv, impl Chunks>, bytes: &[u8], from: u64, to: u64, count: u64) {
+    pub async fn copy(&self, lane: &SimLane, bytes: &[u8], from: u64, to: u64, count: u64) {
         let mut values: Vec<_> = (from..from + count).map(|unit| (unit, Value::ZERO)).collect();
         for (unit, stamped, value) in self.stamps(self.origin, bytes) {
             if (from..from + count).contains(&unit) {

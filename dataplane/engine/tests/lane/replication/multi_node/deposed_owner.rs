@@ -18,7 +18,7 @@ pub struct Load {
 
 impl Load {
     /// Spawns writers and maintenance on the owner's node. `writer` is the first of 2 unused writer numbers.
-    pub fn start(self: &Rc<Self>, lane: &Lane<SimEnv, impl Chunks>, hosts: &[Host], writer: u32) {
+    pub fn start(self: &Rc<Self>, lane: &SimLane, hosts: &[Host], writer: u32) {
         let world = &hosts[0].world;
         for (host, writer) in hosts.iter().flat_map(|host| [(host, writer), (host, writer + 1)]) {
             // The hosts of an owner may see errors. Its reads are not checked, because they need a lease.
@@ -39,12 +39,7 @@ impl Load {
         });
     }
 
-    fn repeat<C: Chunks>(
-        self: &Rc<Self>,
-        world: &World,
-        lane: &Lane<SimEnv, C>,
-        step: impl AsyncFn(&Self, &Lane<SimEnv, C>) + 'static,
-    ) {
+    fn repeat(self: &Rc<Self>, world: &World, lane: &SimLane, step: impl AsyncFn(&Self, &SimLane) + 'static) {
         let (load, lane) = (Rc::clone(self), lane.clone());
         self.tasks.set(self.tasks.get() + 1);
         world.control.spawn_on(world.node, 0, |env| async move {
@@ -78,7 +73,7 @@ impl Cluster {
     }
 
     /// Returns a future that opens the lane on the owner's node, with the stores that it can reach.
-    fn open_anyhow(&self) -> impl Future<Output = Result<RemoteLane, LaneError>> + use<> {
+    fn open_anyhow(&self) -> impl Future<Output = Result<SimLane, LaneError>> + use<> {
         let (env, stores) = (self.world.env(), self.clients());
         let (coordinator, config) = (self.coordinator(self.owner), self.world.config);
         async move {
@@ -88,7 +83,7 @@ impl Cluster {
     }
 
     /// Opens the lane despite the faults, or else once they have ended.
-    async fn open_eventually(&self) -> Option<RemoteLane> {
+    async fn open_eventually(&self) -> Option<SimLane> {
         for attempt in 0..8 {
             match self.open_anyhow().await {
                 Ok(lane) => {

@@ -13,8 +13,6 @@ use super::rebuild::{LARGE_SEGMENTS, unique, with_default_sizes};
 use super::takeover::{read, write};
 use super::*;
 
-type SpanLane = Lane<SimEnv, SpanStore<RemoteStore>>;
-
 const SIX_NODES: Size = Size { nodes: 6, ..THREE_NODES };
 const CHANGES: u32 = 5;
 
@@ -41,33 +39,33 @@ fn plain(replicas: usize) -> Vec<Holders> {
 }
 
 impl Cluster {
-    fn spans(&self, layout: &[Holders]) -> Vec<SpanStore<RemoteStore>> {
+    fn spans(&self, layout: &[Holders]) -> Vec<Store> {
         let span = |(index, holders): (usize, &Holders)| {
             let of = |nodes: &[usize]| nodes.iter().map(|at| self.store(*at, index)).collect();
-            SpanStore::new(self.world.env(), of(&holders.active), of(&holders.draining))
+            Store::Span(SpanStore::new(self.world.env(), of(&holders.active), of(&holders.draining)))
         };
         layout.iter().enumerate().map(span).collect()
     }
 
-    async fn create_spans(&self, layout: &[Holders]) -> SpanLane {
+    async fn create_spans(&self, layout: &[Holders]) -> SimLane {
         self.create_from(|_| self.spans(layout)).await
     }
 
     /// Opens the lane with the nodes that the owner can reach now.
-    async fn open_spans(&self, layout: &[Holders]) -> Result<SpanLane, LaneError> {
+    async fn open_spans(&self, layout: &[Holders]) -> Result<SimLane, LaneError> {
         let (stores, coordinator) = (self.spans(layout), self.coordinator(self.owner));
         let opened = Lane::open_with(self.world.env(), stores, LANE, coordinator, self.world.config).await;
         opened.map(|(lane, _)| lane)
     }
 
     /// Opens the lane once the owner's connections reflect which nodes are up.
-    async fn reopen(&self, layout: &[Holders]) -> SpanLane {
+    async fn reopen(&self, layout: &[Holders]) -> SimLane {
         self.notice_crashes().await;
         self.open_spans(layout).await.unwrap_or_else(|error| panic!("open with {layout:?}: {error}"))
     }
 
     /// Rebuilds until the draining holders of `index` may be released. Returns the number of rebuilds.
-    async fn rebuild_for_release(&self, lane: &SpanLane, index: usize) -> u32 {
+    async fn rebuild_for_release(&self, lane: &SimLane, index: usize) -> u32 {
         for rebuilds in 0..50 {
             if lane.verify_release(index as u8).await.is_ok() {
                 return rebuilds;
@@ -79,7 +77,7 @@ impl Cluster {
     }
 
     /// Closes the lane without a checkpoint, and erases the draining holders of `index`.
-    async fn release(&self, lane: SpanLane, layout: &mut [Holders], index: usize) {
+    async fn release(&self, lane: SimLane, layout: &mut [Holders], index: usize) {
         lane.abandon().await;
         for node in std::mem::take(&mut layout[index].draining) {
             self.replace_node(node).await;
@@ -122,7 +120,7 @@ impl Cluster {
 
     /// Changes the holders, and has another node open the lane under faults. The old owner keeps writing,
     /// compacting and rebuilding with the old holders.
-    async fn depose_with_change(&mut self, old: &SpanLane, layout: &mut [Holders]) -> SpanLane {
+    async fn depose_with_change(&mut self, old: &SimLane, layout: &mut [Holders]) -> SimLane {
         let (load, old_owner) = (Rc::new(Load::default()), self.owner);
         load.start(old, &self.hosts, WRITERS);
         self.pause(Duration::from_millis(100)).await;
@@ -173,7 +171,7 @@ impl Cluster {
     }
 
     /// Crashes the owner while hosts write and the rebuild runs.
-    async fn crash_during_rebuild(&self, lane: SpanLane, layout: &[Holders]) -> SpanLane {
+    async fn crash_during_rebuild(&self, lane: SimLane, layout: &[Holders]) -> SimLane {
         let _interrupted = self.work(&lane);
         self.world.control.spawn_on(self.world.node, 0, |_| async move {
             let _ = lane.rebuild(|_, _| {}).await;
@@ -186,7 +184,7 @@ impl Cluster {
     }
 
     /// Rebuilds replica `index`, releases its draining holders, and checks that it has all data without them.
-    async fn finish_move(&mut self, lane: SpanLane, layout: &mut [Holders], index: usize) -> SpanLane {
+    async fn finish_move(&mut self, lane: SimLane, layout: &mut [Holders], index: usize) -> SimLane {
         let busy = self.work(&lane);
         self.rebuild_for_release(&lane, index).await;
         self.wait_idle(&busy).await;
@@ -197,7 +195,7 @@ impl Cluster {
     }
 
     /// Checks that every index has chunks of exactly the lane's segments.
-    async fn check_no_orphans(&self, lane: &SpanLane, layout: &[Holders]) {
+    async fn check_no_orphans(&self, lane: &SimLane, layout: &[Holders]) {
         self.rebuild_all(lane).await;
         self.sleep(SHORT).await;
         let chunk_bytes = u64::from(self.info.get().unwrap().chunk_bytes);

@@ -30,7 +30,7 @@ impl Cluster {
 
     /// Overwrites and reads back `count` blocks, which takes checkpoints and compaction. Returns the longest
     /// time that an operation took.
-    pub async fn worst_latency(&self, lane: &Lane<SimEnv, impl Chunks>, count: u64) -> Duration {
+    pub async fn worst_latency(&self, lane: &SimLane, count: u64) -> Duration {
         let mut worst = Duration::ZERO;
         for nth in 0..count {
             let with = nth as u8 | 1;

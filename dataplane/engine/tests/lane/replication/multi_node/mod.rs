@@ -27,7 +27,7 @@ use ashlar_engine::chunks::{ChunkStat, Chunks, StoreInfo};
 use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError};
 use ashlar_engine::log::Planted;
-use ashlar_engine::remote::{Link, RemoteStore};
+use ashlar_engine::remote::Link;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::VolumeId;
@@ -42,10 +42,8 @@ use crate::devices::faults::seeds;
 use crate::harness::helpers::filled;
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::scenario;
-use crate::harness::world::{LANE, World, tiny_defragmenting};
+use crate::harness::world::{LANE, SimLane, Store, World, tiny_defragmenting};
 use crate::seeds::{assert_trips, reproducible};
-
-type RemoteLane = Lane<SimEnv, RemoteStore>;
 
 const ROUNDS: u32 = 5;
 const WRITERS: u32 = 3;
@@ -154,18 +152,18 @@ impl Cluster {
     }
 
     /// Returns the store through which the lane's node reaches `replica_index` on node `at`.
-    fn store(&self, at: usize, replica_index: usize) -> RemoteStore {
+    fn store(&self, at: usize, replica_index: usize) -> Store {
         let chunk_bytes = self.info.get().expect("they are formatted").chunk_bytes;
-        self.process(self.owner).store(&self.link(at), at, replica_index as u8, chunk_bytes)
+        self.process(self.owner).store(&self.link(at), at, replica_index as u8, chunk_bytes).into()
     }
 
     /// Connects the lane's node to all nodes. Returns a store on each, with replica index i on node i.
-    fn clients(&self) -> Vec<RemoteStore> {
+    fn clients(&self) -> Vec<Store> {
         (0..self.nodes.len()).map(|at| self.store(at, at % REPLICAS_MAX)).collect()
     }
 
     /// Returns [`Self::clients`] once all nodes except `offline` are reachable.
-    async fn stores(&self, offline: Option<usize>) -> Vec<RemoteStore> {
+    async fn stores(&self, offline: Option<usize>) -> Vec<Store> {
         let stores = self.clients();
         while (0..stores.len()).any(|at| Some(at) != offline && self.link(at).status().is_none()) {
             self.pause(Duration::from_millis(10)).await;
@@ -173,12 +171,12 @@ impl Cluster {
         stores
     }
 
-    async fn open(&self, offline: Option<usize>) -> Result<RemoteLane, LaneError> {
+    async fn open(&self, offline: Option<usize>) -> Result<SimLane, LaneError> {
         self.open_on(3, offline).await
     }
 
     /// Opens the lane with the stores of the first `count` nodes.
-    async fn open_on(&self, count: usize, offline: Option<usize>) -> Result<RemoteLane, LaneError> {
+    async fn open_on(&self, count: usize, offline: Option<usize>) -> Result<SimLane, LaneError> {
         let stores = self.stores(offline).await[..count].to_vec();
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
         Lane::open_with(env, stores, LANE, coordinator, self.world.config).await.map(|(lane, _)| lane)
@@ -190,20 +188,17 @@ impl Cluster {
     }
 
     /// Starts the nodes, and creates the lane and its volumes.
-    async fn create(&self) -> RemoteLane {
+    async fn create(&self) -> SimLane {
         self.create_on(3).await
     }
 
     /// Like [`Self::create`], with replicas on the first `count` nodes.
-    async fn create_on(&self, count: usize) -> RemoteLane {
+    async fn create_on(&self, count: usize) -> SimLane {
         self.create_from(|stores| stores[..count].to_vec()).await
     }
 
     /// Like [`Self::create`], with the stores that `arrange` makes of those of all nodes.
-    async fn create_from<C: Chunks>(
-        &self,
-        arrange: impl FnOnce(&[RemoteStore]) -> Vec<C>,
-    ) -> Lane<SimEnv, C> {
+    async fn create_from(&self, arrange: impl FnOnce(&[Store]) -> Vec<Store>) -> SimLane {
         self.format().await;
         (0..self.nodes.len()).for_each(|at| self.start(at));
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
@@ -253,7 +248,7 @@ impl Cluster {
     }
 
     /// Spawns writers on every volume. Returns a counter of those still running.
-    fn work(&self, lane: &Lane<SimEnv, impl Chunks>) -> Rc<Cell<u32>> {
+    fn work(&self, lane: &SimLane) -> Rc<Cell<u32>> {
         let busy = Rc::new(Cell::new(0));
         for host in &self.hosts {
             for writer in 0..WRITERS {
@@ -316,7 +311,7 @@ impl Cluster {
         }
     }
 
-    async fn audit(&self, lane: &Lane<SimEnv, impl Chunks>) {
+    async fn audit(&self, lane: &SimLane) {
         for host in &self.hosts {
             host.read_all(lane).await;
         }
@@ -327,7 +322,7 @@ impl Cluster {
     }
 
     /// Rebuilds all missing replicas. All nodes must be up.
-    async fn rebuild_all(&self, lane: &Lane<SimEnv, impl Chunks>) {
+    async fn rebuild_all(&self, lane: &SimLane) {
         // A store is retried after up to 3.2 s, and the first attempt may only discover a stale connection.
         for _ in 0..150 {
             let status = lane.replication_status();
@@ -375,7 +370,7 @@ impl Cluster {
 
     /// Crashes the lane's node and reopens the lane on a random node. Node `offline` is offline meanwhile,
     /// and must not hold the only replica of any needed data.
-    async fn fail_over(&mut self, offline: Option<usize>) -> Option<RemoteLane> {
+    async fn fail_over(&mut self, offline: Option<usize>) -> Option<SimLane> {
         if self.env.random_below(2) == 0 {
             self.mark("a node was partitioned before it crashed");
             self.set_partitioned(self.owner, true);
@@ -403,7 +398,7 @@ impl Cluster {
 
     /// Opens the lane on another node while the old owner is alive and serving writes. All writes that the
     /// old owner acknowledged must be present, and its later writes must be rejected.
-    async fn take_over(&mut self, old: RemoteLane) -> Option<RemoteLane> {
+    async fn take_over(&mut self, old: SimLane) -> Option<SimLane> {
         let before = self.owner;
         self.tolerate(true);
         let busy = self.work(&old);
@@ -451,7 +446,7 @@ impl Cluster {
 
     /// Keeps writing through the former owner, node `at`. Every write must be rejected, or hosts would read
     /// it.
-    fn write_through_old_owner(&self, old: &RemoteLane, at: usize) -> Rc<Cell<u32>> {
+    fn write_through_old_owner(&self, old: &SimLane, at: usize) -> Rc<Cell<u32>> {
         let (busy, left) = (Rc::new(Cell::new(1)), old.clone());
         let (ends, control) = (Rc::clone(&busy), self.world.control.clone());
         self.world.control.spawn_on(self.nodes[at], 0, move |env| async move {

@@ -47,7 +47,7 @@ impl Cluster {
     }
 
     /// Writes 10 MiB to volume 3, and reopens the lane with an empty store on node 2.
-    async fn lose_large_replica(&self) -> RemoteLane {
+    async fn lose_large_replica(&self) -> SimLane {
         let lane = self.create().await;
         assert_eq!(lane.create_volume(VolumeId(Uuid::from_u128(9)), 16 << 20).await, Ok(3));
         for with in 1..=100 {
@@ -87,7 +87,7 @@ const LOADED_BYTES: u64 = 64 << 20;
 
 impl Cluster {
     /// Returns the 99th percentile of the latency of random reads and writes at depth 4, while `work` runs.
-    async fn p99_during(&self, lane: &RemoteLane, work: impl Future<Output = ()>) -> Duration {
+    async fn p99_during(&self, lane: &SimLane, work: impl Future<Output = ()>) -> Duration {
         let (latencies, is_done, work) = (RefCell::new(Vec::new()), Cell::new(false), Cell::new(Some(work)));
         let (disk, buffers) = (lane.disk(3, 4096), pool());
         let run = async |stream: u32| {
@@ -232,7 +232,7 @@ fn a_returning_node_receives_what_was_written_meanwhile_and_its_open_segments() 
         script(4, as_on_a_node, move |cluster| async move {
             let mut lane = cluster.create().await;
             let volume = lane.create_volume(VolumeId(Uuid::from_u128(9)), 2 << 20).await.unwrap();
-            let fill = async |lane: &RemoteLane, blocks: std::ops::Range<u64>| {
+            let fill = async |lane: &SimLane, blocks: std::ops::Range<u64>| {
                 for block in blocks {
                     lane.disk(volume, 4096)
                         .write(block * 4096, filled(4096, 1), Durability::Fua)

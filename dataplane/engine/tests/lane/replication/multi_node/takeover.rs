@@ -10,12 +10,12 @@ use ashlar_engine::log::Coordinator;
 use super::*;
 use crate::harness::helpers::pool;
 
-pub async fn write(lane: &Lane<SimEnv, impl Chunks>, block: u64, with: u8) -> Result<(), DiskError> {
+pub async fn write(lane: &SimLane, block: u64, with: u8) -> Result<(), DiskError> {
     lane.disk(2, 4096).write(block * 4096, filled(4096, with), Durability::Fua).await
 }
 
 /// Returns the first byte of `block`.
-pub async fn read(lane: &Lane<SimEnv, impl Chunks>, block: u64) -> Result<u8, DiskError> {
+pub async fn read(lane: &SimLane, block: u64) -> Result<u8, DiskError> {
     lane.disk(2, 4096).read(block * 4096, pool().alloc(4096).await).await.map(|data| data[0])
 }
 

@@ -50,7 +50,7 @@ fn creation_is_repeated_after_an_owner_change_at_any_point() {
                     cluster.world.config,
                 )
             };
-            let first_write = async |lane: RemoteLane, with| {
+            let first_write = async |lane: SimLane, with| {
                 for number in [1, 2].into_iter().filter(|at| lane.report().volumes.len() < *at) {
                     lane.create_volume(VolumeId(Uuid::from_u128(number as u128)), 4096).await.ok()?;
                 }
