@@ -325,6 +325,12 @@ fn poll(world: &Rc<World>, id: TaskId) {
 }
 
 impl Control {
+    /// Returns the handle of the simulation in which `env` runs.
+    #[must_use]
+    pub fn of(env: &SimEnv) -> Self {
+        Self { world: Rc::clone(env.world()) }
+    }
+
     /// Adds a running node with `reactors` reactors.
     pub fn node(&self, name: &str, reactors: u16) -> NodeId {
         self.world.nodes.borrow_mut().add(name, reactors, &self.world)

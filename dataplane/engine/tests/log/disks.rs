@@ -8,13 +8,14 @@ use ashlar_engine::ids::{Epoch, SegmentId};
 use ashlar_engine::log::{Event, LocalCoordinator, Log, LogConfig, Position, recover};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::{Clock, Rng, Spawn};
-use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv};
+use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
 use super::support::{LANE, Model, RecordingSink, expect, operation, take_over};
+use crate::harness::faulty_disk::TestDisk;
 use crate::seeds::{reproducible, seeds};
 
-type Store = ChunkStore<SimEnv, SimDisk>;
+type Store = ChunkStore<SimEnv, TestDisk>;
 
 const WRITERS: u64 = 4;
 
@@ -32,7 +33,7 @@ impl World {
     async fn stores(&self, env: &SimEnv) -> Vec<Store> {
         let mut stores = Vec::new();
         for (n, &disk) in (1u128..).zip(&self.disks) {
-            let disk = env.open_disk(disk);
+            let disk = TestDisk::open(env, disk);
             let store = if self.formatted.get() {
                 ChunkStore::open(env.clone(), disk).await.expect("it was formatted")
             } else {

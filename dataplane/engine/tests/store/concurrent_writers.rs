@@ -130,7 +130,7 @@ struct Bench {
 
 impl Bench {
     fn faulty(&self, env: &SimEnv) -> TestDisk {
-        TestDisk::open(&self.control, env, self.disk)
+        TestDisk::open(env, self.disk)
     }
 
     /// Opens the store, compares it with the model and, if `starts_writers`, starts the writers. Returns a

@@ -10,14 +10,14 @@ use ashlar_engine::ids::{Epoch, LaneKey, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, FormatError, FormatOptions, OpenError, OpenOptions, read_superblock};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{DiskError, Env};
-use ashlar_sim::{DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
+use ashlar_sim::{DiskGeometry, DiskId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
 use super::model::id;
 use super::{SLOTS, fault_free, geometry, options};
 use crate::harness::faulty_disk::TestDisk;
 
-type Store = ChunkStore<SimEnv, SimDisk>;
+type Store = ChunkStore<SimEnv, TestDisk>;
 
 const PAGE: u64 = 4096;
 
@@ -27,7 +27,7 @@ fn plan() -> Geometry {
 
 /// Applies `change` to the page at byte offset `page`, bypassing the store.
 async fn change(env: &SimEnv, disk: DiskId, page: u64, change: impl FnOnce(&mut [u8])) {
-    let disk = env.open_disk(disk);
+    let disk = TestDisk::open(env, disk);
     let mut bytes = disk.read(page, env.buffers().alloc(PAGE as usize).await).await.unwrap();
     change(&mut bytes);
     disk.write(page, bytes.freeze(), Durability::Fua).await.unwrap();
@@ -38,11 +38,11 @@ async fn corrupt(env: &SimEnv, disk: DiskId, page: u64) {
 }
 
 async fn format(env: &SimEnv, disk: DiskId) -> Store {
-    Store::format(env.clone(), env.open_disk(disk), options()).await.unwrap()
+    Store::format(env.clone(), TestDisk::open(env, disk), options()).await.unwrap()
 }
 
 async fn open(env: &SimEnv, disk: DiskId) -> Result<Store, OpenError> {
-    Store::open(env.clone(), env.open_disk(disk)).await
+    Store::open(env.clone(), TestDisk::open(env, disk)).await
 }
 
 /// Asserts that opening fails with `error` after `corrupt_data`, and that the message says what to do.
@@ -95,7 +95,7 @@ fn each_open_failure_has_its_own_error() {
     let formatted_bytes = plan().size_bytes;
     let size_bytes = formatted_bytes - 4096;
     let shrink =
-        move |env: SimEnv, disk| async move { env.open_disk(disk).resize(size_bytes).await.unwrap() };
+        move |env: SimEnv, disk| async move { TestDisk::open(&env, disk).resize(size_bytes).await.unwrap() };
     assert_open_fails(shrink, OpenError::Truncated { size_bytes, formatted_bytes });
 }
 
@@ -104,7 +104,8 @@ fn wrong_cluster_or_device_is_rejected() {
     fault_free(|env, disk| async move {
         drop(format(&env, disk).await);
         let other = Some(Uuid::from_u128(77));
-        let open = async |options| Store::open_with(env.clone(), env.open_disk(disk), options).await.err();
+        let open =
+            async |options| Store::open_with(env.clone(), TestDisk::open(&env, disk), options).await.err();
         let (device, cluster) = (Uuid::from_u128(1), Uuid::from_u128(2));
         let mismatch = OpenOptions { cluster: other, ..OpenOptions::default() };
         let wanted = Uuid::from_u128(77);
@@ -120,9 +121,10 @@ fn wrong_cluster_or_device_is_rejected() {
 fn each_format_draws_a_new_secret() {
     fault_free(|env, disk| async move {
         let first = format(&env, disk).await.superblock();
-        assert_eq!(read_superblock(env.clone(), &env.open_disk(disk)).await, Ok(first));
+        assert_eq!(read_superblock(env.clone(), &TestDisk::open(&env, disk)).await, Ok(first));
         let options = FormatOptions { overwrite: true, ..options() };
-        let second = Store::format(env.clone(), env.open_disk(disk), options).await.unwrap().superblock();
+        let second =
+            Store::format(env.clone(), TestDisk::open(&env, disk), options).await.unwrap().superblock();
         assert!(second.device == first.device && second.secret != first.secret);
     });
 }
@@ -146,7 +148,7 @@ fn device_with_a_larger_block_size_is_rejected() {
 #[test]
 fn non_blank_device_is_formatted_only_with_overwrite() {
     fault_free(|env, disk| async move {
-        let again = |options: FormatOptions| Store::format(env.clone(), env.open_disk(disk), options);
+        let again = |options: FormatOptions| Store::format(env.clone(), TestDisk::open(&env, disk), options);
         // The signature offsets of ext4, Linux RAID and btrfs, and one near the end, where ZFS has its last
         // label.
         for at in [1080, 4096, (64 << 10) + 64, plan().size_bytes - 2 * PAGE] {
@@ -176,9 +178,8 @@ fn non_blank_device_is_formatted_only_with_overwrite() {
 fn formatting_a_hung_disk_times_out() {
     let sim = Sim::new(1, Profile::fault_free());
     let (node, disk) = (sim.node("node", 1), sim.disk("disk", geometry()));
-    let control = sim.control();
     sim.goal_on(node, 0, move |env| async move {
-        let faulty = TestDisk::open(&control, &env, disk);
+        let faulty = TestDisk::open(&env, disk);
         let count = Rc::clone(&faulty.fault_schedule);
         count.hangs.set(true);
         let formatted = ChunkStore::format(env.clone(), faulty, options()).await;
@@ -200,7 +201,7 @@ fn interrupted_format_can_be_repeated() {
         for page in [0, plan().size_bytes - PAGE] {
             change(&env, disk, page, |bytes| bytes.fill(0)).await;
         }
-        let error = Store::format(env.clone(), env.open_disk(disk), options()).await.err();
+        let error = Store::format(env.clone(), TestDisk::open(&env, disk), options()).await.err();
         assert_eq!(error, Some(FormatError::Occupied(OpenError::Foreign)), "a chunk is there");
     });
 }
@@ -371,7 +372,7 @@ fn the_layout_is_as_documented() {
     assert_eq!(geometry.slot_start(1) - geometry.slot_start(0), u64::from(geometry.slot_bytes));
     fault_free(|env, disk| async move {
         drop(format(&env, disk).await);
-        let disk = env.open_disk(disk);
+        let disk = TestDisk::open(&env, disk);
         for at in [0, plan().size_bytes - PAGE] {
             let page = disk.read(at, env.buffers().alloc(PAGE as usize).await).await.unwrap();
             let superblock = Superblock::decode(page[..512].try_into().unwrap()).unwrap();

@@ -64,7 +64,7 @@ impl Run {
         let run = Self { sim, node, disk, count: Rc::default(), model: Rc::default() };
         let chaos = run.sim.node("maker", 1);
         run.sim.goal_on(chaos, 0, |env| async move {
-            ChunkStore::format(env.clone(), env.open_disk(disk), options()).await.unwrap();
+            ChunkStore::format(env.clone(), TestDisk::open(&env, disk), options()).await.unwrap();
         });
         run.go();
         run
@@ -76,7 +76,7 @@ impl Run {
 
     fn faulty(&self, env: &SimEnv, injected: Option<(u64, InjectedFault)>) -> TestDisk {
         self.count.arm(injected);
-        TestDisk::open(&self.sim, env, self.disk).scheduled(&self.count)
+        TestDisk::open(env, self.disk).scheduled(&self.count)
     }
 
     /// Starts the script on the node. The returned cell receives its result.

@@ -23,7 +23,7 @@ fn in_file<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv, Store, Te
     let (control, disk) = (sim.control(), sim.disk("disk", DiskGeometry::of_bytes(14 * SLOT_BYTES)));
     control.put_on_file_system(disk, Allocator::Preallocating, 1 << 30);
     sim.goal_on(sim.node("node", 1), 0, |env| async move {
-        let disk = TestDisk::open(&control, &env, disk);
+        let disk = TestDisk::open(&env, disk);
         let options = FormatOptions { slot_bytes: SLOT_BYTES as u32, ..options() };
         let store = Store::format(env.clone(), disk.clone(), options).await.unwrap();
         test(env, store, disk).await;

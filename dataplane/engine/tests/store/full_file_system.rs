@@ -9,27 +9,28 @@ use ashlar_engine::store::ChunkStore;
 use ashlar_env::buf::Buf;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Disk, DiskError};
-use ashlar_sim::{Allocator, Profile, Sim, SimDisk, SimEnv};
+use ashlar_sim::{Allocator, Profile, Sim, SimEnv};
 
 use super::model::id;
 use super::{Boxed, geometry_of, join, options};
+use crate::harness::faulty_disk::TestDisk;
 
-type Store = ChunkStore<SimEnv, SimDisk>;
+type Store = ChunkStore<SimEnv, TestDisk>;
 
 const NO_SPACE: Result<(), StoreError> = Err(StoreError::Disk(DiskError::NoSpace));
 
 /// Runs `test` with a new store, its disk, and a function that fills or empties the file system.
 fn on<F: Future<Output = ()> + 'static>(
     allocator: Allocator,
-    test: impl FnOnce(SimEnv, Store, SimDisk, Box<dyn Fn(bool)>) -> F + 'static,
+    test: impl FnOnce(SimEnv, Store, TestDisk, Box<dyn Fn(bool)>) -> F + 'static,
 ) {
     let sim = Sim::new(1, Profile::fault_free());
     let (control, disk) = (sim.control(), sim.disk("disk", geometry_of(20)));
     control.put_on_file_system(disk, allocator, 4 << 20);
     sim.goal_on(sim.node("node", 1), 0, |env| async move {
-        let store = Store::format(env.clone(), env.open_disk(disk), options()).await.unwrap();
+        let store = Store::format(env.clone(), TestDisk::open(&env, disk), options()).await.unwrap();
         let set_full = Box::new(move |is_full| control.set_file_system_full(disk, is_full));
-        test(env.clone(), store, env.open_disk(disk), set_full).await;
+        test(env.clone(), store, TestDisk::open(&env, disk), set_full).await;
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }

@@ -11,13 +11,13 @@ use ashlar_engine::store::{ChunkStore, OpenError, OpenOptions, read_state_area};
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env};
-use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimDisk, SimEnv};
+use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use super::model::id;
 use super::{SLOT_BYTES, SLOTS, fault_free, geometry, options};
 use crate::harness::faulty_disk::{FaultSchedule, InjectedFault, TestDisk};
 
-type Store = ChunkStore<SimEnv, SimDisk>;
+type Store = ChunkStore<SimEnv, TestDisk>;
 
 const GROWN_SLOTS: u32 = 11;
 const GROWN_BYTES: u64 = (GROWN_SLOTS as u64 + 1) * SLOT_BYTES as u64 + 4096;
@@ -29,7 +29,7 @@ pub(super) fn page(bytes: &[u8]) -> Buf {
 }
 
 /// Formats a store with one chunk, then enlarges its disk. The new area holds valid headers of this device.
-async fn prepare(env: SimEnv, disk: SimDisk) {
+async fn prepare(env: SimEnv, disk: TestDisk) {
     let store = Store::format(env, disk.clone(), options()).await.unwrap();
     let chunk = store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
     chunk.append(Epoch(1), 0, &[page(b"data")]).await.unwrap();
@@ -62,10 +62,10 @@ fn grow_and_crash(geometry: DiskGeometry, at: u64, how: Crash) -> (u64, u32) {
     let (node, disk, count) =
         (sim.node("node", 1), sim.disk("disk", geometry), Rc::<FaultSchedule>::default());
     let go = || drop(sim.run().unwrap_or_else(|failure| panic!("{how:?} at operation {at}: {failure}")));
-    sim.goal_on(node, 0, |env| prepare(env.clone(), env.open_disk(disk)));
+    sim.goal_on(node, 0, |env| prepare(env.clone(), TestDisk::open(&env, disk)));
     go();
     count.arm(Some((at, InjectedFault::Crash(how))));
-    let faulty = TestDisk::open(&sim, &sim.env(node, 0), disk).scheduled(&count);
+    let faulty = TestDisk::open(&sim.env(node, 0), disk).scheduled(&count);
     sim.spawn_on(node, 0, |env| async move {
         ChunkStore::open(env, faulty).await.unwrap().refresh(0).await.unwrap();
     });
@@ -80,7 +80,7 @@ fn grow_and_crash(geometry: DiskGeometry, at: u64, how: Crash) -> (u64, u32) {
     let found = Rc::new(Cell::new(0));
     let slots = Rc::clone(&found);
     sim.goal_on(node, 0, |env| async move {
-        let store = Store::open(env.clone(), env.open_disk(disk)).await.unwrap();
+        let store = Store::open(env.clone(), TestDisk::open(&env, disk)).await.unwrap();
         slots.set(check(&env, &store).await);
         store.refresh(0).await.unwrap();
         assert_eq!(check(&env, &store).await, GROWN_SLOTS);
@@ -91,7 +91,7 @@ fn grow_and_crash(geometry: DiskGeometry, at: u64, how: Crash) -> (u64, u32) {
             store.create(id(1, 99), Epoch(1), SegmentSecret::NONE).await.err(),
             Some(StoreError::Full)
         );
-        let store = Store::open(env.clone(), env.open_disk(disk)).await.unwrap();
+        let store = Store::open(env.clone(), TestDisk::open(&env, disk)).await.unwrap();
         assert!(store.report().is_clean(), "{:?}", store.report());
         assert_eq!(store.list(None).len(), GROWN_SLOTS as usize);
     });
@@ -121,7 +121,7 @@ fn a_crash_at_any_operation_leaves_the_old_or_the_new_size() {
 #[test]
 fn both_superblocks_describe_the_grown_store() {
     fault_free(|env, id| async move {
-        let disk = env.open_disk(id);
+        let disk = TestDisk::open(&env, id);
         prepare(env.clone(), disk.clone()).await;
         Store::open(env.clone(), disk.clone()).await.unwrap().refresh(0).await.unwrap();
         disk.write(0, page(b"corrupt"), Durability::Fua).await.unwrap();
@@ -137,7 +137,7 @@ fn both_superblocks_describe_the_grown_store() {
 #[test]
 fn shrunk_device_is_rejected_and_not_extended() {
     fault_free(|env, id| async move {
-        let disk = env.open_disk(id);
+        let disk = TestDisk::open(&env, id);
         let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
         store.refresh(GROWN_BYTES).await.unwrap();
         let size_bytes = geometry().size_bytes;
@@ -152,7 +152,7 @@ fn shrunk_device_is_rejected_and_not_extended() {
 #[test]
 fn a_superblock_in_the_new_area_does_not_replace_a_damaged_first_one() {
     fault_free(|env, id| async move {
-        let disk = env.open_disk(id);
+        let disk = TestDisk::open(&env, id);
         prepare(env.clone(), disk.clone()).await;
         let geometry = Geometry::plan(GROWN_BYTES, SLOT_BYTES, 512, 1, 0).unwrap();
         let secret = DeviceSecret([0; 16]);

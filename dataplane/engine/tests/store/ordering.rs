@@ -28,7 +28,7 @@ async fn sleep(env: &SimEnv, ms: u64) {
 fn on_disk<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv, TestDisk) -> F) {
     let sim = Sim::new(1, Profile::fault_free());
     let (node, disk) = (sim.node("node", 1), sim.disk("disk", geometry()));
-    sim.goal_on(node, 0, |env| test(env.clone(), TestDisk::open(&sim, &env, disk)));
+    sim.goal_on(node, 0, |env| test(env.clone(), TestDisk::open(&env, disk)));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
@@ -204,12 +204,11 @@ fn drain_rejects_a_copy_that_fails_read_back() {
     let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disks = [sim.disk("good", geometry()), sim.disk("rotten", geometry())];
-    let control = sim.control();
     sim.goal_on(node, 0, |env| async move {
         let pool = Pool::new(&env, Uuid::nil());
         let mut test_disks = Vec::new();
         for (number, disk) in disks.into_iter().enumerate() {
-            let disk = TestDisk::open(&control, &env, disk);
+            let disk = TestDisk::open(&env, disk);
             let options = FormatOptions { device: Uuid::from_u128(10 + number as u128), ..options() };
             let store = ChunkStore::format(env.clone(), disk.clone(), options).await.unwrap();
             pool.add(store).await.unwrap();

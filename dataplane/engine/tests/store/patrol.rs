@@ -6,20 +6,21 @@ use ashlar_engine::ids::{Epoch, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, OpenError};
 use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env, Spawn};
-use ashlar_sim::{SimDisk, SimEnv};
+use ashlar_sim::SimEnv;
 use uuid::Uuid;
 
 use super::grow::page;
 use super::model::id;
 use super::{SLOT_BYTES, fault_free, geometry, options};
+use crate::harness::faulty_disk::TestDisk;
 
-type Store = ChunkStore<SimEnv, SimDisk>;
+type Store = ChunkStore<SimEnv, TestDisk>;
 
 fn layout() -> Geometry {
     Geometry::plan(geometry().size_bytes, SLOT_BYTES, 512, 1, 0).unwrap()
 }
 
-async fn wipe(disk: &SimDisk, offsets: impl IntoIterator<Item = u64>) {
+async fn wipe(disk: &TestDisk, offsets: impl IntoIterator<Item = u64>) {
     for at in offsets {
         disk.write(at, page(&[]), Durability::Fua).await.unwrap();
     }
@@ -28,7 +29,7 @@ async fn wipe(disk: &SimDisk, offsets: impl IntoIterator<Item = u64>) {
 #[test]
 fn wiped_superblocks_are_rewritten() {
     fault_free(|env, id| async move {
-        let disk = env.open_disk(id);
+        let disk = TestDisk::open(&env, id);
         let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
         store.probe().await;
         wipe(&disk, [0, layout().size_bytes - 4096]).await;
@@ -50,7 +51,7 @@ fn a_disk_that_another_program_has_taken_fails_and_is_not_written() {
     };
     for (first_page, wiped) in [(page(b"a file system"), vec![4096, 8192]), (page(&other.encode()), vec![])] {
         fault_free(|env, id| async move {
-            let disk = env.open_disk(id);
+            let disk = TestDisk::open(&env, id);
             let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
             disk.write(0, first_page.clone(), Durability::Fua).await.unwrap();
             wipe(&disk, wiped).await;
@@ -64,7 +65,7 @@ fn a_disk_that_another_program_has_taken_fails_and_is_not_written() {
 #[test]
 fn the_headers_of_all_open_chunks_are_repaired_in_turn() {
     fault_free(|env, disk| async move {
-        let disk = env.open_disk(disk);
+        let disk = TestDisk::open(&env, disk);
         let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
         for segment in 1..=3 {
             store.create(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
@@ -81,7 +82,7 @@ fn the_headers_of_all_open_chunks_are_repaired_in_turn() {
 #[test]
 fn the_repair_of_a_header_undoes_no_seal_and_no_deletion() {
     fault_free(|env, disk| async move {
-        let disk = env.open_disk(disk);
+        let disk = TestDisk::open(&env, disk);
         let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
         let chunk_id = id(1, 1);
         let start = env.now();

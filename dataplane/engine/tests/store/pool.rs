@@ -53,7 +53,7 @@ impl Bench {
 
     fn faulty_disks(&self, env: &SimEnv, injected: Option<(u64, InjectedFault)>) -> Vec<TestDisk> {
         self.count.arm(injected);
-        let faulty = |&disk: &DiskId| TestDisk::open(&self.control, env, disk).scheduled(&self.count);
+        let faulty = |&disk: &DiskId| TestDisk::open(env, disk).scheduled(&self.count);
         self.disks.iter().map(faulty).collect()
     }
 

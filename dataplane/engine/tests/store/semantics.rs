@@ -7,19 +7,20 @@ use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId, SegmentKind, Segmen
 use ashlar_engine::store::{ChunkStore, LocalChunk, OpenOptions};
 use ashlar_env::buf::Buf;
 use ashlar_env::{Clock, Env};
-use ashlar_sim::{SimDisk, SimEnv};
+use ashlar_sim::SimEnv;
 
 use super::model::id;
 use super::{Boxed, SLOT_BYTES, SLOTS, fault_free, fault_free_on, geometry_of, join, options};
+use crate::harness::faulty_disk::TestDisk;
 
-type Store = ChunkStore<SimEnv, SimDisk>;
+type Store = ChunkStore<SimEnv, TestDisk>;
 
 const CAPACITY: u32 = SLOT_BYTES - 8192;
 
 /// Runs `test` with a new store.
 fn with<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv, Store) -> F + 'static) {
     fault_free(|env, disk| async move {
-        let store = Store::format(env.clone(), env.open_disk(disk), options()).await.unwrap();
+        let store = Store::format(env.clone(), TestDisk::open(&env, disk), options()).await.unwrap();
         test(env, store).await;
     });
 }
@@ -32,7 +33,7 @@ fn data(env: &SimEnv, byte: u8, len: u32) -> Buf {
 
 async fn read(
     env: &SimEnv,
-    chunk: &LocalChunk<SimEnv, SimDisk>,
+    chunk: &LocalChunk<SimEnv, TestDisk>,
     at: u32,
     len: usize,
 ) -> Result<Vec<u8>, StoreError> {
@@ -261,7 +262,7 @@ fn a_failed_recovery_does_not_keep_other_lanes_from_the_last_slots() {
 fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
     const RESERVE: u32 = 30;
     fault_free_on(geometry_of(RESERVE.into()), |env, disk| async move {
-        let store = Store::format(env.clone(), env.open_disk(disk), options()).await.unwrap();
+        let store = Store::format(env.clone(), TestDisk::open(&env, disk), options()).await.unwrap();
         assert_eq!(store.info().slots, RESERVE);
         store.set_reserve(RESERVE);
         let mut created = Vec::new();
@@ -314,12 +315,12 @@ fn delete_waits_for_readers_and_invalidates_handles() {
 #[test]
 fn a_chunk_found_open_is_read_and_sealed_but_not_appended_to() {
     fault_free(|env, disk| async move {
-        let store = Store::format(env.clone(), env.open_disk(disk), options()).await.unwrap();
+        let store = Store::format(env.clone(), TestDisk::open(&env, disk), options()).await.unwrap();
         let chunk = store.create(id(1, 1), Epoch(5), SegmentSecret::NONE).await.unwrap();
         chunk.append(Epoch(5), 0, &[data(&env, 3, 1024)]).await.unwrap();
         drop((store, chunk));
         let options = OpenOptions { reserve_slots: 1, ..OpenOptions::default() };
-        let store = Store::open_with(env.clone(), env.open_disk(disk), options).await.unwrap();
+        let store = Store::open_with(env.clone(), TestDisk::open(&env, disk), options).await.unwrap();
         assert_eq!(store.info().free, SLOTS as u32 - 2);
         let chunk = store.open(id(1, 1)).unwrap();
         assert_eq!((chunk.stat().sealed, chunk.end()), (None, None));

@@ -21,7 +21,7 @@ fn geometry() -> DiskGeometry {
     DiskGeometry::of_bytes(1 << 20)
 }
 
-async fn format<D: Disk>(env: SimEnv, disk: D) -> ChunkStore<SimEnv, D> {
+async fn format(env: SimEnv, disk: TestDisk) -> ChunkStore<SimEnv, TestDisk> {
     ChunkStore::format(env, disk, FormatOptions { state_bytes: STATE_BYTES, ..options() }).await.unwrap()
 }
 
@@ -44,10 +44,10 @@ fn crash_at(at: u64, how: Crash) -> bool {
     let (node, disk, count) =
         (sim.node("node", 1), sim.disk("disk", geometry()), Rc::<FaultSchedule>::default());
     let go = || drop(sim.run().unwrap_or_else(|failure| panic!("{how:?} at operation {at}: {failure}")));
-    sim.goal_on(node, 0, |env| async move { drop(format(env.clone(), env.open_disk(disk)).await) });
+    sim.goal_on(node, 0, |env| async move { drop(format(env.clone(), TestDisk::open(&env, disk)).await) });
     go();
     count.arm(Some((at, InjectedFault::Crash(how))));
-    let faulty = TestDisk::open(&sim, &sim.env(node, 0), disk).scheduled(&count);
+    let faulty = TestDisk::open(&sim.env(node, 0), disk).scheduled(&count);
     let done = Rc::new(Cell::new(0));
     let steps = Rc::clone(&done);
     sim.spawn_on(node, 0, |env| async move {
@@ -66,15 +66,15 @@ fn crash_at(at: u64, how: Crash) -> bool {
     sim.restart(node);
     let steps = done.get();
     sim.goal_on(node, 0, |env| async move {
-        assert!(!read_state_area(&env.open_disk(disk)).await.unwrap().is_cut_short);
-        let store = ChunkStore::open(env.clone(), env.open_disk(disk)).await.unwrap();
+        assert!(!read_state_area(&TestDisk::open(&env, disk)).await.unwrap().is_cut_short);
+        let store = ChunkStore::open(env.clone(), TestDisk::open(&env, disk)).await.unwrap();
         let (mut area, found) = StateArea::open(&store).await;
         assert!(
             found == expected(steps) || found == expected(STEPS.len().min(steps + 1)),
             "after {steps} steps"
         );
         area.replace(b"next").await.unwrap();
-        assert_eq!(read_state_area(&env.open_disk(disk)).await.unwrap().payloads, [b"next"]);
+        assert_eq!(read_state_area(&TestDisk::open(&env, disk)).await.unwrap().payloads, [b"next"]);
     });
     go();
     steps == STEPS.len()
@@ -94,14 +94,14 @@ fn one_bad_sector_loses_nothing_and_a_replacement_erases_earlier_payloads() {
     let (control, images) = (sim.control(), Rc::new(RefCell::new(Vec::new())));
     let taken = Rc::clone(&images);
     sim.goal_on(node, 0, |env| async move {
-        let (mut area, _) = StateArea::open(&format(env.clone(), env.open_disk(disk)).await).await;
+        let (mut area, _) = StateArea::open(&format(env.clone(), TestDisk::open(&env, disk)).await).await;
         for step in 0..STEPS.len() {
             write(&mut area, step).await.unwrap();
             if step == 2 {
                 for sector in 0..256 {
                     control.break_sectors(disk, sector * 512, 512);
                     assert!(
-                        read_state_area(&env.open_disk(disk)).await.unwrap().payloads == expected(3),
+                        read_state_area(&TestDisk::open(&env, disk)).await.unwrap().payloads == expected(3),
                         "{sector}"
                     );
                     control.heal_disk(disk);
@@ -122,12 +122,12 @@ fn one_bad_sector_loses_nothing_and_a_replacement_erases_earlier_payloads() {
 #[test]
 fn payload_that_does_not_fit_changes_nothing() {
     fault_free_on(geometry(), |env, disk| async move {
-        let (mut area, _) = StateArea::open(&format(env.clone(), env.open_disk(disk)).await).await;
+        let (mut area, _) = StateArea::open(&format(env.clone(), TestDisk::open(&env, disk)).await).await;
         write(&mut area, 0).await.unwrap();
         let large = vec![1; STATE_BYTES as usize];
         assert_eq!(area.append(&large[9000..]).await, Err(StateError::NoRoom(STATE_BYTES)));
         assert_eq!(area.replace(&large).await, Err(StateError::NoRoom(STATE_BYTES)));
-        assert_eq!(read_state_area(&env.open_disk(disk)).await.unwrap().payloads, expected(1));
+        assert_eq!(read_state_area(&TestDisk::open(&env, disk)).await.unwrap().payloads, expected(1));
     });
 }
 
@@ -136,7 +136,7 @@ fn damage_in_the_middle_of_both_halves_is_not_taken_for_the_end() {
     let sim = Sim::new(1, Profile::fault_free());
     let (node, disk, control) = (sim.node("node", 1), sim.disk("disk", geometry()), sim.control());
     sim.goal_on(node, 0, |env| async move {
-        let (mut area, _) = StateArea::open(&format(env.clone(), env.open_disk(disk)).await).await;
+        let (mut area, _) = StateArea::open(&format(env.clone(), TestDisk::open(&env, disk)).await).await;
         for step in 0..3 {
             write(&mut area, step).await.unwrap();
         }
@@ -146,7 +146,7 @@ fn damage_in_the_middle_of_both_halves_is_not_taken_for_the_end() {
         {
             control.break_sectors(disk, sector * 512, 512);
         }
-        let stored = read_state_area(&env.open_disk(disk)).await.unwrap();
+        let stored = read_state_area(&TestDisk::open(&env, disk)).await.unwrap();
         assert!(stored.payloads == expected(1) && stored.is_cut_short);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));

@@ -45,7 +45,7 @@ fn on<F: Future<Output = ()> + 'static>(
         Some(image) => control.disk_from("disk", geometry, image),
         None => control.disk("disk", geometry),
     };
-    control.clone().goal_on(node, 0, move |env| body(World { control, node, env, disk }));
+    control.clone().goal_on(node, 0, move |env| body(World { control, env, disk }));
     sim.run()?;
     Ok(sim.control().image(disk))
 }

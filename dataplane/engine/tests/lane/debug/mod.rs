@@ -9,7 +9,6 @@ mod unreadable_map;
 mod verify;
 
 use std::future::Future;
-use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::debug::{DumpTarget, Finding, StoreCheck, check, dump};
@@ -21,7 +20,7 @@ use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Clock, Env};
-use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
+use ashlar_sim::{Control, DiskGeometry, DiskId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
 use crate::harness::faulty_disk::TestDisk;
@@ -41,7 +40,6 @@ const fn volume() -> VolumeId {
 #[derive(Clone)]
 struct World {
     control: Control,
-    node: NodeId,
     env: SimEnv,
     disk: DiskId,
 }
@@ -51,21 +49,13 @@ fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F + 'static
     let control = sim.control();
     let node = control.node("node", 1);
     let disk = control.disk("disk", DiskGeometry::of_bytes(SIZE_BYTES));
-    control.clone().goal_on(node, 0, move |env| body(World { control, node, env, disk }));
+    control.clone().goal_on(node, 0, move |env| body(World { control, env, disk }));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 impl World {
-    /// Injects no faults. With a plain `SimDisk`, the whole engine would be compiled once more.
     fn open(&self) -> TestDisk {
-        TestDisk {
-            disk: self.env.open_disk(self.disk),
-            control: self.control.clone(),
-            node: self.node,
-            env: self.env.clone(),
-            fault_schedule: Rc::default(),
-            disk_state: Rc::default(),
-        }
+        TestDisk::open(&self.env, self.disk)
     }
 
     fn hash(&self) -> u64 {

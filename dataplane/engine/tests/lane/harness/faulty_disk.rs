@@ -95,7 +95,6 @@ async fn transfer(env: &SimEnv, disk_state: &DiskState, bytes: usize) {
 #[derive(Clone)]
 pub struct TestDisk {
     pub disk: SimDisk,
-    pub control: Control,
     pub node: NodeId,
     pub env: SimEnv,
     pub fault_schedule: Rc<FaultSchedule>,
@@ -125,10 +124,10 @@ fn failure(disk_state: &DiskState) -> DiskError {
 }
 
 impl TestDisk {
-    /// Opens `disk` on the node of `env`, without faults.
-    pub fn open(control: &Control, env: &SimEnv, disk: DiskId) -> Self {
-        let (control, disk, node, env) = (control.clone(), env.open_disk(disk), env.node(), env.clone());
-        Self { disk, control, node, env, fault_schedule: Rc::default(), disk_state: Rc::default() }
+    /// Opens `disk` on the node of `env`, without faults. A store on a plain `SimDisk` would be compiled separately.
+    pub fn open(env: &SimEnv, disk: DiskId) -> Self {
+        let (disk, node, env) = (env.open_disk(disk), env.node(), env.clone());
+        Self { disk, node, env, fault_schedule: Rc::default(), disk_state: Rc::default() }
     }
 
     /// Makes the disk follow `fault_schedule`.
@@ -157,7 +156,7 @@ impl TestDisk {
         let operation = done.then(operation);
         if let Some(InjectedFault::Crash(how)) = injected {
             fault_schedule.is_dead.set(true);
-            self.control.crash(self.node, how);
+            Control::of(&self.env).crash(self.node, how);
         }
         let (env, disk_state) = (self.env.clone(), Rc::clone(&self.disk_state));
         Box::pin(async move {

@@ -309,16 +309,9 @@ impl World {
 
     /// Opens disk `at` on the reactor of `env`.
     pub fn disk_on(&self, at: usize, env: SimEnv) -> TestDisk {
-        let (control, fault_schedule, disk_state) =
-            (self.control.clone(), Rc::clone(&self.fault_schedule), Rc::clone(&self.disk_states[at]));
-        TestDisk {
-            disk: env.open_disk(self.disks[at]),
-            control,
-            node: self.node,
-            env,
-            fault_schedule,
-            disk_state,
-        }
+        let (fault_schedule, disk_state) =
+            (Rc::clone(&self.fault_schedule), Rc::clone(&self.disk_states[at]));
+        TestDisk { disk: env.open_disk(self.disks[at]), node: self.node, env, fault_schedule, disk_state }
     }
 
     /// Crashes the node if it is still up, and restarts it.

@@ -39,6 +39,7 @@ use self::coordinator::{Client, ControlState};
 use self::faults::Wire;
 use self::process::Process;
 use crate::devices::faults::seeds;
+use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::filled;
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::scenario;
@@ -114,7 +115,7 @@ impl Cluster {
                 fence_entries: 4,
                 ..FormatOptions::new(Uuid::from_u128(1 + index as u128), Uuid::from_u128(99))
             };
-            let disk = env.open_disk(self.world.disks[index]);
+            let disk = TestDisk::open(&env, self.world.disks[index]);
             let store = ChunkStore::format(env.clone(), disk, options).await.expect("the disk is blank");
             self.info.set(Some(store.info()));
         }
