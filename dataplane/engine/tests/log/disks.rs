@@ -11,11 +11,10 @@ use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
-use super::support::{LANE, Model, RecordingSink, expect, operation, take_over};
+use super::store::Store;
+use super::support::{AnySink, LANE, Model, RecordingSink, TestLog, expect, operation, take_over};
 use crate::harness::faulty_disk::TestDisk;
 use crate::seeds::{reproducible, seeds};
-
-type Store = ChunkStore<SimEnv, TestDisk>;
 
 const WRITERS: u64 = 4;
 
@@ -42,12 +41,12 @@ impl World {
                     FormatOptions { slot_bytes: 64 << 10, fence_entries: 10, overwrite: true, ..options };
                 ChunkStore::format(env.clone(), disk, options).await.expect("it can be formatted")
             };
-            stores.push(store);
+            stores.push(Store::Disk(store));
         }
         stores
     }
 
-    async fn open(&self, env: &SimEnv, epoch: u64) -> Log<SimEnv, Store, RecordingSink> {
+    async fn open(&self, env: &SimEnv, epoch: u64) -> TestLog {
         let stores = self.stores(env).await;
         let (coordinator, epoch, sink) =
             (Rc::new(self.decisions.clone()), Epoch(epoch), RecordingSink::default());
@@ -56,7 +55,8 @@ impl World {
             .await
             .expect("there is no newer writer");
         if !self.formatted.get() {
-            let log = Log::create(env.clone(), segments, coordinator, epoch, self.config, sink).await;
+            let log =
+                Log::create(env.clone(), segments, coordinator, epoch, self.config, AnySink::new(sink)).await;
             self.formatted.set(true);
             self.model.owner.set(epoch.0);
             return log.expect("the stores are empty and healthy");
@@ -73,7 +73,7 @@ impl World {
         let recovered = found.unwrap_or_else(|error| panic!("{error}"));
         let order = sink.inner.borrow().order.clone();
         expect(&self.control, self.model.recovered(epoch.0, &order));
-        Log::resume(env.clone(), segments, coordinator, epoch, self.config, sink, recovered)
+        Log::resume(env.clone(), segments, coordinator, epoch, self.config, AnySink::new(sink), recovered)
     }
 
     async fn live(self, env: SimEnv, generation: u64, done: Rc<Cell<bool>>) {

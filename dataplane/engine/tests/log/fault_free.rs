@@ -17,14 +17,15 @@ use ashlar_engine::log::{
     Planted, RecoverError, Sink, recover,
 };
 use ashlar_engine::segment::{SegmentWriter, Segments};
-use ashlar_engine::testing::{Medium, MemoryStore};
+use ashlar_engine::testing::Medium;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::timeout::within;
 use ashlar_env::{Buf, BufMut, BufPool, Clock, Spawn};
 use ashlar_sim::{Failure, Profile, Sim, SimEnv};
 use smallvec::SmallVec;
 
-use super::support::{LANE, SEED, take_over};
+use super::store::Store;
+use super::support::{AnySink, LANE, SEED, TestLog, take_over};
 use crate::seeds::{assert_trips, reproducible};
 
 /// The applied operations and the opened segments, in order.
@@ -79,8 +80,8 @@ async fn segments(
     media: &[Medium],
     coordinator: &LocalCoordinator,
     epoch: u64,
-) -> Segments<MemoryStore<SimEnv>> {
-    let stores = media.iter().map(|medium| MemoryStore::new(env.clone(), medium.clone())).collect();
+) -> Segments<Store> {
+    let stores = Store::in_memory(env, media);
     take_over(env, stores, coordinator, Epoch(epoch), &LogConfig::default()).await.unwrap()
 }
 
@@ -112,12 +113,14 @@ fn delay(medium: &Medium, micros: Range<u64>) {
 
 async fn create(
     env: &SimEnv,
-    segments: &Segments<MemoryStore<SimEnv>>,
+    segments: &Segments<Store>,
     coordinator: &LocalCoordinator,
     seen: &Seen,
 ) -> TestLog {
     let (coordinator, config) = (Rc::new(coordinator.clone()), LogConfig::default());
-    Log::create(env.clone(), segments.clone(), coordinator, Epoch(1), config, seen.clone()).await.unwrap()
+    Log::create(env.clone(), segments.clone(), coordinator, Epoch(1), config, AnySink::new(seen.clone()))
+        .await
+        .unwrap()
 }
 
 /// Makes the log drop the second medium, then heals that medium.
@@ -127,8 +130,6 @@ async fn drop_second_replica(log: &TestLog, media: &[Medium]) {
     assert_eq!(log.replica_set(), ReplicaSet::single(0));
     media[1].set_faults(|faults| faults.failed = false);
 }
-
-type TestLog = Log<SimEnv, MemoryStore<SimEnv>, Seen>;
 
 #[test]
 fn appends_are_applied_in_order_over_many_segments_and_recovered() {
@@ -175,7 +176,7 @@ fn appends_are_applied_in_order_over_many_segments_and_recovered() {
             Rc::new(coordinator),
             Epoch(2),
             config,
-            again.clone(),
+            AnySink::new(again.clone()),
             recovered,
         );
         log.append(control("after")).await.unwrap();
@@ -333,8 +334,14 @@ fn idle_log_proves_its_last_record_even_in_a_full_segment_of_a_full_store() {
             let segments = segments(&env, &media, &coordinator, 1).await;
             let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
             let seen = Seen::default();
-            let created =
-                Log::create(env.clone(), segments, Rc::new(coordinator.clone()), Epoch(1), config, seen);
+            let created = Log::create(
+                env.clone(),
+                segments,
+                Rc::new(coordinator.clone()),
+                Epoch(1),
+                config,
+                AnySink::new(seen),
+            );
             let log = created.await.unwrap();
             let start = log.position();
             for _ in 0..count {
@@ -477,8 +484,14 @@ async fn fail_during_an_append(env: SimEnv, planted: Planted) -> Vec<String> {
     let coordinator = LocalCoordinator::default();
     let config = LogConfig { planted, ..LogConfig::default() };
     let segments = segments(&env, &media, &coordinator, 1).await;
-    let created =
-        Log::create(env.clone(), segments, Rc::new(coordinator.clone()), Epoch(1), config, Seen::default());
+    let created = Log::create(
+        env.clone(),
+        segments,
+        Rc::new(coordinator.clone()),
+        Epoch(1),
+        config,
+        AnySink::new(Seen::default()),
+    );
     let log = created.await.unwrap();
     let start = log.position();
     log.append(control("acknowledged")).await.unwrap();

@@ -20,16 +20,15 @@ use ashlar_engine::testing::Medium;
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, Failure, Marks, NodeId, Profile, Sim, SimEnv, sometimes};
 
+use super::store::Store;
 use super::support::{
-    LANE, Model, ROTTEN_BIT, Recording, RecordingSink, SlowCoordinator, Store, check_data, check_replicas,
-    expect, operation, take_over,
+    AnySink, LANE, Model, ROTTEN_BIT, Recording, RecordingSink, SlowCoordinator, TestLog, check_data,
+    check_replicas, expect, operation, take_over,
 };
 use crate::seeds::{assert_trips, reproducible, seeds};
 
 const WRITERS: u64 = 5;
 const SEGMENT_BYTES: u32 = 64 << 10;
-
-type TestLog = Log<SimEnv, Store, RecordingSink>;
 
 /// A position from which recovery can start, and the operations applied up to it.
 #[derive(Clone)]
@@ -97,7 +96,7 @@ impl World {
         if self.model.owner.get() == 0 {
             self.media.iter().for_each(Medium::erase);
         }
-        let stores = self.media.iter().map(|medium| Store::new(env.clone(), medium.clone())).collect();
+        let stores = Store::in_memory(env, &self.media);
         let segments = match take_over(env, stores, &self.decisions, epoch, &self.config).await {
             Ok(segments) => segments,
             Err(_) if self.epoch.get() > epoch.0 => return Ok(None),
@@ -112,7 +111,7 @@ impl World {
                 Rc::new(coordinator),
                 epoch,
                 self.config,
-                sink.clone(),
+                AnySink::new(sink),
             );
             let log = created.await.map_err(|error| format!("store: {error}"))?;
             // The log may start without a store that has failed.
@@ -156,7 +155,7 @@ impl World {
             Rc::new(coordinator),
             epoch,
             self.config,
-            sink,
+            AnySink::new(sink),
             recovered,
         );
         Ok(Some((log, segments, epoch.0)))
@@ -182,7 +181,7 @@ impl World {
             for (id, append) in waiting {
                 match append.await {
                     Ok(()) => {
-                        if !log.sink().has(id) {
+                        if !log.sink().recording().has(id) {
                             self.control
                                 .fail("log", format!("{id} was acknowledged before the sink was notified"));
                         }
@@ -227,7 +226,7 @@ impl World {
             if env.random_below(3) == 0 {
                 let Ok(position) = log.sealed_position().await else { break };
                 if self.epoch.get() == epoch {
-                    let sink = log.sink().inner.borrow().clone();
+                    let sink = log.sink().recording().inner.borrow().clone();
                     *self.checkpoint.borrow_mut() = Some(Checkpoint { position, sink });
                     sometimes!(self.control.marks(), "checkpoint");
                 }
@@ -237,7 +236,7 @@ impl World {
             }
         }
         if log.failure().is_none() {
-            let sink = log.sink().inner.borrow().clone();
+            let sink = log.sink().recording().inner.borrow().clone();
             if log.sealed_position().await.is_ok() {
                 let first = self.checkpoint.borrow().as_ref().map_or(SegmentId(1), |c| c.position.segment);
                 expect(

@@ -3,4 +3,5 @@
 mod disks;
 mod fault_free;
 mod faults;
+mod store;
 mod support;

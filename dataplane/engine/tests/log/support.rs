@@ -1,25 +1,27 @@
 //! Helpers for the log tests: self-identifying operations, and a model of their outcomes.
 
+use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunks, StoreError};
+use ashlar_engine::chunks::StoreError;
 use ashlar_engine::format::record::{BlockChecksum, stored_bytes};
 use ashlar_engine::ids::{ChecksumSeed, Epoch, LaneId, LaneKey, SecretGenerator, SegmentId, SegmentKind};
 use ashlar_engine::log::{
-    Applied, AppliedOp, BlockLocation, CheckpointMin, Commit, Coordinator, Decision, LocalCoordinator,
+    Applied, AppliedOp, BlockLocation, CheckpointMin, Commit, Coordinator, Decision, LocalCoordinator, Log,
     LogConfig, Op, Sink, fencing,
 };
 use ashlar_engine::segment::{FenceMode, Segments};
-use ashlar_engine::testing::{Medium, MemoryStore};
+use ashlar_engine::testing::Medium;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::{Buf, BufMut, BufPool, Clock, Rng};
 use ashlar_sim::{Control, SimEnv};
 use smallvec::SmallVec;
 
+use super::store::Store;
 use crate::epochs::check_epochs;
 
 /// The checksum seed of all writers of [`LANE`].
@@ -30,7 +32,39 @@ pub const LANE: LaneId = LaneId { key: LaneKey(0xA5), index: 3 };
 /// The bit that a test flips to corrupt a byte.
 pub const ROTTEN_BIT: u8 = 4;
 
-pub type Store = MemoryStore<SimEnv>;
+pub type TestLog = Log<SimEnv, Store, AnySink>;
+
+/// A sink without its type, so that all tests share one instance of the log.
+pub struct AnySink(Box<dyn TestSink>);
+
+trait TestSink: Sink + Any {}
+
+impl<S: Sink> TestSink for S {}
+
+impl AnySink {
+    pub fn new(sink: impl Sink) -> Self {
+        Self(Box::new(sink))
+    }
+
+    /// Returns the sink, which must be a [`RecordingSink`].
+    pub fn recording(&self) -> &RecordingSink {
+        (&*self.0 as &dyn Any).downcast_ref().expect("the sink records")
+    }
+}
+
+impl Sink for AnySink {
+    fn applied(&self, op: &AppliedOp<'_>) {
+        self.0.applied(op);
+    }
+
+    fn segment_opened(&self, segment: SegmentId) {
+        self.0.segment_opened(segment);
+    }
+
+    fn segment_sealed(&self, segment: SegmentId, length: u32) {
+        self.0.segment_sealed(segment, length);
+    }
+}
 
 /// Allocates a buffer of `len` bytes.
 pub fn buffer(len: usize) -> BufMut {
@@ -168,13 +202,13 @@ impl Coordinator for SlowCoordinator {
 }
 
 /// Fences and lists the `stores` that respond, as the writer of [`LANE`] with `epoch`.
-pub async fn take_over<C: Chunks>(
+pub async fn take_over(
     env: &SimEnv,
-    stores: Vec<C>,
+    stores: Vec<Store>,
     coordinator: &LocalCoordinator,
     epoch: Epoch,
     config: &LogConfig,
-) -> Result<Segments<C>, StoreError> {
+) -> Result<Segments<Store>, StoreError> {
     let coordinator: Rc<dyn Coordinator> = Rc::new(coordinator.clone());
     let segments = Segments::new(
         LANE,
