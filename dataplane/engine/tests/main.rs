@@ -1,5 +1,7 @@
 //! The engine's integration tests. They are one program, so that they share the instances of its generic code.
 
+#[path = "common/body.rs"]
+mod body;
 #[path = "common/epochs.rs"]
 mod epochs;
 mod fast_path;

@@ -12,6 +12,7 @@ use ashlar_engine::stripe::Code;
 use ashlar_env::Rng;
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
+use crate::body::{Body, boxed};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::world::{SimLane, World, tiny};
@@ -33,7 +34,11 @@ struct Aged {
     patterns: Vec<u8>,
 }
 
-fn run<F: Future<Output = ()>>(code: Option<Code>, body: impl FnOnce(Aged) -> F + 'static) {
+fn run<F: Future<Output = ()> + 'static>(code: Option<Code>, body: impl FnOnce(Aged) -> F + 'static) {
+    run_boxed(code, boxed(body));
+}
+
+fn run_boxed(code: Option<Code>, body: Body<'static, Aged>) {
     let sim = reproducible(Sim::new(5, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig {

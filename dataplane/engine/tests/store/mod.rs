@@ -24,6 +24,8 @@ use ashlar_engine::store::FormatOptions;
 use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
+use crate::body::{Body, boxed};
+
 /// Slots are 32 KiB, of which 24 KiB hold data.
 const SLOT_BYTES: u32 = 32 << 10;
 const SLOTS: u64 = 6;
@@ -52,10 +54,14 @@ fn fault_free_on<F: Future<Output = ()> + 'static>(
     geometry: DiskGeometry,
     test: impl FnOnce(SimEnv, ashlar_sim::DiskId) -> F,
 ) {
+    fault_free_boxed(geometry, boxed(|(env, disk)| test(env, disk)));
+}
+
+fn fault_free_boxed(geometry: DiskGeometry, test: Body<'_, (SimEnv, ashlar_sim::DiskId)>) {
     let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disk = sim.disk("disk", geometry);
-    sim.goal_on(node, 0, |env| test(env, disk));
+    sim.goal_on(node, 0, |env| test((env, disk)));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 

@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 use super::model::{fill, id};
 use super::{SLOTS, geometry, options};
+use crate::body::{Body, boxed};
 use crate::harness::faulty_disk::{FaultSchedule, InjectedFault, TestDisk};
 
 pub(super) type Store = ChunkStore<SimEnv, TestDisk>;
@@ -93,6 +94,10 @@ pub(super) fn with<F: Future<Output = ()> + 'static>(
     geometries: &[DiskGeometry],
     test: impl FnOnce(SimEnv, TestPool, Vec<Store>) -> F + 'static,
 ) {
+    with_boxed(geometries, boxed(|(env, pool, stores)| test(env, pool, stores)));
+}
+
+fn with_boxed(geometries: &[DiskGeometry], test: Body<'static, (SimEnv, TestPool, Vec<Store>)>) {
     let sim = Sim::new(1, Profile::fault_free());
     let bench = Bench::new(&sim, geometries);
     sim.goal_on(bench.node, 0, |env| async move {
@@ -101,7 +106,7 @@ pub(super) fn with<F: Future<Output = ()> + 'static>(
         for store in &stores {
             pool.add(store.clone()).await.unwrap();
         }
-        test(env, pool, stores).await;
+        test((env, pool, stores)).await;
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }

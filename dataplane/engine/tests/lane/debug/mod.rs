@@ -23,6 +23,7 @@ use ashlar_env::{Clock, Env};
 use ashlar_sim::{Control, DiskGeometry, DiskId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
+use crate::body::{Body, boxed};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::declare;
 use crate::seeds::reproducible;
@@ -45,6 +46,10 @@ struct World {
 }
 
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F + 'static) {
+    run_boxed(boxed(body));
+}
+
+fn run_boxed(body: Body<'static, World>) {
     let sim = reproducible(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let node = control.node("node", 1);

@@ -15,6 +15,7 @@ use ashlar_env::{Buf, Clock};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
 use super::{BLOCK, Content, Domain, STORE, block_of, range, read, sleep, write};
+use crate::body::{Body, boxed};
 use crate::harness::helpers::{id, pool};
 use crate::harness::world::World;
 use crate::seeds::reproducible;
@@ -34,6 +35,10 @@ fn run_with<F: Future<Output = ()> + 'static>(
     config: LaneConfig,
     body: impl FnOnce(Rc<Domain>) -> F + 'static,
 ) {
+    run_boxed(config, boxed(body));
+}
+
+fn run_boxed(config: LaneConfig, body: Body<'static, Rc<Domain>>) {
     let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(128 << 20));

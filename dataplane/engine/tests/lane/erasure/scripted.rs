@@ -15,6 +15,7 @@ use ashlar_env::join::join_until;
 use ashlar_env::{Buf, Clock, Env};
 use ashlar_sim::{Crash, DiskGeometry, Prng, Profile, Sim, SimEnv};
 
+use crate::body::{Body, boxed};
 use crate::harness::cold_start::{self, check_stripes};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{id, pool};
@@ -47,12 +48,16 @@ struct Fixture {
 }
 
 /// Runs `body` on a lane with `blocks` encoded blocks. The first of `codes` is in use.
-fn run<F: Future<Output = ()>>(
+fn run<F: Future<Output = ()> + 'static>(
     devices: usize,
     codes: &[Code],
     blocks: usize,
     body: impl FnOnce(Fixture) -> F + 'static,
 ) {
+    run_boxed(devices, codes, blocks, boxed(body));
+}
+
+fn run_boxed(devices: usize, codes: &[Code], blocks: usize, body: Body<'static, Fixture>) {
     let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world =

@@ -9,8 +9,9 @@ use ashlar_engine::log::LocalCoordinator;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Buf, BufPool, buf::PoolPlan};
-use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
+use ashlar_sim::{DiskGeometry, NodeId, Profile, Sim, SimEnv};
 
+use crate::body::{Body, boxed};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::reproducible;
@@ -20,23 +21,20 @@ pub fn id(number: u128) -> VolumeId {
 }
 
 pub fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
-    let sim = reproducible(Sim::new(7, Profile::fault_free()));
-    let control = sim.control();
-    let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(8 << 20));
-    world.slot_bytes = 128 << 10;
-    let node = world.node;
-    control.goal_on(node, 0, |_| body(world));
-    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+    run_boxed(|world| world.node, boxed(body));
 }
 
 /// Runs `body` on a separate node, so that it survives crashes of the lane's node.
 pub fn run_on_driver_node<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
+    run_boxed(|world| world.control.node("chaos", 1), boxed(body));
+}
+
+fn run_boxed(node: fn(&World) -> NodeId, body: Body<'_, World>) {
     let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(8 << 20));
     world.slot_bytes = 128 << 10;
-    let chaos = control.node("chaos", 1);
-    control.goal_on(chaos, 0, |_| body(world));
+    control.goal_on(node(&world), 0, |_| body(world));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 

@@ -14,6 +14,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
+use crate::body::{Body, boxed};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::world::{SimLane, World, take_all_slots, tiny};
@@ -23,12 +24,16 @@ const BLOCKS: u64 = 100;
 
 /// Runs `body` on a separate node, against a `World` with two replicas on `devices` devices.
 pub fn run<F: Future<Output = ()> + 'static>(devices: usize, body: impl FnOnce(World, SimEnv) -> F) {
+    run_boxed(devices, boxed(|(world, env)| body(world, env)));
+}
+
+fn run_boxed(devices: usize, body: Body<'_, (World, SimEnv)>) {
     let sim = reproducible(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::with_disks(&control, tiny(1), &vec![DiskGeometry::of_bytes(8 << 20); devices]);
     world.replicas = 2;
     let chaos = control.node("chaos", 1);
-    control.goal_on(chaos, 0, |env| body(world, env));
+    control.goal_on(chaos, 0, |env| body((world, env)));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 

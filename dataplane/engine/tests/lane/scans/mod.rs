@@ -14,6 +14,7 @@ use ashlar_env::join::join;
 use ashlar_env::{BufPool, Clock};
 use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 
+use crate::body::{Body, boxed};
 use crate::harness::helpers::{id, pool};
 use crate::harness::world::{SimLane, World};
 use crate::seeds::reproducible;
@@ -36,11 +37,15 @@ struct Fixture {
 }
 
 /// Runs `body` on a lane with `disks` devices of 48 slots, after `configure` has changed its world.
-fn run<F: Future<Output = ()>>(
+fn run<F: Future<Output = ()> + 'static>(
     disks: usize,
     configure: impl FnOnce(&mut World),
     body: impl FnOnce(Fixture) -> F + 'static,
 ) {
+    run_boxed(disks, Box::new(configure), boxed(body));
+}
+
+fn run_boxed(disks: usize, configure: Box<dyn FnOnce(&mut World) + '_>, body: Body<'static, Fixture>) {
     let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { batch_bytes: 256 << 10, ..LaneConfig::default() };

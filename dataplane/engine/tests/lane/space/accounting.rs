@@ -15,6 +15,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
+use crate::body::{Body, boxed};
 use crate::harness::helpers::{filled, id, read, run, write};
 use crate::harness::world::{SimLane, World, take_all_slots, tiny};
 use crate::seeds::reproducible;
@@ -295,6 +296,16 @@ fn run_with<F: Future<Output = ()> + 'static>(
     slot_bytes: u32,
     config: LaneConfig,
     body: impl FnOnce(World) -> F,
+) {
+    run_boxed(profile, disks_bytes, slot_bytes, config, boxed(body));
+}
+
+fn run_boxed(
+    profile: Profile,
+    disks_bytes: &[u64],
+    slot_bytes: u32,
+    config: LaneConfig,
+    body: Body<'_, World>,
 ) {
     let sim = reproducible(Sim::new(7, profile));
     let control = sim.control();

@@ -12,6 +12,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Allocator, Crash, DiskGeometry, Profile, Sim, SimEnv};
 
+use crate::body::{Body, boxed};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{filled, id, read};
 use crate::harness::world::{SimLane, World, tiny};
@@ -37,6 +38,10 @@ fn run<F: Future<Output = ()> + 'static>(
     replicas: usize,
     body: impl FnOnce(Bench, SimEnv) -> F + 'static,
 ) {
+    run_boxed(seed, allocator, replicas, boxed(|(bench, env)| body(bench, env)));
+}
+
+fn run_boxed(seed: u64, allocator: Allocator, replicas: usize, body: Body<'static, (Bench, SimEnv)>) {
     let sim = reproducible(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let mut world =
@@ -47,7 +52,7 @@ fn run<F: Future<Output = ()> + 'static>(
         let pool = world.format_pool().await;
         let lane = world.create(&world.lane_stores(pool.clone()).await).await;
         let volume = lane.create_volume(id(1), 1 << 30).await.unwrap();
-        body(Bench { world, pool, lane, volume, written: 0..0 }, env).await;
+        body((Bench { world, pool, lane, volume, written: 0..0 }, env)).await;
     });
     sim.run().unwrap_or_else(|failure| panic!("{allocator:?}, {replicas} replicas: {failure}"));
 }

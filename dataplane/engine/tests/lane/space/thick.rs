@@ -12,6 +12,7 @@ use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Marks, Prng, Profile, Sim, SimEnv};
 
+use crate::body::{Body, boxed};
 use crate::harness::admin::{Admin, Model, Pending};
 use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::host::{Host, Tolerance};
@@ -27,6 +28,10 @@ const NEIGHBOUR: LaneId = LaneId { key: LaneKey(0x77), index: 0 };
 
 /// Runs `body` on a disk sized for 128 slots of 128 KiB, two of which do not fit.
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
+    run_boxed(boxed(body));
+}
+
+fn run_boxed(body: Body<'_, World>) {
     let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(16 << 20));

@@ -20,6 +20,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Env, Spawn};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
+use crate::body::{Body, boxed};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{filled, id};
 use crate::harness::world::World;
@@ -163,6 +164,10 @@ fn run_on<F: Future<Output = ()> + 'static>(
     bytes: u64,
     body: impl FnOnce(Node) -> F,
 ) {
+    run_boxed(seed, replicas, bytes, boxed(body));
+}
+
+fn run_boxed(seed: u64, replicas: usize, bytes: u64, body: Body<'_, Node>) {
     let sim = reproducible(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { batch_bytes: 64 << 10, ..LaneConfig::default() };

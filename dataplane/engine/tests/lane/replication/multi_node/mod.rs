@@ -38,6 +38,7 @@ use uuid::Uuid;
 use self::coordinator::{Client, ControlState};
 use self::faults::Wire;
 use self::process::Process;
+use crate::body::{Body, boxed};
 use crate::devices::faults::seeds;
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::filled;
@@ -554,10 +555,21 @@ fn simulate<F: Future<Output = ()> + 'static>(
 fn simulate_on<F: Future<Output = ()> + 'static>(
     size: Size,
     seed: u64,
-    mut profile: Profile,
+    profile: Profile,
     marks: &mut Marks,
     configure: impl FnOnce(&mut LaneConfig),
     body: impl FnOnce(Cluster) -> F,
+) -> Result<u64, Failure> {
+    simulate_boxed(size, seed, profile, marks, Box::new(configure), boxed(body))
+}
+
+fn simulate_boxed(
+    size: Size,
+    seed: u64,
+    mut profile: Profile,
+    marks: &mut Marks,
+    configure: Box<dyn FnOnce(&mut LaneConfig) + '_>,
+    body: Body<'_, Cluster>,
 ) -> Result<u64, Failure> {
     let mut rng = Prng::split(seed, "nodes", 0);
     profile.pool = Profile::fault_free().pool;
