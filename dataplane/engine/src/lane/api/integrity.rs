@@ -81,10 +81,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn rebuild_within(
         &self,
         budget: &RebuildBudget,
-        progress: impl FnMut(u64, u64),
+        mut progress: impl FnMut(u64, u64),
     ) -> Result<u64, LaneError> {
         self.loaded().await?;
-        self.0.rebuilder.rebuild_within(budget, progress).await
+        self.0.rebuilder.rebuild_within(budget, &mut progress).await
     }
 
     /// Starts to replace `chunks`, which the drain of their device cannot move. The open ones are sealed. The sealed

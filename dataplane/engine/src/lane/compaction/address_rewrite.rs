@@ -132,7 +132,7 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
         left: &mut usize,
     ) -> (Vec<(u64, Entry)>, Option<u64>) {
         let mut relocated = Vec::new();
-        let visit = |visited: Visit<'_>| {
+        let mut visit = |visited: Visit<'_>| {
             let Visit::Leaf { first, this, .. } = visited else { return ControlFlow::Continue(()) };
             let state = self.base.state();
             let is_relocated = |(_, entry): &(u64, Entry)| state.is_readdressable(volume, *entry);
@@ -145,7 +145,7 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
             }
         };
         let empty = Tree::at_level(tree.shape(), tree.level(), Entry::EMPTY);
-        let end = self.maps.walk_from(first, volume, tree, &empty, Birth::NONE, visit).await;
+        let end = self.maps.walk_from(first, volume, tree, &empty, Birth::NONE, &mut visit).await;
         // Skip unreadable pages. The error is reported to the operation that needs them.
         (relocated, end.unwrap_or_else(|unreadable| Some(unreadable.end)))
     }

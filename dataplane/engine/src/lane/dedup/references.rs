@@ -108,7 +108,7 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
         let before = self.base.state().version(volume, Some(base));
         let before = before.unwrap_or_else(|| Tree::at_level(tree.shape(), 0, Entry::EMPTY));
         let (mut runs, mut leaves) = (Vec::<(u64, u32)>::new(), 0);
-        let visit = |visited: Visit<'_>| {
+        let mut visit = |visited: Visit<'_>| {
             let Visit::Leaf { this, .. } = visited else { return ControlFlow::Continue(()) };
             for block in this.iter().filter_map(|entry| entry.store_block()) {
                 match runs.last_mut() {
@@ -123,7 +123,7 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
             leaves += 1;
             if leaves < STEP_LEAVES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
-        let end = self.maps.walk_from(block, volume, &tree, &before, Birth::NONE, visit).await;
+        let end = self.maps.walk_from(block, volume, &tree, &before, Birth::NONE, &mut visit).await;
         let end = end.map_err(|unreadable| unreadable.error)?.filter(|end| *end < u64::MAX);
         if end.is_none() {
             position.base = snapshot.unwrap_or(base);

@@ -45,7 +45,7 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
         };
         let Some((volume, tree)) = next else { return Ok(Reply::Scanned { next: None, replaced: 0 }) };
         let (mut selected, mut leaves) = (Vec::new(), 0);
-        let visit = |visited: Visit<'_>| {
+        let mut visit = |visited: Visit<'_>| {
             let Visit::Leaf { first, this, .. } = visited else { return ControlFlow::Continue(()) };
             let is_wanted = |(_, entry): &Selected| entry.is_local() && is_selected(entry.address().segment);
             selected.extend((first..).zip(this.iter().copied()).filter(is_wanted));
@@ -55,7 +55,7 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
         };
         let (first, empty) =
             (if volume == from.0 { from.1 } else { 0 }, Tree::at_level(tree.shape(), 0, Entry::EMPTY));
-        let end = self.maps.walk_from(first, volume, &tree, &empty, Birth::NONE, visit).await;
+        let end = self.maps.walk_from(first, volume, &tree, &empty, Birth::NONE, &mut visit).await;
         drop(tree);
         // An unreadable page is skipped. The operations that need it report the error.
         let end = end.unwrap_or_else(|unreadable| Some(unreadable.end)).filter(|end| *end < u64::MAX);

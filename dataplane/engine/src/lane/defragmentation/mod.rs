@@ -206,7 +206,7 @@ impl<E: Env, C: Chunks> Defragmenter<E, C> {
         let range_of = |block: u64| block & !(config.range_blocks - 1);
         let (mut leaves, mut resume) = (0, None);
         let (mut range, mut runs, mut run_end) = (0, 0, Address::LAST);
-        let visit = |visited: Visit<'_>| {
+        let mut visit = |visited: Visit<'_>| {
             let Visit::Leaf { first, this, .. } = visited else { return ControlFlow::Continue(()) };
             leaves += 1;
             if leaves > LEAVES_PER_STEP && range_of(first) != range {
@@ -230,7 +230,7 @@ impl<E: Env, C: Chunks> Defragmenter<E, C> {
         };
         let first = if volume == from.0 { from.1 } else { 0 };
         let empty = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
-        let walked = self.maps.walk_from(first, volume, &tree, &empty, floor, visit).await;
+        let walked = self.maps.walk_from(first, volume, &tree, &empty, floor, &mut visit).await;
         // An unreadable page is skipped. The operations that need it report the error.
         let resume = walked.map_or_else(|unreadable| Some(unreadable.end), |_| resume);
         Some(resume.map_or((volume + 1, 0), |block| (volume, block)))

@@ -111,7 +111,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     pub(crate) async fn rebuild_within(
         &self,
         budget: &RebuildBudget,
-        progress: impl FnMut(u64, u64),
+        progress: &mut dyn FnMut(u64, u64),
     ) -> Result<u64, LaneError> {
         let segments = &self.base.segments;
         if !segments.may_need_rebuild() || self.minimum.postpones_rebuild() {

@@ -95,7 +95,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         floor: Birth,
         mut on_difference: impl FnMut(Difference),
     ) -> Result<(), LaneError> {
-        let visit = |visited: Visit<'_>| {
+        let mut visit = |visited: Visit<'_>| {
             match visited {
                 Visit::Page { page, saved: true, .. } => on_difference(Difference::Page(page)),
                 Visit::Page { .. } => {}
@@ -106,7 +106,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
             }
             ControlFlow::Continue(())
         };
-        self.walk_from(0, volume, this, other, floor, visit)
+        self.walk_from(0, volume, this, other, floor, &mut visit)
             .await
             .map(drop)
             .map_err(|unreadable| unreadable.error)
@@ -124,7 +124,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         ranges_max: usize,
     ) -> Result<(Vec<(u64, u64)>, Option<u64>), LaneError> {
         let mut ranges: Vec<(u64, u64)> = Vec::new();
-        let visit = |visited: Visit<'_>| {
+        let mut visit = |visited: Visit<'_>| {
             let Visit::Leaf { first, this, other } = visited else { return ControlFlow::Continue(()) };
             for (block, _) in differing(first, this, other).filter(|(block, _)| *block >= start) {
                 match ranges.last_mut() {
@@ -135,7 +135,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
             if ranges.len() > ranges_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         let end = self
-            .walk_with(start, volume, (this, other), Birth::NONE, Holes::Inherited, visit)
+            .walk_with(start, volume, (this, other), Birth::NONE, Holes::Inherited, &mut visit)
             .await
             .map_err(|unreadable| unreadable.error)?;
         Ok((ranges, end))
@@ -151,7 +151,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         this: &Tree,
         other: &Tree,
         floor: Birth,
-        visit: impl FnMut(Visit<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Visit<'_>) -> ControlFlow<()>,
     ) -> Result<Option<u64>, UnreadableNode> {
         self.walk_with(from, volume, (this, other), floor, Holes::None, visit).await
     }
@@ -164,7 +164,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         (this, other): (&Tree, &Tree),
         floor: Birth,
         holes: Holes,
-        mut visit: impl FnMut(Visit<'_>) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Visit<'_>) -> ControlFlow<()>,
     ) -> Result<Option<u64>, UnreadableNode> {
         let level = this.level().max(other.level());
         let root = |tree: &Tree| {

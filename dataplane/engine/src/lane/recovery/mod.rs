@@ -464,13 +464,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
         let unfinished = recoverer.delete_unfinished().await?;
         let mut events = Vec::new();
-        let each = |event: Event<'_>| events.push(DeltaEvent::from_event(event));
-        let read = read_log(&segments, &*coordinator, record.position, &config.log, each).await?;
+        let mut each = |event: Event<'_>| events.push(DeltaEvent::from_event(event));
+        let read = read_log(&segments, &*coordinator, record.position, &config.log, &mut each).await?;
         // The log may have deleted a required object. Each attempt that got beyond this would take another segment.
         let mut contents = Contents::of(&lane.base.state());
         events.iter().for_each(|event| contents.apply(event));
         contents.check(coordinator.required_objects(segments.lane()))?;
-        let recovered = end_log(read, |event| events.push(DeltaEvent::from_event(event))).await?;
+        let recovered = end_log(read, &mut |event| events.push(DeltaEvent::from_event(event))).await?;
         recoverer.replay_all(&events).await?;
         // Open and seal events are reported even for empty segments, so they do not count as operations.
         let operations =
@@ -523,8 +523,8 @@ async fn check_creations<E: Env, C: Chunks>(
     if check(&contents).is_ok() {
         return Ok(());
     }
-    let each = |event: Event<'_>| contents.apply(&DeltaEvent::from_event(event));
-    read_log(&base.segments, coordinator, record.position, &base.config.log, each).await?;
+    let mut each = |event: Event<'_>| contents.apply(&DeltaEvent::from_event(event));
+    read_log(&base.segments, coordinator, record.position, &base.config.log, &mut each).await?;
     check(&contents)
 }
 

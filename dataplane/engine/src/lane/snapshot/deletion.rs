@@ -117,7 +117,7 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
         };
         let mut from = Some(0);
         while let Some(start) = from {
-            let visit = |visited: Visit<'_>| {
+            let mut visit = |visited: Visit<'_>| {
                 match visited {
                     // After a resume, the pages above the first leaf have already been collected.
                     Visit::Page { page, saved: true, first, .. } if first >= start => collect(page),
@@ -131,7 +131,7 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
                 }
                 ControlFlow::Continue(())
             };
-            from = match self.maps.walk_from(start, volume, this, next, floor, visit).await {
+            from = match self.maps.walk_from(start, volume, this, next, floor, &mut visit).await {
                 // Entries below an unreadable page stay counted as live until compaction checks their
                 // references.
                 Err(unreadable) if unreadable.error.is_data_error() => Some(unreadable.end),

@@ -277,7 +277,7 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
         for (trees, is_reversed) in [((new, old), false), ((old, new), true)] {
             let (start, mut leaves) = (page.start, 0);
             let ranges_max = page.ranges_max.saturating_add(page.changed.len());
-            let visit = |visited: Visit<'_>| {
+            let mut visit = |visited: Visit<'_>| {
                 let Visit::Leaf { first, this, other } = visited else { return ControlFlow::Continue(()) };
                 for (block, (this, other)) in (first..).zip(this.iter().zip(other)) {
                     if block < start || this == other || this.is_zero() || (is_reversed && !other.is_zero()) {
@@ -294,7 +294,8 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
                 let is_full = leaves >= LEAVES_PER_PAGE || page.changed.len() > ranges_max;
                 if is_full || first >= page.end { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
-            let end = self.maps.walk_with(start, volume, trees, Birth::NONE, Holes::Inherited, visit).await;
+            let end =
+                self.maps.walk_with(start, volume, trees, Birth::NONE, Holes::Inherited, &mut visit).await;
             page.end = page.end.min(end.map_err(|unreadable| unreadable.error)?.unwrap_or(u64::MAX));
         }
         Ok(())

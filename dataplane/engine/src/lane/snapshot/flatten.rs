@@ -119,12 +119,12 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
             (all.collect::<Vec<_>>(), Tree::at_level(state.shape, 0, Entry::EMPTY))
         };
         for (origin, tree) in versions {
-            let visit = |visited: Visit<'_>| match visited {
+            let mut visit = |visited: Visit<'_>| match visited {
                 Visit::Leaf { this, .. } if this.iter().any(|it| it.is_inherited()) => ControlFlow::Break(()),
                 _ => ControlFlow::Continue(()),
             };
             let found =
-                self.maps.walk_with(0, volume, (&tree, &before), Birth::NONE, Holes::Inherited, visit);
+                self.maps.walk_with(0, volume, (&tree, &before), Birth::NONE, Holes::Inherited, &mut visit);
             if origin.is_some() || found.await.map_err(|unreadable| unreadable.error)?.is_some() {
                 return Ok(false);
             }

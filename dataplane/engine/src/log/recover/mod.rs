@@ -156,7 +156,7 @@ pub async fn recover<C: Chunks>(
     mut each: impl FnMut(Event<'_>),
 ) -> Result<Recovered<C::Chunk>, RecoverError> {
     let log = read_log(segments, coordinator, from, config, &mut each).await?;
-    end_log(log, each).await
+    end_log(log, &mut each).await
 }
 
 /// A log that has been read to its end, and not changed.
@@ -172,11 +172,11 @@ pub(crate) async fn read_log<'a, C: Chunks>(
     coordinator: &'a dyn Coordinator,
     from: Position,
     config: &LogConfig,
-    mut each: impl FnMut(Event<'_>),
+    each: &mut dyn FnMut(Event<'_>),
 ) -> Result<ReadLog<'a, C>, RecoverError> {
     let (epoch, reachable, planted) = (segments.epoch(), segments.visible(), config.planted);
     let recovery = Recovery { segments, coordinator, epoch, reachable, planted };
-    let (walked, end) = recovery.walk(from, &mut each).await?;
+    let (walked, end) = recovery.walk(from, each).await?;
     recovery.check_end(&walked, &end).await?;
     Ok(ReadLog { recovery, walked, end })
 }
@@ -184,7 +184,7 @@ pub(crate) async fn read_log<'a, C: Chunks>(
 /// Performs the rest of [`recover`], which reports the seal of each segment.
 pub(crate) async fn end_log<C: Chunks>(
     ReadLog { recovery, mut walked, end }: ReadLog<'_, C>,
-    mut each: impl FnMut(Event<'_>),
+    each: &mut dyn FnMut(Event<'_>),
 ) -> Result<Recovered<C::Chunk>, RecoverError> {
     let segments = recovery.segments;
     recovery.commit_cut(&walked, &end).await?;

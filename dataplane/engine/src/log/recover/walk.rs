@@ -63,7 +63,7 @@ impl<C: Chunks> Recovery<'_, C> {
     pub async fn walk(
         &self,
         from: Position,
-        each: &mut impl FnMut(Event<'_>),
+        each: &mut dyn FnMut(Event<'_>),
     ) -> Result<(Vec<WalkedSegment>, Position), RecoverError> {
         let mut walked: Vec<WalkedSegment> = Vec::new();
         let mut at = from;
@@ -86,7 +86,7 @@ impl<C: Chunks> Recovery<'_, C> {
     async fn segment(
         &self,
         at: Position,
-        each: &mut impl FnMut(Event<'_>),
+        each: &mut dyn FnMut(Event<'_>),
     ) -> Result<(WalkedSegment, Position), RecoverError> {
         let segment = at.segment;
         let decision = self.coordinator.decision(self.segments.lane(), segment);

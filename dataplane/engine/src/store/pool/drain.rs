@@ -67,11 +67,15 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// * [`PoolError::Unknown`] if the store is not in the pool or was removed during the drain. Its
     ///   remaining chunks were then not moved, although the pool no longer lists them.
     /// * [`PoolError::NoTarget`] if no other store accepts a chunk.
-    pub async fn drain(&self, device: Uuid, progress: impl FnMut(Progress)) -> Result<Drained, PoolError> {
+    pub async fn drain(
+        &self,
+        device: Uuid,
+        mut progress: impl FnMut(Progress),
+    ) -> Result<Drained, PoolError> {
         let store = self.inner.store(device)?;
         store.set_closed(true);
         let mut drained =
-            self.move_sealed(&store, progress).await.inspect_err(|_| self.inner.note_change())?;
+            self.move_sealed(&store, &mut progress).await.inspect_err(|_| self.inner.note_change())?;
         self.inner.select_on(device, |location| self.inner.forget_if_abandoned(location)).await;
         // Owners on other reactors and nodes list their chunks again, and replace those that are still here.
         self.inner.note_change();
@@ -87,7 +91,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     async fn move_sealed(
         &self,
         store: &PoolDevice<E, D>,
-        mut progress: impl FnMut(Progress),
+        progress: &mut dyn FnMut(Progress),
     ) -> Result<Drained, PoolError> {
         let device = store.device();
         let sealed = self.inner.select_on(device, |it| it.is_sealed().then_some(it.id)).await;

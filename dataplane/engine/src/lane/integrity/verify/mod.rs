@@ -317,7 +317,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             };
             let Some((this, before)) = trees else { return Ok(false) };
             let (mut items, mut inherited, holes) = (Vec::new(), None, self.holes_to_visit(version));
-            let visit = |visited: Visit<'_>| {
+            let mut visit = |visited: Visit<'_>| {
                 if let (Holes::Inherited, Visit::Leaf { first, this, .. }) = (holes, &visited) {
                     inherited =
                         (*first..).zip(*this).find(|(_, it)| it.is_inherited()).map(|(block, _)| block);
@@ -326,8 +326,11 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 if inherited.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
             let trees = (&this, &before);
-            let walked =
-                self.verifier.maps.walk_with(from, version.volume, trees, Birth::NONE, holes, visit).await;
+            let walked = self
+                .verifier
+                .maps
+                .walk_with(from, version.volume, trees, Birth::NONE, holes, &mut visit)
+                .await;
             self.report.borrow_mut().inherited.extend(inherited.map(|block| Corruption {
                 blocks: block..=block,
                 what: "it is inherited from an origin that has been released".into(),
