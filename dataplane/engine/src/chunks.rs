@@ -467,9 +467,9 @@ pub(crate) async fn select_chunks(
     store: &impl Chunks,
     lane: LaneId,
     slice_items: usize,
-    condition: impl FnMut(&ChunkStat) -> bool,
+    mut condition: impl FnMut(&ChunkStat) -> bool,
 ) -> Vec<ChunkStat> {
-    select_chunks_from(store, lane, 0, slice_items, condition).await
+    select_chunks_from(store, lane, 0, slice_items, &mut condition).await
 }
 
 /// Returns the result of [`select_chunks`] for the segments from number `first` on, without visiting the others.
@@ -478,12 +478,12 @@ pub(crate) async fn select_chunks_from(
     lane: LaneId,
     first: u64,
     slice_items: usize,
-    mut condition: impl FnMut(&ChunkStat) -> bool,
+    condition: &mut dyn FnMut(&ChunkStat) -> bool,
 ) -> Vec<ChunkStat> {
     let following = |last: Option<&ChunkStat>, count| {
         store.list_after(lane, last.map(|it| it.id).or(ChunkId::before(lane, first)), count)
     };
-    walk(slice_items, following, |stat| condition(stat).then_some(*stat)).await
+    walk(slice_items, &following, &mut |stat| condition(stat).then_some(*stat)).await
 }
 
 /// Combines `values` into one [revision](Chunks::revision).

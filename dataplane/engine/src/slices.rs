@@ -18,12 +18,14 @@ pub(crate) const SLICE_ITEMS: usize = 512;
 /// The number of segment numbers in a [`SegmentRange`].
 const RANGE_SEGMENTS: u64 = 256;
 
-/// Returns what `select` makes of the items of a collection. `following` returns as many items as it is asked for
-/// after the given one, or fewer at the end. A collection of less than one slice is visited in one step.
+/// Returns as many items of a collection as it is asked for after the given one, or fewer at the end.
+type Following<'a, I> = dyn Fn(Option<&I>, usize) -> Vec<I> + 'a;
+
+/// Returns what `select` makes of the items of a collection. Less than one slice is visited in one step.
 pub(crate) async fn walk<I, T>(
     slice_items: usize,
-    following: impl Fn(Option<&I>, usize) -> Vec<I>,
-    mut select: impl FnMut(&I) -> Option<T>,
+    following: &Following<'_, I>,
+    mut select: &mut dyn FnMut(&I) -> Option<T>,
 ) -> Vec<T> {
     let (mut selected, mut slice) = (Vec::new(), following(None, slice_items));
     loop {

@@ -369,7 +369,7 @@ impl<C: Chunks> Segments<C> {
 /// Reads the start of the newest open chunks of `lane` on `store`, from segment `first` on. Fails only if the store is
 /// unreachable.
 pub(crate) async fn probe<C: Chunks>(store: &C, lane: LaneId, first: u64) -> Result<(), StoreError> {
-    let open = select_chunks_from(store, lane, first, SLICE_ITEMS, |stat| stat.sealed.is_none())
+    let open = select_chunks_from(store, lane, first, SLICE_ITEMS, &mut |stat| stat.sealed.is_none())
         .await
         .into_iter()
         .rev();

@@ -492,7 +492,7 @@ impl<C: Chunks> Segments<C> {
     pub(crate) async fn select<T>(&self, mut select: impl FnMut(SegmentId) -> Option<T>) -> Vec<T> {
         let following =
             |last: Option<&_>, count| slices::keys_after(&self.inner.registry.borrow(), last, count);
-        slices::walk(self.slice_items(), following, |segment| select(*segment)).await
+        slices::walk(self.slice_items(), &following, &mut |segment| select(*segment)).await
     }
 
     /// Returns true if a registered segment satisfies `condition`.
@@ -618,10 +618,14 @@ impl<C: Chunks> Segments<C> {
     ) -> Vec<(u8, ChunkStat)> {
         let mut all = Vec::new();
         for at in self.visible().and(stores).iter() {
-            let chunks =
-                select_chunks_from(self.store(at), self.lane(), self.horizon(), self.slice_items(), |it| {
-                    condition(at, it)
-                });
+            let mut condition = |stat: &ChunkStat| condition(at, stat);
+            let chunks = select_chunks_from(
+                self.store(at),
+                self.lane(),
+                self.horizon(),
+                self.slice_items(),
+                &mut condition,
+            );
             all.extend(chunks.await.into_iter().map(|stat| (at, stat)));
         }
         all

@@ -359,12 +359,12 @@ impl<C: Chunks> Stripes<C> {
     }
 
     /// Returns what `select` makes of the stripes, which it gets in ascending order and in slices.
-    pub async fn select<T>(&self, select: impl FnMut(&Rc<Stripe<C::Chunk>>) -> Option<T>) -> Vec<T> {
+    pub async fn select<T>(&self, mut select: impl FnMut(&Rc<Stripe<C::Chunk>>) -> Option<T>) -> Vec<T> {
         let following = |last: Option<&Rc<Stripe<_>>>, count| {
             let range = slices::after(last.map(|stripe| stripe.record.number));
             self.all.borrow().range(range).map(|(_, stripe)| Rc::clone(stripe)).take(count).collect()
         };
-        slices::walk(self.slice_items.get().div_ceil(STRIPE_ITEMS), following, select).await
+        slices::walk(self.slice_items.get().div_ceil(STRIPE_ITEMS), &following, &mut select).await
     }
 
     /// Returns the stripes, in ascending order.

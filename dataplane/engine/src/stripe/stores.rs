@@ -125,10 +125,10 @@ impl<C: Chunks> TrackedStore<C> {
         lane: LaneId,
         first: u64,
         slice_items: usize,
-        condition: impl FnMut(&ChunkStat) -> bool,
+        mut condition: impl FnMut(&ChunkStat) -> bool,
     ) -> Vec<ChunkStat> {
         if self.is_visible() {
-            select_chunks_from(&self.store, lane, first, slice_items, condition).await
+            select_chunks_from(&self.store, lane, first, slice_items, &mut condition).await
         } else {
             Vec::new()
         }

@@ -403,11 +403,11 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// need for deletion.
     async fn complete_checkpoint(&self, frozen: &Frozen) {
         let following = |last: Option<&_>, count| self.base.state().table.dead_after(last, count);
-        let remove = |id: &SegmentId| {
+        let mut remove = |id: &SegmentId| {
             self.base.state().remove_if_dead(*id, frozen.position.segment);
             None::<()>
         };
-        walk(self.base.segments.slice_items(), following, remove).await;
+        walk(self.base.segments.slice_items(), &following, &mut remove).await;
         self.base.state().finish_checkpoint();
         // An interim checkpoint, if there was one, has already subtracted these bytes.
         if self.interim.borrow().since.is_empty() {

@@ -77,12 +77,12 @@ async fn compare<C: Chunks>(
     align_bytes: u32,
     cut: Cut,
 ) -> Comparison {
-    let is_candidate = |stat: &ChunkStat| {
+    let mut is_candidate = |stat: &ChunkStat| {
         stat.id.kind == SegmentKind::Log && stat.epoch < cut.epoch && !store.is_draining(stat.id)
     };
     let mut result = Comparison::Agrees;
     for stat @ ChunkStat { id, .. } in
-        select_chunks_from(store, lane, cut.segment.0, SLICE_ITEMS, is_candidate).await
+        select_chunks_from(store, lane, cut.segment.0, SLICE_ITEMS, &mut is_candidate).await
     {
         let Some(chunk) = store.open(id) else {
             result = Comparison::Interrupted;

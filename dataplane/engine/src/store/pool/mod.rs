@@ -444,8 +444,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let following = |last: Option<&Rc<ChunkLocation<E, D>>>, count| {
             self.locations.borrow().slice(last.map(|location| location.id), count)
         };
-        slices::walk(SLICE_ITEMS, following, |location| select(Some(location).filter(|it| it.is_on(device))?))
-            .await
+        slices::walk(SLICE_ITEMS, &following, &mut |location| {
+            select(Some(location).filter(|it| it.is_on(device))?)
+        })
+        .await
     }
 
     /// Registers a chunk of a store that is being added. Of two chunks with the same ID the pool prefers, in
