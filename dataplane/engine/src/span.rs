@@ -211,7 +211,9 @@ impl<C: Chunks> SpanStore<C> {
 
 /// Returns the outputs of all `results`, or an error. [`StoreError::Fenced`] takes precedence.
 fn all_ok<T>(mut results: Vec<Result<T, StoreError>>) -> Result<Vec<T>, StoreError> {
-    results.sort_by_key(|result| !matches!(result, Err(StoreError::Fenced { .. })));
+    if let Some(fenced) = results.iter().position(|result| matches!(result, Err(StoreError::Fenced { .. }))) {
+        results.swap(0, fenced);
+    }
     results.into_iter().collect()
 }
 

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, pending, poll_fn};
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
@@ -14,6 +15,9 @@ use super::{Segments, Sites, Timer};
 use crate::chunks::{Chunks, Reservation, StoreError, StoreInfo, timeout_error};
 use crate::ids::{ReplicaSet, SegmentId};
 use crate::timeout::pause_tolerant_sleep;
+
+/// An operation on one store.
+type Operation<'a, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + 'a>>;
 
 /// Maximum number of times that the lag timeout is doubled.
 const DOUBLINGS_MAX: u32 = 3;
@@ -199,6 +203,17 @@ impl<C: Chunks> Segments<C> {
         &self,
         deadline: impl Future<Output = ()>,
         operations: impl IntoIterator<Item = (u8, F)>,
+    ) -> Vec<(u8, Result<T, StoreError>)> {
+        let operations =
+            operations.into_iter().map(|(at, operation)| (at, Box::pin(operation) as Operation<'_, T>));
+        self.join_boxed(pin!(deadline), operations.collect()).await
+    }
+
+    /// The body of [`Self::join_stores`], which is compiled once per output type instead of once per caller.
+    async fn join_boxed<T>(
+        &self,
+        deadline: Pin<&mut (dyn Future<Output = ()> + '_)>,
+        operations: Vec<(u8, Operation<'_, T>)>,
     ) -> Vec<(u8, Result<T, StoreError>)> {
         let lag = async {
             match self.lag_timer(1) {

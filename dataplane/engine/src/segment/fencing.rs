@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
@@ -239,6 +239,17 @@ impl<C: Chunks> Segments<C> {
         mode: FenceMode,
         lag: impl Future<Output = ()>,
         deadline: impl Future<Output = ()>,
+    ) -> Result<Listings, StoreError> {
+        self.fence_until(stores, mode, pin!(lag), pin!(deadline)).await
+    }
+
+    /// The body of [`Self::fence`], which is compiled once for all types of timers.
+    async fn fence_until(
+        &self,
+        stores: ReplicaSet,
+        mode: FenceMode,
+        lag: Pin<&mut (dyn Future<Output = ()> + '_)>,
+        deadline: Pin<&mut (dyn Future<Output = ()> + '_)>,
     ) -> Result<Listings, StoreError> {
         let (fencing, key) = (&self.inner.fencing, self.lane().key);
         let fence = |replica_index| async move {
