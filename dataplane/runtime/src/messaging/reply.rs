@@ -51,8 +51,13 @@ pub(crate) fn reply<T>() -> (ReplySender<T>, Reply<T>) {
 /// error if the thread cannot be started or the call panics.
 pub fn spawn_blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Reply<T> {
     let (sender, receiver) = reply();
-    let _ = std::thread::Builder::new().name("blocking".into()).spawn(move || sender.send(Ok(call())));
+    spawn_thread(Box::new(move || sender.send(Ok(call()))));
     receiver
+}
+
+/// Without the box, the code that starts a thread would be compiled for each caller.
+fn spawn_thread(body: Box<dyn FnOnce() + Send>) {
+    let _ = std::thread::Builder::new().name("blocking".into()).spawn(body);
 }
 
 impl<T> ReplySender<T> {
