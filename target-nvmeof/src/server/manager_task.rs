@@ -66,6 +66,10 @@ where
         let Some(task) = &self.inner.manager else { return };
         let mut manager = task.manager.borrow_mut();
         act(&mut manager, self.inner.env.now());
+        self.apply_effects(task, &mut manager);
+    }
+
+    fn apply_effects(&self, task: &ManagerTask, manager: &mut ControllerManager) {
         while let Some(effect) = manager.poll_effect() {
             match effect {
                 Effect::Complete { connection, cid, cqe, data } => {
