@@ -64,14 +64,20 @@ impl Detacher {
             is_detached: Cell::default(),
             waker: Cell::default(),
         });
-        let step: Rc<dyn Step> = Rc::<Operation<T>>::clone(&operation);
+        let index = self.register(Rc::<Operation<T>>::downgrade(&operation));
+        DetachOnDrop { operation, index, detacher: Rc::clone(self) }
+    }
+
+    /// Adds `step` to the live operations, and returns its index.
+    #[inline]
+    fn register(&self, step: Weak<dyn Step>) -> usize {
         let mut live = self.live.borrow_mut();
         let index = self.free.borrow_mut().pop().unwrap_or_else(|| {
             live.push(None);
             live.len() - 1
         });
-        live[index] = Some(Rc::downgrade(&step));
-        DetachOnDrop { operation, index, detacher: Rc::clone(self) }
+        live[index] = Some(step);
+        index
     }
 
     /// Waits on `list` until `condition` returns true, like [`WaitList::wait_until`]. Before it blocks, it
