@@ -345,11 +345,11 @@ impl<C: Chunks> Segments<C> {
             let can_spare_one = self.visible().len() > self.min_replicas();
             let stores = self.visible().iter().filter(|at| can_spare_one && self.store(*at).is_local());
             let mut by_device = BTreeMap::new();
-            let note_device = |at, stat: &ChunkStat| {
+            let mut note_device = |at, stat: &ChunkStat| {
                 by_device.extend(self.store(at).open(stat.id).map(|chunk| (chunk.device(), chunk)));
                 false
             };
-            self.list_on(stores.collect(), note_device).await;
+            self.list_on(stores.collect(), &mut note_device).await;
             let reads = by_device.into_values().map(|chunk| async move {
                 drop(chunk.read(0, heap_buffer(self.align_bytes() as usize).await).await);
             });

@@ -606,15 +606,15 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the lane's chunks on the visible stores that satisfy `condition`, each with its store's replica
     /// index. Visits them in slices, and omits those below the horizon of a lane that is not loaded yet.
-    pub async fn list(&self, condition: impl FnMut(u8, &ChunkStat) -> bool) -> Vec<(u8, ChunkStat)> {
-        self.list_on(self.all(), condition).await
+    pub async fn list(&self, mut condition: impl FnMut(u8, &ChunkStat) -> bool) -> Vec<(u8, ChunkStat)> {
+        self.list_on(self.all(), &mut condition).await
     }
 
     /// Returns what [`Self::list`] would if the lane had only `stores`.
     pub(crate) async fn list_on(
         &self,
         stores: ReplicaSet,
-        mut condition: impl FnMut(u8, &ChunkStat) -> bool,
+        condition: &mut dyn FnMut(u8, &ChunkStat) -> bool,
     ) -> Vec<(u8, ChunkStat)> {
         let mut all = Vec::new();
         for at in self.visible().and(stores).iter() {

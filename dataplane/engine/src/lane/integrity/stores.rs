@@ -188,7 +188,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         assert!(self.base.is_loaded(), "the chunks of a segment that is not loaded pass for garbage");
         let segments = &self.base.segments;
         self.adopt_listings(stores).await;
-        let chunks = segments.list_on(stores, |at, stat| segments.is_garbage(at, stat.id)).await;
+        let chunks = segments.list_on(stores, &mut |at, stat| segments.is_garbage(at, stat.id)).await;
         for (replica_index, stat) in chunks {
             let is_reachable = stores.without(segments.absent()).contains(replica_index);
             if self.base.check().is_err() || !is_reachable || !segments.is_garbage(replica_index, stat.id) {
