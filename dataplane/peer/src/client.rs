@@ -174,7 +174,7 @@ impl<E: Env> Inner<E> {
                     }
                     // That network may be down, and trying it first would cost a connect timeout.
                     if error == ConnectionError::Unresponsive {
-                        self.addresses.borrow_mut().sort_by_key(|other| Path::Direct(*other) == path);
+                        path.demote(&mut self.addresses.borrow_mut());
                     }
                     error
                 }
@@ -269,7 +269,7 @@ impl<E: Env> Inner<E> {
             let to = (path, self.destination);
             match connect(&self.shared, self.peer, to, self.shared.node, self.id, encryption).await {
                 Ok((link, terms)) => {
-                    self.addresses.borrow_mut().sort_by_key(|other| Path::Direct(*other) != path);
+                    path.promote(&mut self.addresses.borrow_mut());
                     return Ok((link, terms, path));
                 }
                 Err(latest) => error = latest,

@@ -48,6 +48,22 @@ impl Path {
         }
     }
 
+    /// Moves the address of a direct path to the front of `addresses`.
+    pub fn promote(self, addresses: &mut Vec<SocketAddr>) {
+        let (own, others) = self.split(addresses);
+        *addresses = [own, others].concat();
+    }
+
+    /// Moves the address of a direct path to the end of `addresses`.
+    pub fn demote(self, addresses: &mut Vec<SocketAddr>) {
+        let (own, others) = self.split(addresses);
+        *addresses = [others, own].concat();
+    }
+
+    fn split(self, addresses: &[SocketAddr]) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+        addresses.iter().partition(|address| Self::Direct(**address) == self)
+    }
+
     /// Returns a stream to the peer port of `peer`, on which nothing has been sent yet.
     pub async fn open<E: Env>(self, shared: &Shared<E>, peer: NodeId) -> Result<E::Stream, ConnectionError> {
         self.open_within(shared, peer, RELAYS_MAX).await

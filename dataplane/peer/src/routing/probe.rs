@@ -66,8 +66,8 @@ pub(super) async fn trial<E: Env>(
             let round_trip = env.now().since(began);
             reach(Symptom::Silent);
             let stream = tunnel::request(shared, peer, (stream, None), TunnelEnd::Echo).await?;
-            if let Path::Direct(address) = path {
-                routes.update(peer, |entry| entry.addresses.sort_by_key(|other| *other != address));
+            if let Path::Direct(_) = path {
+                routes.update(peer, |entry| path.promote(&mut entry.addresses));
             }
             reach(Symptom::DropsLargePackets);
             within(env, TRIAL_TIMEOUT, echo(&stream, TRIAL_BYTES, || reach(Symptom::Slow))).await?;
