@@ -124,8 +124,8 @@ fn forbidden(named: &str) -> Option<&'static str> {
         let item = item.split("::").next().unwrap_or_default();
         return (!ADDRESSES.contains(&item)).then_some("std::net");
     }
-    let below = |path: &&str| named == **path || named.starts_with(&format!("{path}::"));
-    PATHS.into_iter().find(|path| below(path))
+    let is_boundary = |rest: &str| rest.is_empty() || rest.starts_with("::");
+    PATHS.into_iter().find(|path| named.strip_prefix(*path).is_some_and(is_boundary))
 }
 
 /// Returns all paths in the code with their byte offsets. Braces in `use` declarations are expanded.

@@ -9,7 +9,7 @@ pub struct Scanned {
     pub comments: String,
 }
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy)]
 enum Part {
     Code,
     Comment,
@@ -19,27 +19,30 @@ enum Part {
 /// Splits `source` into code and comments.
 pub fn scan(source: &str) -> Scanned {
     let bytes = source.as_bytes();
-    let mut parts = vec![Part::Code; bytes.len()];
+    let (mut code, mut comments) = (bytes.to_vec(), vec![b' '; bytes.len()]);
     let mut at = 0;
     while at < bytes.len() {
         let (part, end) = token(bytes, at);
-        // The delimiters of literals stay code, so that what follows them keeps its meaning.
-        parts[at..end].fill(part);
-        at = end;
+        while at < end {
+            match (bytes[at], part) {
+                (b'\n', _) => comments[at] = b'\n',
+                (0x80.., _) | (_, Part::Literal) => code[at] = b' ',
+                (byte, Part::Comment) => (code[at], comments[at]) = (b' ', byte),
+                (_, Part::Code) => {}
+            }
+            at += 1;
+        }
     }
-    let only = |wanted: Part| -> String {
-        let pick = |(byte, part): (&u8, &Part)| match byte {
-            b'\n' => '\n',
-            _ if *part == wanted && byte.is_ascii() => char::from(*byte),
-            _ => ' ',
-        };
-        bytes.iter().zip(&parts).map(pick).collect()
-    };
-    Scanned { code: only(Part::Code), comments: only(Part::Comment) }
+    let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("ASCII only");
+    Scanned { code: text(code), comments: text(comments) }
 }
 
 /// Returns the kind and end offset of the token that starts at `at`.
 fn token(bytes: &[u8], at: usize) -> (Part, usize) {
+    // Most bytes can start neither a comment nor a literal.
+    if !matches!(bytes[at], b'/' | b'"' | b'\'' | b'b' | b'c' | b'r') {
+        return (Part::Code, at + 1);
+    }
     let rest = &bytes[at..];
     let after_word = at > 0 && is_word(bytes[at - 1]);
     if rest.starts_with(b"//") {
@@ -96,7 +99,7 @@ fn quoted(bytes: &[u8], quote: u8) -> usize {
 
 /// Returns the length in bytes of the raw string (`r"`, `r#"`, `br"`, `cr#"`) that starts `bytes`, if any.
 fn raw_string(bytes: &[u8]) -> Option<usize> {
-    let prefix = bytes.iter().position(|byte| *byte == b'r').filter(|at| *at <= 1)?;
+    let prefix = bytes.iter().take(2).position(|byte| *byte == b'r')?;
     if prefix == 1 && !matches!(bytes[0], b'b' | b'c') {
         return None;
     }
