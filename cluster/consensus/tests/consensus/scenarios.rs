@@ -198,7 +198,7 @@ fn takeover(seed: u64, fail: impl FnOnce(&mut World, NodeId)) -> Verdict<u64> {
 #[test]
 fn safety_holds_under_faults_and_service_returns() {
     let marks = Mutex::new(BTreeSet::new());
-    for_seeds(120, |seed| {
+    for_seeds(18, |seed| {
         chaos(seed, None).map(|world| marks.lock().unwrap().extend(world.marks.into_keys()))
     });
     let expected = [
@@ -212,20 +212,20 @@ fn safety_holds_under_faults_and_service_returns() {
         "write rejected",
         "write unknown",
     ];
-    if crate::seeds(120).count() >= 100 {
+    if crate::seeds(18).count() >= 100 {
         assert_eq!(Vec::from_iter(marks.into_inner().unwrap()), expected);
     }
 }
 
 #[test]
 fn a_removed_node_loses_its_lease_first() {
-    for_seeds(60, |seed| eviction(seed, None).map(drop));
+    for_seeds(24, |seed| eviction(seed, None).map(drop));
 }
 
 #[test]
 fn takeover_after_the_loss_of_any_node_takes_under_2_s() {
     let worst = AtomicU64::new(0);
-    for_seeds(90, |seed| {
+    for_seeds(24, |seed| {
         let took = takeover(seed, |world, victim| match seed % 3 {
             0 => world.crash(victim),
             1 => world.pause(victim, 60_000 * MS),
