@@ -64,8 +64,19 @@ fn one_seed_gives_one_trace() {
 
 /// Runs the seeds of a directed run, and asserts that none measures more than `limit`.
 pub fn assert_within(limit: Duration, run: impl Fn(u64) -> Measured) {
+    assert_seeds_within(limit, DIRECTED_SEEDS, 1, &run);
+}
+
+/// Like [`assert_within`], for a script whose variants depend at most on the parity of the seed. By default it runs
+/// seed 0, with two reactors, and seed 3, with one. The test needs a campaign in `scripts/scenarios`.
+pub fn assert_pair_within(limit: Duration, run: impl Fn(u64) -> Measured) {
+    assert_seeds_within(limit, 2, if crate::are_seeds_selected() { 1 } else { 3 }, &run);
+}
+
+fn assert_seeds_within(limit: Duration, count: u64, stride: u64, run: &dyn Fn(u64) -> Measured) {
     let slowest = Cell::new((Duration::ZERO, 0));
-    crate::run_seeds(DIRECTED_SEEDS, &[], |seed| {
+    crate::run_seeds(count, &[], |index| {
+        let seed = index * stride;
         let (report, time) = run(seed)?;
         slowest.update(|slowest| slowest.max((time, seed)));
         Ok(report)
@@ -82,7 +93,7 @@ fn assert_failover(test: &str, victim: Victim) {
 
 #[test]
 fn directed_command_behind_a_move() {
-    assert_within(Duration::ZERO, |seed| {
+    assert_pair_within(Duration::ZERO, |seed| {
         directed::command_behind_a_move("directed_command_behind_a_move", seed)
     });
 }
@@ -109,12 +120,12 @@ fn directed_loss_of_a_leading_replica() {
 
 #[test]
 fn directed_reset_of_a_replica() {
-    assert_within(Duration::from_millis(200), |seed| directed::replica_reset("directed_reset", seed));
+    assert_pair_within(Duration::from_millis(200), |seed| directed::replica_reset("directed_reset", seed));
 }
 
 #[test]
 fn directed_move() {
-    assert_within(Duration::from_millis(200), |seed| directed::planned_move("directed_move", seed));
+    assert_pair_within(Duration::from_millis(200), |seed| directed::planned_move("directed_move", seed));
 }
 
 #[test]
@@ -130,23 +141,23 @@ fn directed_isolation_only_after_a_join() {
 
 #[test]
 fn directed_rate_limit() {
-    assert_within(Duration::from_millis(500), |seed| paths::rate_limit("directed_rate_limit", seed));
+    assert_pair_within(Duration::from_millis(500), |seed| paths::rate_limit("directed_rate_limit", seed));
 }
 
 #[test]
 fn directed_detach_with_throttled_writes() {
-    assert_within(Duration::MAX, |seed| paths::detach("directed_detach_with_throttled_writes", seed));
+    assert_pair_within(Duration::MAX, |seed| paths::detach("directed_detach_with_throttled_writes", seed));
 }
 
 #[test]
 fn directed_detach_with_a_paused_gateway() {
     let test = "directed_detach_with_a_paused_gateway";
-    assert_within(Duration::MAX, |seed| paths::detach_while_paused(test, seed));
+    assert_pair_within(Duration::MAX, |seed| paths::detach_while_paused(test, seed));
 }
 
 #[test]
 fn directed_revocation_on_a_busy_node() {
-    assert_within(Duration::MAX, |seed| paths::revocation("directed_revocation_on_a_busy_node", seed));
+    assert_pair_within(Duration::MAX, |seed| paths::revocation("directed_revocation_on_a_busy_node", seed));
 }
 
 #[test]
@@ -163,17 +174,17 @@ fn directed_joining_during_a_write() {
 
 #[test]
 fn directed_catch_up() {
-    assert_within(Duration::MAX, |seed| directed::catch_up("directed_catch_up", seed));
+    assert_pair_within(Duration::MAX, |seed| directed::catch_up("directed_catch_up", seed));
 }
 
 #[test]
 fn directed_too_few_replicas() {
-    assert_within(Duration::MAX, |seed| directed::too_few_replicas("directed_too_few_replicas", seed));
+    assert_pair_within(Duration::MAX, |seed| directed::too_few_replicas("directed_too_few_replicas", seed));
 }
 
 #[test]
 fn directed_fencing() {
-    assert_within(Duration::MAX, |seed| directed::fencing("directed_fencing", seed));
+    assert_pair_within(Duration::MAX, |seed| directed::fencing("directed_fencing", seed));
 }
 
 pub type Race = fn(&str, u64, Planted) -> Result<Report, Failure>;

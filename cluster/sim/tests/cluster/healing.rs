@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_cluster_sim::cluster::healing::regressions::Case;
 use ashlar_cluster_sim::cluster::healing::{MARKS, run, scripts};
 
-use crate::cluster::{FAILOVER_MAX, assert_race_detects, assert_within, run_cases};
+use crate::cluster::{FAILOVER_MAX, assert_pair_within, assert_race_detects, run_cases};
 
 /// The checks that notice lost data: a read returns other data, fails, or never completes.
 pub const DATA_LOSS: &[&str] = &["register", "status", "liveness"];
@@ -38,32 +38,32 @@ fn healing_asks_the_operator_about_a_disk_that_may_have_newer_writes() {
 
 #[test]
 fn healing_replaces_a_lost_voter_and_its_replica() {
-    assert_within(FAILOVER_MAX, |seed| scripts::lost_voter("healing_replaces", seed));
+    assert_pair_within(FAILOVER_MAX, |seed| scripts::lost_voter("healing_replaces", seed));
 }
 
 #[test]
 fn healing_copies_little_after_a_short_outage() {
-    assert_within(Duration::MAX, |seed| scripts::short_outage("healing_copies_little", seed));
+    assert_pair_within(Duration::MAX, |seed| scripts::short_outage("healing_copies_little", seed));
 }
 
 #[test]
 fn healing_keeps_a_pinned_group() {
-    assert_within(FAILOVER_MAX, |seed| scripts::pin("healing_keeps", seed));
+    assert_pair_within(FAILOVER_MAX, |seed| scripts::pin("healing_keeps", seed));
 }
 
 #[test]
 fn healing_survives_either_site() {
-    assert_within(FAILOVER_MAX, |seed| scripts::site_loss("healing_survives", seed));
+    assert_pair_within(FAILOVER_MAX, |seed| scripts::site_loss("healing_survives", seed));
 }
 
 #[test]
 fn healing_spreads_a_large_volume() {
-    assert_within(FAILOVER_MAX, |seed| scripts::large_volume("healing_spreads", seed));
+    assert_pair_within(FAILOVER_MAX, |seed| scripts::large_volume("healing_spreads", seed));
 }
 
 #[test]
 fn healing_relieves_a_full_node() {
-    assert_within(FAILOVER_MAX, |seed| scripts::full_node("healing_relieves", seed));
+    assert_pair_within(FAILOVER_MAX, |seed| scripts::full_node("healing_relieves", seed));
 }
 
 #[test]

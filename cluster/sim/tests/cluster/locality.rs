@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_cluster_sim::cluster::directed::Loss;
 use ashlar_cluster_sim::cluster::locality::{self, Absence};
 
-use crate::cluster::assert_within;
+use crate::cluster::{assert_pair_within, assert_within};
 
 /// The streak, a pass of the planner and the move, with a margin.
 const FOLLOW_MAX: Duration = Duration::from_secs(5);
@@ -15,12 +15,12 @@ const RETURN_MAX: Duration = Duration::from_secs(25);
 
 #[test]
 fn locality_follows_a_live_migration_once() {
-    assert_within(FOLLOW_MAX, |seed| locality::live_migration("locality_follows", seed));
+    assert_pair_within(FOLLOW_MAX, |seed| locality::live_migration("locality_follows", seed));
 }
 
 #[test]
 fn locality_respects_failure_domains() {
-    assert_within(FOLLOW_MAX, |seed| locality::other_rack("locality_respects", seed));
+    assert_pair_within(FOLLOW_MAX, |seed| locality::other_rack("locality_respects", seed));
 }
 
 #[test]
@@ -34,5 +34,5 @@ fn locality_yields_to_maintenance_drains_and_failures() {
 
 #[test]
 fn locality_prevails_over_the_balancer() {
-    assert_within(RETURN_MAX, |seed| locality::against_the_balancer("locality_prevails", seed));
+    assert_pair_within(RETURN_MAX, |seed| locality::against_the_balancer("locality_prevails", seed));
 }

@@ -43,3 +43,7 @@ fn run_seeds(default_count: u64, wanted_marks: &[&str], run: impl Fn(u64) -> Res
     }
     seeds::run(default_count, wanted_marks, &run);
 }
+
+fn are_seeds_selected() -> bool {
+    seeds::setting("ASHLAR_FIRST_SEED").is_some() || seeds::setting("ASHLAR_SEEDS").is_some()
+}
