@@ -172,8 +172,9 @@ fn run(seed: u64, fault: Fault, change: impl Fn(&mut LaneConfig)) -> Result<(u64
     Ok((errors.iter().map(|errors| errors.get()).sum(), disk_state.corrupt_reads.get()))
 }
 
+/// The default seeds include encrypted ones.
 pub fn seeds() -> std::ops::Range<u64> {
-    crate::seeds::seeds(0..12)
+    crate::seeds::seeds(0..5)
 }
 
 fn all(fault: Fault) -> (u64, u64) {

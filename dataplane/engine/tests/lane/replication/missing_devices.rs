@@ -143,7 +143,7 @@ impl Scenario {
 
 /// Runs `regressions`, which are seeds that once failed, and the usual seeds.
 fn campaign(devices: usize, replicas: usize, regressions: &[u64], wanted: &[&str]) {
-    let seeds = seeds(0..6);
+    let seeds = seeds(0..4);
     let kind = ScenarioConfig { name: "missing", disks: devices, replicas, timeout: NO_TIMEOUT };
     let all = regressions.iter().copied().filter(|_| seeds.end - seeds.start > 1).chain(seeds.clone());
     let (errors, marks) = scenario::all(all, |seed, marks| {

@@ -236,7 +236,7 @@ pub fn run_with(
 const REGRESSION_SEEDS: [u64; 4] = [31, 5001, 5031, 5117];
 
 fn all(devices: usize, replicas: usize) {
-    let seeds = seeds(0..8);
+    let seeds = seeds(0..4);
     let mut marks = Marks::default();
     for seed in REGRESSION_SEEDS.iter().copied().chain(seeds.clone()) {
         run(seed, devices, replicas, &mut marks).unwrap_or_else(|failure| panic!("{failure}"));

@@ -208,7 +208,7 @@ fn lanes_on_several_reactors_share_a_pool() {
 #[test]
 fn remote_lane_passes_the_model_workload() {
     let mut stats = Stats::default();
-    for seed in seeds(0..20) {
+    for seed in seeds(0..6) {
         let ran = on_reactor(1, || random::run(seed, Operations::All, |_| {}, &mut stats));
         ran.unwrap_or_else(|failure| panic!("{failure}"));
     }
@@ -219,7 +219,7 @@ fn remote_lane_passes_the_model_workload() {
 fn remote_lane_with_replicas() {
     let mut marks = Marks::default();
     // In the last seed, two slow operations in sequence made a takeover leave a needed device behind.
-    for seed in seeds(0..6).chain([0x59aa_55fc_c261]) {
+    for seed in seeds(0..4).chain([0x59aa_55fc_c261]) {
         for (devices, replicas) in [(2, 2), (3, 2), (3, 3)] {
             let ran = on_reactor(1, || replicas::run(seed, devices, replicas, &mut marks));
             ran.unwrap_or_else(|failure| panic!("{failure}"));

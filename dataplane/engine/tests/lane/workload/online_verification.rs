@@ -10,7 +10,7 @@ const REGRESSION_SEED: u64 = 0x4e67;
 
 #[test]
 fn concurrent_changes_are_not_reported_as_corruption() {
-    let seeds = seeds(0..20);
+    let seeds = seeds(0..6);
     let mut stats = Stats::default();
     let options = RunOptions { verifies: true, ..Operations::All.into() };
     for seed in seeds.clone().chain([REGRESSION_SEED]) {

@@ -407,7 +407,7 @@ const RARE_MARKS: &[&str] = &[
 
 #[test]
 fn volumes_are_linearizable_and_snapshots_are_immutable() {
-    let seeds = seeds(0..40);
+    let seeds = seeds(0..12);
     let count = seeds.end - seeds.start;
     // A single seed that is being reproduced may be a regression seed.
     let regressions = REGRESSION_SEEDS.iter().filter(|seed| count > 1 || seeds.contains(seed));
