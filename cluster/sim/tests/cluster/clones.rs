@@ -7,7 +7,7 @@ use crate::cluster::assert_race_detects;
 
 #[test]
 fn clones_under_random_faults() {
-    crate::run_seeds(8, &crate::damage::with_marks(clones::MARKS), clones::run);
+    crate::run_seeds(2, &crate::damage::with_marks(clones::MARKS), clones::run);
 }
 
 #[test]

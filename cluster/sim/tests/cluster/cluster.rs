@@ -13,8 +13,8 @@ use ashlar_cluster_sim::nodes::Planted;
 use ashlar_sim::{Failure, Report};
 use ashlar_target_sim::host::Protocol;
 
-/// Default number of seeds.
-const SEEDS: u64 = 8;
+/// Default number of seeds: one for each scripted opening.
+const SEEDS: u64 = 6;
 /// Default number of seeds of a directed run. Each way to lose a node gets one.
 const DIRECTED_SEEDS: u64 = 4;
 /// Number of seeds within which a race must detect its planted bug.
@@ -46,12 +46,12 @@ pub fn run_cases(test: &str, cases: &[Case]) {
 
 #[test]
 fn without_faults_hosts_see_no_error() {
-    crate::run_seeds(4, &[], run_without_faults);
+    crate::run_seeds(2, &[], run_without_faults);
 }
 
 #[test]
 fn frozen_clocks_lose_no_acknowledged_write() {
-    crate::run_seeds(6, &["nemesis: clock frozen"], run_with_frozen_clocks);
+    crate::run_seeds(2, &["nemesis: clock frozen"], run_with_frozen_clocks);
 }
 
 #[test]

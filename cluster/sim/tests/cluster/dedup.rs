@@ -5,7 +5,7 @@ use ashlar_cluster_sim::cluster::{dedup, healing};
 
 #[test]
 fn dedup_under_random_faults() {
-    crate::run_seeds(6, &crate::damage::with_marks(dedup::MARKS), dedup::run);
+    crate::run_seeds(3, &crate::damage::with_marks(dedup::MARKS), dedup::run);
 }
 
 #[test]

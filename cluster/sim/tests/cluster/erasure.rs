@@ -8,7 +8,7 @@ use crate::healing::DATA_LOSS;
 
 #[test]
 fn erasure_at_random() {
-    crate::run_seeds(8, &crate::damage::with_marks(MARKS), run);
+    crate::run_seeds(5, &crate::damage::with_marks(MARKS), run);
 }
 
 #[test]

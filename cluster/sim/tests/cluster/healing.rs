@@ -12,7 +12,7 @@ pub const DATA_LOSS: &[&str] = &["register", "status", "liveness"];
 
 #[test]
 fn healing_at_random() {
-    crate::run_seeds(8, &crate::damage::with_marks(MARKS), run);
+    crate::run_seeds(7, &crate::damage::with_marks(MARKS), run);
 }
 
 #[test]

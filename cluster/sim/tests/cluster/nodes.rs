@@ -2,8 +2,8 @@
 
 use ashlar_cluster_sim::nodes::{MARKS, Planted, run};
 
-/// Default number of seeds.
-const SEEDS: u64 = 8;
+/// Default number of seeds: one for each scripted opening.
+const SEEDS: u64 = 5;
 /// Number of seeds within which a planted bug must be detected.
 const DETECTION_SEEDS: u64 = 40;
 

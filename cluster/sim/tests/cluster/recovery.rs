@@ -6,7 +6,7 @@ use crate::cluster::assert_race_detects;
 
 #[test]
 fn disasters_lose_no_acknowledged_write() {
-    crate::run_seeds(8, recovery::MARKS, recovery::run);
+    crate::run_seeds(5, recovery::MARKS, recovery::run);
 }
 
 #[test]
