@@ -239,12 +239,13 @@ fn volumes_and_snapshots_keep_their_contents_and_dead_blocks_are_freed() {
 #[test]
 fn planted_bugs_are_detected() {
     let none = Planted::default();
-    for planted in [
-        Planted { ignore_grants: true, ..none },
-        Planted { ignore_pending_grants: true, ..none },
-        Planted { replace_blindly: true, ..none },
+    // Each bug with the seed at which its search starts.
+    for (planted, first) in [
+        (Planted { ignore_grants: true, ..none }, 2),
+        (Planted { ignore_pending_grants: true, ..none }, 37),
+        (Planted { replace_blindly: true, ..none }, 0),
     ] {
-        let found = (0..200).find(|seed| run(*seed, planted).is_err());
+        let found = (first..200).chain(0..first).find(|seed| run(*seed, planted).is_err());
         println!("{planted:?}: {found:?}");
         assert!(found.is_some(), "{planted:?}");
     }

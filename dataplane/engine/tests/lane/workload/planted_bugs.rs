@@ -40,7 +40,13 @@ const NONE: Planted = Planted {
 fn is_detected(what: &str, seeds: &Range<u64>, planted: Planted, sim_bugs: SimBugs) -> bool {
     let options = RunOptions { planted: sim_bugs, ..Operations::All.into() };
     let fails = |seed| run(seed, options, |config| config.planted = planted, &mut Stats::default()).is_err();
-    let found = seeds.clone().find(|seed| fails(*seed));
+    // The searches for the rare bugs start at a seed that has found them.
+    let first = match planted {
+        Planted { replace_blindly: true, .. } => 27,
+        Planted { unlock_early: true, .. } => 25,
+        _ => seeds.start,
+    };
+    let found = (first..seeds.end).chain(seeds.start..first).find(|seed| fails(*seed));
     println!("{what}: {found:?}");
     found.is_some()
 }
