@@ -4,7 +4,8 @@
 use crate::Violation;
 use crate::dependencies::Package;
 
-/// The dependencies of optimised crates that need no optimisation, because no host's I/O runs their code.
+/// The dependencies of optimised crates that need no optimisation. This rule cannot see calls: a function of theirs that
+/// runs for every I/O needs `#[inline]`, or a cache in its caller.
 const OFF_THE_DATA_PATH: &[&str] = &[
     "ashlar-api",
     "ashlar-config",

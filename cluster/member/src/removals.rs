@@ -48,11 +48,13 @@ impl FromIterator<ashlar_peer::NodeId> for ReportedRemovals {
 
 impl ReportedRemovals {
     /// Returns true if `node` must be refused, whatever the local state says.
+    #[inline]
     #[must_use]
     pub fn contains(&self, node: ashlar_peer::NodeId) -> bool {
         self.slot_of(node).is_some()
     }
 
+    #[inline]
     fn slot_of(&self, node: ashlar_peer::NodeId) -> Option<&AtomicU64> {
         let mut used = self.0.iter().take_while(|slot| slot.load(Ordering::Relaxed) != UNUSED);
         used.find(|slot| slot.load(Ordering::Relaxed) == node.0)

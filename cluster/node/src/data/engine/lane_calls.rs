@@ -104,6 +104,33 @@ impl<P: Platform> Clone for LaneCalls<P> {
     }
 }
 
+/// What a lane is to a dedup domain. Both fields are `None` for a lane outside all domains.
+#[derive(Clone, Copy)]
+struct Role {
+    participation: Option<Participation>,
+    store_volume: Option<VolumeId>,
+}
+
+impl Role {
+    fn of(state: &State, lane: LaneKey) -> Self {
+        let (catalog, id) = (state.catalog(), GroupId(lane.0));
+        let participation = catalog.group_of_lane(id).and_then(|(name, group)| {
+            let (_, store) = catalog.block_store_of(name)?;
+            Some(Participation { store: LaneKey(store.id.0), may_share: store.is_as_redundant_as(group) })
+        });
+        let volume = catalog.group_by_id(id).and_then(|(name, _)| catalog.block_store_volume(name));
+        Self { participation, store_volume: volume.map(|volume| VolumeId(volume.id.0)) }
+    }
+}
+
+/// A recent control state.
+struct Recent {
+    state: Arc<State>,
+    expiry: Instant,
+    /// The roles in `state` of the lanes that have asked. Every write asks, and a search of the state is slow.
+    roles: BTreeMap<LaneKey, Role>,
+}
+
 struct Inner<P: Platform> {
     env: P::Env,
     reactor: ReactorId,
@@ -112,8 +139,7 @@ struct Inner<P: Platform> {
     directory: LaneDirectory,
     peers: Rc<Peers<P::Env>>,
     clients: RefCell<BTreeMap<NodeId, Rc<Client<P::Env>>>>,
-    /// A recent control state, and when it expires.
-    recent: RefCell<(Arc<State>, Instant)>,
+    recent: RefCell<Recent>,
     /// Indexed like [`SERVICES`].
     requests: [Cell<usize>; 2],
 }
@@ -132,7 +158,11 @@ impl<P: Platform> LaneCalls<P> {
             env: env.clone(),
             reactor,
             reactors,
-            recent: RefCell::new((control.state(), Instant(0))),
+            recent: RefCell::new(Recent {
+                state: control.state(),
+                expiry: Instant(0),
+                roles: BTreeMap::new(),
+            }),
             control,
             directory,
             peers: Rc::clone(peers),
@@ -154,15 +184,21 @@ impl<P: Platform> LaneCalls<P> {
 
     /// Makes the next write see the latest control state.
     pub fn refresh_state(&self) {
-        self.0.recent.borrow_mut().1 = Instant(0);
+        self.0.recent.borrow_mut().expiry = Instant(0);
     }
 
-    fn with_recent_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        let (mut recent, now) = (self.0.recent.borrow_mut(), self.0.env.now());
-        if now >= recent.1 {
-            *recent = (self.0.control.state(), now.plus(STATE_AGE_MAX));
+    /// Returns the role of `lane` in a recent control state.
+    fn role_of(&self, lane: LaneKey) -> Role {
+        let (recent, now) = (&mut *self.0.recent.borrow_mut(), self.0.env.now());
+        if now >= recent.expiry {
+            recent.expiry = now.plus(STATE_AGE_MAX);
+            let state = self.0.control.state();
+            if !Arc::ptr_eq(&state, &recent.state) {
+                recent.state = state;
+                recent.roles.clear();
+            }
         }
-        read(&recent.0)
+        *recent.roles.entry(lane).or_insert_with(|| Role::of(&recent.state, lane))
     }
 
     async fn answer(self, mut request: Request) {
@@ -262,24 +298,11 @@ fn single_buffer(payload: Payload) -> Buf {
 
 impl<P: Platform> Domains for LaneCalls<P> {
     fn participation(&self, lane: LaneKey) -> Option<Participation> {
-        self.with_recent_state(|state| {
-            let (name, group) = state
-                .catalog()
-                .has_dedup_domains()
-                .then(|| state.catalog().group_of_lane(GroupId(lane.0)))??;
-            let (_, store) = state.catalog().block_store_of(name)?;
-            Some(Participation { store: LaneKey(store.id.0), may_share: store.is_as_redundant_as(group) })
-        })
+        self.role_of(lane).participation
     }
 
     fn store_volume(&self, lane: LaneKey) -> Option<VolumeId> {
-        self.with_recent_state(|state| {
-            let (name, _) = state
-                .catalog()
-                .has_dedup_domains()
-                .then(|| state.catalog().group_by_id(GroupId(lane.0)))??;
-            Some(VolumeId(state.catalog().block_store_volume(name)?.id.0))
-        })
+        self.role_of(lane).store_volume
     }
 
     fn participants(&self, store: LaneKey) -> Option<Vec<LaneKey>> {
