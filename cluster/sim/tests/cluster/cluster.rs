@@ -67,8 +67,9 @@ pub fn assert_within(limit: Duration, run: impl Fn(u64) -> Measured) {
     assert_seeds_within(limit, DIRECTED_SEEDS, 1, &run);
 }
 
-/// Like [`assert_within`], for a script whose variants depend at most on the parity of the seed. By default it runs
-/// seed 0, with two reactors, and seed 3, with one. The test needs a campaign in `scripts/scenarios`.
+/// Like [`assert_within`], for a script that has at most two variants, which the parity of the seed selects. By default
+/// it runs only the seeds 0 and 3. The numbers of reactors and lanes and the host's protocol are random, so the test
+/// needs a campaign in `scripts/scenarios` for their other combinations.
 pub fn assert_pair_within(limit: Duration, run: impl Fn(u64) -> Measured) {
     assert_seeds_within(limit, 2, if crate::are_seeds_selected() { 1 } else { 3 }, &run);
 }
