@@ -1,7 +1,7 @@
 //! Benchmarks the storage engine on one reactor, without networking: random and sequential reads and writes
 //! of a volume on a memory device, compared with the same I/O on the raw device.
 //!
-//! `cargo bench -p ashlar-perf --bench engine -- [--seconds N] [--volume GiB] [--device PATH]
+//! `cargo bench --profile dist -p ashlar-perf --bench engine -- [--seconds N] [--volume GiB] [--device PATH]
 //! [--compress lz4|zstd] [--only TEXT]`
 //!
 //! Prints kIOPS, GB/s and reactor CPU time per I/O in microseconds. `--test` runs only a smoke test.

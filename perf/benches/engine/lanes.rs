@@ -1,6 +1,6 @@
 //! Compares a volume on one reactor with one striped over two, under load from both.
 //!
-//! `cargo bench -p ashlar-perf --bench engine -- lanes [--seconds N] [--file PATH]`
+//! `cargo bench --profile dist -p ashlar-perf --bench engine -- lanes [--seconds N] [--file PATH]`
 //!
 //! Prints the combined kIOPS of both reactors on a log-structured volume. The device is either memory, which
 //! only one reactor accesses, or a file created at PATH, which both read. A file in `/dev/shm` shows the

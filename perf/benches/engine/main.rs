@@ -1,6 +1,6 @@
 //! Benchmarks of the storage engine on in-process reactors, without networking.
 //!
-//! `cargo bench -p ashlar-perf --bench engine -- [MEASUREMENT] [option]...`, where MEASUREMENT names one of
+//! `cargo bench --profile dist -p ashlar-perf --bench engine -- [MEASUREMENT] [option]...`, where MEASUREMENT names one of
 //! the modules and defaults to `accesses`. `--test` runs all of them as smoke tests.
 
 mod accesses;

@@ -1,7 +1,7 @@
 //! Measures the cost of reaching devices by message: compares a group on the devices' reactor with a remote
 //! one.
 //!
-//! `cargo bench -p ashlar-perf --bench engine -- reactors [--seconds N]`
+//! `cargo bench --profile dist -p ashlar-perf --bench engine -- reactors [--seconds N]`
 //!
 //! Prints the kIOPS of a volume on a memory device for a lane that uses the pool directly (the single-reactor
 //! baseline), a group on the pool's reactor, and a group on another reactor. `--test` runs only a smoke test.

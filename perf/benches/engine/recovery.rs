@@ -1,7 +1,7 @@
 //! Measures a group's recovery time after its node was killed: the log tail after the last checkpoint is
 //! read, verified and replayed.
 //!
-//! `cargo bench -p ashlar-perf --bench engine -- recovery [--tail MiB] [--volume GiB] [--bytes N]
+//! `cargo bench --profile dist -p ashlar-perf --bench engine -- recovery [--tail MiB] [--volume GiB] [--bytes N]
 //! [--device PATH]`
 //!
 //! The options set the data written since the last checkpoint (default 256 MiB), the volume size (1 GiB), the
