@@ -15,6 +15,10 @@ use crate::{Bytes, Config, ConfigError, Device, device, keys, validate};
 /// Maximum file size in bytes. A typical configuration has a few KiB.
 pub(crate) const TEXT_LEN_MAX: usize = 1 << 20;
 
+/// Maximum nesting of tables and arrays. The parser limits dotted keys and inline tables separately, so that together
+/// they reach thousands of levels, at which the recursion of `clone`, `drop` and serde overflows the stack.
+const DEPTH_MAX: usize = 100;
+
 impl Config {
     /// Parses a configuration. `file` is only used to name the file in errors.
     ///
@@ -46,9 +50,35 @@ fn check_size(text: &str) -> Result<(), String> {
     Err(format!("the file has {found}, but the maximum is {limit}; is it the right file?"))
 }
 
+/// Returns the place of a value that is nested more deeply than [`DEPTH_MAX`]. `value` itself is at `depth`.
+fn find_too_deep(value: &Spanned<DeValue<'_>>, depth: usize) -> Option<Range<usize>> {
+    match value.get_ref() {
+        _ if depth > DEPTH_MAX => Some(value.span()),
+        DeValue::Table(table) => table.values().find_map(|inner| find_too_deep(inner, depth + 1)),
+        DeValue::Array(array) => array.iter().find_map(|inner| find_too_deep(inner, depth + 1)),
+        _ => None,
+    }
+}
+
+fn drop_without_recursion(root: DeTable<'_>) {
+    let mut pending = vec![DeValue::Table(root)];
+    while let Some(value) = pending.pop() {
+        match value {
+            DeValue::Table(table) => pending.extend(table.into_iter().map(|(_, inner)| inner.into_inner())),
+            DeValue::Array(array) => pending.extend(array.into_iter().map(Spanned::into_inner)),
+            _ => {}
+        }
+    }
+}
+
 fn read_all(text: &str, errors: &Errors<'_>) -> Config {
     let (document, syntax_errors) = DeTable::parse_recoverable(text);
     let mut root = document.into_inner();
+    if let Some(span) = root.values().find_map(|value| find_too_deep(value, 1)) {
+        errors.add(span, format!("tables and arrays are nested more than {DEPTH_MAX} levels deep"), None);
+        drop_without_recursion(root);
+        return Config::default();
+    }
     // One syntax error often causes several parser errors on the same line.
     let mut lines = BTreeSet::new();
     for error in &syntax_errors {

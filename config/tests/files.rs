@@ -154,6 +154,14 @@ fn unreadable_and_non_text_files_are_rejected() {
     assert!(error.to_string().contains("is it the right file?"), "{error}");
 }
 
+#[test]
+fn dotted_keys_in_nested_inline_tables_do_not_overflow_the_stack() {
+    let level = format!("{{{}a=", "a.".repeat(70));
+    let error =
+        Config::parse("deep.toml", &format!("a={}1{}", level.repeat(70), "}".repeat(70))).unwrap_err();
+    assert!(error.to_string().contains("nested more than 100 levels deep"), "{error}");
+}
+
 /// Text that is nearly a configuration, to get past the parser.
 fn near_toml() -> impl Strategy<Value = String> {
     let line = prop_oneof![
