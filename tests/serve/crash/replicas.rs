@@ -147,7 +147,11 @@ fn missing_replica_is_tolerated_and_its_stale_data_is_ignored() {
     assert!(status.warnings.iter().any(|line| line.contains("Group db is unavailable")), "{status:?}");
     node.stop();
     let (code, output) = offline_check(&fixture, &[&first]);
-    assert!(code == 1 && output.contains("was committed"), "{code} {output}");
+    // The first device lacks the newest checkpoint, or only a log segment if no checkpoint was written without it. The
+    // latter is usual for a binary without the feature `testing`, which ignores the fixture's checkpoint interval.
+    let names_the_gap =
+        output.contains("was committed") || output.contains("no available device has segment");
+    assert!(code == 1 && names_the_gap, "{code} {output}");
     fs::rename(&moved, &second).unwrap();
     let node = fixture.start();
     fixture.verify(&node);

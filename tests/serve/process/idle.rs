@@ -44,10 +44,19 @@ fn activity(process: u32) -> BTreeMap<OsString, Activity> {
     tasks.map(|task| of(task.unwrap())).collect()
 }
 
+/// Returns the resident anonymous memory, without the pages of the program that the loader has relocated.
 fn resident_kib(process: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse().unwrap()
+    let program = fs::read_link(format!("/proc/{process}/exe")).unwrap();
+    let (mut sum_kib, mut is_program) = (0, false);
+    for line in fs::read_to_string(format!("/proc/{process}/smaps")).unwrap().lines() {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["Anonymous:", kib, "kB"] if !is_program => sum_kib += kib.parse::<u64>().unwrap(),
+            [first, ..] if !first.ends_with(':') => is_program = line.ends_with(program.to_str().unwrap()),
+            _ => {}
+        }
+    }
+    assert!(sum_kib > 0, "smaps has an unknown format");
+    sum_kib
 }
 
 fn assert_idle(process: u32) {
