@@ -18,9 +18,9 @@ const WAKEUPS_MAX: u64 = 100;
 /// Maximum CPU time, to show that threads sleep between wake-ups. Allows 1 % because CPUs differ; 0.05 % was
 /// observed.
 const CPU_MAX: Duration = Duration::from_millis(100);
-/// Maximum resident anonymous memory, in KiB; 17 MiB was observed. The program's own pages do not count, because
+/// Maximum resident anonymous memory, in KiB; 21 MiB was observed. The program's own pages do not count, because
 /// their number depends on the build profile and on the page cache.
-const RESIDENT_KIB_MAX: u64 = 24 << 10;
+const RESIDENT_KIB_MAX: u64 = 23 << 10;
 
 /// Cumulative activity of one thread.
 #[derive(Clone, Copy, Default)]
