@@ -13,4 +13,5 @@ mod process;
 mod projects;
 mod protection;
 mod protocols;
+mod remedies;
 mod volumes;

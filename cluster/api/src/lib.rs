@@ -5,6 +5,7 @@
 
 mod check;
 mod cluster;
+mod findings;
 mod healing;
 mod health;
 mod load;
@@ -24,6 +25,7 @@ pub use cluster::{
     CreateJoinTokenRequest, JoinTokenList, JoinTokenSummary, JoinTokenView, MemberList, MemberState,
     MemberView, RemovalView, UpdateNodeRequest,
 };
+pub use findings::{Definition, Finding, Remedy, RemedyTemplate, Severity, Subject, SubjectKind, codes};
 pub use healing::{
     ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,
     RebuildView, ReplicaRole, ReplicaView, RiskView, SolePathList, SolePathView,

@@ -80,6 +80,8 @@ pub struct StatusView {
     /// `health`.
     #[serde(default)]
     pub single_points_of_failure: Vec<String>,
+    /// The problems that need attention, the most severe first. `health` follows from them.
+    pub findings: Vec<crate::Finding>,
     /// Warnings, one sentence each; empty if there are none.
     pub warnings: Vec<String>,
 }

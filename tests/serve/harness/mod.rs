@@ -9,6 +9,7 @@ pub mod image;
 pub mod initiator;
 pub mod node;
 pub mod random;
+pub mod remedy;
 #[allow(dead_code, reason = "shared with tests that use more of it")]
 #[path = "../../../target-iscsi/tests/common/requests.rs"]
 mod requests;

@@ -95,6 +95,7 @@ fn add(total: &mut Live, state: &State, node: NodeId, mut live: Live) {
     total.healing = total.healing.take().or(live.healing);
     total.hung_stores.extend(live.hung_stores.contains(&node).then_some(node));
     total.bad_links.extend(live.bad_links.iter().filter(|(from, _)| *from == node));
+    total.findings.append(&mut live.findings);
     let of_node = |warning: &String| format!("node {name}: {warning}");
     total.impairments.extend(live.impairments.iter().map(of_node));
     total.warnings.extend(live.warnings.iter().map(of_node));

@@ -321,6 +321,9 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         let warning = "too few voters can write their control state, so no command or failover can complete";
         warnings.insert(0, warning.to_owned());
     }
+    let mut findings = live.findings.clone();
+    findings.extend(targets_without_hosts(state, live));
+    health = health.max(Health::of(&findings));
     StatusView {
         node: NodeView {
             id,
@@ -357,6 +360,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         scrub: live.storage.scrubs.values().copied().reduce(ScrubView::with_group),
         rebuild: None,
         single_points_of_failure: Vec::new(),
+        findings,
         warnings,
     }
 }
@@ -377,14 +381,21 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
     warnings.extend(version_warning(state));
     warnings.extend(ashlar_api::master_key_warnings(state));
     warnings.extend(ashlar_api::RotationView::of(state).warnings());
+    warnings
+}
+
+fn targets_without_hosts(state: &State, live: &Live) -> Vec<ashlar_api::Finding> {
+    let mut findings = Vec::new();
     for target in state.exports().targets().values() {
         let admits_hosts = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
         if !target.namespaces.is_empty() && !admits_hosts {
-            let name = &target.name;
-            warnings.push(format!(
-                "target {name} allows no hosts; add one with `ashlar target allow {name} HOST`"
+            let cause = format!("Target {} allows no hosts.", target.name);
+            findings.push(ashlar_api::Finding::new(
+                &ashlar_api::codes::security::TARGET_WITHOUT_HOSTS,
+                &target.name,
+                cause,
             ));
         }
     }
-    warnings
+    findings
 }

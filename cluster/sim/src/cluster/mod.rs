@@ -34,6 +34,7 @@ mod plan;
 mod probe;
 pub mod races;
 pub mod recovery;
+pub mod remedies;
 mod reservations;
 pub mod sites;
 mod testbed;

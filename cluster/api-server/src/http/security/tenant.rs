@@ -142,6 +142,7 @@ impl Tenant {
             cluster_version: status.cluster_version,
             nodes: status.nodes,
             health: status.health,
+            findings: Vec::new(),
             counts: CountsView {
                 volumes: figure(|it| it.volumes),
                 snapshots: figure(|it| it.snapshots),

@@ -254,6 +254,8 @@ pub struct Live {
     pub faults: BTreeMap<VolumeId, String>,
     /// The runtime state of the storage engine.
     pub storage: LiveStorage,
+    /// The findings that the nodes have made about their own parts.
+    pub findings: Vec<ashlar_api::Finding>,
     /// Warnings about parts that do not work as they should, such as a link or a disk, one sentence each. The
     /// cluster is at best degraded while any node has one.
     pub impairments: Vec<String>,

@@ -1,0 +1,3 @@
+//! Findings about backups and their repositories.
+
+definitions! {}

@@ -1,0 +1,3 @@
+//! Findings about the quorum, the membership and nodes that are down.
+
+definitions! {}

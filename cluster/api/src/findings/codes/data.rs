@@ -1,0 +1,3 @@
+//! Findings about the availability and the redundancy of groups and volumes.
+
+definitions! {}

@@ -1,0 +1,3 @@
+//! Findings about the disks of the pools.
+
+definitions! {}

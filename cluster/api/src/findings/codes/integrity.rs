@@ -1,0 +1,3 @@
+//! Findings about corrupt data and pass-through disks.
+
+definitions! {}

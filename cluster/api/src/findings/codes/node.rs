@@ -1,0 +1,3 @@
+//! Findings about the parts of a running node: its reactors, links, listeners and limits.
+
+definitions! {}

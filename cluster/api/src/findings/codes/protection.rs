@@ -1,0 +1,3 @@
+//! Findings about snapshot schedules, mirrors and disaster recovery.
+
+definitions! {}

@@ -1,0 +1,3 @@
+//! Findings about free space and quotas.
+
+definitions! {}
