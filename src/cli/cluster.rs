@@ -6,7 +6,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ashlar_api::{CreateJoinTokenRequest, JoinTokenList, Phase};
+use ashlar_api::codes::protection;
+use ashlar_api::{CreateJoinTokenRequest, Finding, JoinTokenList, Phase};
 use ashlar_config::{Bytes, duration};
 use clap::Subcommand;
 use serde::Serialize;
@@ -85,11 +86,7 @@ pub(crate) fn run(command: ClusterCommand, global: &Global) -> Result<(), CliErr
         ClusterCommand::Resume => {
             let status = client.status()?;
             if status.node.phase == Phase::Recovering {
-                let awaited = status.warnings.iter().filter(|warning| warning.starts_with("waiting for"));
-                let effect = "These nodes must be stopped, or lack these devices. If they alone know of new volumes, or \
-                              that a group has moved to them, those writes are lost.";
-                let lines: Vec<_> = awaited.map(String::as_str).chain([effect]).collect();
-                output::confirm(global.yes, &lines.join("\n"))?;
+                output::confirm(global.yes, &resumption_effect(&status.findings))?;
             }
             client.resume_cluster()?;
             output::show(global.output, &client.status()?, |_| {
@@ -114,6 +111,27 @@ pub(crate) fn run(command: ClusterCommand, global: &Global) -> Result<(), CliErr
             })
         }
     }
+}
+
+/// Says what a recovery with these `findings` would continue without, and which data is then at risk.
+fn resumption_effect(findings: &[Finding]) -> String {
+    let mut lines = Vec::new();
+    for definition in [
+        &protection::RECOVERY_WITHOUT_STATE,
+        &protection::RECOVERY_INCOMPLETE,
+        &protection::RECOVERY_WAITS_FOR_NODE,
+        &protection::RECOVERY_WAITS_FOR_DEVICES,
+        &protection::RECOVERY_DISK_PASSED_OVER,
+    ] {
+        for finding in findings.iter().filter(|finding| finding.is(definition)) {
+            lines.extend([&finding.cause].into_iter().chain(&finding.impact).cloned().map(output::printable));
+        }
+    }
+    format!(
+        "{}\nThe absent nodes must be stopped. Resuming deletes no data. But if only the absent devices know of a new \
+         group, or that a group has moved to them, the cluster continues without those writes.",
+        lines.join("\n")
+    )
 }
 
 fn token_table(list: &JoinTokenList) -> String {

@@ -71,9 +71,15 @@ impl StartupArgs {
                 None if self.recover => Startup::Recover,
                 None => return Ok(Startup::Normal),
             };
-            let effect =
-                "This node starts a new quorum, which all other nodes must join. They must be stopped now.";
-            output::confirm(yes, effect).map(|()| startup)
+            let secrets = match startup {
+                Startup::Recover => "The secrets of hosts, remotes and backup repositories are lost",
+                _ => "Secrets that are newer than the control state from which this node starts are lost",
+            };
+            let effect = format!(
+                "This node starts a new quorum, which all other nodes must join. They must be stopped now. No data of \
+                 volumes is deleted. {secrets}, unless a master key wraps them."
+            );
+            output::confirm(yes, &effect).map(|()| startup)
         }
     }
 }

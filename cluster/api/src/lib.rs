@@ -52,7 +52,6 @@ pub use requests::{
     UpdateVolumeRequest,
 };
 pub use scrub::ScrubView;
-pub use security::master_keys::master_key_warnings;
 pub use security::master_keys::{
     AbandonMasterKeyRequest, MasterKeyView, NodeKeysView, RotateMasterKeyRequest, master_key_problem,
 };

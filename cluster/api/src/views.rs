@@ -536,9 +536,9 @@ pub struct HostView {
     /// The remote from whose definition a failover has created it; absent for a host of this cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copied_from: Option<String>,
-    /// Weaknesses of its credentials, one sentence each.
+    /// The ways in which its secrets can be bypassed, and the obstacles to its access.
     #[serde(default)]
-    pub warnings: Vec<String>,
+    pub findings: Vec<crate::Finding>,
 }
 
 /// All hosts, in the order of their names.

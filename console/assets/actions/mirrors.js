@@ -129,7 +129,7 @@ async function changeRoles(change, groups, values, show) {
       } else if (performance.now() - proceededMs > STALL_MS) {
         pending.delete(group);
         problems.push(
-          `${group} has not completed, and continues when it can: ${mirror?.detail ?? "its role has changed"}.`,
+          `${group} has not completed, and continues when it can. ${mirror?.finding?.cause ?? "Its role has changed."}`,
         );
       }
     }

@@ -48,7 +48,7 @@ function mirrorTable({ mirrors }) {
       it.exports.conflicts.map((conflict) => note(conflict)),
     ],
     "Other side": (it) => [it.remote, note(words(it.remote_role ?? "unknown"))],
-    State: (it) => explained(it.state, it.detail),
+    State: (it) => explained(it.state, it.finding?.cause),
     Lag: (it) => [duration(it.lag_ms), note(`limit ${duration(it.lag_limit_ms)}`)],
     Interval: (it) => duration(it.interval_ms),
     Transfer: (it) => (it.transfer_bytes == null ? "-" : `${bytes(it.transfer_bytes)} so far`),

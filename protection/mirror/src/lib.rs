@@ -10,7 +10,7 @@
 //! | `server` | the answers to remotes |
 //! | `pairing`, `commands` | the requests of operators |
 //! | `supervisor`, `worker` | the background work |
-//! | `views` | status, lag and warnings |
+//! | `views` | status, lag and findings |
 
 mod commands;
 mod environment;

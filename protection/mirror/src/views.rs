@@ -1,10 +1,12 @@
 //! The status of remotes and mirrors, as this node sees it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_api::codes::protection;
 use ashlar_api::{
-    InactiveTargetView, MirrorExportsView, MirrorList, MirrorState, MirrorView, RemoteList, RemoteView,
+    Definition, Finding, InactiveTargetView, MirrorExportsView, MirrorList, MirrorState, MirrorView,
+    RemoteList, RemoteView,
 };
 use ashlar_env::timeout::with_deadline;
 use ashlar_state::MirrorRole::{Demoting, HandingOver, Primary, Replica, Suspended};
@@ -17,8 +19,6 @@ use crate::wire::{Request, Response, Side};
 /// The lowest lag that causes a warning. Shorter intervals cannot cover the failover of a node.
 const LAG_LIMIT_MS_MIN: u64 = 20_000;
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of groups that the warnings name.
-const WARNINGS_MAX: usize = 10;
 
 /// All remotes and mirrors according to the last probes.
 #[derive(Debug, Clone, Default)]
@@ -30,32 +30,39 @@ pub struct Overview {
 }
 
 impl Overview {
-    /// Returns the warnings for the status of the cluster.
-    pub fn warnings(&self) -> Vec<String> {
-        let unused = self.remotes.iter().filter(|remote| remote.mirrors == 0);
-        let mut warnings: Vec<_> = unused.filter_map(|remote| remote.error.clone()).collect();
-        let mut affected: Vec<_> = self.mirrors.iter().filter(|it| it.state != MirrorState::Ok).collect();
-        affected.sort_by_key(|it| it.state != MirrorState::SplitBrain);
-        for view in affected.iter().take(WARNINGS_MAX) {
-            let lag = view.lag_ms.map(|lag_ms| format!(" (lag {} s)", lag_ms / 1000)).unwrap_or_default();
-            let detail = view.detail.as_deref().unwrap_or_default();
-            warnings.push(format!("mirror of group {}{lag}: {detail}", view.group));
+    /// Returns the findings for the status of the cluster. An unreachable remote gets one finding for all its mirrors.
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut unreachable = BTreeMap::new();
+        for remote in &self.remotes {
+            let Some(error) = &remote.error else { continue };
+            let mut finding = unreachable_remote(&remote.name, error);
+            let impact = |lag_ms: u64| format!("The lag of its mirrors is up to {} s.", lag_ms / 1000);
+            finding.impact.extend(remote.lag_ms.map(impact));
+            unreachable.insert(&remote.name, finding);
         }
-        if affected.len() > WARNINGS_MAX {
-            let count = affected.len() - WARNINGS_MAX;
-            warnings.push(format!("{count} more mirrors are not ok; see `ashlar mirror list`"));
+        let mut findings = Vec::new();
+        for view in &self.mirrors {
+            match &view.finding {
+                // The remote of a mirror may have been removed by force.
+                Some(finding) if view.state == MirrorState::Unreachable => {
+                    unreachable.entry(&view.remote).or_insert_with(|| finding.clone());
+                }
+                finding => findings.extend(finding.clone()),
+            }
+            if let Some(failure) = view.exports.failure.as_ref().filter(|_| view.role == Replica) {
+                let cause =
+                    format!("The targets and hosts of group {} cannot be copied: {failure}.", view.group);
+                findings.push(Finding::new(&protection::MIRROR_TARGETS_OUTDATED, &view.group, cause));
+            }
         }
-        let mut outdated =
-            self.mirrors.iter().filter_map(|it| Some((&it.group, it.exports.failure.as_ref()?)));
-        if let Some((group, cause)) = outdated.next() {
-            let others = match outdated.count() {
-                0 => String::new(),
-                count => format!(" and {count} more"),
-            };
-            warnings.push(format!("cannot copy the targets and hosts of group {group}{others}: {cause}"));
-        }
-        warnings
+        findings.extend(unreachable.into_values());
+        findings
     }
+}
+
+fn unreachable_remote(remote: &str, error: &str) -> Finding {
+    let cause = format!("This node has no contact with remote {remote}. The last error was: {error}.");
+    Finding::new(&protection::REMOTE_UNREACHABLE, remote, cause)
 }
 
 impl MirrorService {
@@ -142,14 +149,14 @@ impl MirrorService {
         let is_lost = own.role == Primary && other.is_some_and(|other| other.points.is_empty());
         let point = point.or(progress.points.first().filter(|_| progress.is_confirmed && !is_lost));
         let lag_ms = point.map(|point| self.runtime.now_ms().saturating_sub(point.time_ms));
-        let (state, detail) = condition(group, own, &side, lag_ms);
+        let (state, finding) = condition(group, own, &side, lag_ms);
         MirrorView {
             group: group.to_string(),
             remote: own.remote.to_string(),
             role: own.role,
             remote_role: other.map(|other| other.role),
             state,
-            detail: (state != MirrorState::Ok).then_some(detail),
+            finding,
             interval_ms: own.interval_ms,
             snapshot: point.map(|point| point.name.to_string()),
             lag_ms,
@@ -207,74 +214,86 @@ fn lag_limit_ms(own: &Mirror) -> u64 {
     own.interval_ms.saturating_mul(2).max(LAG_LIMIT_MS_MIN)
 }
 
-/// Returns the most serious condition that applies, and its explanation.
+/// Returns the most serious condition that applies, and its finding unless the condition is `ok`.
 fn condition(
     group: &Name,
     own: &Mirror,
     other: &Result<Option<Side>, Reason>,
     lag_ms: Option<u64>,
-) -> (MirrorState, String) {
+) -> (MirrorState, Option<Finding>) {
     use MirrorState::{
         BothPrimary, Failed, Initializing, Lagging, Paused, SplitBrain, Switching, Unreachable,
     };
-    let (remote, progress) = (&own.remote, &own.progress);
-    let demote = format!("`ashlar mirror demote {group}`");
+    let remote = &own.remote;
+    let problem = |state: MirrorState, definition: &Definition, predicate: &str| {
+        let cause = format!("The mirror of group {group} with remote {remote} {predicate}.");
+        let mut finding = Finding::new(definition, group, cause);
+        let impact = |lag_ms: u64| format!("The last mirrored snapshot is {} s old.", lag_ms / 1000);
+        finding.impact.extend(lag_ms.map(impact));
+        (state, Some(finding))
+    };
+    let known_side = other.as_ref().ok().and_then(Option::as_ref);
     if own.role == Suspended {
-        let promote = format!("`ashlar mirror promote {group} --force`");
-        return (
-            Failed,
-            format!(
-                "it is suspended, because the control state was rolled back; run {promote} if this \
-                                 side had been promoted, or else {demote}"
-            ),
-        );
+        let predicate = "is suspended, because this cluster's control state was rolled back";
+        return if known_side.is_some_and(|other| other.role == Replica) {
+            problem(
+                Failed,
+                &protection::MIRROR_WITHOUT_PRIMARY,
+                &format!("{predicate}. The other side is a replica"),
+            )
+        } else {
+            problem(Failed, &protection::MIRROR_SUSPENDED, predicate)
+        };
     }
-    // The failures of a replica include those of the link, which the other conditions explain better.
-    if let Some(failure) = progress.failure.as_ref().filter(|_| other.is_ok() || own.role != Replica) {
-        return (Failed, failure.clone());
+    if known_side.is_some_and(|other| is_split(own, other)) {
+        let predicate = "has a split brain. The sides have diverged, and neither is overwritten";
+        return problem(SplitBrain, &protection::MIRROR_SPLIT_BRAIN, predicate);
     }
-    let other = match other {
-        Ok(Some(other)) => other,
-        Ok(None) => {
-            return (Failed, format!("remote {remote} does not mirror it; enable it again, or disable it"));
+    let failure = own.progress.failure.as_ref();
+    let other = match (other, failure) {
+        // The failures of a replica include those of the link, which the other conditions explain better.
+        (_, Some(failure)) if known_side.is_some() || own.role != Replica => {
+            return problem(Failed, &protection::MIRROR_FAILING, &format!("is failing: {failure}"));
         }
-        Err(reason) => return (Unreachable, reason.cause.clone()),
+        (Ok(Some(other)), _) => other,
+        (Ok(None), _) => {
+            return problem(Failed, &protection::MIRROR_ONE_SIDED, "exists only in this cluster");
+        }
+        (Err(reason), _) => return (Unreachable, Some(unreachable_remote(remote.as_str(), &reason.cause))),
     };
-    let is_split = match (own.role, other.role) {
-        (Primary, Primary) => progress.has_diverged && other.has_diverged,
-        (HandingOver | Demoting, _) => progress.has_diverged,
-        (_, HandingOver | Demoting) => other.has_diverged,
-        _ => false,
-    };
-    if is_split {
-        return (
-            SplitBrain,
-            format!(
-                "split brain: this side and remote {remote} have diverged, and neither is \
-                                     overwritten; run {demote} with --discard on the side to abandon"
-            ),
-        );
-    }
     if let Some(failure) = &other.failure {
-        return (Failed, format!("on remote {remote}: {failure}"));
+        return problem(
+            Failed,
+            &protection::MIRROR_STOPPED_ON_REMOTE,
+            &format!("is failing there: {failure}"),
+        );
     }
     match (own.role, other.role) {
-        (Primary, Primary) => {
-            (BothPrimary, format!("remote {remote} is a primary too; run {demote} on the outdated side"))
-        }
-        (_, Suspended) => (Failed, format!("it is suspended on remote {remote}")),
+        (Primary, Primary) => problem(BothPrimary, &protection::MIRROR_BOTH_PRIMARY, "has two primaries"),
+        (_, Suspended) => problem(Failed, &protection::MIRROR_STOPPED_ON_REMOTE, "is suspended there"),
         (Replica | Demoting, Replica | Demoting) => {
-            (Failed, "neither side is a primary; promote one".to_owned())
+            problem(Failed, &protection::MIRROR_WITHOUT_PRIMARY, "has no primary")
         }
-        _ if own.is_paused => (Paused, "it is paused".to_owned()),
-        _ if other.is_paused => (Paused, format!("it is paused on remote {remote}")),
+        _ if own.is_paused => problem(Paused, &protection::MIRROR_PAUSED, "is paused"),
+        _ if other.is_paused => problem(Paused, &protection::MIRROR_STOPPED_ON_REMOTE, "is paused there"),
         (Primary, Replica) | (Replica, Primary) => match lag_ms {
-            None => (Initializing, "the full copy is not complete yet".to_owned()),
+            None => problem(Initializing, &protection::MIRROR_IN_TRANSITION, "is making a full copy"),
             Some(lag_ms) if lag_ms > lag_limit_ms(own) => {
-                (Lagging, format!("the lag exceeds {} s", lag_limit_ms(own) / 1000))
+                let predicate = format!("lags by more than {} s", lag_limit_ms(own) / 1000);
+                problem(Lagging, &protection::MIRROR_LAGGING, &predicate)
             }
-            Some(_) => (MirrorState::Ok, String::new()),
+            Some(_) => (MirrorState::Ok, None),
         },
-        _ => (Switching, "the roles are changing".to_owned()),
+        _ => problem(Switching, &protection::MIRROR_IN_TRANSITION, "is changing its roles"),
+    }
+}
+
+/// Returns true if neither side can become the replica without losing writes.
+fn is_split(own: &Mirror, other: &Side) -> bool {
+    match (own.role, other.role) {
+        (Primary, Primary) => own.progress.has_diverged && other.has_diverged,
+        (HandingOver | Demoting, _) => own.progress.has_diverged,
+        (_, HandingOver | Demoting) => other.has_diverged,
+        _ => false,
     }
 }

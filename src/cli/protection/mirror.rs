@@ -190,11 +190,9 @@ pub(crate) fn run(command: Command, global: &Global) -> Result<(), CliError> {
             )
         }
         Command::Disable(mirrors) => {
-            let groups = names(&mirrors.resolve(&client)?, |_| true);
-            output::confirm(
-                global.yes,
-                &format!("{} will need a full copy to be mirrored again.", subject(&groups)),
-            )?;
+            let views = mirrors.resolve(&client)?;
+            output::confirm(global.yes, &disabling_effect(&views))?;
+            let groups = names(&views, |_| true);
             let disable = |group: &str| client.disable_mirror(group).map_err(CliError::from);
             let Some(group) = mirrors.group else {
                 return for_each(
@@ -263,13 +261,66 @@ impl Mirrors {
     }
 }
 
+/// Returns a sentence about the groups of `views` that are `is_affected`, unless there are none.
+fn sentence(
+    views: &[MirrorView],
+    is_affected: impl Fn(&MirrorView) -> bool,
+    predicate: &str,
+) -> Option<String> {
+    let groups = names(views, is_affected);
+    (!groups.is_empty()).then(|| format!("{} {predicate}.", subject(&groups)))
+}
+
+/// Describes the writes since the last mirrored snapshot, for the groups of `views` that are `is_affected`.
+fn unmirrored_writes(views: &[MirrorView], is_affected: impl Fn(&MirrorView) -> bool) -> String {
+    let lags: Option<Vec<_>> =
+        views.iter().filter(|view| is_affected(view)).map(|view| view.lag_ms).collect();
+    match lags.and_then(|lags| lags.into_iter().max()) {
+        Some(lag_ms) => format!("writes of up to the last {}", output::age(lag_ms.saturating_add(999))),
+        None => "writes, possibly all of them".to_owned(),
+    }
+}
+
+/// Says which data the end of the mirrors deletes.
+fn disabling_effect(views: &[MirrorView]) -> String {
+    let is_complete_replica = |view: &MirrorView| view.role.is_receiver() && view.snapshot.is_some();
+    let is_partial_replica = |view: &MirrorView| view.role.is_receiver() && view.snapshot.is_none();
+    let writes = unmirrored_writes(views, is_complete_replica);
+    let sentences = [
+        sentence(views, |view| !view.role.is_receiver(), "will lose no data"),
+        sentence(
+            views,
+            is_complete_replica,
+            &format!("will keep the data of the last complete snapshot, which lacks the primary's {writes}"),
+        ),
+        sentence(views, is_partial_replica, "will be deleted here, because no copy is complete"),
+    ];
+    let sentences: Vec<_> = sentences.into_iter().flatten().collect();
+    format!("{} The other cluster keeps its data. Mirroring again needs a full copy.", sentences.join(" "))
+}
+
 /// Says what a promotion loses, and whom it admits.
 fn promotion_effect(views: &[MirrorView], data_only: bool) -> Option<String> {
-    let mut sentences = Vec::new();
-    let replicas = names(views, |view| view.role != MirrorRole::Primary);
-    if !replicas.is_empty() {
-        sentences.push(format!("{} will lack the writes that have not been mirrored.", subject(&replicas)));
-    }
+    let is_replica = |view: &MirrorView| view.role.is_receiver();
+    let writes = unmirrored_writes(views, is_replica);
+    let sentences = [
+        sentence(
+            views,
+            is_replica,
+            &format!("will lack the primary's {writes}. Only the other cluster has those"),
+        ),
+        sentence(
+            views,
+            |view| view.role == MirrorRole::HandingOver,
+            "will be opened unchanged. No data is lost, but the other side may be a primary too",
+        ),
+        sentence(
+            views,
+            |view| matches!(view.role, MirrorRole::Suspended | MirrorRole::Demoting),
+            "will be opened unchanged. No data is lost, but a former replica may hold part of a transfer",
+        ),
+    ];
+    let mut sentences: Vec<_> = sentences.into_iter().flatten().collect();
     let remotes: BTreeSet<_> = views.iter().filter(|_| !data_only).map(|view| &view.remote).collect();
     for remote in remotes {
         let targets =
@@ -287,14 +338,19 @@ fn promotion_effect(views: &[MirrorView], data_only: bool) -> Option<String> {
 
 /// Says what a failover or a demotion takes away.
 fn step_down_effect(views: &[MirrorView], detach: bool, discard: bool) -> Option<String> {
-    let effect = match (detach, discard) {
+    let is_affected = |view: &MirrorView| view.role != MirrorRole::Replica;
+    let overwritten = format!(
+        "overwritten with the other side's data. The volumes lose this side's {}. A snapshot named discarded-* \
+         retains those writes",
+        unmirrored_writes(views, is_affected)
+    );
+    let predicate = match (detach, discard) {
         (false, false) => return None,
-        (true, false) => "will be detached from all hosts",
-        (false, true) => "will be overwritten; a snapshot will retain the data",
-        (true, true) => "will be detached from all hosts and overwritten; a snapshot will retain the data",
+        (true, false) => "will be detached from all hosts. No acknowledged write is lost".to_owned(),
+        (false, true) => format!("will be {overwritten}"),
+        (true, true) => format!("will be detached from all hosts, and {overwritten}"),
     };
-    let groups = names(views, |view| view.role != MirrorRole::Replica);
-    (!groups.is_empty()).then(|| format!("{} {effect}.", subject(&groups)))
+    sentence(views, is_affected, &predicate)
 }
 
 /// Fails if a completed promotion has left targets or hosts inactive.
@@ -372,6 +428,7 @@ impl Awaited {
         use MirrorRole::{Demoting, HandingOver, Primary, Promoting, Replica};
         use MirrorState::{Failed, Initializing, Lagging, Switching};
         let (mut view, mut active_at) = (client.command_mirror(group, &command)?, Instant::now());
+        let mut poll_failure = None;
         loop {
             let is_flowing = matches!(view.state, MirrorState::Ok | Initializing | Lagging | Switching);
             let (is_complete, is_active) = match command {
@@ -390,7 +447,8 @@ impl Awaited {
             if is_active {
                 active_at = Instant::now();
             } else if active_at.elapsed() > STALL_TIMEOUT {
-                let cause = view.detail.unwrap_or_else(|| "another command has changed the role".to_owned());
+                let cause = poll_failure.or(view.finding.map(|finding| finding.cause));
+                let cause = cause.unwrap_or_else(|| "another command has changed the role".to_owned());
                 let help = format!("it continues when it can; see `ashlar mirror show {group}`");
                 return Err(CliError::new(
                     Exit::Failed,
@@ -400,9 +458,9 @@ impl Awaited {
             }
             std::thread::sleep(POLL_INTERVAL);
             match client.mirror(group) {
-                Ok(current) => view = current,
+                Ok(current) => (view, poll_failure) = (current, None),
                 Err(error) if error.detail.kind == ApiErrorKind::Unavailable => {
-                    (view.state, view.detail) = (Failed, Some(error.detail.cause));
+                    (view.state, poll_failure) = (Failed, Some(error.detail.cause));
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -434,12 +492,11 @@ fn list_table(list: &MirrorList) -> String {
 }
 
 fn details(view: &MirrorView) -> String {
-    let detail = view.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
     let mut rows = vec![
         ("Group", view.group.clone()),
         ("Role", view.role.as_str().to_owned()),
         ("Remote", format!("{} ({})", view.remote, view.remote_role.map_or("unknown", MirrorRole::as_str))),
-        ("State", format!("{}{detail}", view.state.as_str())),
+        ("State", view.state.as_str().to_owned()),
         ("Interval", interval(view)),
         ("Lag", lag(view)),
         ("Snapshot", output::or_dash(view.snapshot.clone().unwrap_or_default())),
@@ -453,6 +510,7 @@ fn details(view: &MirrorView) -> String {
         format!("{} for hosts {}\n  {}\n  {}", it.name, output::or_dash(it.hosts.join(", ")), it.nqn, it.iqn)
     });
     let optional = [
+        ("Finding", view.finding.as_ref().map(ToString::to_string).unwrap_or_default()),
         ("Inactive targets", targets.collect::<Vec<_>>().join("\n")),
         ("Secrets missing", exports.hosts_without_secrets.join(", ")),
         ("Copy failure", exports.failure.clone().unwrap_or_default()),

@@ -97,7 +97,10 @@ pub(crate) fn run(command: RemoteCommand, global: &Global) -> Result<(), CliErro
             client.update_remote(&name, &UpdateRemoteRequest { addresses, quota_bytes: quota, projects })?,
         ),
         RemoteCommand::Remove { name, force } => {
-            output::confirm(global.yes, &format!("Remote {name} will lose its access to this cluster."))?;
+            let effect = format!(
+                "Remote {name} will lose its access to this cluster, and its mirrors stop. No data is lost."
+            );
+            output::confirm(global.yes, &effect)?;
             client.remove_remote(&name, force)?;
             output::show(global.output, &serde_json::json!({ "removed": name }), |_| {
                 format!("removed remote {name}")

@@ -58,19 +58,48 @@ pub(crate) fn run(command: MasterKeyCommand, global: &Global) -> Result<(), CliE
             });
         }
         MasterKeyCommand::Abandon { key } => {
-            let effect = "The secrets of hosts, remotes, backup repositories and the CA that this key wraps will be lost.";
-            output::confirm(global.yes, effect)?;
+            output::confirm(global.yes, &abandonment_effect(&global.client().master_key()?, &key))?;
             global.client().abandon_master_key(&AbandonMasterKeyRequest { key })?
         }
         MasterKeyCommand::Status => global.client().master_key()?,
         MasterKeyCommand::Rotate { to, force } => {
-            if force {
-                output::confirm(global.yes, "Nodes without the key will stop serving what needs it.")?;
+            if let Some(key) = to.as_ref().filter(|_| force) {
+                output::confirm(global.yes, &forced_rotation_effect(&global.client().master_key()?, key))?;
             }
             global.client().rotate_master_key(&RotateMasterKeyRequest { to, force })?
         }
     };
     output::show(global.output, &view, describe)
+}
+
+/// Says which secrets are lost with `key`.
+fn abandonment_effect(view: &MasterKeyView, key: &str) -> String {
+    let secrets = match view
+        .wrapped_by_previous
+        .iter()
+        .find(|(previous, _)| previous.eq_ignore_ascii_case(key))
+    {
+        None => format!("No secret waits to be rewrapped from master key {key}, so none is lost."),
+        Some((_, objects)) => format!(
+            "The secrets of these objects will be lost, and must be set again: {}. Encrypted backups stay readable \
+             only with your copy of their repository's key.",
+            objects.join(", ")
+        ),
+    };
+    format!("{secrets} No volume loses data, because the command is refused while a group needs the key.")
+}
+
+/// Says which nodes a forced rotation to `key` locks out.
+fn forced_rotation_effect(view: &MasterKeyView, key: &str) -> String {
+    let lacking = view.nodes.iter().filter(|node| !node.keys.iter().any(|it| it.eq_ignore_ascii_case(key)));
+    let nodes = match lacking.map(|node| node.name.as_str()).collect::<Vec<_>>().as_slice() {
+        [] => format!("Every node that needs master key {key} has it."),
+        names => format!(
+            "These nodes lack master key {key}, and will stop serving encrypted groups and hosts with secrets: {}.",
+            names.join(", ")
+        ),
+    };
+    format!("{nodes} The rotation loses no data.")
 }
 
 /// Appends in place, which preserves the owner of the file and cannot lose an earlier key.

@@ -251,9 +251,9 @@ impl NewKeys {
     }
 }
 
-/// Prints the warnings about a host's credentials.
+/// Prints the findings about a host's credentials.
 pub(crate) fn warn_about(host: &HostView) {
-    host.warnings.iter().for_each(|warning| output::print_stderr(&format!("warning: {warning}")));
+    host.findings.iter().for_each(|finding| output::print_stderr(&finding.to_string()));
 }
 
 fn generate<K: NvmeKey>() -> Result<K, CliError> {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use ashlar_api::codes;
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_state::{KeyId, KeyRing, MasterKey, Name, State};
 
@@ -66,8 +67,9 @@ fn export_encrypted(node: &Node) {
     run(node, "target attach db db");
 }
 
-fn wait_for_warning(node: &Node, text: &str) {
-    node.wait_until(text, || node.client.status().unwrap().warnings.iter().any(|it| it.contains(text)));
+/// Waits until the finding about a missing key explains the problem with `text`.
+fn wait_for_cause(node: &Node, text: &str) {
+    node.wait_until(text, || node.await_finding(&codes::security::MASTER_KEY_MISSING).cause.contains(text));
 }
 
 fn wait_until_wrapped(node: &Node, key: u8) {
@@ -116,9 +118,12 @@ fn a_node_without_its_key_loses_nothing_and_recovers_online() {
     export_encrypted(&node);
     write_block(&node, "db", 2);
     write_keys(&dir, &[9]);
-    wait_for_warning(&node, "only in memory");
+    let remedy = node.await_remedy(&codes::security::MASTER_KEY_SOURCE_FAULTY, 1);
     assert!(admits_host(&node));
+    write_keys(&dir, &[1]);
+    remedy.follow(&node, &[]);
     node.crash();
+    write_keys(&dir, &[9]);
 
     let (state, ring) = (stored_state(&dir), KeyRing::default());
     assert_eq!(state.master_keys().purges(), 0, "the file has its whole history");
@@ -132,20 +137,23 @@ fn a_node_without_its_key_loses_nothing_and_recovers_online() {
     assert!(is_stored(&dir, &wrapped) && !is_stored(&dir, CHAP.1));
 
     let node = dir.start();
-    wait_for_warning(&node, &format!("lacks master key {}: its source has only other keys", key_id(1)));
+    wait_for_cause(&node, &format!("lacks master key {}: its source has only other keys", key_id(1)));
     assert!(node.metrics().contains("ashlar_master_key_missing{member=\"a\"} 1"));
     assert_ne!(node.client.status().unwrap().health, Health::Ok);
     assert!(!admits_host(&node));
     assert_holds(&node, "plain", 1);
     assert_fails(&node, "master-key rotate", 4, "both that key and the current one");
     fs::set_permissions(dir.path("keys"), fs::Permissions::from_mode(0o644)).unwrap();
-    wait_for_warning(&node, "other users have access");
+    wait_for_cause(&node, "other users have access");
     fs::remove_file(dir.path("keys")).unwrap();
     node.crash();
 
     let node = dir.start();
-    wait_for_warning(&node, "No such file");
+    wait_for_cause(&node, "No such file");
+    let remedy = node.await_remedy(&codes::security::MASTER_KEY_MISSING, 1);
+    assert_eq!(remedy.finding.severity, ashlar_api::Severity::Unavailable);
     write_keys(&dir, &[1]);
+    remedy.follow(&node, &[]);
     node.wait_until("the node has recovered", || {
         admits_host(&node) && node.client.status().unwrap().health == Health::Ok
     });
@@ -153,6 +161,37 @@ fn a_node_without_its_key_loses_nothing_and_recovers_online() {
     run(&node, "target detach db db --yes");
     run(&node, "volume delete db --yes");
     node.wait_until("the data key is erased", || !is_stored(&dir, &wrapped));
+}
+
+#[test]
+fn wrapping_waits_for_all_gateways_and_rewrapping_for_the_previous_key() {
+    let dirs = ["a", "b"].map(member);
+    let a = dirs[0].start();
+    let b = join(&dirs[1], &a);
+    add_chap_host(&a, &dirs[0]);
+    let give_key = |node: &Node, dir: &NodeDir| {
+        set_source(dir, &format!("master_key_file = {:?}", dir.path("keys")));
+        node.signal("HUP");
+    };
+    give_key(&a, &dirs[0]);
+    let remedy = a.await_remedy(&codes::security::MASTER_KEY_NOT_SHARED, 1);
+    give_key(&b, &dirs[1]);
+    remedy.follow(&a, &[]);
+    wait_until_wrapped(&a, 1);
+
+    a.wait_until("node a has stored a certificate", || dirs[0].data().join("api.pem").exists());
+    [a, b].into_iter().for_each(Node::crash);
+    write_keys(&dirs[0], &[2]);
+    let a = dirs[0].start();
+    a.await_finding(&codes::security::MASTER_KEY_MISSING);
+    let rotate = format!("master-key rotate --to {} --force", key_id(2));
+    assert_fails(&a, &rotate, 2, "hosts with secrets: b. The rotation loses no data.");
+    run_eventually(&a, &format!("{rotate} --yes"));
+    let remedy = a.await_remedy(&codes::security::MASTER_KEY_REWRAPPING, 1);
+    assert_fails(&a, &format!("master-key abandon {}", key_id(1)), 2, "set again: the cluster's CA, host h.");
+    write_keys(&dirs[0], &[1, 2]);
+    remedy.follow(&a, &[]);
+    a.wait_until("the host is admitted", || admits_host(&a));
 }
 
 #[test]

@@ -45,7 +45,7 @@ const NO_AUTOMATIC_MOVES: &str =
     "[repair]\nautomatic = false\n[placement]\nrebalance = false\nfollow_hosts = false\n";
 
 /// Returns a directory for a small node that listens for other nodes. All its ports change at each startup.
-fn member(name: &str) -> NodeDir {
+pub fn member(name: &str) -> NodeDir {
     let dir = NodeDir::new();
     configure(&dir, name, "");
     dir
@@ -76,7 +76,7 @@ fn serve(dir: &NodeDir, arguments: &[&str]) -> Command {
 
 /// Runs a command line that must succeed. Its words contain no spaces.
 #[track_caller]
-fn run(node: &Node, line: &str) -> String {
+pub fn run(node: &Node, line: &str) -> String {
     cli_ok(node, &line.split(' ').collect::<Vec<_>>())
 }
 
@@ -91,7 +91,7 @@ fn join_token(node: &Node) -> String {
     run(node, "cluster join-token").trim_end().to_owned()
 }
 
-fn join(dir: &NodeDir, admitting_node: &Node) -> Node {
+pub fn join(dir: &NodeDir, admitting_node: &Node) -> Node {
     let mut command = dir.command();
     command.env("ASHLAR_JOIN_TOKEN", join_token(admitting_node));
     dir.start_with(command)
@@ -137,12 +137,12 @@ fn node_names(node: &Node) -> Vec<String> {
 }
 
 /// Adds a device to the node `name`, through the API of `through`.
-fn add_device(through: &Node, name: &str, dir: &NodeDir) {
+pub fn add_device(through: &Node, name: &str, dir: &NodeDir) {
     run(through, &format!("device add {} --size 1GiB --node {name}", dir.path("disk").display()));
 }
 
 /// Creates the volume and target `name` on `owner`, and fills the first block with `fill`.
-fn write_new_volume(owner: &Node, name: &str, fill: u8) {
+pub fn write_new_volume(owner: &Node, name: &str, fill: u8) {
     run(owner, &format!("volume create {name} --size 16MiB"));
     owner.target(name, &[name]);
     write_block(owner, name, fill);
@@ -183,13 +183,13 @@ fn retry(node: &Node, host: &mut Host, sqe: Sqe, data: Data, payload: &[u8]) -> 
     received
 }
 
-fn write_block(node: &Node, target: &str, fill: u8) {
+pub fn write_block(node: &Node, target: &str, fill: u8) {
     let data = Data::ToController(BLOCK_BYTES as u32);
     transfer(node, target, io::write(1, 0, 1, false), data, &[fill; BLOCK_BYTES]);
 }
 
 #[track_caller]
-fn assert_holds(node: &Node, target: &str, fill: u8) {
+pub fn assert_holds(node: &Node, target: &str, fill: u8) {
     let data = Data::FromController(BLOCK_BYTES as u32);
     assert_eq!(transfer(node, target, io::read(1, 0, 1), data, &[]), [fill; BLOCK_BYTES]);
 }

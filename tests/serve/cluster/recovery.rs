@@ -3,6 +3,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use ashlar_api::codes;
+
 use super::failover::{name_of, replicated, run_eventually};
 use super::master_keys::{add_chap_host, admits_host, key_id, member_with_key, write_keys};
 use super::*;
@@ -27,9 +29,9 @@ fn join_recovery(dir: &NodeDir, admitting_node: &Node) -> Node {
 /// Begins a recovery with `options`, and ends it without any other node.
 pub(super) fn recover_alone(dir: &NodeDir, options: &[&str]) -> Node {
     let mut node = dir.start_recovering(serve(dir, &[options, &["--yes"]].concat()));
-    assert!(run(&node, "status").contains("waiting for node"));
+    node.await_finding(&codes::protection::RECOVERY_WAITS_FOR_NODE);
     assert_fails(&node, "volume create early --size 1MiB", 4, "being recovered");
-    run(&node, "cluster resume --yes");
+    node.await_remedy(&codes::protection::RECOVERY_INCOMPLETE, 2).follow(&node, &[]);
     node.wait_until_ready();
     node
 }
@@ -44,8 +46,13 @@ fn a_survivor_rebuilds_the_quorum_and_the_others_return_with_their_data() {
 
     assert!(expect_startup_error(serve(&dirs[1], &["--rebuild-quorum"]), 2).contains("--yes"));
     let mut b = dirs[1].start_recovering(serve(&dirs[1], &["--rebuild-quorum", "--yes"]));
+    let follow_others = b.await_remedy(&codes::protection::RECOVERY_INCOMPLETE, 1);
+    let join_nodes = b.await_remedy(&codes::protection::RECOVERY_WAITS_FOR_NODE, 1);
+    assert_fails(&b, "cluster resume", 2, "hold only some replicas or shards of group db.");
     let _others = [&dirs[0], &dirs[2]].map(|dir| join_recovery(dir, &b));
     b.wait_until_ready();
+    join_nodes.follow(&b, &[]);
+    follow_others.follow(&b, &[]);
     assert_holds(&b, "db", 0xb1);
     wait_until_healthy(&b);
     assert!(run(&b, "events").contains("targets that allow any host: db"));
@@ -78,7 +85,14 @@ fn newer_state_on_a_device_wins_over_the_backup() {
     fs::write(&truncated, &bytes[..bytes.len() - 1]).unwrap();
     assert!(expect_startup_error(restore(truncated.to_str().unwrap()), 2).contains("not valid"));
 
-    let b = second.start_with(restore(file));
+    let shelf = tempfile::tempdir().unwrap();
+    fs::rename(second.path("disk"), shelf.path().join("disk")).unwrap();
+    let mut b = second.start_recovering(restore(file));
+    let remedy = b.await_remedy(&codes::protection::RECOVERY_WAITS_FOR_DEVICES, 1);
+    assert_fails(&b, "cluster resume", 2, "Data of group db may exist only on the absent devices.");
+    fs::rename(shelf.path().join("disk"), second.path("disk")).unwrap();
+    b.wait_until_ready();
+    remedy.follow(&b, &[]);
     assert_holds(&b, "db", 0xb1);
     assert_holds(&b, "newer", 0xb3);
     assert_eq!(node_names(&b), ["b"]);
@@ -104,9 +118,9 @@ fn a_single_node_recovers_from_its_device_and_refuses_hosts_whose_secrets_are_lo
     run(&node, &format!("host rotate h --chap-secret-file {}", dir.path("chap").display()));
     assert!(admits_host(&node));
     // The lost keys must not stay as the previous ones, which would keep the host refused, and this rotation unfinished.
-    for _ in 0..2 {
-        run(&node, "host rotate n --dhchap --tls");
-    }
+    node.await_remedy(&codes::security::HOST_SECRETS_MISSING, 1).follow(&node, &[]);
+    run(&node, "host rotate n --dhchap --tls");
+    assert_holds(&node, "db", 0xa1);
     node.stop();
     assert!(expect_startup_error(serve(&dir, &["--recover", "--yes"]), 2).contains("has a control state"));
 }
@@ -184,12 +198,17 @@ fn a_disk_of_another_cluster_is_passed_over() {
     let config = fs::read_to_string(own.config()).unwrap();
     fs::write(own.config(), format!("{config}[[device]]\npath = {:?}\n", foreign.path("disk"))).unwrap();
     let node = own.start_recovering(serve(&own, &["--recover", "--yes"]));
-    assert!(run(&node, "status").contains("several clusters"));
+    let without_state = node.await_remedy(&codes::protection::RECOVERY_WITHOUT_STATE, 1);
+    let passed_over = node.await_remedy(&codes::protection::RECOVERY_DISK_PASSED_OVER, 1);
+    assert!(passed_over.finding.cause.contains("several clusters"), "{}", passed_over.finding);
     assert_fails(&node, "cluster resume --yes", 4, "no copy");
     node.stop();
 
     fs::write(own.config(), config).unwrap();
-    assert_holds(&own.start_with(serve(&own, &["--recover", "--yes"])), "db", 0xa1);
+    let node = own.start_with(serve(&own, &["--recover", "--yes"]));
+    without_state.follow(&node, &[]);
+    passed_over.follow(&node, &[]);
+    assert_holds(&node, "db", 0xa1);
     assert_holds(&foreign.start(), "db", 0xf1);
 }
 

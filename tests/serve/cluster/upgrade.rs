@@ -1,7 +1,7 @@
 //! A rolling upgrade under load, to the next cluster version of test builds. The same binary stands in for the
 //! previous release, limited by `max_version`.
 
-use ashlar_api::CreateTargetRequest;
+use ashlar_api::{CreateTargetRequest, codes};
 use ashlar_state::CLUSTER_VERSION;
 use ashlar_state::testing::NEXT_VERSION;
 
@@ -44,6 +44,7 @@ fn every_node_is_upgraded_in_turn_under_load() {
     let version = |node: &Node| node.client.status().unwrap().cluster_version;
     let new_feature = CreateTargetRequest { name: "next-version".into(), ..Default::default() };
 
+    let remedy = nodes[0].await_remedy(&codes::cluster::NODE_NOT_UPGRADED, 1);
     // Node a is downgraded again, which is possible until the last node has been upgraded.
     for (step, (index, is_previous)) in
         [(0, false), (0, true), (0, false), (1, false), (2, false)].into_iter().enumerate()
@@ -70,6 +71,7 @@ fn every_node_is_upgraded_in_turn_under_load() {
                 && owner_of(&nodes[0], "db") == owner_of(&nodes[2], "db")
         });
     }
+    remedy.follow(&nodes[0], &[]);
     for node in &nodes {
         node.wait_until("the cluster version has risen", || version(node) == NEXT_VERSION);
     }

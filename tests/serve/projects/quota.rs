@@ -1,6 +1,6 @@
 //! A tenant's day on the command line, and the quotas of projects and remotes.
 
-use ashlar_api::{MirrorState, Role};
+use ashlar_api::{MirrorState, Role, codes};
 use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
 
@@ -50,7 +50,7 @@ fn a_tenant_works_within_its_quota() {
     tenant.expect(&format!("volume export acme.db@s {output}"), 0, "");
     assert!(std::fs::read(&output).unwrap() == data);
     let status = tenant.send("GET /v1/status").1;
-    assert!(status.contains("project acme exceeds its quota"), "{status}");
+    assert!(status.contains(codes::space::PROJECT_OVER_QUOTA.code), "{status}");
 
     site.refuses("project delete acme --yes", "tokens are confined to it: tenant");
     site.run("token revoke tenant --yes");
@@ -140,10 +140,13 @@ fn the_source_learns_that_it_exceeds_its_quota() {
     a.run("volume create vm --size 4MiB");
     a.refuses("mirror enable vm --to b --as acme.vm", "ashlar remote set a --projects acme");
     a.run("mirror enable vm --to b --interval 1h");
-    let is_reported = || a.view().detail.is_some_and(|it| it.contains("would exceed its quota of 3 MiB"));
-    a.node().wait_until("the source shows the error", is_reported);
+    let on_source = a.node().await_remedy(&codes::protection::MIRROR_STOPPED_ON_REMOTE, 1);
+    assert!(on_source.finding.cause.contains("would exceed its quota of 3 MiB"), "{}", on_source.finding);
+    let on_replica = b.node().await_remedy(&codes::protection::MIRROR_FAILING, 1);
     assert!(b.node().client.volumes().unwrap().volumes.is_empty());
     b.run("remote set a --quota 4MiB");
+    on_replica.follow(b.node(), &[]);
+    on_source.follow(a.node(), &[]);
     a.wait_for(MirrorState::Ok);
     assert_eq!(b.node().client.remotes().unwrap().remotes[0].provisioned_bytes, 4 << 20);
 }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use ashlar_api::Backing;
+use ashlar_api::{Backing, codes};
 use ashlar_attach::KeyDirectory;
 use ashlar_load::client::HostOptions;
 use ashlar_nvmeof::view::DhchapKeys;
@@ -90,8 +90,7 @@ fn a_rotation_keeps_connections_and_a_finish_waits_for_them() {
     fails(&node, &format!("host rotate host --key-dir {}", dir.path("keys").display()), "not finished");
     assert_eq!(with_keys(node.host("db"), &dir.path("keys")).dhchap, new.dhchap);
     host.controller.reauthenticate(new.dhchap.as_ref().unwrap(), &mut [&mut host.queue]).unwrap();
-    let (code, output) = finish(&node);
-    assert_eq!(code, 0, "{output}");
+    node.await_remedy(&codes::security::HOST_ROTATION_UNFINISHED, 1).follow(&node, &[]);
     assert!(writes(&mut host, 2) && !is_admitted(&old));
     assert!(run(&node, "host show host").contains("bidirectional, sha512, ffdhe2048"));
 
@@ -103,11 +102,11 @@ fn a_rotation_keeps_connections_and_a_finish_waits_for_them() {
 fn a_target_that_requires_tls_is_closed_to_iscsi() {
     let (dir, node) = start();
     let login = || Initiator::login(&node.iscsi, IQN, Some("iqn.2026-11.io.ashlar:db"));
-    let warnings = || node.client.status().unwrap().warnings.join("\n");
     run(&node, &format!("host set host --iqn {IQN}"));
     let options = rotate(&node, &dir, "--tls");
     let (mut host, _session) = (Host::connect(&options).unwrap(), login().unwrap());
-    assert!(!is_admitted(&node.host("db")) && warnings().contains("impersonated over iSCSI"));
+    assert!(!is_admitted(&node.host("db")));
+    node.await_finding(&codes::security::HOST_WITHOUT_CHAP);
 
     fails(&node, "target tls db required", "will be disconnected");
     run(&node, "target tls db required --yes");
@@ -115,13 +114,13 @@ fn a_target_that_requires_tls_is_closed_to_iscsi() {
     node.wait_until("the session ends", || node.client.target("db").unwrap().sessions.is_empty());
     assert_eq!(login().err(), Some(NOT_AUTHORIZED));
     assert!(!is_admitted(&HostOptions { hostnqn: "nqn.2026-11.test:other".into(), ..node.host("db") }));
-    assert!(writes(&mut host, 1) && !warnings().contains("impersonated"));
+    assert!(writes(&mut host, 1) && node.client.host("host").unwrap().findings.is_empty());
     let help = run(&node, "target connect-help db");
     assert!(help.contains(" --tls\n") && !help.contains("iscsiadm"), "{help}");
 
     run(&node, "target tls db off --yes");
     assert!(!is_admitted(&options) && is_admitted(&node.host("db")));
-    assert!(warnings().contains("impersonated over NVMe/TCP"));
+    node.await_finding(&codes::security::HOST_WITHOUT_DHCHAP);
 }
 
 #[test]

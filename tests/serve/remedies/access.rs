@@ -15,3 +15,33 @@ fn target_without_hosts() {
     node.await_remedy(&codes::security::TARGET_WITHOUT_HOSTS, 1).follow(&node, &[("HOST", "host")]);
     node.connect("db");
 }
+
+#[test]
+fn hosts_without_a_secret_for_one_protocol() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let run = |line: &str| cli_ok(&node, &line.split(' ').collect::<Vec<_>>());
+    let allow_new_host = |name: &str, options: &str| {
+        run(&format!("host add {name} --iqn iqn.2026-11.test:{name} {options}"));
+        run(&format!("target allow db {name}"));
+    };
+    node.image("db", &dir.image("db.img", 1 << 20));
+    node.target("db", &["db"]);
+    let mut bystander = node.connect("db");
+    assert!(bystander.write(1, 0, &[7; 512]).is_success());
+    allow_new_host("a", "--nqn nqn.2026-11.test:a --dhchap");
+    node.await_remedy(&codes::security::HOST_WITHOUT_CHAP, 1).follow(&node, &[]);
+    allow_new_host("b", "--nqn nqn.2026-11.test:b --chap");
+    node.await_remedy(&codes::security::HOST_WITHOUT_DHCHAP, 1).follow(&node, &[]);
+
+    run("target create secure");
+    run("target tls secure required --yes");
+    run("target allow secure a");
+    node.await_remedy(&codes::security::HOST_WITHOUT_TLS_KEY, 1).follow(&node, &[]);
+    allow_new_host("c", "--chap");
+    run("target allow secure c");
+    node.await_remedy(&codes::security::HOST_CANNOT_USE_TLS, 1)
+        .follow(&node, &[("NQN", "nqn.2026-11.test:c")]);
+    assert_eq!(node.findings(), []);
+    assert_eq!(bystander.read(1, 0, 512), [7; 512]);
+}

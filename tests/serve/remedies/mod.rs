@@ -2,3 +2,5 @@
 //! they have the fault at hand. The step `remedies` of the full tier runs the ignored tests of this module.
 
 mod access;
+mod mirrors;
+mod upkeep;

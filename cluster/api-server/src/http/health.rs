@@ -126,9 +126,10 @@ async fn cluster_status(mirror: &MirrorHandle, control: &ControlHandle) -> Statu
     let state = control.state();
     let (live, cluster) = tokio::join!(report(control, &state, Scope::Summary), cluster::status(control));
     let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
-    view.warnings.extend(super::protection::schedules::warnings(&state, now_ms()));
+    view.findings.extend(super::protection::schedules::findings(&state, now_ms()));
     view.warnings.extend(ashlar_backup::views::warnings(&state));
-    view.warnings.extend(mirror.warnings().await);
+    view.findings.extend(mirror.findings().await);
+    view.health = view.health.max(Health::of(&view.findings));
     let mut view = spawn_planner(move || {
         view.single_points_of_failure = single_points_of_failure(&state, &live, cluster.as_ref());
         if state.membership().nodes().len() > 1 {

@@ -311,9 +311,9 @@ fn status_shows_the_node_and_its_warnings() {
     assert_eq!((status.counts.connections, status.counts.controllers), (5, 1));
     assert_eq!(status.capacity.provisioned_bytes, 1 << 20);
     assert_eq!(status.node.changes, server.control.state().applied());
-    assert!(status.warnings[0].contains("target t allows no hosts"), "{:?}", status.warnings);
+    assert!(status.findings[0].is(&codes::security::TARGET_WITHOUT_HOSTS), "{:?}", status.findings);
     client.set_any_host("t", true).unwrap();
-    assert_eq!(client.status().unwrap().warnings, Vec::<String>::new());
+    assert_eq!(client.status().unwrap().findings, []);
 }
 
 #[test]

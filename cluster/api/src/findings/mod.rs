@@ -68,6 +68,8 @@ pub enum SubjectKind {
     Host,
     /// A project.
     Project,
+    /// A paired cluster.
+    Remote,
     /// A backup repository.
     Repository,
     /// A long-running operation. The subject's name is the operation's ID.
@@ -87,6 +89,7 @@ impl SubjectKind {
             SubjectKind::Target => "target",
             SubjectKind::Host => "host",
             SubjectKind::Project => "project",
+            SubjectKind::Remote => "remote",
             SubjectKind::Repository => "repository",
             SubjectKind::Operation => "operation",
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::Health;
+use crate::{Finding, Health};
 
 /// The text of a pairing token. `Debug` redacts it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -242,8 +242,8 @@ pub struct MirrorView {
     pub remote_role: Option<ashlar_state::MirrorRole>,
     /// The condition.
     pub state: MirrorState,
-    /// An explanation of the condition, unless it is `ok`.
-    pub detail: Option<String>,
+    /// The cause of the condition and its remedies, unless the condition is `ok`.
+    pub finding: Option<Finding>,
     /// The time between snapshots.
     pub interval_ms: u64,
     /// The name, within the group, of the newest snapshot that is known to be complete on the replica.

@@ -1,12 +1,11 @@
 //! The master keys of a cluster. Keys appear only as fingerprints.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use ashlar_state::{KeyId, Node, State};
-
-/// Maximum number of nodes that get a warning of their own.
-const WARNINGS_MAX: usize = 10;
+use ashlar_state::{KeyId, Node, SecretHolder, State};
 
 /// A request to wrap all secrets with another master key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -35,6 +34,8 @@ pub struct MasterKeyView {
     pub rotating: bool,
     /// The number of objects whose secrets have yet to be rewrapped.
     pub remaining: u64,
+    /// For each previous key, the objects whose secrets the key still wraps, such as `host db1`. Omits encrypted groups.
+    pub wrapped_by_previous: BTreeMap<String, Vec<String>>,
     /// The keys that must not be deleted.
     pub needed: Vec<String>,
     /// The keys that some node has, and that wrap nothing in the control state.
@@ -66,18 +67,31 @@ impl MasterKeyView {
         let listed = |node: &Node| {
             state.master_keys().keys_of(node.node_id).map(|it| it.listed.clone()).unwrap_or_default()
         };
-        let unused: std::collections::BTreeSet<_> =
-            nodes().flat_map(listed).filter(|key| !needed.contains(key)).collect();
+        let unused: BTreeSet<_> = nodes().flat_map(listed).filter(|key| !needed.contains(key)).collect();
         let holders = if state.master_keys().is_rewrapping() { state.secret_holders() } else { Vec::new() };
         let view = |node: &Node| NodeKeysView {
             name: node.name.to_string(),
             keys: texts(&listed(node)),
             problem: master_key_problem(state, node),
         };
+        let mut wrapped_by_previous = BTreeMap::<String, Vec<String>>::new();
+        for (holder, key) in holders.iter().filter(|(_, key)| *key != current) {
+            let Some(key) = key else { continue };
+            let object = match holder {
+                SecretHolder::Authority => "the cluster's CA".to_owned(),
+                SecretHolder::Host(name) => format!("host {name}"),
+                SecretHolder::Remote(name) => format!("remote {name}"),
+                SecretHolder::Repository(name) => format!("backup repository {name}"),
+                SecretHolder::CopiedHost { group, host } => format!("host {host} of replica {group}"),
+                SecretHolder::Group(_) => continue,
+            };
+            wrapped_by_previous.entry(key.to_string()).or_default().push(object);
+        }
         Self {
             current: current.map(|key| key.to_string()),
             rotating: state.master_keys().is_rewrapping(),
             remaining: holders.iter().filter(|(_, key)| *key != current).count() as u64,
+            wrapped_by_previous,
             needed: texts(&needed),
             unused: texts(&unused),
             nodes: nodes().map(view).collect(),
@@ -98,26 +112,7 @@ pub fn master_key_problem(state: &State, node: &Node) -> Option<String> {
         return Some(format!("lacks master key {key}: {}", keys.failure.as_deref().unwrap_or(cause)));
     }
     if let Some(key) = used.iter().find(|key| !keys.listed.contains(key)) {
-        return Some(format!(
-            "has master key {key} only in memory; restore it to the key source before a restart"
-        ));
+        return Some(format!("has master key {key} only in memory, and would lack it after a restart"));
     }
     keys.failure.map(|cause| format!("would have no master key after a restart: {cause}"))
-}
-
-/// Returns the warnings of the status about master keys.
-pub fn master_key_warnings(state: &State) -> Vec<String> {
-    let warning = |node: &Node| Some(format!("node {} {}", node.name, master_key_problem(state, node)?));
-    let mut warnings: Vec<_> =
-        state.membership().nodes().values().filter_map(warning).take(WARNINGS_MAX).collect();
-    if state.master_keys().is_rewrapping() {
-        warnings.push("secrets are being rewrapped; see `ashlar master-key status`".to_owned());
-    }
-    if state.master_keys().current().is_none() && state.newest_master_key().is_some() {
-        warnings.push(
-            "secrets stay unwrapped until every gateway has the same master key; see `ashlar master-key status`"
-                .to_owned(),
-        );
-    }
-    warnings
 }

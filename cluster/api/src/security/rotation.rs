@@ -1,7 +1,5 @@
 //! Rotations of the cluster's CA and of the nodes' keys.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -126,18 +124,5 @@ impl RotationView {
                 .collect(),
             nodes: state.membership().nodes().values().filter(|node| !node.removed).map(key_view).collect(),
         }
-    }
-
-    /// Returns the warnings of the status about rotations that wait for nodes or remotes.
-    pub fn warnings(&self) -> Vec<String> {
-        let for_keys: BTreeSet<_> =
-            self.nodes.iter().flat_map(|node| &node.waiting_for_nodes).cloned().collect();
-        let waits = [
-            ("the rotation of the CA waits for these nodes", self.waiting_for_nodes.join(", ")),
-            ("the rotation of the CA waits for these remotes", self.waiting_for_remotes.join(", ")),
-            ("the rotation of a node's key waits for these nodes", Vec::from_iter(for_keys).join(", ")),
-        ];
-        let waits = waits.into_iter().filter(|(_, names)| !names.is_empty());
-        waits.map(|(what, names)| format!("{what}: {names}; see `ashlar cluster ca status`")).collect()
     }
 }

@@ -203,7 +203,10 @@ fn notes(access: &TargetAccess<'_>) -> Vec<String> {
              --any-host"
         ));
     }
-    notes.extend(hosts.iter().flat_map(|host| host.warnings.iter().cloned()));
+    for host in hosts {
+        let note = |cause| format!("{cause} For the remedy: ashlar host show {}", host.name);
+        notes.extend(host.findings.iter().map(|finding| note(&finding.cause)));
+    }
     notes
 }
 

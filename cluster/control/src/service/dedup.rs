@@ -56,21 +56,6 @@ async fn submit<E: Env>(replica: &Replica<E>, action: Action, node: Option<ashla
     result.is_ok()
 }
 
-/// Returns a warning for each domain whose store keeps a participant from being deduplicated.
-pub(super) fn dedup_warnings(state: &State) -> impl Iterator<Item = String> {
-    state.catalog().dedup_domains().into_iter().filter_map(|domain| {
-        let (name, store) = state.catalog().block_store(domain)?;
-        let (participant, _) = state
-            .catalog()
-            .dedup_participants(domain)
-            .find(|(_, participant)| !store.is_as_redundant_as(participant))?;
-        Some(format!(
-            "group {participant} is not deduplicated while {name}, which stores the shared blocks of its \
-             domain, tolerates fewer failures than it does; see `ashlar group show {name}`"
-        ))
-    })
-}
-
 /// Returns the views of all domains, in the order of their names.
 pub(super) fn domain_views(state: &State, live: &Live) -> Vec<DedupDomainView> {
     let view = |domain: &Name| DedupDomainView {

@@ -311,7 +311,7 @@ impl<'a, E: Env> Peers<'a, E> {
                     Reason::new(ApiErrorKind::Unavailable, cause)
                 })?;
                 live.io.retain(|volume, _| scope.has_volume(*volume));
-                live.warnings.extend(control.metrics().credentials().warnings());
+                live.findings.extend(control.metrics().credentials().findings());
                 live.warnings.extend(self.replica.store_warning());
                 live.hung_stores.extend(self.replica.is_store_hung().then(|| self.replica.id()));
                 live.impairments.extend(control.fitness().warning());

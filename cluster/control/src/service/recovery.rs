@@ -10,6 +10,7 @@ use ashlar_state::{Action, ApiError, Position, RecoveryAction, State};
 use futures_lite::future::or;
 use uuid::Uuid;
 
+use super::health::recovery_findings;
 use super::replica::{Replica, explain};
 use super::security::master_keys::report_keys;
 use super::{FoundCopy, Storage};
@@ -36,12 +37,11 @@ pub(super) async fn take_part<E: Env>(replica: &Replica<E>, storage: &dyn Storag
                 continue;
             }
             handle.set_phase(Phase::Recovering);
-            let warnings = replica.state().recovery_warnings();
-            warnings
-                .iter()
-                .filter(|it| !logged.contains(*it))
-                .for_each(|warning| tracing::warn!("{warning}"));
-            logged = warnings;
+            let findings = recovery_findings(&replica.state());
+            for finding in findings.iter().filter(|it| !logged.contains(*it)) {
+                tracing::warn!(code = finding.code, "{} `ashlar status` shows the remedy.", finding.cause);
+            }
+            logged = findings;
             let has_changed = handle.wait_for_state(|state| (state.position() != searched).then_some(()));
             replica.timeout(SEARCH_INTERVAL, has_changed).await;
         }

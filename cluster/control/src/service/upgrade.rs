@@ -13,9 +13,6 @@ use ashlar_state::{Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, State};
 /// The interval between attempts, and at which a follower checks whether it has become the leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of nodes that a warning names.
-const NAMED_NODES_MAX: usize = 10;
-
 /// Fails if a node that supports `versions` cannot be a member of the cluster of `state`.
 pub(super) fn check_version(state: &State, versions: &RangeInclusive<u16>) -> Result<(), ApiError> {
     let (version, min, max) = (state.membership().cluster_version(), versions.start(), versions.end());
@@ -52,19 +49,4 @@ pub(super) async fn raise_version<E: Env>(replica: &Replica<E>) -> Infallible {
         }
         replica.sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// Returns a warning while some members hold the cluster at an earlier version than this release has.
-pub(super) fn version_warning(state: &State) -> Option<String> {
-    let version = state.membership().cluster_version();
-    let next = Some(version + 1).filter(|next| CLUSTER_VERSIONS.contains(next))?;
-    let behind = state.membership().nodes_without_version(next).take(NAMED_NODES_MAX);
-    let names: Vec<_> = behind.map(|node| node.name.as_str()).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "the cluster stays at version {version} until all nodes support version {next}. \
-             Upgrade these, or raise their cluster.max_version: {}",
-            names.join(", ")
-        )
-    })
 }

@@ -3,10 +3,11 @@
 use core::net::SocketAddr;
 
 use super::data_plane::down_since_ms;
-use super::dedup::{dedup_warnings, domain_views};
-use super::health::{fault_warnings, io_warning, node_health, weak_base_warning};
+use super::dedup::domain_views;
+use super::health::{
+    fault_warnings, host_findings, io_warning, node_health, upkeep_findings, weak_base_warning,
+};
 use super::space::{capacity_view, last_known_view, present_space};
-use super::upgrade::version_warning;
 use super::{ClusterStatus, Live, LiveTarget};
 use ashlar_api::{
     AnaGroupView, AttachmentView, ChapMode, ControllerView, CountsView, DhchapView, Health, HostView,
@@ -14,9 +15,6 @@ use ashlar_api::{
     TargetView, VhostDeviceView, VolumeLoadView, VolumeView,
 };
 use ashlar_state::{Host, Node, NodeLoad, State, Target, TlsPolicy, Volume};
-
-/// Maximum number of warnings about hosts in the status. Each host's view has all of its own.
-const HOST_WARNINGS_MAX: usize = 20;
 
 /// Returns the view of one volume.
 pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
@@ -219,7 +217,7 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
         tls: host.tls.is_some(),
         rotating: host.is_rotating(),
         copied_from: host.provenance.as_ref().map(|it| it.remote.to_string()),
-        warnings: state.exports().host_warnings(host),
+        findings: host_findings(state, host),
     }
 }
 
@@ -312,7 +310,6 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
     if state.history().is_recovering() {
         (health, warnings) = (Health::Unavailable, Vec::new());
     }
-    warnings.extend(state.recovery_warnings());
     // Such voters still renew leases and confirm reads, so nothing else shows it.
     if !live.hung_stores.is_empty()
         && cluster.is_some_and(|it| it.working_voters(live).count() < it.majority())
@@ -322,7 +319,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         warnings.insert(0, warning.to_owned());
     }
     let mut findings = live.findings.clone();
-    findings.extend(targets_without_hosts(state, live));
+    findings.extend(upkeep_findings(state, live));
     health = health.max(Health::of(&findings));
     StatusView {
         node: NodeView {
@@ -368,34 +365,6 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
 /// Returns the warnings for the operator, one sentence each.
 fn warnings(state: &State, live: &Live) -> Vec<String> {
     let mut warnings = fault_warnings(state, live);
-    warnings.extend(
-        state
-            .exports()
-            .hosts()
-            .values()
-            .flat_map(|host| state.exports().host_warnings(host))
-            .take(HOST_WARNINGS_MAX),
-    );
-    warnings.extend(dedup_warnings(state));
     warnings.extend(super::erasure::undersized_warnings(state, live));
-    warnings.extend(version_warning(state));
-    warnings.extend(ashlar_api::master_key_warnings(state));
-    warnings.extend(ashlar_api::RotationView::of(state).warnings());
     warnings
-}
-
-fn targets_without_hosts(state: &State, live: &Live) -> Vec<ashlar_api::Finding> {
-    let mut findings = Vec::new();
-    for target in state.exports().targets().values() {
-        let admits_hosts = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
-        if !target.namespaces.is_empty() && !admits_hosts {
-            let cause = format!("Target {} allows no hosts.", target.name);
-            findings.push(ashlar_api::Finding::new(
-                &ashlar_api::codes::security::TARGET_WITHOUT_HOSTS,
-                &target.name,
-                cause,
-            ));
-        }
-    }
-    findings
 }

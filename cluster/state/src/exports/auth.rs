@@ -139,57 +139,12 @@ impl Exports {
             self.hosts.values().filter(|host| host.tls.is_some()).partition(is_foreign);
         (!foreign.is_empty()).then_some(admitted)
     }
-
-    /// Returns the ways in which the secrets of `host` can be bypassed, and the obstacles to its access.
-    pub fn host_warnings(&self, host: &Host) -> Vec<String> {
-        let (name, mut warnings) = (&host.name, Vec::new());
-        let find = |policies: &[TlsPolicy]| {
-            self.targets_allowing(name).find(|it| policies.contains(&it.tls)).map(|it| it.name.clone())
-        };
-        let not_required: &[TlsPolicy] = &[TlsPolicy::Off, TlsPolicy::Optional];
-        let without_tls: &[TlsPolicy] = if host.tls.is_some() { &[TlsPolicy::Off] } else { not_required };
-        let has_secret = host.chap.is_some() || host.has_nvme_keys();
-        for (is_open, policies, protocol, option) in [
-            (host.nqn.is_some() && host.dhchap.is_none(), without_tls, "NVMe/TCP", "--dhchap"),
-            (host.iqn.is_some() && host.chap.is_none(), not_required, "iSCSI", "--chap"),
-        ] {
-            if has_secret
-                && is_open
-                && let Some(target) = find(policies)
-            {
-                warnings.push(format!(
-                    "host {name} can be impersonated over {protocol}, where target {target} admits it without a \
-                     secret; add one with `ashlar host rotate {name} {option}`"
-                ));
-            }
-        }
-        if host.tls.is_none()
-            && let Some(target) = find(&[TlsPolicy::Required])
-        {
-            warnings.push(format!(
-                "host {name} cannot connect to target {target}, which requires TLS; add a key with `ashlar host \
-                 rotate {name} --tls`"
-            ));
-        }
-        if host.lacks_secrets() {
-            warnings.push(format!(
-                "host {name} is refused, because its secrets were not copied from its remote; set them with `ashlar \
-                 host rotate {name}`"
-            ));
-        } else if host.is_rotating() {
-            warnings.push(format!(
-                "the previous NVMe keys of host {name} are still accepted; once it uses the new ones, run `ashlar \
-                 host rotate {name} --finish`"
-            ));
-        }
-        warnings
-    }
 }
 
 #[cfg(test)]
 mod tests {
 
-    use crate::NvmeSecurityAction::{ClearDhchap, FinishRotation, SetKeys, SetTlsPolicy};
+    use crate::NvmeSecurityAction::{FinishRotation, SetKeys};
     use crate::testing::{name, new_host, new_target, run};
     use crate::*;
 
@@ -256,23 +211,5 @@ mod tests {
             state.exports().hosts()[&name("h")].dhchap.as_ref().unwrap().keys.current.controller,
             Some(key(2))
         );
-    }
-
-    #[test]
-    fn warnings_name_each_protocol_without_a_secret() {
-        let state = &mut state();
-        let warnings =
-            |state: &State| state.exports().host_warnings(&state.exports().hosts()[&name("h")]).join("\n");
-        assert_eq!(warnings(state), "");
-        set(state, 1, None, false).unwrap();
-        assert!(warnings(state).contains("over iSCSI") && !warnings(state).contains("over NVMe"));
-        apply(state, SetTlsPolicy(name("t"), TlsPolicy::Required)).unwrap();
-        assert!(warnings(state).starts_with("host h cannot connect"));
-        let tls = Some(TlsSecret::from_random(&[1; 32]).into());
-        apply(state, SetKeys(name("h"), NvmeKeyChange { tls, ..NvmeKeyChange::default() }.into())).unwrap();
-        apply(state, ClearDhchap(name("h"))).unwrap();
-        assert_eq!(warnings(state), "");
-        apply(state, SetTlsPolicy(name("t"), TlsPolicy::Off)).unwrap();
-        assert!(warnings(state).contains("over NVMe/TCP"));
     }
 }

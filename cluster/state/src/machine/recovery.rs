@@ -74,43 +74,10 @@ impl State {
         self.devices.all().values().filter(is_awaited)
     }
 
-    /// Returns what the operator must know about a recovery in progress, or about the remains of the last one.
-    pub fn recovery_warnings(&self) -> Vec<String> {
-        let Some(recovery) = self.history.recovery() else {
-            let unlisted = |(node, lanes): (&NodeId, &BTreeSet<GroupId>)| {
-                format!(
-                    "node {} retains data of groups that the recovered control state does not list (lanes: {}), and \
-                     unused deduplicated blocks are retained for them. To reach them, recover from a newer state; to \
-                     delete them, start the node once with `ashlar serve --drop-newer`",
-                    self.membership.node_name(*node),
-                    lanes.len()
-                )
-            };
-            return self.history.unlisted_lanes().iter().map(unlisted).collect();
-        };
-        let mut warnings = vec![if self.history.cluster().is_none() {
-            "the cluster is being recovered, and no copy of its control state was found yet. List this node's disks \
-             in its configuration, or join a node that has some"
-                .to_owned()
-        } else {
-            "the cluster is being recovered, and serves nothing until it has seen all devices. If some are lost for \
-             good, or the disks that were passed over do not matter, run `ashlar cluster resume`"
-                .to_owned()
-        }];
-        for node in self.awaited_devices().map(|device| device.node).collect::<BTreeSet<_>>() {
-            let name = self.membership.node_name(node);
-            let paths = self.awaited_devices().filter(|it| it.node == node).map(|it| it.path.clone());
-            warnings.push(match self.membership.is_removed(node) {
-                true => format!("waiting for node {name}: start it with `ashlar serve --join-file FILE`"),
-                false => format!("waiting for devices of node {name}: {}", list_names(paths.collect())),
-            });
-        }
-        for (node, problems) in &recovery.problems {
-            warnings.extend(
-                problems.iter().map(|it| format!("on node {}, {it}", self.membership.node_name(*node))),
-            );
-        }
-        warnings
+    /// Returns why the recovery in progress has passed over disks, each cause with the node of its disk.
+    pub fn passed_over_disks(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        let by_node = self.history.recovery().into_iter().flat_map(|recovery| &recovery.problems);
+        by_node.flat_map(|(node, problems)| problems.iter().map(move |problem| (*node, problem.as_str())))
     }
 
     /// Returns the volumes and the snapshots that `lane` must have. A lane creates an object before the state lists it,

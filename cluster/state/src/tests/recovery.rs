@@ -74,12 +74,8 @@ fn recovery_waits_for_all_devices_and_the_newest_copy_wins() {
         assert!(state.history().is_recovering());
         assert!(submit(&mut state, NEW[0], create("early")).unwrap_err().cause.contains("being recovered"));
         if former != N1 {
-            assert!(
-                state
-                    .recovery_warnings()
-                    .iter()
-                    .any(|it| it.contains(&format!("waiting for node n{former}")))
-            );
+            let name = format!("n{former}");
+            assert!(state.awaited_devices().any(|it| state.membership().node_name(it.node) == name));
             join(&mut state, NEW[0], reinstalled(former, id)).unwrap();
         }
         offer(&mut state, id, copy);

@@ -8,6 +8,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
+use ashlar_api::codes;
+use ashlar_client::Client;
+use ashlar_client::credentials::Credentials;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
@@ -30,10 +33,11 @@ fn expiry(node: &Node, certificate: &str) -> u64 {
     metric(node, &format!("ashlar_certificate_expiry_timestamp_seconds{{certificate=\"{certificate}\"}}"))
 }
 
-fn wait_for_warning(node: &Node, text: &str) {
+/// Waits until the finding about the certificate file explains the problem with `text`.
+fn wait_for_cause(node: &Node, text: &str) {
     node.wait_until(text, || {
         std::thread::sleep(Duration::from_millis(100));
-        node.client.status().is_ok_and(|it| it.warnings.join("\n").contains(text))
+        node.await_finding(&codes::security::CERTIFICATE_FILE_PROBLEM).cause.contains(text)
     });
 }
 
@@ -121,7 +125,9 @@ fn holder_and_keyless(lifetime: &str) -> ([NodeDir; 2], [Node; 2]) {
 
 #[test]
 fn a_node_without_the_master_key_renews_through_another_even_after_the_expiry() {
-    let (dirs, [a, b]) = holder_and_keyless("20s");
+    let (dirs, [a, mut b]) = holder_and_keyless("20s");
+    // The status must stay readable after the certificate has expired.
+    b.client = Client::new(&format!("http://{}", b.api), Credentials::of_node(b.data()));
     let expiries = || [expiry(&a, "node"), expiry(&a, "api"), expiry(&b, "node"), expiry(&b, "api")];
     let latest = expiries().into_iter().max();
     b.wait_until("all certificates are renewed", || expiries().into_iter().min() > latest);
@@ -135,7 +141,10 @@ fn a_node_without_the_master_key_renews_through_another_even_after_the_expiry() 
         ["node", "api"].map(|it| metric(&b, &format!("ashlar_certificate_warning{{certificate=\"{it}\"}}")))
     };
     b.wait_until("it warns", || warnings() == [1, 1]);
+    let remedy = b.await_remedy(&codes::security::CERTIFICATE_NOT_RENEWED, 1);
+    assert_eq!(remedy.finding.subject.name, "b");
     let _a = dirs[0].start();
+    remedy.follow(&b, &[]);
     b.wait_until("it recovers", || warnings() == [0, 0] && b.cli(&["node", "list"]).0 == 0);
 }
 
@@ -148,7 +157,7 @@ fn a_node_without_the_master_key_admits_a_join_and_one_that_lost_it_serves_https
     assert_eq!(node_names(&c), ["a", "b", "c"]);
     a.crash();
     configure(&dirs[0], "a", "");
-    wait_for_warning(&dirs[0].start(), "master key");
+    dirs[0].start().await_finding(&codes::security::MASTER_KEY_MISSING);
 }
 
 fn pem(label: &str, der: &[u8]) -> String {
@@ -182,7 +191,7 @@ fn an_operators_certificate_is_validated_and_reloaded_and_the_clusters_ca_still_
     assert!(dir.expect_startup_error(2).contains("key_file"));
     add_keys(dir, "api", &format!("key_file = {file:?}"));
     let a = dir.start();
-    wait_for_warning(&a, "cannot read");
+    wait_for_cause(&a, "cannot read");
     let install = |(chain, key): &([String; 2], String)| fs::write(&file, chain.concat() + key).unwrap();
     let is_trusted_by =
         |root: &str| a.cli(&["volume", "list", "--ca-file", dir.path(root).to_str().unwrap()]).0 == 0;
@@ -198,10 +207,12 @@ fn an_operators_certificate_is_validated_and_reloaded_and_the_clusters_ca_still_
         (issue_chain(&dir.path("other"), [2099, 2100]), "not valid yet"),
     ] {
         install(&files);
-        wait_for_warning(&a, cause);
+        wait_for_cause(&a, cause);
         assert!(is_trusted_by("first"), "{cause}");
     }
+    let remedy = a.await_remedy(&codes::security::CERTIFICATE_FILE_PROBLEM, 1);
     install(&second);
+    remedy.follow(&a, &[]);
     a.wait_until("it is replaced", || {
         metric(&a, "ashlar_certificate_warning{certificate=\"operator\"}") == 0 && is_trusted_by("second")
     });

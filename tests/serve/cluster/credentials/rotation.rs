@@ -1,6 +1,6 @@
 //! Rotations of the CA and of the nodes' keys, under load and with a paired cluster.
 
-use ashlar_api::{CaPhase, MirrorState};
+use ashlar_api::{CaPhase, MirrorState, codes};
 use ashlar_client::Client;
 use ashlar_client::credentials::Credentials;
 
@@ -92,14 +92,13 @@ fn the_ca_and_all_keys_rotate_under_load() {
             && view.nodes[0].waiting_for_nodes == ["c"]
             && view.waiting_for_remotes.is_empty()
     });
-    let status = a.cli(&["status"]).1;
-    for what in ["the CA", "a node's key"] {
-        assert!(status.contains(&format!("the rotation of {what} waits for these nodes: c;")), "{status}");
-    }
+    let remedy = a.await_remedy(&codes::security::ROTATION_WAITS_FOR_NODE, 1);
+    assert_eq!(remedy.finding.subject.name, "c");
     assert_fails(&a, "cluster ca switch --yes", 4, "trust the new CA: c");
     let mut c = dirs[2].start();
     a.wait_until("the files have both CAs", || dirs[..3].iter().all(|dir| stored_certificates(dir) == 2));
     [&mut a, &mut b, &mut c].into_iter().for_each(reload_ca);
+    remedy.follow(&a, &[]);
     assert!(succeeds(&mut update));
     wait_until_rebuilt(&a, &load);
 

@@ -339,10 +339,7 @@ impl Subject {
         self.cli("master-key rotate", true);
         write_private(&path, &format!("{text}!"));
         self.node.signal("HUP");
-        self.node.wait_until("the malformed file is reported", || {
-            std::thread::sleep(Duration::from_millis(100));
-            self.node.client.status().unwrap().warnings.concat().contains("is not a key")
-        });
+        self.node.await_finding(&ashlar_api::codes::security::MASTER_KEY_SOURCE_FAULTY);
         key
     }
 

@@ -6,8 +6,8 @@ mod encryption;
 pub mod site;
 mod site_failover;
 
-use ashlar_api::Health;
 use ashlar_api::MirrorState::{self, BothPrimary, SplitBrain, Unreachable};
+use ashlar_api::{Health, codes};
 use ashlar_control::store::FILE_NAME;
 use ashlar_state::MirrorRole;
 
@@ -17,7 +17,7 @@ use site::{Contents, MIB, Site};
 fn planned_failover_loses_nothing_and_sends_only_the_difference() {
     let (a, b, mut contents) = Site::mirrored_pair();
     assert_eq!(a.node().client.remotes().unwrap().remotes[0].health, Some(Health::Ok));
-    assert_eq!(b.warnings(), "");
+    assert_eq!(b.node().findings(), []);
     assert!(b.node().metrics().contains("ashlar_mirror_lag_seconds{group=\"vm\",remote=\"a\"} "));
     b.refuses("target attach t vm/data", "replica");
     b.refuses("mirror promote vm -y", "is running");
@@ -43,14 +43,17 @@ fn planned_failover_loses_nothing_and_sends_only_the_difference() {
         b.node().wait_until("the write has arrived", || b.view().received_bytes > before);
     }
     a.node().wait_until("old snapshots are deleted", || a.snapshots("").len() + b.snapshots("").len() <= 3);
+    b.refuses("mirror disable vm", "will keep the data of the last complete snapshot");
     b.run("mirror disable vm -y");
     b.assert_has("vm", &contents);
     assert_eq!(b.snapshots(""), [""; 0]);
     a.wait_for(MirrorState::Failed);
     a.refuses("remote remove b -y", "is mirrored");
-    a.run("mirror disable vm -y");
+    a.refuses("mirror disable vm", "Group vm will lose no data.");
+    a.node().await_remedy(&codes::protection::MIRROR_ONE_SIDED, 1).follow(a.node(), &[]);
+    a.assert_has("vm", &contents);
     a.run("remote remove b -y");
-    assert_eq!(a.warnings(), "");
+    assert_eq!(a.node().findings(), []);
 }
 
 #[test]
@@ -107,12 +110,13 @@ fn interrupted_transfer_resumes_and_is_never_visible() {
     let (mut a, mut b, mut contents) = Site::mirrored_pair();
     let old = contents.clone();
     interrupt_transfer(&a, &b, &mut contents, 3);
-    assert!(b.warnings().contains("mirror of group vm (lag"), "{}", b.warnings());
+    let remedy = b.node().await_remedy(&codes::protection::REMOTE_UNREACHABLE, 1);
     b.crash();
     b.start(&[]);
     b.assert_replica_has(&old);
     let before = a.proxy.bytes();
     a.proxy.break_after(None);
+    remedy.follow(b.node(), &[]);
     a.node().wait_until("the transfer is complete", || !a.view().sync_pending);
     assert!(a.proxy.bytes() - before < 12 * MIB);
 
@@ -121,6 +125,7 @@ fn interrupted_transfer_resumes_and_is_never_visible() {
     a.run("volume resize vm/log --size 2MiB");
     interrupt_transfer(&a, &b, &mut lost, 5);
     a.crash();
+    b.refuses("mirror promote vm", "will lack the primary's writes of up to the last ");
     b.run("mirror promote vm --data-only -y");
     assert_eq!(b.view().state, Unreachable);
     b.assert_has("vm", &contents);
@@ -141,11 +146,13 @@ fn split_brain_overwrites_neither_side_until_one_is_discarded() {
         site.wait_for(SplitBrain);
         site.refuses("mirror demote vm", "split brain");
         site.refuses("mirror failover vm", "no active replica");
-        assert!(site.warnings().contains("split brain"));
+        assert_eq!(site.node().client.status().unwrap().health, Health::Degraded);
+        site.refuses("status --exit-code", codes::protection::MIRROR_SPLIT_BRAIN.code);
         site.assert_has("vm", contents);
     }
 
-    a.run("mirror demote vm --discard -y");
+    a.refuses("mirror demote vm --discard", "lose this side's writes of up to the last ");
+    a.node().await_remedy(&codes::protection::MIRROR_SPLIT_BRAIN, 1).follow(a.node(), &[]);
     b.run("mirror failover vm");
     assert_eq!(a.view().received_bytes, 8192);
     a.assert_has("vm", &on_b);
@@ -156,7 +163,7 @@ fn split_brain_overwrites_neither_side_until_one_is_discarded() {
 
     // A side that was not written needs no discard.
     b.run("mirror promote vm --data-only --force -y");
-    b.run("mirror demote vm");
+    b.node().await_remedy(&codes::protection::MIRROR_BOTH_PRIMARY, 1).follow(b.node(), &[]);
     a.wait_for(MirrorState::Ok);
     assert_eq!(b.snapshots("discarded-"), [""; 0]);
 
@@ -200,7 +207,7 @@ fn replica_follows_the_layout_of_the_group() {
     a.run("volume delete vm/log -y");
     a.create(&mut contents, "log", MIB);
     a.write(&mut contents, "data", 0, MIB, 0);
-    a.run("mirror resume vm");
+    a.node().await_remedy(&codes::protection::MIRROR_PAUSED, 1).follow(a.node(), &[]);
     a.run("mirror failover vm");
     b.assert_has("vm", &contents);
     b.run("debug check");
@@ -235,6 +242,6 @@ fn restored_control_state_does_not_overwrite_a_promoted_group() {
         b.crash();
     }
     b.start(&[]);
-    b.run("mirror promote vm --data-only --force -y");
+    b.node().await_remedy(&codes::protection::MIRROR_SUSPENDED, 2).follow(b.node(), &[]);
     b.assert_has("vm", &on_b);
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use ashlar_api::{MirrorState, MirrorView};
 use ashlar_load::client::{Data, io};
@@ -24,6 +25,8 @@ struct Route {
     bytes: usize,
     /// The traffic at which the link breaks.
     bytes_max: Option<usize>,
+    /// If the link is slow, the time until which the traffic so far occupies it.
+    busy_until: Option<Instant>,
 }
 
 /// Forwards connections to the API of a site. Its address survives restarts of that site.
@@ -56,6 +59,11 @@ impl Proxy {
         self.route.lock().unwrap().bytes
     }
 
+    /// Limits the link to 500 kB/s, or lifts that limit.
+    pub fn set_slow(&self, is_slow: bool) {
+        self.route.lock().unwrap().busy_until = is_slow.then(Instant::now);
+    }
+
     /// Breaks the link after `bytes` more, or repairs it.
     pub fn break_after(&self, bytes: Option<usize>) {
         let mut route = self.route.lock().unwrap();
@@ -67,11 +75,16 @@ fn forward(mut from: TcpStream, mut to: TcpStream, route: &Mutex<Route>) {
     let _ = to.set_nodelay(true);
     let mut buffer = vec![0; 64 << 10];
     while let Ok(length @ 1..) = from.read(&mut buffer) {
-        let is_broken = {
+        let (is_broken, busy_until) = {
             let mut route = route.lock().unwrap();
             route.bytes += length;
-            route.bytes_max.is_some_and(|max| route.bytes > max)
+            let transmission = Duration::from_micros(2 * length as u64);
+            route.busy_until = route.busy_until.map(|until| until.max(Instant::now()) + transmission);
+            (route.bytes_max.is_some_and(|max| route.bytes > max), route.busy_until)
         };
+        if let Some(until) = busy_until {
+            std::thread::sleep(until.saturating_duration_since(Instant::now()));
+        }
         if is_broken || to.write_all(&buffer[..length]).is_err() {
             break;
         }

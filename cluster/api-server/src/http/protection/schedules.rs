@@ -12,12 +12,10 @@ use crate::http::healing::now_ms;
 use crate::http::paging::{TotalCount, list_params};
 use crate::http::parse;
 use crate::http::security::tenant::Tenant;
-use ashlar_api::{ErrorBody, ScheduleList, ScheduleView, SetScheduleRequest};
+use ashlar_api::codes::protection::{SCHEDULED_SNAPSHOT_FAILING, SCHEDULED_SNAPSHOT_OVERDUE};
+use ashlar_api::{ErrorBody, Finding, ScheduleList, ScheduleView, SetScheduleRequest};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{self as state, Action, ApiError, ApiErrorKind, Name, ScheduleAction, format_utc};
-
-/// Maximum number of schedules that get a warning of their own.
-const WARNINGS_MAX: usize = 10;
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(set, remove))
@@ -41,24 +39,24 @@ fn view(state: &state::State, name: &Name) -> Option<ScheduleView> {
     })
 }
 
-/// Returns the warnings about schedules that are overdue or failing.
-pub fn warnings(state: &state::State, now_ms: u64) -> Vec<String> {
-    let mut late = state.catalog().schedules().filter(|(name, _, schedule)| {
+/// Returns the findings about schedules that are overdue or failing.
+pub fn findings(state: &state::State, now_ms: u64) -> Vec<Finding> {
+    let late = state.catalog().schedules().filter(|(name, _, schedule)| {
         (schedule.failure.is_some() || schedule.is_overdue(now_ms)) && !state.is_schedule_paused(name)
     });
-    let mut warnings = Vec::new();
-    for (name, group, schedule) in late.by_ref().take(WARNINGS_MAX) {
-        let unknown = || format!("check node {} and its clock", state.membership().node_name(group.owner));
-        let (due, cause) = (format_utc(schedule.next_ms()), schedule.failure.clone().unwrap_or_else(unknown));
-        warnings
-            .push(format!("the snapshot of group {name} that was scheduled for {due} is overdue: {cause}"));
-    }
-    let more = late.count();
-    warnings.extend(
-        (more > 0)
-            .then(|| format!("{more} more scheduled snapshots are overdue; see `ashlar schedule list`")),
-    );
-    warnings
+    let findings = late.map(|(name, group, schedule)| {
+        let snapshot =
+            format!("the snapshot of group {name} that was due at {}", format_utc(schedule.next_ms()));
+        let owner = state.membership().node_name(group.owner);
+        let (definition, cause) = match &schedule.failure {
+            Some(failure) => {
+                (&SCHEDULED_SNAPSHOT_FAILING, format!("Node {owner} cannot take {snapshot}: {failure}."))
+            }
+            None => (&SCHEDULED_SNAPSHOT_OVERDUE, format!("Node {owner} has not taken {snapshot}.")),
+        };
+        Finding::new(definition, name, cause)
+    });
+    findings.collect()
 }
 
 list_params! {
@@ -137,14 +135,14 @@ mod tests {
     use ashlar_state::testing::{TIME_MS, cluster_with_volumes, name, run};
 
     #[test]
-    fn schedule_whose_owner_is_silent_becomes_a_warning() {
+    fn schedule_whose_owner_is_silent_becomes_a_finding() {
         let mut state = cluster_with_volumes();
         let step = ScheduleAction::Set {
             interval_seconds: 60,
             retention: Retention { last: 1, ..Retention::default() },
         };
         run(&mut state, [Action::Schedule { group: name("v2"), step }]);
-        assert!(warnings(&state, TIME_MS + 60_000).is_empty());
-        assert!(warnings(&state, TIME_MS + 61_000)[0].ends_with("is overdue: check node n2 and its clock"));
+        assert!(findings(&state, TIME_MS + 60_000).is_empty());
+        assert!(findings(&state, TIME_MS + 61_000)[0].is(&SCHEDULED_SNAPSHOT_OVERDUE));
     }
 }

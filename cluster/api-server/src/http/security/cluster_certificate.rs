@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ashlar_api::{Finding, codes};
 use ashlar_control::service::{ControlHandle, Lifetime, Subject};
 use ashlar_peer::{Certificate, PrivateKey};
 use ashlar_state::{PublicKey, State};
@@ -175,13 +176,15 @@ impl ClusterCertificate {
                 }
             }
             self.has_renewal_failed.store(failure.is_some(), Ordering::Relaxed);
-            let warning = match expires_at_ms() {
-                Some(time_ms) => {
-                    lifetime.warning("the API's certificate", time_ms, now_ms(), failure.as_deref())
-                }
-                None => failure.as_ref().map(|cause| format!("the API has no certificate: {cause}")),
+            let node = local_node_name(&self.control);
+            let finding = match expires_at_ms() {
+                Some(time_ms) => lifetime.finding(&node, "API", time_ms, now_ms(), failure.as_deref()),
+                None => failure.as_ref().map(|failure| {
+                    let cause = format!("The API of node {node} has no certificate: {failure}.");
+                    Finding::new(&codes::security::CERTIFICATE_NOT_RENEWED, &node, cause)
+                }),
             };
-            self.control.metrics().credentials().set_certificate("api", expires_at_ms(), warning);
+            self.control.metrics().credentials().set_certificate("api", expires_at_ms(), finding);
             sleep(RENEWAL_INTERVAL_MIN).await;
             if failure.is_none() {
                 let switched =
@@ -208,6 +211,12 @@ impl ClusterCertificate {
         }
         Ok(())
     }
+}
+
+/// Returns the name of this node, which is the subject of the findings about its certificates.
+pub(super) fn local_node_name(control: &ControlHandle) -> String {
+    let state = control.state();
+    state.membership().node_name(state.local_node())
 }
 
 fn serve(chain: Vec<Certificate>, key: &PrivateKey) -> io::Result<Arc<Served>> {

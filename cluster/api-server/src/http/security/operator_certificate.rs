@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_api::{Finding, codes};
 use ashlar_state::format_utc;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -30,10 +31,10 @@ impl OperatorCertificate {
         Self { chain_file, key_file, current: None }
     }
 
-    /// Reads the files, and returns the latest certificate that was valid, and a warning. Blocks.
-    pub fn reload(&mut self, now_ms: u64) -> (Option<Arc<Served>>, Option<String>) {
+    /// Reads the files, and returns the latest certificate that was valid, and a finding about `node`. Blocks.
+    pub fn reload(&mut self, node: &str, now_ms: u64) -> (Option<Arc<Served>>, Option<Finding>) {
         let file = self.chain_file.display();
-        let warning = match self.load(now_ms) {
+        let cause = match self.load(now_ms) {
             Ok(served) => {
                 let expires = format_utc(served.expires_at_ms);
                 if self.current.as_ref().is_none_or(|current| current.chain != served.chain) {
@@ -41,14 +42,18 @@ impl OperatorCertificate {
                 }
                 let is_expiring = served.expires_at_ms.saturating_sub(now_ms) < WARNING_MS;
                 self.current = Some(served);
-                is_expiring.then(|| format!("the certificate in {file} expires at {expires}; replace it"))
+                is_expiring.then(|| format!("The certificate in {file} on node {node} expires at {expires}."))
             }
             Err(error) => {
                 let other = if self.current.is_some() { "the previous one" } else { "the cluster's own" };
-                Some(format!("cannot use the certificate in {file}: {error}. The API presents {other}"))
+                Some(format!(
+                    "Node {node} cannot use the certificate in {file}: {error}. The API presents {other}."
+                ))
             }
         };
-        (self.current.clone(), warning)
+        let finding =
+            cause.map(|cause| Finding::new(&codes::security::CERTIFICATE_FILE_PROBLEM, node, cause));
+        (self.current.clone(), finding)
     }
 
     fn load(&self, now_ms: u64) -> io::Result<Arc<Served>> {

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ashlar_api::{
-    CapacityView, CountsView, Health, LastKnownClusterSpaceView, MirrorExportsView, MirrorView, ProjectView,
-    SpaceView, StatusView,
+    CapacityView, CountsView, Finding, Health, LastKnownClusterSpaceView, MirrorExportsView, MirrorView,
+    ProjectView, Severity, SpaceView, StatusView, codes,
 };
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{self as state, ApiError, ApiErrorKind, LogEntry, ProjectName, Reason};
@@ -52,6 +52,7 @@ const PLAIN_PARAMETERS: &[&str] = &[
 /// Those that end in `node` or `nodes` are among them.
 const PLAIN_FIELDS: &[&str] = &[
     "chap",
+    "code",
     "compression",
     "failure_domain",
     "health",
@@ -125,15 +126,19 @@ impl Tenant {
         let Some((name, project)) = own else { return status };
         let project = project.map(|project| ProjectView::of(state, name, project));
         let figure = |field: fn(&ProjectView) -> u64| project.as_ref().map_or(0, field);
-        let mut warnings = Vec::new();
+        // Any of the cluster's findings may name objects of other projects, so one finding stands for all of them.
+        let mut findings = Vec::new();
         if status.health != Health::Ok {
-            let health = status.health.as_str();
-            warnings.push(format!(
-                "the cluster is {health}; `ashlar group list` shows how project {name} is affected"
-            ));
+            let severity =
+                if status.health == Health::Degraded { Severity::Degraded } else { Severity::Unavailable };
+            let cause = format!("The cluster is {}. Project {name} may be affected.", status.health.as_str());
+            findings.push(
+                Finding::of_cluster(&codes::cluster::CLUSTER_NEEDS_ADMINISTRATOR, cause).at_least(severity),
+            );
         }
         if project.as_ref().is_some_and(ProjectView::is_over_quota) {
-            warnings.push(format!("project {name} exceeds its quota; see `ashlar project show {name}`"));
+            let cause = format!("Project {name} exceeds its quota.");
+            findings.push(Finding::new(&codes::space::PROJECT_OVER_QUOTA, name, cause));
         }
         // Every field is listed, so that a new one needs a decision.
         StatusView {
@@ -141,8 +146,8 @@ impl Tenant {
             leader: status.leader,
             cluster_version: status.cluster_version,
             nodes: status.nodes,
-            health: status.health,
-            findings: Vec::new(),
+            health: Health::of(&findings),
+            findings,
             counts: CountsView {
                 volumes: figure(|it| it.volumes),
                 snapshots: figure(|it| it.snapshots),
@@ -163,7 +168,7 @@ impl Tenant {
             scrub: None,
             rebuild: None,
             single_points_of_failure: Vec::new(),
-            warnings,
+            warnings: Vec::new(),
         }
     }
 }

@@ -15,7 +15,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::browser_certificate::BrowserCertificate;
-use super::cluster_certificate::ClusterCertificate;
+use super::cluster_certificate::{ClusterCertificate, local_node_name};
 use super::operator_certificate::OperatorCertificate;
 use super::served::Served;
 use crate::http::healing::now_ms;
@@ -70,14 +70,15 @@ impl Tls {
     }
 
     async fn follow(self: Arc<Self>, mut files: OperatorCertificate, control: ControlHandle) {
-        while let Ok(((served, warning), returned)) =
-            spawn_blocking(move || (files.reload(now_ms()), files)).await
-        {
+        loop {
+            let node = local_node_name(&control);
+            let reloaded = spawn_blocking(move || (files.reload(&node, now_ms()), files)).await;
+            let Ok(((served, finding), returned)) = reloaded else { return };
             files = returned;
             control.metrics().credentials().set_certificate(
                 "operator",
                 served.as_ref().map(|it| it.expires_at_ms),
-                warning,
+                finding,
             );
             *self.operator.lock().expect("no panic while held") = served;
             tokio::time::sleep(RELOAD_INTERVAL).await;

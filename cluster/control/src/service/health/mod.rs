@@ -11,6 +11,7 @@ mod single_points;
 mod symptoms;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 use std::fmt::Display;
 
@@ -23,6 +24,7 @@ pub(super) use self::single_points::consequences_of_loss;
 pub use self::single_points::{single_points_of_failure, sole_relays};
 pub(super) use self::symptoms::io_warning;
 use self::symptoms::{io_health, suspects};
+pub(super) use self::upkeep::{host_findings, recovery_findings, upkeep_findings};
 use super::Live;
 use ashlar_api::Health;
 use ashlar_state::{Device, Group, Name, NodeId, State, Volume};

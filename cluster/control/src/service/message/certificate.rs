@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use ashlar_api::{Finding, codes};
 use ashlar_state::{NodeId, PublicKey, format_utc};
 
 /// The longest lifetime that a node grants to another.
@@ -51,21 +52,24 @@ impl Lifetime {
         (self.0 / 12).min(CHECK_INTERVAL_MAX)
     }
 
-    /// Returns a warning about `subject` if less than a third of the lifetime is left after an attempt to renew.
-    pub fn warning(
+    /// Returns a finding if less than a third of the lifetime is left after an attempt to renew. `purpose` says which
+    /// certificate of `node` this is.
+    pub fn finding(
         self,
-        subject: &str,
+        node: &str,
+        purpose: &str,
         expires_at_ms: u64,
         now_ms: u64,
         failure: Option<&str>,
-    ) -> Option<String> {
+    ) -> Option<Finding> {
         (expires_at_ms.saturating_sub(now_ms) < self.ms() / 3).then(|| {
             let verb = if expires_at_ms > now_ms { "expires" } else { "expired" };
-            let cause = failure.unwrap_or("the clocks of this node and of the issuing node differ");
-            format!(
-                "{subject} {verb} at {}, and cannot be renewed: {cause}. Hosts are not affected",
-                format_utc(expires_at_ms)
-            )
+            let failure = failure.unwrap_or("the clocks of this node and of the issuing node differ");
+            let time = format_utc(expires_at_ms);
+            let cause = format!(
+                "The {purpose} certificate of node {node} {verb} at {time}. Its renewal fails: {failure}."
+            );
+            Finding::new(&codes::security::CERTIFICATE_NOT_RENEWED, node, cause)
         })
     }
 }
@@ -92,8 +96,9 @@ mod tests {
     #[test]
     fn the_schedule_follows_the_clock_in_both_directions() {
         let lifetime = Lifetime(Duration::from_millis(90));
-        let at =
-            |now_ms| (lifetime.is_due(1090, now_ms), lifetime.warning("it", 1090, now_ms, None).is_some());
+        let at = |now_ms| {
+            (lifetime.is_due(1090, now_ms), lifetime.finding("a", "API", 1090, now_ms, None).is_some())
+        };
         assert_eq!([1000, 1030].map(at), [(false, false); 2]);
         assert_eq!([0, 1031, 1060].map(at), [(true, false); 3]);
         assert_eq!([1061, 1090, u64::MAX].map(at), [(true, true); 3]);

@@ -1,4 +1,4 @@
-//! Metrics, warnings and log messages about a node's certificates and about the clients that it refuses.
+//! Metrics, findings and log messages about a node's certificates and about the clients that it refuses.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -10,6 +10,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use ashlar_api::Finding;
 use ashlar_member::{ConnectionError, Observer, Refusal};
 
 /// Minimum interval between log messages about refusals with the same labels.
@@ -22,7 +23,7 @@ type Labels<const N: usize> = [(&'static str, &'static str); N];
 pub struct CredentialMonitor {
     expiry: Family<Labels<1>, Gauge>,
     has_warning: Family<Labels<1>, Gauge>,
-    warnings: Mutex<BTreeMap<&'static str, String>>,
+    findings: Mutex<BTreeMap<&'static str, Finding>>,
     refusals: Family<Labels<2>, Counter>,
     logged_at_ms: Mutex<BTreeMap<Labels<2>, u64>>,
 }
@@ -39,26 +40,26 @@ impl CredentialMonitor {
         self.refusals.get_or_create(&[("interface", "api"), ("reason", "unauthenticated")]).inc_by(0);
     }
 
-    /// Records the state of the certificate `name`, and logs the start of a warning.
-    pub fn set_certificate(&self, name: &'static str, expires_at_ms: Option<u64>, warning: Option<String>) {
+    /// Records the state of the certificate `name`, and logs the start of a finding.
+    pub fn set_certificate(&self, name: &'static str, expires_at_ms: Option<u64>, finding: Option<Finding>) {
         let labels = [("certificate", name)];
         if let Some(time_ms) = expires_at_ms {
             self.expiry.get_or_create(&labels).set((time_ms / 1000).cast_signed());
         }
-        self.has_warning.get_or_create(&labels).set(warning.is_some().into());
-        let mut warnings = self.warnings.lock().expect("no panic while held");
-        let is_new = warnings.remove(name).is_none();
-        if let Some(warning) = warning {
+        self.has_warning.get_or_create(&labels).set(finding.is_some().into());
+        let mut findings = self.findings.lock().expect("no panic while held");
+        let is_new = findings.remove(name).is_none();
+        if let Some(finding) = finding {
             if is_new {
-                tracing::warn!("{warning}");
+                tracing::warn!(code = finding.code, "{}", finding.cause);
             }
-            warnings.insert(name, warning);
+            findings.insert(name, finding);
         }
     }
 
-    /// Returns the warnings about the certificates.
-    pub fn warnings(&self) -> Vec<String> {
-        self.warnings.lock().expect("no panic while held").values().cloned().collect()
+    /// Returns the findings about the certificates.
+    pub fn findings(&self) -> Vec<Finding> {
+        self.findings.lock().expect("no panic while held").values().cloned().collect()
     }
 
     /// Counts a refusal, and logs it unless a similar one was logged recently. `details` must have no secret.

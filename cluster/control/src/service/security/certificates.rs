@@ -229,13 +229,14 @@ pub(in crate::service) async fn renew_peer_certificate<E: Env>(
                 Err(reason) => Some(reason.cause),
             };
         }
-        let warning = lifetime.warning(
-            "the node certificate",
+        let finding = lifetime.finding(
+            &replica.state().membership().node_name(replica.id()),
+            "peer",
             expires_at_ms(),
             replica.env().wall_ms(),
             failure.as_deref(),
         );
-        control.metrics().credentials().set_certificate("node", Some(expires_at_ms()), warning);
+        control.metrics().credentials().set_certificate("node", Some(expires_at_ms()), finding);
         replica.sleep(if failure.is_some() { RETRY_INTERVAL } else { lifetime.check_interval() }).await;
     }
 }

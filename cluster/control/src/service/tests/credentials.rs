@@ -8,6 +8,7 @@ use futures_lite::future::zip;
 use super::model::{CERTIFICATE_LIFETIME_MS, Cluster, simulate};
 use super::{sleep_ms, wait_until};
 use crate::service::*;
+use ashlar_api::codes;
 use ashlar_env::Clock;
 use ashlar_state::testing::new_host;
 use ashlar_state::{Action, MasterKey, NodeChange, NodeId, NodeRole, SecretHash};
@@ -65,8 +66,8 @@ fn nodes_without_the_master_key_outlive_their_certificates_and_then_renew() {
         cluster.crash(2);
         cluster.start(2, Startup::Normal);
         cluster.ready(2).await.control.submit(Action::CreateHost(new_host("h"))).await.unwrap();
-        let warnings = keyless.live(&keyless.state(), Scope::Summary).await.warnings.join("\n");
-        assert!(warnings.contains("the node certificate expired"), "{warnings}");
+        let findings = keyless.live(&keyless.state(), Scope::Summary).await.findings;
+        assert!(findings.iter().any(|it| it.is(&codes::security::CERTIFICATE_NOT_RENEWED)), "{findings:?}");
         assert_eq!(keyless.unconfirmed_nodes().await, [NodeId(1)]);
 
         cluster.start(3, Startup::Join(cluster.token(1).await));
@@ -79,7 +80,7 @@ fn nodes_without_the_master_key_outlive_their_certificates_and_then_renew() {
         cluster.isolate(0, false);
         cluster.ready(3).await;
         wait_until_fresh(&cluster).await;
-        assert_eq!(keyless.metrics().credentials().warnings(), [""; 0]);
+        assert_eq!(keyless.metrics().credentials().findings(), []);
     });
 }
 

@@ -28,10 +28,10 @@ fn version_rises_with_the_last_node_and_then_keeps_older_ones_out() {
         let control = cluster.process(0).control;
         let state = control.state();
         let status = status_view(&state, &control.live(&state, Scope::Summary).await, None, Phase::Ready);
-        assert!(
-            status.cluster_version == CLUSTER_VERSION && status.warnings[0].ends_with(": c"),
-            "{status:?}"
-        );
+        let outdated =
+            status.findings.iter().filter(|it| it.is(&ashlar_api::codes::cluster::NODE_NOT_UPGRADED));
+        assert_eq!(outdated.map(|it| it.subject.name.as_str()).collect::<Vec<_>>(), ["c"]);
+        assert_eq!(status.cluster_version, CLUSTER_VERSION);
         let announce = Action::Announce { message: "hello".into() };
         let error = control.submit(announce.clone()).await.unwrap_err();
         assert!(error.cause.contains("node c does not support"), "{error:?}");

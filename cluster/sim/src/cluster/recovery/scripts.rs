@@ -3,13 +3,14 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_api::codes;
 use ashlar_control::service::{ControlHandle, Scope, Startup, plan_salvage};
 use ashlar_engine::format::store::{SUPERBLOCK_BYTES, Superblock};
 use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, Report};
 use ashlar_state::NodeId;
 
-use super::procedure::{await_ready, begin, join, power_off, resume, wipe};
+use super::procedure::{await_ready, begin, clean_up, join, power_off, resume, wipe};
 use crate::cluster::directed::{Script, group_plan, run, run_adjusted};
 use crate::host::Tolerance;
 use crate::nodes::Planted;
@@ -115,10 +116,9 @@ pub fn unlisted_disks(test: &str, seed: u64) -> Result<Report, Failure> {
         first.lists_disks.set(false);
         bed.in_time("starting", begin(bed, first, Startup::Recover, 0)).await;
         let state = first.call_early(async |control| control.state()).await.expect("the node is up");
-        let warnings = state.recovery_warnings().join("; ");
-        let is_refused =
-            state.history().cluster().is_none() && warnings.contains("a host may have written it");
-        script.ensure("unlisted disk", is_refused, warnings).await;
+        let passed_over: Vec<_> = state.passed_over_disks().collect();
+        let is_refused = state.history().cluster().is_none() && !passed_over.is_empty();
+        script.ensure("unlisted disk", is_refused, format!("{passed_over:?}")).await;
         script.lose_data_directories();
         script.recover_on(&bed.machines, Startup::Recover).await;
         script.audit().await;
@@ -140,7 +140,7 @@ fn break_state_areas(script: &Script) {
 }
 
 /// Restores a backup that lacks a group, while no device has a readable copy of the state. A later restore of a newer
-/// backup must still find the group's data.
+/// backup must still find the group's data. Finally, the operator returns to the older backup and drops that data.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -157,14 +157,26 @@ pub fn outdated_backup(test: &str, seed: u64, planted: Planted) -> Result<Report
         bed.in_time("creating the group", late.set_up()).await;
         bed.in_time("writing", late.probe()).await;
         let _disruption = bed.disrupt();
-        for backup in [old, backup().await] {
+        let restore = async |backup: Vec<u8>| {
             script.lose_data_directories();
             break_state_areas(script);
             script.recover_on(&bed.machines, Startup::Restore(backup)).await;
             script.audit().await;
             bed.sleep(OBSERVATION_TIME).await;
-        }
+        };
+        let new = backup().await;
+        let first = &bed.machines[0];
+        restore(old.clone()).await;
+        let remedy = bed.await_remedy(first, &codes::protection::RECOVERY_LEFT_UNKNOWN_GROUPS, 1).await;
+        restore(new).await;
+        bed.follow(first, remedy, &[]).await;
         bed.in_time("reading the group that the first backup lacks", late.audit()).await;
+
+        restore(old).await;
+        let remedy = bed.await_remedy(first, &codes::protection::RECOVERY_LEFT_UNKNOWN_GROUPS, 2).await;
+        bed.in_time("restarting with --drop-newer", clean_up(bed)).await;
+        bed.follow(first, remedy, &[]).await;
+        script.audit().await;
         Duration::ZERO
     });
     measured.map(|(report, _)| report)

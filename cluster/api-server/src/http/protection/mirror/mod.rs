@@ -7,6 +7,7 @@ pub mod routes;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_api::{Finding, codes};
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_mirror::{MirrorService, Overview, Runtime};
 use ashlar_state::{ApiError, ApiErrorKind};
@@ -98,12 +99,21 @@ impl MirrorHandle {
             .ok()
     }
 
-    /// Returns the warnings for the status of the cluster.
-    pub async fn warnings(&self) -> Vec<String> {
-        match self.overview().await {
-            Some(overview) => overview.warnings(),
-            None => vec!["the state of the mirroring with other clusters is unknown".to_owned()],
+    /// Returns the findings about remotes and mirrors.
+    pub async fn findings(&self) -> Vec<Finding> {
+        if let Some(overview) = self.overview().await {
+            return overview.findings();
         }
+        let state = self.control.state();
+        let node = state.membership().node_name(state.local_node());
+        let findings = state.mirrors().all().keys().map(|group| {
+            let cause = format!(
+                "The state of the mirror of group {group} is unknown. The mirror service of node {node} is overloaded \
+                 or has stopped."
+            );
+            Finding::new(&codes::protection::MIRROR_FAILING, group, cause)
+        });
+        findings.collect()
     }
 
     /// Returns the metric families as OpenMetrics text, without the terminator.

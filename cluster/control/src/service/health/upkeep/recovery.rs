@@ -1,0 +1,91 @@
+//! The findings about a recovery of the cluster in progress, and about the remains of the last one.
+
+use std::collections::BTreeMap;
+
+use ashlar_api::Finding;
+use ashlar_api::codes::protection;
+use ashlar_state::{NodeId, State};
+
+use crate::service::health::listing;
+
+/// The paths of the devices that a recovery waits for, by their node.
+type AwaitedDevices<'a> = BTreeMap<NodeId, Vec<&'a str>>;
+
+/// Returns the findings about recoveries. During a recovery, there is at least one.
+pub(in crate::service) fn recovery_findings(state: &State) -> Vec<Finding> {
+    let membership = state.membership();
+    if !state.history().is_recovering() {
+        let findings = state.history().unlisted_lanes().keys().map(|node| {
+            let name = membership.node_name(*node);
+            let cause =
+                format!("Node {name} retains data of groups that the recovered control state does not list.");
+            Finding::new(&protection::RECOVERY_LEFT_UNKNOWN_GROUPS, name, cause)
+        });
+        return findings.collect();
+    }
+    let mut awaited = AwaitedDevices::new();
+    for device in state.awaited_devices() {
+        awaited.entry(device.node).or_default().push(&device.path);
+    }
+    let mut findings = vec![if state.history().cluster().is_none() {
+        let cause = "The cluster is being recovered. No copy of its control state was found yet.";
+        Finding::of_cluster(&protection::RECOVERY_WITHOUT_STATE, cause)
+    } else {
+        let cause = "The cluster is being recovered, and serves nothing until it has seen all devices.";
+        Finding {
+            impact: data_at_risk(state, &awaited),
+            ..Finding::of_cluster(&protection::RECOVERY_INCOMPLETE, cause)
+        }
+    }];
+    for (node, paths) in awaited {
+        let name = membership.node_name(node);
+        findings.push(if membership.is_removed(node) {
+            let cause = format!("Node {name} has not joined the recovery.");
+            Finding::new(&protection::RECOVERY_WAITS_FOR_NODE, name, cause)
+        } else {
+            let cause = format!("Node {name} has not found {}.", listing("device", paths));
+            Finding::new(&protection::RECOVERY_WAITS_FOR_DEVICES, name, cause)
+        });
+    }
+    for (node, problem) in state.passed_over_disks() {
+        let name = membership.node_name(node);
+        findings.push(Finding::new(
+            &protection::RECOVERY_DISK_PASSED_OVER,
+            &name,
+            format!("On node {name}, {problem}."),
+        ));
+    }
+    findings
+}
+
+/// Returns sentences about the groups that would suffer if the `awaited` devices never returned.
+fn data_at_risk(state: &State, awaited: &AwaitedDevices<'_>) -> Vec<String> {
+    let mut lost = Vec::new();
+    let mut reduced = Vec::new();
+    for (name, group) in state.catalog().groups().iter().filter(|(_, group)| group.has_lanes()) {
+        let absent_domains = match group.spans_nodes() {
+            true => group.nodes().filter(|node| awaited.contains_key(node)).count(),
+            false => awaited.get(&group.owner).map_or(0, Vec::len),
+        };
+        if absent_domains > usize::from(group.policy.tolerated_failures()) {
+            lost.push(name);
+        } else if absent_domains > 0 {
+            reduced.push(name);
+        }
+    }
+    let mut sentences = Vec::new();
+    if !lost.is_empty() {
+        sentences.push(format!("Data of {} may exist only on the absent devices.", listing("group", lost)));
+    }
+    if !reduced.is_empty() {
+        sentences.push(format!(
+            "The absent devices hold only some replicas or shards of {}. A group stays offline if the others may lack \
+             its latest writes.",
+            listing("group", reduced)
+        ));
+    }
+    if sentences.is_empty() {
+        sentences.push("No known group has data on an absent device.".to_owned());
+    }
+    sentences
+}
