@@ -29,7 +29,7 @@ const COUNTERS: [Row; 7] = [
     ("ashlar_volume_deallocates", "Deallocate and write-zeroes commands on the volume", None, |io| {
         io.deallocates
     }),
-    ("ashlar_volume_failed_commands", "Failed commands on the volume", None, |io| io.errors),
+    ("ashlar_volume_failed_commands", "Commands that ended with an I/O error", None, |io| io.errors),
 ];
 
 type Histogram = (&'static str, &'static str, fn(&VolumeLoadView) -> &LatencyView);

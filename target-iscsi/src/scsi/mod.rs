@@ -182,6 +182,21 @@ impl Completion {
     pub fn good(data: Data) -> Self {
         Self { status: Status::Good, sense: None, data }
     }
+
+    /// Returns true if the command has failed in a way that a healthy host and volume do not cause.
+    ///
+    /// Unit attentions, reservation conflicts, miscompares, aborts and requests to retry belong to normal operation.
+    /// Hosts also probe features and paths, so such a refusal counts only if the command `is_read_or_write`.
+    #[must_use]
+    pub fn is_io_error(&self, is_read_or_write: bool) -> bool {
+        use sense::{Asc, Key};
+        let Some((key, asc)) = self.sense.as_deref().and_then(sense::key_and_asc) else { return false };
+        let is = |other: Key| key == other as u8;
+        if is(Key::IllegalRequest) || is(Key::NotReady) {
+            return is_read_or_write && asc != Asc::IN_TRANSITION;
+        }
+        !is(Key::UnitAttention) && !is(Key::Miscompare)
+    }
 }
 
 impl Cdb {
@@ -192,6 +207,11 @@ impl Cdb {
         let (first, rest) = bytes.split_at(bytes.len().min(16));
         head[..first.len()].copy_from_slice(first);
         Self { head, rest: rest.into() }
+    }
+
+    /// Returns true for READ and WRITE, in their forms of 6, 10, 12 and 16 bytes.
+    pub(crate) fn is_read_or_write(&self) -> bool {
+        matches!(self.head[0], 0x08 | 0x28 | 0xA8 | 0x88 | 0x0A | 0x2A | 0xAA | 0x8A)
     }
 
     /// Reads the big-endian 16-bit field at byte `at`.

@@ -262,9 +262,38 @@ impl Failure {
     }
 }
 
+/// Returns the sense key and the additional sense code of sense data in either format.
+pub(super) fn key_and_asc(bytes: &[u8]) -> Option<(u8, Asc)> {
+    match *bytes {
+        [0x72, key, code, qualifier, ..] => Some((key, Asc(code, qualifier))),
+        _ => Some((*bytes.get(2)?, Asc(*bytes.get(12)?, *bytes.get(13)?))),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_failures_are_io_errors() {
+        use crate::scsi::{Completion, Data, Status};
+        // Whether it is an error for another command, and for a read or write.
+        for (key, asc, expected) in [
+            (Key::UnitAttention, Asc::POWER_ON, [false, false]),
+            (Key::Miscompare, Asc::MISCOMPARE, [false, false]),
+            (Key::NotReady, Asc::IN_TRANSITION, [false, false]),
+            (Key::NotReady, Asc::PORT_UNAVAILABLE, [false, true]),
+            (Key::IllegalRequest, Asc::CDB_FIELD, [false, true]),
+            (Key::MediumError, Asc::READ_ERROR, [true, true]),
+            (Key::DataProtect, Asc::NO_SPACE, [true, true]),
+        ] {
+            for is_descriptor in [false, true] {
+                let sense = Some(Sense::new(key, asc).bytes(is_descriptor));
+                let completion = Completion { status: Status::CheckCondition, sense, data: Data::None };
+                assert_eq!([false, true].map(|it| completion.is_io_error(it)), expected, "{key:?} {asc:?}");
+            }
+        }
+    }
 
     #[test]
     fn fixed_format_has_the_field_and_the_information() {

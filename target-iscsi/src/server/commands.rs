@@ -16,7 +16,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError, WriteP
 use super::exports::{Counter, Export};
 use super::stats::{IoCounts, IoStats};
 use crate::scsi::units::MappedUnit;
-use crate::scsi::{Attribute, Completion, Data, Finish, Nexus, Status, Step};
+use crate::scsi::{Attribute, Cdb, Completion, Data, Finish, Nexus, Status, Step};
 use crate::session::{Admission, Management, SENDING_BYTES_MAX, Session, TaskId};
 
 /// The result of a volume operation.
@@ -323,12 +323,12 @@ impl<V: Volume> Commands<V> {
         completion: Completion,
         link: &mut ConnectionContext<'_, '_, '_, F>,
     ) {
-        self.count(&owner, &completion, link.now);
+        self.count(&owner, &link.session.request(owner.id).cdb, &completion, link.now);
         self.reading_bytes -= link.session.request(owner.id).in_bytes as usize;
         link.session.complete(owner.id, completion, link.now);
     }
 
-    fn count(&mut self, owner: &InFlight, completion: &Completion, now: Instant) {
+    fn count(&mut self, owner: &InFlight, cdb: &Cdb, completion: &Completion, now: Instant) {
         let good = completion.status == Status::Good;
         let read_bytes = completion.data.bytes() as u64;
         match owner.kind {
@@ -345,7 +345,8 @@ impl<V: Volume> Commands<V> {
         self.counts.failed += u64::from(!good);
         let Some(volume) = &owner.counter else { return };
         match owner.kind {
-            _ if !good => volume.record_error(),
+            _ if completion.is_io_error(cdb.is_read_or_write()) => volume.record_error(),
+            _ if !good => {}
             Kind::Read => volume.record_read(read_bytes, now.since(owner.started_at)),
             Kind::Write { .. } => volume.record_write(now.since(owner.started_at)),
             Kind::Other => {}

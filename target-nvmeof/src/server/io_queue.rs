@@ -469,7 +469,9 @@ impl<V: Volume> IoQueue<V> {
             _ => self.counts.others += 1,
         }
         if !status.is_success() {
-            let _ = self.namespaces.with(sqe.nsid.get(), |export| export.counter.record_error());
+            if status.is_io_error() {
+                let _ = self.namespaces.with(sqe.nsid.get(), |export| export.counter.record_error());
+            }
             self.counts.failed += 1;
             self.record_error(slot, status, link);
         }

@@ -122,6 +122,24 @@ impl Status {
         self.0 & !DNR == 0
     }
 
+    /// Returns true for a failure that a healthy host and volume do not cause. Failed comparisons, reservation
+    /// conflicts, aborts, probes for a command and path transitions belong to normal operation.
+    #[must_use]
+    pub const fn is_io_error(self) -> bool {
+        let is_normal = matches!(
+            self,
+            Self::COMPARE_FAILURE
+                | Self::ABORTED_FAILED_FUSED
+                | Self::RESERVATION_CONFLICT
+                | Self::ABORTED_PREEMPT
+                | Self::ABORTED_BY_REQUEST
+                | Self::ABORTED_SQ_DELETION
+                | Self::INVALID_OPCODE
+                | Self::ANA_TRANSITION
+        );
+        !self.is_success() && !is_normal
+    }
+
     /// Encodes the CQE status field, with the phase tag (bit 0) clear.
     #[must_use]
     pub const fn field(self) -> u16 {

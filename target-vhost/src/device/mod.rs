@@ -282,8 +282,8 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
                 written_bytes += data_bytes;
             }
         }
-        if status != Status::Ok {
-            counts.failed += 1;
+        counts.failed += u64::from(status != Status::Ok);
+        if status == Status::IoError {
             self.connection.counter.record_error();
         }
         let queue = &mut self.queues[index];
