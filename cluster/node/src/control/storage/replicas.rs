@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
+use ashlar_engine::chunks::StoreError;
 use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
@@ -84,7 +85,8 @@ impl StoredReplicas {
             } else if state.stores_lane(GroupId(key.0)) {
                 self.discard_lost_part(key).await;
             } else {
-                self.discard(&state, key).await;
+                // The owner may still have chunks open. The sweep retries, and logs a failure that lasts.
+                let _ = self.discard(&state, key).await;
                 self.deleted.borrow_mut().insert(key);
             }
         }
@@ -176,7 +178,10 @@ impl StoredReplicas {
                 continue;
             }
             if is_garbage(&state, &key) {
-                is_complete &= self.discard(&state, key).await;
+                is_complete &= self.discard(&state, key).await.unwrap_or_else(|error| {
+                    tracing::warn!(group = ?key, "cannot delete a replica of a group, will retry: {error}");
+                    false
+                });
             } else if has_lost_part(&key) {
                 is_complete &= self.discard_lost_part(key).await;
             } else {
@@ -212,16 +217,15 @@ impl StoredReplicas {
         false
     }
 
-    /// Deletes a lane that does not belong on this node in `state`. Returns false after a failure.
-    async fn discard(&self, state: &State, key: LaneKey) -> bool {
+    /// Deletes a lane that does not belong on this node in `state`. Returns false while deletions are paused.
+    async fn discard(&self, state: &State, key: LaneKey) -> Result<bool, StoreError> {
         // If the group lives on, a later owner may make this node a replica node again.
         let lane = GroupId(key.0);
         let group = state.catalog().group_of_lane(lane).filter(|_| !self.planted.delete_on_lagging_state());
         let last_epoch = Epoch(group.map_or(u64::MAX, |_| state.lanes().writer(lane, 0).epoch));
         let deleted = self.dispatcher.on_pool(async move |pool| pool.chunks().discard(key, last_epoch).await);
-        let Some(deleted) = self.unless_paused(deleted).await else { return false };
-        let Ok(Err(error)) = deleted else { return true };
-        tracing::warn!(group = ?key, "cannot delete a replica of a group, will retry: {error}");
-        false
+        let Some(deleted) = self.unless_paused(deleted).await else { return Ok(false) };
+        // A stopped reactor needs no retry.
+        deleted.unwrap_or(Ok(())).map(|()| true)
     }
 }
