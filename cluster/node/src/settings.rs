@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use ashlar_api::{Finding, codes};
 use ashlar_config::Config;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::buf::PoolPlan;
@@ -131,18 +132,18 @@ impl TargetLimits {
         }
     }
 
-    /// Returns a warning for each target that uses 90 % of its connection limit or more.
-    pub(crate) fn warnings(&self, nvme: usize, iscsi: usize) -> impl Iterator<Item = String> {
+    /// Returns a finding for each protocol for which the node named `node` uses 90 % of its connection limit or more.
+    pub(crate) fn findings(&self, node: &str, nvme: usize, iscsi: usize) -> impl Iterator<Item = Finding> {
         let targets = [
             ("NVMe/TCP", "nvmeof", nvme as u64, self.nvmeof.connections_max),
             ("iSCSI", "iscsi", iscsi as u64, self.iscsi.connections_max),
         ];
         let nearly_full = targets.into_iter().filter(|(.., used, most)| used * 10 >= u64::from(*most) * 9);
-        nearly_full.map(|(protocol, table, used, most)| {
-            format!(
-                "{protocol} uses {used} of at most {most} connections; connections beyond the limit are \
-                 refused. Raise {table}.limits.max_connections, or the system limit that reduced it"
-            )
+        nearly_full.map(move |(protocol, table, used, most)| {
+            let cause = format!(
+                "Node {node} uses {used} of at most {most} {protocol} connections ({table}.limits.max_connections)."
+            );
+            Finding::new(&codes::node::CONNECTIONS_NEAR_LIMIT, node, cause)
         })
     }
 }

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::Instant;
 
-use ashlar_api::{CreateVolumeRequest, DeviceState};
+use ashlar_api::{CreateVolumeRequest, DeviceState, codes};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 
@@ -12,10 +12,6 @@ use super::fixture::{DEVICE_BYTES, Fixture, TARGET, wait_for_devices};
 use super::full_device::{Writer, is_full, write_retrying_on_full};
 use crate::harness::node::{Node, NodeDir, TIMEOUT, cli_ok, volume};
 use crate::harness::scratch_fs::ScratchFs;
-
-fn warns(node: &Node, text: &str) -> bool {
-    node.client.status().unwrap().warnings.iter().any(|line| line.contains(text))
-}
 
 /// Starts a node with its control state and `replicas` devices on `scratch`, and a volume.
 fn start_on(scratch: &ScratchFs, dir: NodeDir, replicas: u8) -> (Fixture, Node) {
@@ -49,7 +45,7 @@ fn assert_recovers(scratch: &ScratchFs, dir: NodeDir, replicas: u8, restarts: bo
     (0..20).for_each(|mib| assert_eq!(writer.write(mib, 1), Status::SUCCESS));
     let filler = scratch.fill();
     node.wait_until("the warning precedes the first failed write", || {
-        warns(&node, "its file system is full")
+        !node.await_finding(&codes::node::BACKING_SPACE_LOW).impact.is_empty()
     });
     let mut end = write_until_full(&mut writer, 20);
     if restarts {
@@ -61,8 +57,9 @@ fn assert_recovers(scratch: &ScratchFs, dir: NodeDir, replicas: u8, restarts: bo
     }
     (0..end).for_each(|mib| writer.verify(mib, 1));
 
+    let remedy = node.await_remedy(&codes::node::BACKING_SPACE_LOW, 1);
     fs::remove_file(filler).unwrap();
-    node.wait_until("the warning clears", || !warns(&node, "file system"));
+    remedy.follow(&node, &[]);
     (end..end + 40)
         .for_each(|mib| write_retrying_on_full(&node, &mut writer, mib, 1, Instant::now() + TIMEOUT));
     (0..end + 40).for_each(|mib| writer.verify(mib, 1));
@@ -103,7 +100,9 @@ fn host_writes_leave_space_for_the_control_state() {
     assert!(ashlar_runtime::free_bytes(&scratch.0).unwrap() > 2 << 20);
     cli_ok(&node, &["target", "detach", TARGET, "db"]);
     cli_ok(&node, &["volume", "delete", "db", "--yes"]);
-    node.wait_until("the space is reclaimed", || !warns(&node, "file system"));
+    node.wait_until("the space is reclaimed", || {
+        !node.findings().iter().any(|it| it.is(&codes::node::BACKING_SPACE_LOW))
+    });
     node.stop();
 }
 
@@ -161,7 +160,7 @@ fn grown_device_is_used_and_shrunk_device_is_rejected() {
 
     set_len(&disk, 5 * DEVICE_BYTES);
     let node = fixture.start();
-    assert!(warns(&node, "has shrunk"), "{}", node.log());
+    assert!(cli_ok(&node, &["status"]).contains("has shrunk"), "{}", node.log());
     node.stop();
     assert_eq!(fs::metadata(&disk).unwrap().len(), 5 * DEVICE_BYTES);
 }

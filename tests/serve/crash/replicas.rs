@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ashlar_api::{CheckRequest, CreateVolumeRequest, DeviceState, Health, OperationState};
+use ashlar_api::{CheckRequest, CreateVolumeRequest, DeviceState, Health, OperationState, codes};
 use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
@@ -263,9 +263,7 @@ fn writes_resume_when_the_control_state_is_writable() {
         !is_written
     });
     let failed = failed.expect("the device does not fail") % PIECES;
-    let says_so =
-        || node.client.status().unwrap().warnings.iter().any(|line| line.contains("db rejects writes"));
-    assert!(says_so(), "{}", node.log());
+    let remedy = node.await_remedy(&codes::node::STATE_COMMIT_FAILED, 1);
     // Existing data stays readable, because the group is not closed until it can be reopened.
     let other = (failed + 1) % PIECES;
     assert!(is_there(&mut host, other, held[other as usize]), "{}", node.log());
@@ -274,7 +272,7 @@ fn writes_resume_when_the_control_state_is_writable() {
     set_unwritable(&control, false);
     node.wait_until("writes resume", || write(&mut node.connect(TARGET), failed, 255) == Status::SUCCESS);
     held[failed as usize] = 255;
-    assert!(!says_so());
+    remedy.follow(&node, &[]);
     let mut host = node.connect(TARGET);
     for (piece, byte) in (0..).zip(held) {
         assert!(is_there(&mut host, piece, byte), "piece {piece}: {}", node.log());

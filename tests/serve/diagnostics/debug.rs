@@ -4,6 +4,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
+use ashlar_api::{Severity, codes};
 use ashlar_engine::format::checkpoint::{Checkpoint, SegmentRecord};
 use ashlar_engine::ids::SegmentKind;
 use ashlar_nvmeof::wire::Status;
@@ -134,12 +135,22 @@ fn group_with_corrupt_map_is_reported_and_others_are_served() {
     cli_ok(&node, &["snapshot", "create", "db@a"]);
     let (code, output) = node.cli(&["volume", "clone", "db@a", "db/copy"]);
     assert!(code != 0 && output.contains("stored data is corrupt: "), "{code} {output}");
-    let warnings = node.client.status().unwrap().warnings;
-    let is_named = |output: &String| output.starts_with("group db is read-only: stored data is corrupt");
-    assert!(warnings.iter().any(is_named), "{warnings:?}");
+    let remedy = node.await_remedy(&codes::integrity::GROUP_METADATA_CORRUPT, 1);
+    assert_eq!(
+        (remedy.finding.subject.name.as_str(), remedy.finding.severity),
+        ("db", Severity::Unavailable)
+    );
     assert_ne!(host.write(1, 0, &[9; 4096]), Status::SUCCESS);
     assert_eq!(host.write(2, 8, &[9; 4096]), Status::SUCCESS);
     assert!(host.read(2, 0, 4096) == [7; 4096] && host.read(2, 8, 4096) == [9; 4096]);
+
+    let rescued = host.read(1, 0, 4096);
+    cli_ok(&node, &["volume", "create", "new", "--size", "1MiB", "--block-size", "4096"]);
+    cli_ok(&node, &["target", "attach", "vm", "new"]);
+    assert_eq!(host.write(3, 0, &rescued), Status::SUCCESS);
+    cli_ok(&node, &["group", "delete", "db", "--force", "--yes"]);
+    remedy.follow(&node, &[]);
+    assert!(host.read(3, 0, 4096) == [8; 4096] && host.read(2, 0, 4096) == [7; 4096]);
 }
 
 #[test]
@@ -201,15 +212,8 @@ fn scrub_finds_corruption_and_status_reports_it() {
 
     let node = dir.start();
     let deadline = std::time::Instant::now() + TIMEOUT;
-    let output = loop {
-        let warnings = node.client.status().unwrap().warnings;
-        if let Some(output) = warnings.into_iter().find(|output| output.contains("db")) {
-            break output;
-        }
-        assert!(std::time::Instant::now() < deadline, "scrubbing found nothing");
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    };
-    assert!(output.starts_with("volume db, block 3 of 4 KiB: block checksum mismatch"), "{output}");
+    let finding = node.await_finding(&codes::integrity::BLOCKS_CORRUPT);
+    assert!(finding.impact[0].starts_with("Volume db, block 3 of 4 KiB: block checksum"), "{finding}");
     loop {
         let metrics = node.metrics();
         if metrics.contains("ashlar_scrub_corruptions 1\n") {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ashlar_api::{CheckRequest, CreateHostRequest, OperationState};
+use ashlar_api::{CheckRequest, CreateHostRequest, OperationState, codes};
 use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
@@ -83,6 +83,12 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
     // MEDIUM ERROR, UNRECOVERED READ ERROR
     assert_eq!(ended.sense, Some((3, 0x1100)), "{ended:?}");
     drop(initiator);
+    // The two reads are I/O errors. The unit attention after the login and a failed comparison are not.
+    let mut compare = io::write(1, 0, 1, false);
+    compare.opcode = ashlar_nvmeof::wire::sqe::io::COMPARE;
+    let (status, _) = host.call(compare, Data::ToController(BLOCK_BYTES as u32), &[0; BLOCK_BYTES as usize]);
+    assert_eq!(status, Status::COMPARE_FAILURE);
+    assert_eq!(node.client.volume("db").unwrap().io.unwrap().errors, 2);
     let (code, output) = node.cli(&["debug", "check", "db"]);
     assert_eq!(code, 1, "{output}");
     let line =
@@ -90,8 +96,8 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
     assert!(line.contains("volume db, block 256 of 4 KiB: checksum mismatch"), "{output}");
     assert!(line.contains(&format!("on {}, slot ", disk.display())), "{output}");
     assert!(output.contains("\n1 corruption found\n"), "{output}");
-    let warnings = node.client.status().unwrap().warnings;
-    assert!(warnings.iter().any(|output| output.starts_with("volume db, block 256")), "{warnings:?}");
+    let remedy = node.await_remedy(&codes::integrity::BLOCKS_CORRUPT, 1);
+    assert!(remedy.finding.impact[0].starts_with("Volume db, block 256"), "{}", remedy.finding);
 
     let (code, output) = node.cli(&["group", "optimize", "db", "--watch"]);
     assert!(code == 1 && output.contains("has 1 corruption"), "{output}");
@@ -104,11 +110,12 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
     assert_eq!(host.read(1, 0, BLOCK_BYTES as u32), [0xD7; BLOCK_BYTES as usize]);
     assert_eq!(host.read(1, MIB / BLOCK_BYTES + 8, BLOCK_BYTES as u32), [0xD8; BLOCK_BYTES as usize]);
     write(&mut host, MIB, 0xD9);
+    remedy.follow(&node, &[]);
     let (code, output) = node.cli(&["debug", "check", "--output", "json"]);
     // Progress messages precede and follow the JSON output.
     assert!(code == 0 && output.contains("\"healthy\": true"), "{code} {output}");
     // The failed read is reported for some seconds.
-    node.wait_until("the warnings end", || node.client.status().unwrap().warnings.is_empty());
+    node.wait_until("the findings end", || node.findings().is_empty());
     let (code, output) = node.cli(&["debug", "check", "none"]);
     assert!(code == 3 && output.contains("none"), "{code} {output}");
     node.assert_running();
@@ -205,6 +212,17 @@ fn check_repairs_from_another_replica() {
     assert!(output.contains(&format!("on {}, slot ", disks[1].display())), "{output}");
     let (code, output) = node.cli(&["debug", "check", "safe"]);
     assert!(code == 0 && !output.contains("repaired"), "{code} {output}");
+
+    // Corruption in the open segment remains until the next check.
+    write(&mut node.connect("vm"), MIB, 0xD8);
+    flip(&disks[1], find(&disks[1], 0xD8));
+    let (code, output) = node.cli(&["debug", "check", "safe"]);
+    assert!(code == 1 && output.contains("No data is lost"), "{code} {output}");
+    node.await_remedy(&codes::integrity::REPLICA_CORRUPT, 1).follow(&node, &[]);
+    assert_eq!(
+        node.connect("vm").read(1, MIB / BLOCK_BYTES, BLOCK_BYTES as u32),
+        [0xD8; BLOCK_BYTES as usize]
+    );
     node.stop();
 }
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use ashlar_api::{CreateHostRequest, UpdateVolumeRequest};
+use ashlar_api::{CreateHostRequest, UpdateVolumeRequest, codes};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 
@@ -54,7 +54,7 @@ fn io_continues_across_restarts() {
         drop(host);
         let error = node.client.create_volume(&volume("other", Backing::Null, Some(MIB))).unwrap_err();
         assert!(error.to_string().contains(NO_SPACE), "{error}");
-        assert!(node.client.status().unwrap().warnings.iter().any(|line| line.contains("is full")));
+        node.await_finding(&codes::node::STATE_DISK_FULL);
         // Dropping the node kills it.
         if round % 2 == 0 {
             node.stop();
@@ -65,7 +65,11 @@ fn io_continues_across_restarts() {
         scratch.fill();
         node = dir.start();
     }
+    node.client.create_volume(&volume("other", Backing::Null, Some(MIB))).unwrap_err();
+    let remedy = node.await_remedy(&codes::node::STATE_DISK_FULL, 1);
     fs::remove_file(filler).unwrap();
+    remedy.follow(&node, &[]);
+    assert_eq!(node.connect("t").read(1, 3, block_bytes), block(3));
     node.client.create_volume(&volume("other", Backing::Null, Some(MIB))).unwrap();
     node.stop();
 }

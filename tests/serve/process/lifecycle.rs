@@ -4,7 +4,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use ashlar_api::{HostList, TargetView, UpdateTargetRequest, VolumeView};
+use ashlar_api::{HostList, TargetView, UpdateTargetRequest, VolumeView, codes};
 use ashlar_load::client::fabrics::command;
 use ashlar_load::client::{Data, HostOptions};
 use ashlar_nvmeof::wire::Status;
@@ -207,8 +207,9 @@ fn target_is_served_only_on_its_listen_addresses() {
     Host::connect(&at(bound[1])).unwrap();
     let elsewhere = listen(&["127.0.0.3:1".parse().unwrap()]);
     assert_eq!(elsewhere.nvme_addresses, []);
-    let warnings = node.client.status().unwrap().warnings;
-    assert!(warnings.iter().any(|line| line.contains("target vm")), "{warnings:?}");
+    node.await_remedy(&codes::node::TARGET_UNREACHABLE, 1)
+        .follow(&node, &[("ADDRESS", &bound[0].to_string())]);
+    Host::connect(&at(bound[0])).unwrap().controller.namespace(1).unwrap();
     node.stop();
 }
 

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use ashlar_api::codes;
 use ashlar_client::Client;
 use ashlar_client::credentials::Credentials;
 use ashlar_nvmeof::wire::Status;
@@ -53,13 +54,18 @@ fn the_api_and_the_targets_cannot_take_each_others_descriptors() {
     while let Ok(host) = Host::connect(&node.host("vm")) {
         hosts.push(host);
     }
-    node.wait_until("status warns", || {
-        node.client.status().unwrap().warnings.iter().any(|line| line.contains("NVMe/TCP uses"))
-    });
+    let remedy = node.await_remedy(&codes::node::CONNECTIONS_NEAR_LIMIT, 1);
     assert_eq!(hosts[0].read(1, 0, 512), [7; 512]);
     node.image("disk", &dir.image("disk.raw", MIB));
     let log = node.log();
     assert!(log.contains("too many connections") && !log.contains("cannot accept"), "{log}");
+
+    let host_count = hosts.len();
+    drop(hosts);
+    node.stop();
+    let node = dir.start_with(limited(&dir, "--nofile=2000"));
+    let _hosts: Vec<_> = (0..=host_count).map(|_| node.connect("vm")).collect();
+    remedy.follow(&node, &[]);
 }
 
 #[test]

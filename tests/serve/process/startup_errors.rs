@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use ashlar_api::{ApiErrorKind, CreateVolumeRequest};
+use ashlar_api::{ApiErrorKind, CreateVolumeRequest, codes};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 
@@ -65,12 +65,16 @@ fn an_address_that_no_interface_has_is_reported_and_the_others_are_served() {
     // An address from the documentation range (RFC 5737), which no machine has.
     dir.configure(&["127.0.0.1:0", "192.0.2.1:4420"], "127.0.0.1:0");
     let node = dir.start();
-    let warnings = node.client.status().unwrap().warnings.join("\n");
-    assert_contains(&warnings, &["NVMe/TCP", "192.0.2.1:4420", "no such address"]);
+    let remedy = node.await_remedy(&codes::node::LISTEN_ADDRESS_UNAVAILABLE, 1);
+    assert_contains(&remedy.finding.cause, &["NVMe/TCP", "192.0.2.1:4420", "no such address"]);
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     node.target("vm", &["ram"]);
     node.connect("vm").controller.namespace(1).unwrap();
     node.stop();
+    dir.configure(&["127.0.0.1:0", "127.0.0.2:0"], "127.0.0.1:0");
+    let node = dir.start();
+    remedy.follow(&node, &[]);
+    node.connect("vm").controller.namespace(1).unwrap();
 }
 
 #[test]
@@ -81,13 +85,18 @@ fn a_missing_rdma_device_or_library_is_reported_and_tcp_is_served() {
     let text = text.replace("discovery = []", "discovery = []\nrdma_listen = [\"127.0.0.1:4420\"]");
     fs::write(dir.config(), text).unwrap();
     let node = dir.start();
-    let warnings = node.client.status().unwrap().warnings.join("\n");
-    assert_contains(&warnings, &["NVMe/RDMA is not listening on 127.0.0.1:4420"]);
-    assert!(warnings.contains("no RDMA device") || warnings.contains("cannot load rdma-core"), "{warnings}");
+    let remedy = node.await_remedy(&codes::node::RDMA_UNAVAILABLE, 1);
+    let cause = &remedy.finding.cause;
+    assert_contains(cause, &["127.0.0.1:4420"]);
+    assert!(cause.contains("no RDMA device") || cause.contains("cannot load rdma-core"), "{cause}");
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     assert_eq!(node.target("vm", &["ram"]).rdma_addresses, ["127.0.0.1:4420".parse().unwrap()]);
     node.connect("vm").controller.namespace(1).unwrap();
     node.stop();
+    dir.configure(&["127.0.0.1:0"], "127.0.0.1:0");
+    let node = dir.start();
+    remedy.follow(&node, &[]);
+    node.connect("vm").controller.namespace(1).unwrap();
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use ashlar_api::CreateVolumeRequest;
+use ashlar_api::{CreateVolumeRequest, codes};
 use ashlar_env::ipc::SharedMemory;
 use ashlar_load::load::{Options, run};
 use ashlar_load::vhost::{Device, Guest, Socket};
@@ -317,6 +317,41 @@ fn take_most(node: &Node, path: &Path, requests: &[Request], descriptor: Borrowe
     taken
 }
 
+#[test]
+fn missing_sockets_appear_after_their_remedies() {
+    let dir = NodeDir::new();
+    let node = serve_with(&dir, dir.command(), "max_sockets = 2\n");
+    assert_eq!(node.connect("vm").write(1, 0, &[7; BLOCK]), Status::SUCCESS);
+    let allow = |host: &str| {
+        cli(&node, &format!("host add {host} --nqn nqn.2026-11.io.example:{host}"));
+        cli(&node, &format!("target allow vm {host}"));
+    };
+
+    let long_name = "x".repeat(70);
+    allow(&long_name);
+    let remedy = node.await_remedy(&codes::node::VHOST_PATH_TOO_LONG, 1);
+    // This file takes the place of the new host's directory.
+    std::fs::write(dir.path("v/short"), "").unwrap();
+    allow("short");
+    node.client.deny_host("vm", &long_name).unwrap();
+    remedy.follow(&node, &[]);
+
+    let remedy = node.await_remedy(&codes::node::VHOST_SOCKET_FAILED, 1);
+    std::fs::remove_file(dir.path("v/short")).unwrap();
+    remedy.follow(&node, &[]);
+    socket_of(&dir, &node, "short");
+
+    allow("third");
+    let remedy = node.await_remedy(&codes::node::VHOST_SOCKET_LIMIT, 1);
+    node.stop();
+    let config = std::fs::read_to_string(dir.config()).unwrap();
+    std::fs::write(dir.config(), config.replace("max_sockets = 2", "max_sockets = 3")).unwrap();
+    let node = dir.start();
+    socket_of(&dir, &node, "third");
+    remedy.follow(&node, &[]);
+    assert!(node.connect("vm").read(1, 0, BLOCK as u32) == [7; BLOCK]);
+}
+
 /// Creates `project` with the volume `PROJECT.v`, and gives the hosts `PROJECT.0` and so on access to it.
 fn create_project(node: &Node, project: &str, hosts: usize) {
     cli(node, &format!("project create {project}"));
@@ -341,9 +376,7 @@ fn a_project_that_takes_all_it_can_of_vhost_leaves_another_working() {
 
     create_project(&node, "acme", 9);
     let paths: Vec<_> = (0..8).map(|it| socket_for(&dir, &node, &format!("acme.{it}"), "acme.v")).collect();
-    node.wait_until("the ninth socket is refused", || {
-        node.client.status().unwrap().warnings.iter().any(|it| it.contains("vhost.max_sockets"))
-    });
+    node.await_finding(&codes::node::VHOST_SOCKET_LIMIT);
 
     Vm::start(&paths[0]).read_into_a_hole(&node, 0);
 

@@ -2,5 +2,6 @@
 //! they have the fault at hand. The step `remedies` of the full tier runs the ignored tests of this module.
 
 mod access;
+mod device_contents;
 mod mirrors;
 mod upkeep;

@@ -42,13 +42,10 @@ pub struct Corruption {
     pub segment_offset: Option<(u64, u32)>,
     /// Whether it was repaired from another replica.
     pub repaired: bool,
+    /// Whether it was not repaired, but another replica has the data intact.
+    pub has_intact_replica: bool,
     /// The defect, without its location.
     pub cause: String,
-}
-
-impl Corruption {
-    /// The words by which the engine's description of a defect states that the data is still readable.
-    pub const INTACT_REPLICA: &str = "another replica is intact";
 }
 
 /// Returns the view of a check's results.
@@ -105,12 +102,12 @@ fn corruption_view(state: &State, name: &Name, group: &Group, corruption: &Corru
         offset_bytes: corruption.segment_offset.map(|(_, byte)| byte),
         repaired: corruption.repaired,
     };
-    view.description = describe(state, &view, &corruption.cause);
+    view.description = describe(state, &view, corruption);
     view
 }
 
 /// Describes a corruption: its logical and physical location, its cause and the remedy.
-fn describe(state: &State, view: &CorruptionView, cause: &str) -> String {
+fn describe(state: &State, view: &CorruptionView, corruption: &Corruption) -> String {
     let mut text = match (&view.volume, &view.snapshot) {
         (Some(volume), None) => format!("volume {volume}"),
         (Some(volume), Some(snapshot)) if view.in_volume => {
@@ -125,7 +122,7 @@ fn describe(state: &State, view: &CorruptionView, cause: &str) -> String {
         (Some(first), Some(last)) => text += &format!(", the map of blocks {first} to {last} of 4 KiB"),
         _ => {}
     }
-    text += &format!(": {cause}");
+    text += &format!(": {}", corruption.cause);
     if let (Some(device), Some(slot)) = (view.device, view.slot) {
         let path = state
             .devices()
@@ -139,8 +136,8 @@ fn describe(state: &State, view: &CorruptionView, cause: &str) -> String {
     }
     text += match (view.repaired, view.first_block.is_some(), view.in_volume) {
         (true, ..) => "; repaired from another replica",
-        _ if cause.contains(Corruption::INTACT_REPLICA) => {
-            ". No data is lost, and repair is automatic; if this persists, see `ashlar status`"
+        _ if corruption.has_intact_replica => {
+            ". No data is lost, because another replica is intact. Repeat the check to repair this one"
         }
         (_, true, true) => {
             ". Overwrite it, or restore it from a snapshot or a backup; other data is unaffected"
@@ -172,8 +169,8 @@ mod tests {
             repaired: false,
         };
         let state = State::default();
-        let text = describe(&state, &view, "checksum mismatch (another replica is intact)");
+        let text = describe(&state, &view, &Corruption { has_intact_replica: true, ..Corruption::default() });
         assert!(text.contains("No data is lost") && !text.contains("Overwrite"), "{text}");
-        assert!(describe(&state, &view, "checksum mismatch").contains("Overwrite"));
+        assert!(describe(&state, &view, &Corruption::default()).contains("Overwrite"));
     }
 }

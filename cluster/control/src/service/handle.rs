@@ -9,7 +9,7 @@ use futures_channel::oneshot;
 use uuid::Uuid;
 
 use super::message::{Request, Response, unexpected_response};
-use super::ownership::{Fitness, OwnershipFeed};
+use super::ownership::{Fitness, OwnershipFeed, as_clause};
 use super::{
     CheckedGroup, ControlMetrics, Diff, DiffQuery, HealingConfig, JoinToken, Live, Scope, SnapshotSpace,
     SpaceHistory,
@@ -511,7 +511,7 @@ impl ControlHandle {
     /// Waits until this node's data plane hangs, and returns the error for the requests that wait for it.
     pub(super) async fn hung(&self) -> Reason {
         let problem = self.wait_for(|| Some(self.fitness()).filter(|it| it.is_hung)?.problem).await;
-        self.local_problem(&problem)
+        Reason::new(ApiErrorKind::Unavailable, as_clause(&problem.cause))
     }
 
     /// Returns the error for a request that fails because of `problem`.

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 
 use crate::machine::Transition;
+use ashlar_api::{Finding, codes};
 use ashlar_env::Instant;
 use ashlar_member::Lease;
 use ashlar_state::{Event, GroupId};
@@ -50,8 +51,8 @@ impl LeaseFollower<'_> {
 /// The data plane's assessment of its own ability to serve.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fitness {
-    /// What keeps it from serving, with advice for the operator.
-    pub problem: Option<String>,
+    /// What keeps it from serving.
+    pub problem: Option<Finding>,
     /// True if the problem is a hung reactor, so that no request to the data plane completes.
     pub is_hung: bool,
     /// True while the node renews no lease, so that other nodes take over its groups.
@@ -59,12 +60,26 @@ pub struct Fitness {
 }
 
 impl Fitness {
-    /// Returns the warning for the operator, if there is one.
-    pub(super) fn warning(&self) -> Option<String> {
-        let waiting =
-            "it gave up its lease because it could not serve I/O, and takes a new one within a minute";
-        self.problem.clone().or_else(|| self.has_resigned.then(|| waiting.to_owned()))
+    /// Adds the findings about the node named `node` to `findings`, in place of any with the same code.
+    pub(super) fn add_findings(self, node: &str, findings: &mut Vec<Finding>) {
+        let resignation = self.has_resigned.then(|| {
+            let cause = format!("Node {node} gave up its lease, because it could not serve I/O.");
+            Finding::new(&codes::node::NODE_WITHOUT_LEASE, node, cause)
+        });
+        for finding in self.problem.into_iter().chain(resignation) {
+            findings.retain(|other| other.code != finding.code);
+            findings.push(finding);
+        }
     }
+}
+
+/// Turns the cause of a finding into a clause of an error message.
+pub(super) fn as_clause(sentence: &str) -> String {
+    let mut clause = sentence.trim_end_matches('.').to_owned();
+    if let Some(initial) = clause.get_mut(..1) {
+        initial.make_ascii_lowercase();
+    }
+    clause
 }
 
 /// The groups whose assignment may have changed.
@@ -88,6 +103,7 @@ struct Latest {
     lease: Option<Lease>,
     changes: OwnershipChanges,
     fitness: Fitness,
+    is_shutting_down: bool,
 }
 
 impl OwnershipFeed {
@@ -102,6 +118,19 @@ impl OwnershipFeed {
             (latest.changes != OwnershipChanges::default()).then(|| std::mem::take(&mut latest.changes))
         })
         .await
+    }
+
+    /// Makes this node answer that it is not fit, so that other nodes that shut down move no groups to it.
+    pub fn announce_shutdown(&self) {
+        self.latest().is_shutting_down = true;
+    }
+
+    pub(super) fn is_shutting_down(&self) -> bool {
+        self.latest().is_shutting_down
+    }
+
+    pub(super) fn has_valid_lease(&self, now: Instant) -> bool {
+        self.latest().lease.as_ref().is_some_and(|lease| lease.expires > now)
     }
 
     pub(super) fn set_lease(&self, lease: &Option<Lease>) {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::healer::Healer;
 use super::message::{Request, Response, Transfer, unexpected_response};
+use super::ownership::as_clause;
 use super::protection::transfer::{self, TRANSFER_BYTES_MAX};
 use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
 use super::security::certificates;
@@ -262,7 +263,9 @@ impl<'a, E: Env> Peers<'a, E> {
         };
         self.replica.timeout(timeout, self.unless_hung(ends_with_hang, executed)).await.unwrap_or_else(|| {
             let mut cause = format!("node {} did not answer within {} s", name(), timeout.as_secs());
-            cause.extend(self.replica.store_warning().map(|warning| format!("; {warning}")));
+            cause.extend(
+                self.replica.store_finding().map(|finding| format!("; {}", as_clause(&finding.cause))),
+            );
             Err(Reason::new(ApiErrorKind::Unavailable, cause))
         })
     }
@@ -285,8 +288,15 @@ impl<'a, E: Env> Peers<'a, E> {
     async fn execute(&self, control: &ControlHandle, request: Request) -> Result<Response, Reason> {
         let storage = self.data_plane.storage();
         let problem = || {
-            let error = self.replica.member().status().storage_error.map(|error| error.to_string());
-            error.or_else(|| control.fitness().problem)
+            let error = self
+                .replica
+                .member()
+                .status()
+                .storage_error
+                .map(|error| control.local_problem(&error.to_string()));
+            error.or_else(|| {
+                Some(Reason::new(ApiErrorKind::Unavailable, as_clause(&control.fitness().problem?.cause)))
+            })
         };
         Ok(match request {
             Request::Reconcile => {
@@ -298,10 +308,10 @@ impl<'a, E: Env> Peers<'a, E> {
             Request::Outages => Response::Outages(self.healer.outages()),
             Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
             Request::Probe => match problem() {
-                Some(problem) => return Err(control.local_problem(&problem)),
+                Some(problem) => return Err(problem),
                 None => Response::Done,
             },
-            Request::IsFit => Response::IsFit(problem().is_none()),
+            Request::IsFit => Response::IsFit(problem().is_none() && !control.ownership().is_shutting_down()),
             Request::Live(scope) => {
                 let state = control.state();
                 let owned = scope.clone().restricted_to(&state, self.replica.id());
@@ -312,9 +322,11 @@ impl<'a, E: Env> Peers<'a, E> {
                 })?;
                 live.io.retain(|volume, _| scope.has_volume(*volume));
                 live.findings.extend(control.metrics().credentials().findings());
-                live.warnings.extend(self.replica.store_warning());
+                live.findings.extend(self.replica.store_finding());
                 live.hung_stores.extend(self.replica.is_store_hung().then(|| self.replica.id()));
-                live.impairments.extend(control.fitness().warning());
+                control
+                    .fitness()
+                    .add_findings(&state.membership().node_name(self.replica.id()), &mut live.findings);
                 live.healing = self.healer.report();
                 Response::Live(Box::new(live))
             }

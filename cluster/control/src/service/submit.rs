@@ -65,13 +65,36 @@ impl<'a, E: Env> Submitter<'a, E> {
         self.saves.borrow_mut().extend(ticket);
         async move {
             let (request, label) = (action.describe(), action.label());
-            let result = match ticket {
-                Some(ticket) => self.save(ticket, action, epoch, &request).await,
-                None => self.perform(action, node, actor, for_startup, &request).await,
+            let performed = async {
+                match ticket {
+                    Some(ticket) => self.save(ticket, action, epoch, &request).await,
+                    None => self.perform(action, node, actor, for_startup, &request).await,
+                }
             };
+            let abandoned = async {
+                self.stopping_without_lease().await;
+                self.saves.borrow_mut().retain(|other| Some(other) != ticket.as_ref());
+                Err(super::replica::explain(&ashlar_member::Error::Unknown, &request))
+            };
+            let result = or(performed, abandoned).await;
             self.record(&request, label, &result);
             // The action stands even if the submitter is gone.
             let _ = reply.send(result);
+        }
+    }
+
+    /// Waits until the node is shutting down and has lost its lease, as when the whole cluster stops. Each request
+    /// would otherwise delay the shutdown by its timeout.
+    async fn stopping_without_lease(&self) {
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
+        let replica = self.replica;
+        let control = replica.handle();
+        control.wait_for(|| (control.phase() == Phase::Draining).then_some(())).await;
+        loop {
+            replica.sleep(POLL_INTERVAL).await;
+            if !replica.is_sole_voter() && !control.ownership().has_valid_lease(replica.env().now()) {
+                return;
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_api::Phase;
+use ashlar_api::{Finding, Phase, codes};
 use ashlar_config::{Bytes, Config};
 use ashlar_control::load_history::{LoadHistory, LoadQuery, LoadSeries};
 use ashlar_control::service::{
@@ -403,15 +403,21 @@ impl<P: Platform> Node<P> {
             vhost_directory: self.settings.config.vhost.directory.clone(),
             faults: self.volumes.faults(),
             bad_links: crate::control::links::bad_links(&self.routes, state),
-            impairments: crate::control::links::warnings(&self.routes, state),
-            warnings: [self.exports.warnings(), self.monitor.warnings()].concat(),
+            findings: crate::control::links::findings(&self.routes, state),
+            warnings: self.monitor.warnings(),
             ..Live::default()
         };
-        live.impairments.extend(self.exports.isolation_warning());
+        let node = state.membership().node_name(state.local_node());
+        live.findings.extend(self.exports.findings(&node));
         let reports = match reports {
             Ok(reports) => reports,
-            Err(cause) => return Live { unknown: [(state.local_node(), cause)].into(), ..live },
+            Err(finding) => {
+                live.findings.push(*finding);
+                live.unknown.insert(state.local_node(), format!("a reactor of node {node} does not answer"));
+                return live;
+            }
         };
+        live.findings.extend(report::socket_finding(&node, &reports));
         for id in self.exports.inaccessible_volumes(state) {
             live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
         }
@@ -427,11 +433,11 @@ impl<P: Platform> Node<P> {
         }
         let open = match scope {
             Scope::All => {
-                self.storage.add_warnings(state, &mut live).await;
+                self.storage.add_findings(state, &mut live).await;
                 self.volumes.open_ids()
             }
             Scope::Summary => {
-                self.storage.add_warnings(state, &mut live).await;
+                self.storage.add_findings(state, &mut live).await;
                 Vec::new()
             }
             Scope::Objects { volumes, .. } => {
@@ -459,10 +465,8 @@ impl<P: Platform> Node<P> {
                 && entry.iscsi_addresses.is_empty()
                 && !live.nvme_listen.is_empty()
             {
-                let name = &target.name;
-                live.warnings.push(format!(
-                    "target {name} is unreachable: this node listens on none of its addresses"
-                ));
+                let cause = format!("No node listens on an address of target {}.", target.name);
+                live.findings.push(Finding::new(&codes::node::TARGET_UNREACHABLE, &target.name, cause));
             }
         })
         .await;
@@ -474,7 +478,7 @@ impl<P: Platform> Node<P> {
             report::add_reactor(&mut live, state, id, self.platform.load(id), &report).await;
             report::add_hosts(&mut live, state, &report).await;
         }
-        live.warnings.extend(self.settings.targets.warnings(nvme_connections, iscsi_connections));
+        live.findings.extend(self.settings.targets.findings(&node, nvme_connections, iscsi_connections));
         live
     }
 }

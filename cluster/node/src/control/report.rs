@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ashlar_api::ReactorLoadView;
+use ashlar_api::{Finding, ReactorLoadView, codes};
 use ashlar_control::service::{IoSymptom, Live, LiveController, LiveSession, LiveVhostDevice};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Instant, ReactorId};
@@ -25,12 +25,12 @@ const ANSWER_STEPS: u32 = 6;
 /// Returns the reports of the reactors that are running.
 ///
 /// # Errors
-/// The cause, if a reactor does not answer in time.
+/// A finding, if a reactor does not answer in time.
 pub(crate) async fn ask_reactors(
     clock: &impl Clock,
     state: &State,
     reactors: &Reactors,
-) -> Result<Vec<(ReactorId, ReactorReport)>, String> {
+) -> Result<Vec<(ReactorId, ReactorReport)>, Box<Finding>> {
     let ask = |id| async move {
         let expired = async {
             for _ in 0..ANSWER_STEPS {
@@ -46,14 +46,14 @@ pub(crate) async fn ask_reactors(
     if silent.is_empty() {
         return Ok(answers.into_iter().filter_map(|(id, answer)| Some((id, answer?.ok()?))).collect());
     }
-    Err(format!(
-        "{} {} of node {} did not answer within {} s, so the state of that node is unknown. Restart it if this \
-         persists",
-        if silent.len() == 1 { "reactor" } else { "reactors" },
+    let node = state.membership().node_name(state.local_node());
+    let cause = format!(
+        "{} {} of node {node} did not answer within {} s.",
+        if silent.len() == 1 { "Reactor" } else { "Reactors" },
         silent.join(", "),
-        state.membership().node_name(state.local_node()),
         ANSWER_TIMEOUT.as_secs_f32()
-    ))
+    );
+    Err(Box::new(Finding::new(&codes::node::REACTOR_HUNG, &node, cause)))
 }
 
 fn io_symptom(symptom: Symptom) -> IoSymptom {
@@ -95,9 +95,15 @@ pub(crate) async fn add_reactor(
         live.symptoms.entry(VolumeId(id.0)).or_default().insert((io_symptom(*symptom), state.local_node()));
     }
     live.throttled.extend(report.throttled.iter().map(|id| VolumeId(id.0)));
-    if let Some((count, first)) = &report.vhost_failures {
-        live.warnings.push(format!("cannot create {count} vhost-user-blk socket(s), such as {first}"));
-    }
+}
+
+/// Returns a finding if the reactors of the node named `node` could not create all vhost-user-blk sockets.
+pub(crate) fn socket_finding(node: &str, reports: &[(ReactorId, ReactorReport)]) -> Option<Finding> {
+    let failures = || reports.iter().filter_map(|(_, report)| report.vhost_failures.as_ref());
+    let (_, first) = failures().next()?;
+    let count: usize = failures().map(|(count, _)| count).sum();
+    let cause = format!("Node {node} cannot create {count} of its vhost-user-blk sockets, such as {first}.");
+    Some(Finding::new(&codes::node::VHOST_SOCKET_FAILED, node, cause))
 }
 
 /// Adds the controllers, sessions and vhost-user-blk devices of one reactor to their targets in `live`.

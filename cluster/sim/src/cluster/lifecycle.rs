@@ -69,6 +69,38 @@ pub fn shutdown(test: &str, seed: u64) -> Measured {
     })
 }
 
+/// Shuts all nodes down at once. No group may move, and no data may be lost. Measures the slowest shutdown.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn shutdown_of_all_nodes(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async move |script| {
+        let bed = &script.bed;
+        let owner = script.owner();
+        script.fill(&owner, 20).await;
+        let _disruption = bed.disrupt();
+        let epoch = script.group().epoch;
+        let began = bed.now();
+        join_all(bed.machines.iter().map(async |machine| {
+            machine.shut_down().await;
+            // With odd seeds, the quorum lasts long enough for a move.
+            if machine.id != owner.id && seed % 2 == 1 {
+                bed.sleep(Duration::from_millis(500)).await;
+            }
+            let state = machine.state().expect("the process has not ended yet");
+            let has_stayed = state.catalog().groups()[script.tenant.name()].epoch == epoch;
+            script.ensure("shutdown", has_stayed, "the group has moved to a node that is stopping").await;
+            machine.crash(Crash::Process);
+        }))
+        .await;
+        let took = bed.now().since(began);
+        bed.machines.iter().for_each(|machine| machine.start());
+        bed.await_health().await;
+        script.audit().await;
+        took
+    })
+}
+
 /// Lowers the replica count to 1 and raises it again under load. The dropped nodes must release their space,
 /// and the new replicas must survive the loss of the only original one.
 ///

@@ -15,6 +15,13 @@ fn lifecycle_shutdown_moves_groups_first() {
 }
 
 #[test]
+fn lifecycle_stopping_all_nodes_moves_nothing_and_waits_for_no_timeout() {
+    assert_pair_within(Duration::from_secs(2), |seed| {
+        lifecycle::shutdown_of_all_nodes("lifecycle_stopping_all_nodes", seed)
+    });
+}
+
+#[test]
 fn lifecycle_replica_count_changes_online() {
     assert_pair_within(PAUSE_MAX, |seed| lifecycle::replica_count("lifecycle_replica_count", seed));
 }

@@ -56,7 +56,7 @@ pub use self::config::{DefragmentationConfig, LaneConfig};
 pub use self::error::LaneError;
 pub(crate) use self::error::disk_error;
 pub use self::integrity::budget::RebuildBudget;
-pub use self::integrity::findings::ScrubCorruption;
+pub use self::integrity::findings::{OtherCopies, ScrubCorruption};
 pub use self::integrity::health::ReplicationStatus;
 pub use self::integrity::offline_check::{CheckReport, CorruptBlock, MapReport, ReferenceCounts};
 pub use self::integrity::scrub::{ScrubProgress, ScrubReport};

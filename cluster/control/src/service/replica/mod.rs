@@ -13,6 +13,7 @@ use super::handle::OUTCOME_UNKNOWN;
 use super::{ClusterStatus, ControlHandle, MemberStatus, Storage};
 use crate::machine::{ControlMachine, Step, Transition, member_id, node_id};
 use crate::store;
+use ashlar_api::{Finding, codes};
 use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
 use ashlar_member::{Error, Member, Rejection, StorageErrorKind, StoreDelay};
@@ -210,32 +211,27 @@ impl<E: Env> Replica<E> {
         matches!(self.member.status().store_delay, Some(StoreDelay::Hung(_)))
     }
 
-    /// Returns a warning if the disk of this node's data directory is slow, hangs, or is full.
-    pub fn store_warning(&self) -> Option<String> {
+    /// Returns a finding if the disk of this node's data directory is slow, hangs, or is full.
+    pub fn store_finding(&self) -> Option<Finding> {
         let status = self.member.status();
-        let disk = format!(
-            "the disk with the control state of node {}",
-            self.state().membership().node_name(self.id())
-        );
-        let Some(delay) = status.store_delay else {
-            status.reserve_error.filter(|error| error.kind == StorageErrorKind::NoSpace)?;
-            return Some(format!(
-                "{disk} is full, so the node refuses commands. I/O continues on reserved space; free some space \
-                 before that runs out"
-            ));
+        let (definition, symptom) = match status.store_delay {
+            Some(StoreDelay::Slow(time)) => {
+                (&codes::node::STATE_DISK_SLOW, format!("takes {} ms for a write", time.as_millis()))
+            }
+            Some(StoreDelay::Hung(age)) => {
+                (&codes::node::STATE_DISK_HUNG, format!("has not completed a write for {} s", age.as_secs()))
+            }
+            None => {
+                status.reserve_error.filter(|error| error.kind == StorageErrorKind::NoSpace)?;
+                (&codes::node::STATE_DISK_FULL, "is full".to_owned())
+            }
         };
-        Some(match delay {
-            StoreDelay::Slow(time) => format!(
-                "{disk} is slow: a write takes {} ms. Commands and failovers may take longer. Take other load off \
-                 that disk, or stop the node and move its data directory to an SSD",
-                time.as_millis()
-            ),
-            StoreDelay::Hung(age) => format!(
-                "{disk} has not completed a write for {} s, so the node cannot vote. Check the disk of its data \
-                 directory; the node recovers by itself once the disk responds",
-                age.as_secs()
-            ),
-        })
+        let node = self.state().membership().node_name(self.id());
+        Some(Finding::new(
+            definition,
+            &node,
+            format!("The disk with the data directory of node {node} {symptom}."),
+        ))
     }
 
     /// Publishes the member's changes as they are applied. Never returns.

@@ -6,7 +6,6 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::NO_LEASE_WARNING;
 use ashlar_env::{Clock, Instant};
 use futures_lite::future::or;
 
@@ -36,7 +35,7 @@ impl<P: Platform> Exports<P> {
             if let Some(expires) = or(async { Some(self.connected().await) }, overdue).await {
                 env.sleep_until(expires).await;
             } else {
-                tracing::warn!("{NO_LEASE_WARNING}");
+                tracing::warn!("the node has no lease; the paths that need one are inaccessible");
                 self.set_isolated(true).await;
                 self.connected().await;
                 self.set_isolated(false).await;

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use ashlar_api::{Finding, codes};
+
 use crate::settings::Protocol;
 
 /// A target cannot listen at a configured address.
@@ -35,15 +37,19 @@ pub(super) struct PendingAddress {
 impl PendingAddress {
     /// Creates the record of an unassigned address, and logs it.
     pub fn new(protocol: Option<Protocol>, address: SocketAddr) -> Self {
-        let cause = "this machine has no such address; the node starts listening once an interface has it";
-        let pending = Self { protocol, address, cause: cause.to_owned() };
-        tracing::warn!("{}", pending.warning());
+        let pending = Self { protocol, address, cause: "the machine has no such address".to_owned() };
+        tracing::warn!("{} is not listening on {address} until an interface has it", pending.service());
         pending
     }
 
-    /// Returns the warning for `ashlar status`.
-    pub fn warning(&self) -> String {
-        let service = self.protocol.map_or_else(|| "the API".to_owned(), |protocol| protocol.to_string());
-        format!("{service} is not listening on {}: {}", self.address, self.cause)
+    /// Returns the finding about this address of the node named `node`.
+    pub fn finding(&self, node: &str) -> Finding {
+        let Self { address, cause, .. } = self;
+        let cause = format!("Node {node} is not listening for {} on {address}: {cause}.", self.service());
+        Finding::new(&codes::node::LISTEN_ADDRESS_UNAVAILABLE, node, cause)
+    }
+
+    fn service(&self) -> String {
+        self.protocol.map_or_else(|| "the API".to_owned(), |protocol| protocol.to_string())
     }
 }

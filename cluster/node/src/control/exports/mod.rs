@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_api::{Finding, codes};
 use ashlar_control::service::ControlHandle;
 use ashlar_env::sync::WaitList;
 use ashlar_env::units::VolumeId;
@@ -400,20 +401,16 @@ impl<P: Platform> Exports<P> {
         self.portals.borrow().iter().map(|portal| portal.tag).collect()
     }
 
-    /// Returns a warning for each configured address at which the node does not listen yet, and for missing sockets.
-    pub fn warnings(&self) -> Vec<String> {
-        self.pending
-            .borrow()
-            .iter()
-            .map(PendingAddress::warning)
-            .chain(self.rdma_failures.warnings())
-            .chain(self.sockets.warnings())
-            .collect()
-    }
-
-    /// Returns a warning if the node is isolated.
-    pub fn isolation_warning(&self) -> Option<String> {
-        self.is_isolated.get().then(|| ashlar_control::service::NO_LEASE_WARNING.to_owned())
+    /// Returns the findings about the listeners, the sockets and the lease of this node, whose name is `node`.
+    pub fn findings(&self, node: &str) -> Vec<Finding> {
+        let mut findings: Vec<_> = self.pending.borrow().iter().map(|it| it.finding(node)).collect();
+        findings.extend(self.rdma_failures.findings(node));
+        findings.extend(self.sockets.findings());
+        if self.is_isolated.get() {
+            let cause = format!("Node {node} has no lease, so it serves no group.");
+            findings.push(Finding::new(&codes::node::NODE_WITHOUT_LEASE, node, cause));
+        }
+        findings
     }
 }
 

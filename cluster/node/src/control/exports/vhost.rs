@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use ashlar_api::{VHOST_PATH_BYTES_MAX, vhost_socket_path};
+use ashlar_api::{Finding, VHOST_PATH_BYTES_MAX, codes, vhost_socket_path};
 use ashlar_config::Vhost;
 use ashlar_env::ReactorId;
 use ashlar_env::join::join;
@@ -24,7 +24,7 @@ use crate::data::Reactors;
 struct Table {
     /// Empty while the target is off.
     by_reactor: Vec<Arc<Sockets>>,
-    warnings: Vec<String>,
+    findings: Vec<Finding>,
 }
 
 /// The latest sockets of a node. Without a directory, it sends no message to any reactor.
@@ -64,9 +64,9 @@ impl SocketTable {
         join(self.shares().map(publish)).await;
     }
 
-    /// Returns a warning for each reason why sockets are missing.
-    pub fn warnings(&self) -> Vec<String> {
-        self.0.borrow().warnings.clone()
+    /// Returns a finding for each reason why sockets are missing.
+    pub fn findings(&self) -> Vec<Finding> {
+        self.0.borrow().findings.clone()
     }
 }
 
@@ -178,26 +178,27 @@ async fn derive(
             }
         }
     }
+    let node = state.membership().node_name(state.local_node());
     let too_long = long_name.map(|host| {
-        format!(
-            "host {host} has no vhost-user-blk sockets, because their paths would exceed {VHOST_PATH_BYTES_MAX} \
-             bytes; shorten vhost.directory or the host's name"
-        )
+        let cause = format!(
+            "Host {host} has no vhost-user-blk sockets on node {node}. Their paths would exceed \
+             {VHOST_PATH_BYTES_MAX} bytes."
+        );
+        Finding::new(&codes::node::VHOST_PATH_TOO_LONG, &node, cause)
     });
     let too_many = is_full.then(|| {
-        format!(
-            "some vhost-user-blk sockets are missing; raise vhost.max_sockets, which is {}, and of which a \
-             project can take at most half",
-            config.max_sockets
-        )
+        let limit = config.max_sockets;
+        let cause =
+            format!("Node {node} lacks vhost-user-blk sockets, because vhost.max_sockets is {limit}.");
+        Finding::new(&codes::node::VHOST_SOCKET_LIMIT, &node, cause)
     });
     // A reactor does not look at an unchanged table.
     let share = |(reactor, sockets): (usize, Sockets)| match current.get(reactor) {
         Some(same) if **same == sockets => Arc::clone(same),
         _ => Arc::new(sockets),
     };
-    let warnings = too_long.into_iter().chain(too_many).collect();
-    Table { by_reactor: wanted.into_iter().enumerate().map(share).collect(), warnings }
+    let findings = too_long.into_iter().chain(too_many).collect();
+    Table { by_reactor: wanted.into_iter().enumerate().map(share).collect(), findings }
 }
 
 #[cfg(test)]
@@ -255,17 +256,18 @@ mod tests {
     }
 
     #[test]
-    fn limits_affect_only_new_sockets_and_raise_warnings() {
+    fn limits_affect_only_new_sockets_and_raise_findings() {
         let (mut state, long) = (state(), "x".repeat(70));
         export(&mut state, new_target("t"));
         let first = table(&state, 1, &Table::default());
-        assert!(first.warnings.is_empty());
+        assert!(first.findings.is_empty());
         for host in ["a", long.as_str()] {
             run(&mut state, [Action::CreateHost(new_host(host)), allow("t", host)]);
         }
         let second = table(&state, 1, &first);
         assert_eq!(grants(&second), [("h", "t")]);
-        assert!(second.warnings[0].contains(&long) && second.warnings[1].contains("vhost.max_sockets"));
+        assert!(second.findings[0].is(&codes::node::VHOST_PATH_TOO_LONG));
+        assert!(second.findings[1].is(&codes::node::VHOST_SOCKET_LIMIT));
     }
 
     #[test]
@@ -276,7 +278,7 @@ mod tests {
         let deny = Action::DenyHost { target: name("t"), host: name("h") };
         run(&mut state, [Action::CreateHost(new_host("a")), allow("t", "a"), deny]);
         let second = table(&state, 1, &first);
-        assert_eq!((grants(&second), second.warnings.len()), (vec![("a", "t")], 0));
+        assert_eq!((grants(&second), second.findings.len()), (vec![("a", "t")], 0));
     }
 
     #[test]
@@ -299,7 +301,7 @@ mod tests {
         export(&mut state, new_target("t"));
         let second = table(&state, 4, &first);
         assert_eq!(grants(&second), [("acme.a", "acme.t"), ("acme.b", "acme.t"), ("h", "t")]);
-        assert!(second.warnings[0].contains("vhost.max_sockets"));
+        assert!(second.findings[0].is(&codes::node::VHOST_SOCKET_LIMIT));
         let projects: Vec<_> = second.by_reactor[0].values().map(|it| it.project.is_some()).collect();
         assert_eq!(projects, [true, true, false]);
     }

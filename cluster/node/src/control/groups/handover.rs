@@ -15,6 +15,7 @@ use futures_lite::future::or;
 
 use super::Groups;
 use super::moves::CONCURRENT_MOVES_MAX;
+use super::resignation::PROBE_TIMEOUT;
 use super::task::Task;
 use crate::control::storage::CloseMode;
 use crate::platform::Platform;
@@ -145,18 +146,21 @@ impl<P: Platform> Groups<P> {
     /// Returns after 10 s at the latest, and at once without a quorum.
     pub async fn evacuate(&self) {
         let (env, control) = (&self.host.env, &self.host.control);
+        control.ownership().announce_shutdown();
         let state = control.state();
         let groups: Vec<_> = state.log_groups().filter(|(_, group)| group.can_fail_over()).collect();
         if groups.is_empty() {
             return;
         }
+        let nodes = groups.iter().flat_map(|(_, group)| group.replica_nodes.iter().copied());
+        let unfit = self.unfit_nodes(nodes.filter(|node| *node != state.local_node()).collect()).await;
         let next = Cell::new(0);
         let move_groups = async || {
             loop {
                 let index = next.replace(next.get() + 1);
                 let Some((name, group)) = groups.get(index) else { return };
                 // The index spreads the groups over the nodes.
-                let candidates = self.successors(group).await;
+                let candidates = self.successors(group, &unfit).await;
                 for to in
                     candidates.iter().cycle().skip(index % candidates.len().max(1)).take(candidates.len())
                 {
@@ -177,13 +181,23 @@ impl<P: Platform> Groups<P> {
         within(env, EVACUATION_TIMEOUT, or(no_quorum, moved)).await;
     }
 
-    /// Returns the other primaries of `group` that are up, except those that are about to leave if there are others.
-    async fn successors(&self, group: &Group) -> BTreeSet<NodeId> {
+    /// Returns those of `nodes` that are stopping too, or cannot serve. A node that is slow to answer is not among them.
+    async fn unfit_nodes(&self, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let probe = async |node: NodeId| {
+            let answer = within(&self.host.env, PROBE_TIMEOUT, self.host.control.is_fit(node)).await?;
+            (answer != Some(true)).then_some(node)
+        };
+        join(nodes.into_iter().map(probe)).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the other primaries of `group` that are up and not `unfit`, except those that are about to leave if there are others.
+    async fn successors(&self, group: &Group, unfit: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let members =
             self.host.control.cluster_status().await.map(|status| status.members).unwrap_or_default();
         let state = self.host.control.state();
         let is_up = |node: &NodeId| {
             state.membership().incarnation_of(*node).is_some()
+                && !unfit.contains(node)
                 && members.get(node).is_some_and(|it| it.unreachable.is_none())
         };
         let others = group.replica_nodes.iter().copied().filter(|node| *node != state.local_node());

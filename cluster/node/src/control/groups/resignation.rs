@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::{CUT_OFF_WARNING, Fitness};
+use ashlar_api::{Finding, codes};
+use ashlar_control::service::Fitness;
 use ashlar_env::Clock;
 use ashlar_env::join::join;
 use ashlar_env::timeout::within;
@@ -37,7 +38,7 @@ const SLOW_TICKS: u32 = 6 * TICKS_PER_SECOND;
 const SLOW_TIMEOUT_TICKS: u32 = 8 * TICKS_PER_SECOND;
 
 /// How long another node may take to confirm its fitness.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long the node must be free of problems before it takes a new lease. It doubles with each recent resignation.
 const HOLD_TICKS: u32 = 2 * TICKS_PER_SECOND;
@@ -53,9 +54,6 @@ const MEMORY_TICKS: u32 = 60 * TICKS_PER_SECOND;
 /// the reactor of every owner must open eventually.
 const STRIKES_MAX: u32 = 3;
 const TIMEOUT_DOUBLINGS_MAX: u32 = 6;
-
-const SLOW: &str = "its I/O stalls, and its links to most other nodes are very slow; check its network interfaces and \
-     switch ports for errors, congestion and rate limits";
 
 /// The ticks in which a reactor has not answered.
 #[derive(Clone, Copy, Default)]
@@ -149,13 +147,19 @@ impl<P: Platform> Groups<P> {
                 true => (slow_ticks + u32::from(self.has_stalled_io.get())).min(SLOW_TIMEOUT_TICKS),
                 false => slow_ticks.saturating_sub(1),
             };
+            let node = state.membership().node_name(state.local_node());
             let problem = if silent_ticks >= HUNG_TICKS {
-                Some(format!("reactor {reactor} hangs; restart the node if that lasts"))
+                Some((&codes::node::REACTOR_HUNG, format!("Reactor {reactor} of node {node} hangs.")))
             } else if cut_ticks >= CUT_TICKS {
-                Some(CUT_OFF_WARNING.to_owned())
+                let cause = format!("Most other nodes do not answer the full-size probes of node {node}.");
+                Some((&codes::node::NODE_CUT_OFF, cause))
+            } else if slow_ticks >= SLOW_TICKS {
+                let cause = format!("The links from node {node} to most others are so slow that I/O stalls.");
+                Some((&codes::node::NODE_CUT_OFF, cause))
             } else {
-                (slow_ticks >= SLOW_TICKS).then(|| SLOW.to_owned())
+                None
             };
+            let problem = problem.map(|(definition, cause)| Finding::new(definition, &node, cause));
             let may_be_links = silent_ticks < HUNG_TICKS || cut_ticks >= CUT_TICKS;
 
             let is_blocked = self.are_handovers_blocked.take();
@@ -170,8 +174,13 @@ impl<P: Platform> Groups<P> {
             } else if (is_blocked || (is_due && cooldown == 0))
                 && self.are_others_better_placed(&mut cooldown, may_be_links).await
             {
-                let cause = problem.as_deref().unwrap_or("its stalled groups cannot be handed over");
-                tracing::error!("the node gives up its lease: {cause}");
+                let cause =
+                    problem.as_ref().map_or("Its stalled groups cannot be handed over.", |it| &it.cause);
+                // Without a lease, nothing points to a fault of this node: the others may have been stopped.
+                match self.host.has_valid_lease() {
+                    true => tracing::error!(cause, "the node gives up its lease"),
+                    false => tracing::info!(cause, "the node takes no new lease for now"),
+                }
                 standing.resign();
             } else {
                 standing.serve();

@@ -22,7 +22,7 @@
 //! | `operations` | drains, rebuilds, checks and optimizations |
 //! | `monitor` | polling for device failures |
 //! | `healing` | polling for replicas to rebuild, holders to release and usage to report |
-//! | `report`, `warnings`, `free_space`, `counters` | status and metrics |
+//! | `report`, `findings`, `free_space`, `counters` | status and metrics |
 
 mod audit;
 mod clones;
@@ -32,6 +32,7 @@ mod devices;
 mod diff;
 mod dispatch;
 mod error;
+mod findings;
 mod free_space;
 mod healing;
 mod inventory;
@@ -361,9 +362,10 @@ impl<P: Platform> NodeStorage<P> {
         Arc::clone(&self.counters)
     }
 
-    /// Adds the warnings for the operator to `live`. Visits every lane.
-    pub async fn add_warnings(&self, state: &State, live: &mut Live) {
-        live.warnings.extend(self.recorder.warnings(state));
+    /// Adds the findings about devices and groups to `live`. Visits every lane.
+    pub async fn add_findings(&self, state: &State, live: &mut Live) {
+        live.findings.extend(self.recorder.findings(state));
+        live.findings.extend(findings::collect(&self.dispatcher, state).await);
         warnings::collect(&self.dispatcher, state, live).await;
     }
 

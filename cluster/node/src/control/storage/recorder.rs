@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_api::{Finding, codes};
+use ashlar_config::Bytes;
 use ashlar_control::service::ControlHandle;
 use ashlar_control::state_copy::Payload;
 use ashlar_engine::store::StateError;
@@ -17,6 +19,7 @@ use futures_lite::future::or;
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
+use super::findings::describe_device;
 use crate::platform::Platform;
 
 /// How long a change that is not urgent waits for further ones.
@@ -173,18 +176,19 @@ impl<P: Platform> Recorder<P> {
         }
     }
 
-    /// Returns a warning for each device that is too small for a copy.
-    pub(super) fn warnings(&self, state: &State) -> Vec<String> {
-        let warning = |(id, copy): (&Uuid, &Rc<Copy>)| {
+    /// Returns a finding for each device that is too small for a copy.
+    pub(super) fn findings(&self, state: &State) -> Vec<Finding> {
+        let finding = |(id, copy): (&Uuid, &Rc<Copy>)| {
             // Other failures are those of the device, and are reported as such.
-            let error = copy.failure.borrow().clone().filter(|it| matches!(it, StateError::NoRoom(_)))?;
-            Some(format!(
-                "device {} has no current copy of the control state, because {error}. Run `ashlar cluster backup` \
-                 regularly, or replace it by a larger device",
-                state.devices().all().get(id)?.path
-            ))
+            let Some(StateError::NoRoom(area_bytes)) = *copy.failure.borrow() else { return None };
+            let cause = format!(
+                "The control state exceeds the {} that {} has for a copy.",
+                Bytes::new(area_bytes.into()).rounded(),
+                describe_device(state, *id)?
+            );
+            Some(Finding::new(&codes::node::STATE_COPY_TOO_LARGE, id, cause))
         };
-        self.copies.borrow().iter().filter_map(warning).collect()
+        self.copies.borrow().iter().filter_map(finding).collect()
     }
 
     /// Keeps the copy on device `id` up to date.

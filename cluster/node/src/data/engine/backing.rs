@@ -1,10 +1,9 @@
-//! Warnings about the storage below the pool's devices: file systems and thin pools that fill up under a
+//! Watches the storage below the pool's devices: file systems and thin pools that fill up under a
 //! sparse device.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use ashlar_config::Bytes;
 use ashlar_engine::store::BackingReport;
 use uuid::Uuid;
 
@@ -24,7 +23,7 @@ struct Logged {
     error: Option<String>,
 }
 
-/// Warnings about the storage below devices.
+/// Rates and logs the free space of the storage below devices.
 pub(super) struct BackingMonitor {
     /// Warn when less than this part of a device's attainable capacity is free, in percent.
     warn_below_percent: u8,
@@ -48,27 +47,9 @@ impl BackingMonitor {
         if available_bytes < threshold_bytes { Level::Low } else { Level::Enough }
     }
 
-    /// Returns the warning about a device, if there is one.
-    pub fn warning(&self, report: &BackingReport) -> Option<String> {
-        let free = report.file.map(|file| Bytes::new(file.free_bytes).rounded());
-        let cause = match (self.level(report), free) {
-            (Level::Enough, _) => return None,
-            (Level::Low, free) => {
-                return Some(format!(
-                    "its file system is nearly full ({} free); writes will fail before the device is full. \
-                     Free space on that file system, or enlarge it",
-                    free?
-                ));
-            }
-            (Level::Full, Some(free)) => {
-                format!("its file system is full, or a quota is reached ({free} free)")
-            }
-            (Level::Full, None) => "the underlying thin pool or file system is full".to_owned(),
-        };
-        Some(format!(
-            "{cause}; writes that need new space fail. Writes resume automatically \
-             once space is freed there"
-        ))
+    /// Returns true if the storage below a device is full or nearly full.
+    pub fn is_low(&self, report: &BackingReport) -> bool {
+        self.level(report) != Level::Enough
     }
 
     /// Logs what has changed since the last refresh of `device`.
@@ -77,9 +58,10 @@ impl BackingMonitor {
         let mut logged = self.logged.borrow_mut();
         let before = logged.entry(device).or_default();
         if now.level != before.level {
-            match self.warning(report) {
-                Some(warning) => tracing::warn!(%device, "{warning}"),
-                None => tracing::info!(%device, "underlying storage has free space again"),
+            match now.level {
+                Level::Full => tracing::warn!(%device, "underlying storage is full"),
+                Level::Low => tracing::warn!(%device, "underlying storage is nearly full"),
+                Level::Enough => tracing::info!(%device, "underlying storage has free space again"),
             }
         }
         if let Some(error) = now.error.as_ref().filter(|_| now.error != before.error) {

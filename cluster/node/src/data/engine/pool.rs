@@ -6,7 +6,7 @@ use std::rc::Rc;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::remote::PoolServer;
 use ashlar_engine::store::pool::{Pool, PoolDevice};
-use ashlar_engine::store::{Attachment, reserve_slots};
+use ashlar_engine::store::{Attachment, BackingReport, reserve_slots};
 use ashlar_env::Spawn;
 use uuid::Uuid;
 
@@ -135,11 +135,10 @@ impl<P: Platform> DevicePool<P> {
         }
     }
 
-    /// Returns a warning for each device whose underlying storage is full or nearly full.
-    pub fn backing_warnings(&self) -> Vec<(Uuid, String)> {
-        let warning =
-            |store: &Device<P>| Some((store.device(), self.backing.warning(&store.status().backing)?));
-        self.devices().iter().filter_map(warning).collect()
+    /// Returns the report of each device whose underlying storage is full or nearly full.
+    pub fn low_backings(&self) -> Vec<(Uuid, BackingReport)> {
+        let report = |store: &Device<P>| (store.device(), store.status().backing);
+        self.devices().iter().map(report).filter(|(_, report)| self.backing.is_low(report)).collect()
     }
 }
 

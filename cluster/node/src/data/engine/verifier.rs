@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::ids::LaneKey;
-use ashlar_engine::lane::{LaneError, VerifyReport};
+use ashlar_engine::lane::{LaneError, OtherCopies, VerifyReport};
 use ashlar_env::Clock;
 use ashlar_state::{State, VolumeId};
 use futures_lite::future::or;
@@ -81,6 +81,10 @@ impl<P: Platform> Verifier<P> {
                 continue;
             };
             let verify = async {
+                // Only a sealed segment can be repaired. If the roll fails, the check reports the corruption again.
+                if lane.report().scrub.corruptions.iter().any(|it| it.other_copies != OtherCopies::Unusable) {
+                    let _ = lane.roll().await;
+                }
                 match lane.verify(READ_BYTES_PER_SECOND, &report).await {
                     Ok(_) => Ok(true),
                     Err(LaneError::Closed) => Ok(false),

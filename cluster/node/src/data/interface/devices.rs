@@ -11,7 +11,7 @@ use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use ashlar_engine::log::Cut;
 use ashlar_engine::log::recover::has_diverged;
 use ashlar_engine::store::pool::{Capacity, Drained, Pool, PoolDevice, PoolError, Progress};
-use ashlar_engine::store::{Attachment, OpenError, StateError, StoreStatus, StoredState};
+use ashlar_engine::store::{Attachment, BackingReport, OpenError, StateError, StoreStatus, StoredState};
 use ashlar_env::{Disk, Env};
 use ashlar_state::{Device, History, Position, Reason, State};
 use uuid::Uuid;
@@ -76,7 +76,7 @@ interface! {
         fn stored_lanes(&self) -> BTreeSet<LaneKey>;
         fn usable_bytes(&self) -> u64;
         fn fences_max(&self) -> usize;
-        fn backing_warnings(&self) -> Vec<(Uuid, String)>;
+        fn low_backings(&self) -> Vec<(Uuid, BackingReport)>;
         async fn has_diverged(&self, lane: LaneId, key: Option<XtsKey>, cut: Cut) -> bool
             = has_diverged(self.env(), self.chunks(), lane, key, ALIGN_BYTES, cut);
     }

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_api::{Health, StatusView, codes};
 use ashlar_engine::dedup::DedupConfig;
 use ashlar_env::Instant;
 use ashlar_sim::LinkFault;
@@ -13,6 +14,8 @@ use futures_lite::future::or;
 
 use crate::cluster::dedup::optimize;
 use crate::cluster::directed::{Measured, Script, Victim, group_plan, run_adjusted};
+use crate::cluster::remedies::PendingRemedy;
+use crate::cluster::testbed::Testbed;
 use crate::host::{Multipath, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
@@ -41,12 +44,12 @@ impl Fault {
         [Self::Cut, Self::OneWay, Self::DropsLarge, Self::Crawls][(seed % 4) as usize]
     }
 
-    /// Returns the symptoms of which the status must name one. Their advice fits the fault.
-    fn symptoms(self) -> &'static [&'static str] {
+    /// Waits until the status on `machine` gives the advice that fits the fault.
+    async fn remedy(self, bed: &Testbed, machine: &Machine) -> PendingRemedy {
         match self {
-            Self::Cut | Self::OneWay => &["is down"],
-            Self::DropsLarge => &["drops large packets", "accepts connections but carries no data"],
-            Self::Crawls => &["is very slow"],
+            Self::Cut | Self::OneWay => bed.await_remedy(machine, &codes::node::LINK_DOWN, 1).await,
+            Self::DropsLarge => bed.await_remedy(machine, &codes::node::LINK_DROPS_LARGE_PACKETS, 1).await,
+            Self::Crawls => bed.await_remedy(machine, &codes::node::LINK_SLOW, 1).await,
         }
     }
 }
@@ -89,37 +92,40 @@ async fn break_and_repair(
     let deadline = bed.now().plus(WARNING_DELAY_MAX);
     meanwhile.await;
     if relays {
-        check_relayed(script, (node, others), fault, deadline).await;
+        let remedy = fault.remedy(bed, node).await;
+        check_relayed(script, (node, others), &remedy.finding.code, deadline).await;
+        control.heal_network();
+        bed.follow(node, remedy, &[]).await;
+    } else {
+        control.heal_network();
     }
-    control.heal_network();
     bed.await_health().await;
     // The connections return after the status does.
     bed.sleep(Duration::from_millis(500)).await;
 }
 
-/// Checks that the status names the relayed links by `deadline`, and that each node accepts a command.
+/// Checks that the status names the relayed links under `code` by `deadline`, and that each node accepts a command.
 async fn check_relayed(
     script: &Script,
     (node, others): (&Machine, &[Rc<Machine>]),
-    fault: Fault,
+    code: &str,
     deadline: Instant,
 ) {
     let bed = &script.bed;
     loop {
-        let problem = bed.problem().await.unwrap_or_default();
-        let names = |from: &Machine, to: &Machine| {
-            let link = format!("link from node {} to node {}", from.name, to.name);
-            fault
-                .symptoms()
-                .iter()
-                .any(|it| problem.contains(&format!("{link} {it}; its traffic goes through")))
+        let witness = bed.any_ready().expect("all nodes are up");
+        let StatusView { health, findings, .. } = witness.status().await.expect("all nodes are up");
+        let relayed_links = |from: &Machine| {
+            let finding = findings.iter().find(|it| it.code == code && it.subject.name == from.name.as_str());
+            finding.map_or(0, |finding| finding.impact.len())
         };
-        if problem.starts_with("Degraded") && others.iter().all(|it| names(node, it) && names(it, node)) {
+        if health == Health::Degraded
+            && relayed_links(node) == others.len()
+            && others.iter().all(|other| relayed_links(other) == 1)
+        {
             break;
         }
-        script
-            .ensure("health", bed.now() < deadline, format!("{fault:?}, but the status is {problem:?}"))
-            .await;
+        script.ensure("health", bed.now() < deadline, format!("expected {code}: {findings:#?}")).await;
         bed.sleep(Duration::from_millis(200)).await;
     }
     // Until then, a client may still be on the old path.

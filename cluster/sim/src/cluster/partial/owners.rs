@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_api::codes;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, DiskFaults, LinkFault, Profile, Rate};
@@ -131,8 +132,22 @@ pub fn hung_reactor(test: &str, seed: u64, victim: Victim) -> Measured {
             bed.in_time("the resignation", bed.wait_until(has_lapsed)).await;
             probes.progress().await;
             script.snapshot_everywhere("hung").await;
-            script.await_warning(&[victim.name.as_str(), &format!("reactor {reactor} hangs")]).await;
+            let restart = bed.await_remedy(&healthy[0], &codes::node::REACTOR_HUNG, 1).await;
+            let wait = bed.await_remedy(&healthy[0], &codes::node::NODE_WITHOUT_LEASE, 1).await;
+            let is_named = [&restart, &wait].iter().all(|it| it.finding.subject.name == victim.name.as_str());
+            script.ensure("status", is_named, "the findings name another node").await;
+            // The other seeds cover a hang that ends by itself.
+            let restarts = seed.is_multiple_of(2);
+            if restarts {
+                victim.crash(Crash::Process);
+            }
             bed.control.set_reactor_hung(victim.id, reactor, false);
+            if restarts {
+                victim.start();
+                bed.in_time("the restart", bed.wait_until(|| victim.is_ready())).await;
+            }
+            bed.follow(&victim, restart, &[]).await;
+            bed.follow(&victim, wait, &[]).await;
             bed.await_health().await;
         };
         let gap = probes.during(hang).await;
@@ -405,7 +420,9 @@ pub fn owner_drops_large_packets(test: &str, seed: u64, drops: Drops, planted: P
             script.ensure("liveness", script.group().owner != node, "the group has returned").await;
             bed.sleep(Duration::from_secs(1)).await;
         }
+        let remedy = bed.await_remedy(&owner, &codes::node::NODE_CUT_OFF, 1).await;
         set_fault(None);
+        bed.follow(&owner, remedy, &[]).await;
         bed.in_time("the return of the group", bed.wait_until(|| script.group().owner == node)).await;
         bed.await_health().await;
         drop(disruption);

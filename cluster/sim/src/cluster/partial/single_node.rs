@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ashlar_api::codes;
 use ashlar_env::timeout::with_deadline;
 use ashlar_sim::{Crash, DiskFaults, Profile, Rate};
 use ashlar_state::{Action, DiskIdentity, NewDevice};
@@ -168,7 +169,7 @@ pub fn failed_lane(test: &str, seed: u64) -> Measured {
         let written = link.write(FAILED_LBA).await;
         drop(link);
         script.ensure("status", written.is_err(), "a write has succeeded without a commit").await;
-        await_local_warning(script, "rejects writes").await;
+        bed.await_finding(&machine, &codes::node::STATE_COMMIT_FAILED).await;
         machine.set_control_store_full(false);
         bed.sleep(RETRY_TIME).await;
         let read = script.link(&host, &machine).await.read(1).await;

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_api::{Definition, codes};
 use ashlar_sim::Crash;
 use ashlar_state::{Action, NodeId, SecretHash};
 use futures_lite::future::or;
@@ -45,13 +46,11 @@ async fn keep_serving(script: &Script, time: Duration) -> Duration {
     gap
 }
 
-/// Returns the nodes whose state disk the status on `machine` describes with `symptom`.
-async fn accused(script: &Script, machine: &Machine, symptom: &str) -> Vec<NodeId> {
-    let warnings = machine.status().await.expect("the node is up").warnings;
-    let is_accused = |it: &&Rc<Machine>| {
-        warnings
-            .iter()
-            .any(|warning| warning.contains(&format!("control state of node {} {symptom}", it.name)))
+/// Returns the nodes about which the status on `machine` has a finding of `definition`.
+async fn accused(script: &Script, machine: &Machine, definition: &Definition) -> Vec<NodeId> {
+    let findings = machine.status().await.expect("the node is up").findings;
+    let is_accused = |node: &&Rc<Machine>| {
+        findings.iter().any(|it| it.is(definition) && it.subject.name == node.name.as_str())
     };
     script.bed.machines.iter().filter(is_accused).map(|it| script.id_of(it)).collect()
 }
@@ -79,9 +78,10 @@ pub fn slow_disks(test: &str, seed: u64) -> Measured {
         script
             .ensure("liveness", bed.leader().await.is_some_and(|it| it.id == leader.id), "a new leader")
             .await;
-        let named = accused(script, &others[0], "is slow").await;
+        let named = accused(script, &others[0], &codes::node::STATE_DISK_SLOW).await;
         let expected: Vec<_> = slow.iter().map(|machine| script.id_of(machine)).collect();
         script.ensure("status", named == expected, format!("{named:?} are said to be slow")).await;
+        let remedy = bed.await_remedy(&others[0], &codes::node::STATE_DISK_SLOW, 1).await;
 
         // A gateway fails the commands that have waited for 10 s, and hosts repeat them.
         script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
@@ -96,6 +96,7 @@ pub fn slow_disks(test: &str, seed: u64) -> Measured {
         slow.iter().for_each(|machine| machine.slow_control_store(None));
         leader.start();
         bed.await_health().await;
+        bed.follow(&others[0], remedy, &[]).await;
         script.audit().await;
         took
     })
@@ -113,16 +114,16 @@ pub fn hung_disk(test: &str, seed: u64) -> Measured {
         let other = script.all_but(std::slice::from_ref(&victim)).remove(0);
         victim.hang_control_store();
         let gap = keep_serving(script, Duration::from_secs(7)).await;
-        let named = accused(script, &other, "has not completed a write").await;
+        let named = accused(script, &other, &codes::node::STATE_DISK_HUNG).await;
         script
             .ensure("status", named == [script.id_of(&victim)], format!("{named:?} are said to hang"))
             .await;
+        let remedy = script.bed.await_remedy(&other, &codes::node::STATE_DISK_HUNG, 1).await;
         victim.slow_control_store(None);
         // The quorum now depends on the recovered disk.
         other.hang_control_store();
         script.move_to(&script.replicas()[0]).await;
-        let named = accused(script, &other, "has not completed a write").await;
-        script.ensure("status", !named.contains(&script.id_of(&victim)), "the warning remains").await;
+        script.bed.follow(&other, remedy, &[]).await;
         script.audit().await;
         gap
     })

@@ -5,7 +5,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_api::{ExplanationView, Health, StatusView};
+use ashlar_api::{ExplanationView, Health, StatusView, codes};
 use ashlar_config::Bytes;
 use ashlar_control::service::{Scope, explanation_view, status_view};
 use ashlar_env::timeout::within;
@@ -172,8 +172,8 @@ pub fn hung_reactor(test: &str, seed: u64) -> Measured {
         let reactor = bed.choose(0..victim.plan.reactors).expect("there is a reactor");
         bed.control.set_reactor_hung(victim.id, reactor, true);
         for report in join_all([&victim, &owner].map(|machine| ask(script, machine, name))).await {
-            let is_named = report.status.warnings.iter().any(|warning| {
-                warning.contains(&format!("reactor {reactor} ")) && warning.contains(victim.name.as_str())
+            let is_named = report.status.findings.iter().any(|finding| {
+                finding.is(&codes::node::REACTOR_HUNG) && finding.subject.name == victim.name.as_str()
             });
             expect(script, &report, is_named && !report.health().contains(&Health::Ok)).await;
         }

@@ -17,6 +17,17 @@ use crate::lane::state::VolumeNumber;
 /// Maximum number of corruption records retained per lane.
 const CORRUPTIONS_MAX: usize = 1000;
 
+/// What is known about the other replicas or shards of corrupt data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OtherCopies {
+    /// Another replica was read, and has the data intact.
+    Intact,
+    /// There are others, but they were not read at this location.
+    Unverified,
+    /// There is no other, or each is corrupt or unreachable.
+    Unusable,
+}
+
 /// A corruption that scrubbing found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScrubCorruption {
@@ -32,6 +43,8 @@ pub struct ScrubCorruption {
     pub replica: u8,
     /// The offset in the segment, in bytes.
     pub byte: u32,
+    /// Whether the data can be read elsewhere.
+    pub other_copies: OtherCopies,
     /// A description of the corruption.
     pub what: String,
 }
@@ -98,6 +111,7 @@ impl<E: Env, C: Chunks> Findings<E, C> {
             segment: number,
             replica: index,
             byte: 0,
+            other_copies: OtherCopies::Unverified,
             what: format!("shard {index} of stripe {} is corrupt", number.0),
         });
     }

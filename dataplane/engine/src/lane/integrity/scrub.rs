@@ -30,6 +30,7 @@ use crate::format::checkpoint::ScrubCursor;
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::format::scan::{CorruptRange, scan};
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind, SegmentSecret};
+use crate::lane::OtherCopies;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::repair::ShardRepair;
@@ -544,6 +545,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             segment: self.segment,
             replica: self.replica_index,
             byte: range.byte,
+            other_copies: match self.scrubber.base.segments.is_replicated() {
+                true => OtherCopies::Unverified,
+                false => OtherCopies::Unusable,
+            },
             what: range.what,
         }
     }

@@ -152,6 +152,7 @@ fn add_findings(group: &mut CheckedGroup, lane: &GroupLane, report: VerifyReport
         slot: found.location.and_then(|location| location.slot),
         segment_offset: found.location.map(|location| (location.segment.0, location.byte)),
         repaired: found.repaired,
+        has_intact_replica: found.has_intact_replica,
         cause: found.what,
     }));
     group.corruptions.extend(report.corrupt_shards.iter().map(|(location, repaired)| Corruption {

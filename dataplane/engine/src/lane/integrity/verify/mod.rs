@@ -73,6 +73,8 @@ pub struct Corruption {
     pub location: Option<CorruptionLocation>,
     /// True if the replica was rebuilt from another one.
     pub repaired: bool,
+    /// True if the replica was not rebuilt, but another one has the data intact.
+    pub has_intact_replica: bool,
     /// A description of the corruption.
     pub what: String,
 }

@@ -14,7 +14,7 @@ use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass,
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, ReplicaSet, SegmentId};
 use crate::lane::LaneError;
-use crate::lane::integrity::findings::ScrubCorruption;
+use crate::lane::integrity::findings::{OtherCopies, ScrubCorruption};
 use crate::lane::integrity::verify::Verifier;
 use crate::map::{Address, Entry};
 
@@ -277,14 +277,11 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                     matches!(verifier.read_and_verify(item.entry, at, other).await, ReadOutcome::Valid);
             }
         }
-        let mut what = match outcome {
+        let what = match outcome {
             ReadOutcome::Unreadable(StoreError::NotFound) => "no replica on any device".to_owned(),
             ReadOutcome::Unreadable(error) => format!("read failed: {error}"),
             ReadOutcome::Mismatch | ReadOutcome::Valid => "checksum mismatch".to_owned(),
         };
-        if has_intact_replica {
-            what += " (another replica is intact)";
-        }
         let span = item.level.map_or(1, |level| verifier.base.state().shape.span(level));
         let in_volume = version.snapshot.is_none()
             || matches!(
@@ -299,6 +296,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             is_page,
             location: place,
             repaired,
+            has_intact_replica,
             what,
             ..verifier.corruption_of(version)
         });
@@ -327,6 +325,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 segment: place.segment,
                 replica: place.replica,
                 byte: place.byte,
+                other_copies: match corruption.has_intact_replica {
+                    true => OtherCopies::Intact,
+                    false => OtherCopies::Unusable,
+                },
                 what: corruption.what.clone(),
             });
         }
@@ -445,6 +447,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
             is_page: false,
             location: None,
             repaired: false,
+            has_intact_replica: false,
             what: String::new(),
         }
     }

@@ -9,7 +9,6 @@ use super::{CORRUPTIONS_MAX, CorruptionLocation, Pass};
 use crate::chunks::{Chunk, Chunks};
 use crate::lane::LaneError;
 use crate::lane::integrity::budget::RebuildBudget;
-use crate::lane::integrity::findings::ScrubCorruption;
 use crate::stripe::Stripe;
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
@@ -57,15 +56,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let segment = stripe.record().number;
         let repaired = stripe.shard(index).is_some_and(|shard| shard.is_healthy());
         if !repaired {
-            self.verifier.findings.record_corruption(ScrubCorruption {
-                volume: None,
-                number: None,
-                block: None,
-                segment,
-                replica: index,
-                byte: 0,
-                what: format!("shard {index} of stripe {} is corrupt", segment.0),
-            });
+            self.verifier.findings.record_corrupt_shard(segment, index);
         }
         let mut report = self.report.borrow_mut();
         if report.corrupt_shards.len() < CORRUPTIONS_MAX {
