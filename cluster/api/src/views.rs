@@ -221,6 +221,9 @@ pub struct VolumeView {
     /// The snapshot it was cloned from, `group@snapshot`; absent if it is not a clone, or has been flattened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
+    /// The last value of `origin`, if the volume has been flattened.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flattened_from: Option<String>,
     /// The operation that is flattening it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<u64>,
@@ -254,6 +257,13 @@ pub struct VolumeView {
     /// there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+impl VolumeView {
+    /// Returns the snapshot from which the volume was cloned, even if the volume has been flattened since.
+    pub fn cloned_from(&self) -> Option<&str> {
+        self.origin.as_deref().or(self.flattened_from.as_deref())
+    }
 }
 
 /// An attachment of a volume to a target.

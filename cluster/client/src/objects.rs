@@ -191,8 +191,10 @@ impl Client {
     }
 
     /// `POST /v1/groups/{name}/temporaries/{tag}`
-    pub fn renew_temporaries(&self, group: &str, tag: &str) -> Reply<()> {
-        self.request(Method::POST, &temporaries_path(group, tag), Vec::new()).map(drop)
+    pub fn renew_temporaries(&self, group: &str, tag: &str, copy_bytes: Option<u64>) -> Reply<()> {
+        let mut path = temporaries_path(group, tag);
+        path.extend(copy_bytes.map(|bytes| format!("?copy_bytes={bytes}")));
+        self.request(Method::POST, &path, Vec::new()).map(drop)
     }
 
     /// `DELETE /v1/groups/{name}/temporaries/{tag}`

@@ -156,6 +156,7 @@ pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
 pub use operations::Operations;
 pub use placer::Placer;
 pub use placer::conversion::MeasuredSpace;
+pub use placer::demand::SpaceDemand;
 pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
 pub use projects::{ChargeRate, Tenancy};

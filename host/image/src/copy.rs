@@ -18,6 +18,7 @@ use crate::Monitor;
 use crate::access::NSID;
 use crate::error::{check_cancelled, error, io_error};
 use crate::extents::{Extents, PAGE_BYTES};
+use crate::temporary::Registration;
 
 const QUEUE_DEPTH: u32 = 16;
 const COMMAND_BYTES_MAX: u64 = 256 << 10;
@@ -29,6 +30,19 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 const WARNING_DELAY: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+/// The number of pages from which an import estimates the share of its image that is not zero.
+const SAMPLE_PAGES: u64 = 1024;
+/// An import asks for space in about this many steps, each of which costs an entry in the control log.
+const ADMISSION_STEPS: u64 = 256;
+const ADMISSION_STEP_BYTES_MIN: u64 = 16 << 20;
+
+/// The space that the cluster has admitted for an import.
+struct Admission<'a> {
+    registration: &'a Registration<'a>,
+    step_bytes: u64,
+    /// The number of written bytes at which the import asks again.
+    until_bytes: u64,
+}
 
 /// The direction of a copy. Zeros are skipped, so the destination must read as zeros.
 #[derive(Clone, Copy)]
@@ -72,6 +86,7 @@ pub(crate) struct Copier<'a> {
     progressed: Instant,
     /// The number of path failures since the last progress.
     failures: usize,
+    admission: Option<Admission<'a>>,
 }
 
 impl<'a> Copier<'a> {
@@ -94,7 +109,39 @@ impl<'a> Copier<'a> {
             written_bytes: 0,
             progressed: Instant::now(),
             failures: 0,
+            admission: None,
         }
+    }
+
+    /// Fails unless the file's data fits into the cluster, and makes the copy fail once the pools become too full.
+    pub(crate) fn respect_host_reserve(&mut self, registration: &'a Registration<'a>) -> Reply<()> {
+        let data_bytes = self.estimate_data_bytes()?;
+        let step_bytes = ADMISSION_STEP_BYTES_MIN.max(data_bytes / ADMISSION_STEPS);
+        self.admission = Some(Admission { registration, step_bytes, until_bytes: step_bytes });
+        registration.admit_copy(data_bytes)
+    }
+
+    /// Estimates the pending bytes of the file that are not zero. A block device reports no holes, however empty it is.
+    fn estimate_data_bytes(&self) -> Reply<u64> {
+        let total_bytes: u64 = self.pending.iter().map(|range| range.end - range.start).sum();
+        // With an odd number of pages, the samples do not all hit the aligned metadata of a file system.
+        let stride_bytes = ((total_bytes / PAGE_BYTES / SAMPLE_PAGES) | 1) * PAGE_BYTES;
+        let mut page = [0; PAGE_BYTES as usize];
+        let mut data_bytes = 0;
+        let mut skipped_bytes = 0;
+        for range in &self.pending {
+            let mut offset = range.start + skipped_bytes;
+            while offset < range.end {
+                let length = self
+                    .file
+                    .read_at(&mut page, offset)
+                    .map_err(|cause| io_error("read the image", cause))?;
+                data_bytes += if is_zero(&page[..length]) { 0 } else { stride_bytes };
+                offset += stride_bytes;
+            }
+            skipped_bytes = offset - range.end;
+        }
+        Ok(total_bytes.min(data_bytes))
     }
 
     /// Copies all extents, and returns the number of bytes written to the destination.
@@ -136,6 +183,12 @@ impl<'a> Copier<'a> {
         let (mut buffer, mut done, connected) = (vec![0; RX_BYTES], Vec::new(), Instant::now());
         while !self.pending.is_empty() || !self.in_flight.is_empty() {
             check_cancelled(self.monitor)?;
+            if let Some(admission) = &mut self.admission
+                && self.written_bytes >= admission.until_bytes
+            {
+                admission.registration.admit_copy(0)?;
+                admission.until_bytes = self.written_bytes + admission.step_bytes;
+            }
             controller.poll_events(&mut buffer)?;
             let has_advanced = self.submit_next(&mut queue, command_bytes)?;
             let events = if queue.flush()? { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use ashlar_api::{CreateVolumeRequest, UpdateVolumeRequest, VolumeView};
 use ashlar_client::{Client, Reply};
-use ashlar_state::{ApiErrorKind, VolumeName};
+use ashlar_state::{ApiErrorKind, Backing, VolumeName};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
 
@@ -67,7 +67,14 @@ fn run(client: &Client, options: &ImportOptions, monitor: &dyn Monitor) -> Reply
     let raw = converted.as_ref().unwrap_or(&image.file);
     let extents = Extents::of_file(raw, file_bytes, &volume)?;
     let access = Access::grant(client, &objects.tag, &volume)?;
-    Copier::new(Direction::ToVolume { file_bytes }, raw, &volume, extents, monitor).run(&access.nvme)?;
+    let mut copier = Copier::new(Direction::ToVolume { file_bytes }, raw, &volume, extents, monitor);
+    if volume.backing == (Backing::Log { thick: true }) {
+        // The volume's reservation has taken all the space that the copy needs.
+        objects.admit_copy(0)?;
+    } else {
+        copier.respect_host_reserve(&objects)?;
+    }
+    copier.run(&access.nvme)?;
     image.check_unchanged()?;
     check_cancelled(monitor)?;
 

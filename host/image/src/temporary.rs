@@ -54,13 +54,22 @@ impl<'a> Registration<'a> {
                 while stopped.recv_timeout(lifetime / RENEWALS_PER_LIFETIME) == Err(RecvTimeoutError::Timeout)
                 {
                     // If the set expires, the transfer loses its target and fails.
-                    let _ = client.renew_temporaries(&group, &tag);
+                    let _ = client.renew_temporaries(&group, &tag, None);
                 }
             }
         };
         let registration = Self { client, monitor, group, tag, keeps_volume: false, _renewals: sender };
         std::thread::Builder::new().spawn(renew).map_err(|cause| io_error("start a thread", cause))?;
         Ok(registration)
+    }
+
+    /// Checks that a copy of `bytes` into the volume leaves the space that is reserved for hosts.
+    pub(crate) fn admit_copy(&self, bytes: u64) -> Reply<()> {
+        match self.client.renew_temporaries(&self.group, &self.tag, Some(bytes)) {
+            Err(error) if error.detail.kind == ApiErrorKind::NoSpace => Err(error),
+            // The copy survives an outage of the API, as during a failover.
+            _ => Ok(()),
+        }
     }
 }
 

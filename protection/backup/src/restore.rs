@@ -26,6 +26,11 @@ pub(crate) trait Sink {
     /// Prepares for the volumes of `manifest`, and removes those from it that are not wanted.
     fn prepare<'a>(&'a self, manifest: &'a mut Manifest) -> LocalBoxFuture<'a, Result<()>>;
 
+    /// Checks that `data_bytes` fit into the thin volumes, before the first write.
+    fn admit(&self, _data_bytes: u64) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Writes the concatenated `data` of `extents`, which cover at most [`TRANSFER_BLOCKS`].
     fn write(&self, volume: Uuid, extents: Vec<Extent>, data: Vec<u8>) -> LocalBoxFuture<'_, Result<()>>;
 }
@@ -194,6 +199,7 @@ impl Download<'_> {
         let mut manifest = self.progress.note(&self.known, Object::manifest(entry.manifest), manifest)?;
         if let Some(sink) = self.sink {
             sink.prepare(&mut manifest).await?;
+            self.admit(sink, &manifest).await?;
         }
         let manifest = &manifest;
         let regions = manifest.volumes.iter().flat_map(|volume| {
@@ -215,6 +221,24 @@ impl Download<'_> {
             self.progress.complete_region(volume, lost);
         }
         Ok(())
+    }
+
+    /// Checks that the backup fits into `sink`. Reads the indexes only if full regions would not fit.
+    async fn admit(&self, sink: &dyn Sink, manifest: &Manifest) -> Result<()> {
+        let regions = manifest.volumes.iter().filter(|volume| !volume.thick).flat_map(|volume| {
+            volume.regions.iter().map(move |(number, index)| (manifest.region(volume, *number), *index))
+        });
+        if sink.admit(regions.clone().map(|(region, _)| region.size_bytes).sum()).await.is_ok() {
+            return Ok(());
+        }
+        let counts = regions.map(|(region, reference)| async move {
+            // The download reports an index that cannot be read.
+            let index = self.repository.index(&region.directory, reference, region.blocks()).await;
+            let runs = index.iter().flat_map(|index| &index.packs).flat_map(|pack| &pack.runs);
+            runs.map(|run| (run.blocks().len() * BLOCK_BYTES) as u64).sum::<u64>()
+        });
+        let region_bytes: Vec<_> = stream::iter(counts).buffered(CONCURRENCY).collect().await;
+        sink.admit(region_bytes.into_iter().sum()).await
     }
 
     /// Returns `None` for a damaged object that may be skipped. A verification skips all, to find the others.

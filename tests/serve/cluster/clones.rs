@@ -13,6 +13,8 @@ fn a_clone_survives_the_deletion_of_its_template_and_the_loss_of_its_owner() {
     assert_eq!(owner_of(&third, "vm"), name_of(&second));
     run(&third, "target create vm --any-host");
     run(&third, "target attach vm vm/boot");
+    // The snapshot keeps the owner from flattening the clone by itself.
+    run(&third, "snapshot create vm@new");
     assert_holds(&third, "vm", 0xA1);
 
     for line in ["target delete db --force -y", "snapshot delete db@v1 -y", "volume delete db -y"] {
@@ -21,7 +23,7 @@ fn a_clone_survives_the_deletion_of_its_template_and_the_loss_of_its_owner() {
     owner.crash();
     assert_holds(&third, "vm", 0xA1);
 
-    run_eventually(&third, "volume flatten vm/boot --watch");
+    run_eventually(&third, "snapshot delete vm@new -y");
     third.wait_until("the template is gone", || third.client.groups().is_ok_and(|it| it.groups.len() == 1));
     assert_holds(&third, "vm", 0xA1);
 }

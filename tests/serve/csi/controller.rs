@@ -143,6 +143,36 @@ async fn snapshots_and_clones_outlive_their_sources() {
         .wait_until("all groups are deleted", || fixture.node.client.groups().unwrap().groups.is_empty());
 }
 
+#[tokio::test]
+async fn a_claim_is_restored_more_often_than_a_chain_of_clones_has_links() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver("a");
+    let mut id = csi.volume("v").await;
+    let mut snapshots = Vec::new();
+    for generation in 1..=18 {
+        csi.grant(&id, mounted("")).await.unwrap();
+        fixture.connect(&csi, &id).write(1, u64::from(generation) * 8, &[generation; 512]);
+        csi.revoke(&id).await.unwrap();
+        let snapshot = csi.snapshot(&id, &format!("s{generation}")).await.unwrap();
+        csi.delete(&id).await.unwrap();
+        id = csi.create(new_clone("v", &snapshot)).await.unwrap().volume_id;
+        snapshots.push(snapshot);
+    }
+    for snapshot in &snapshots {
+        csi.delete_snapshot(snapshot).await.unwrap();
+    }
+    fixture
+        .node
+        .wait_until("the ancestors are gone", || fixture.node.client.groups().unwrap().groups.len() == 1);
+    // A repeated request still recognises the flattened volume.
+    assert_eq!(csi.create(new_clone("v", &snapshots[17])).await.unwrap().volume_id, id);
+    csi.grant(&id, mounted("")).await.unwrap();
+    let mut host = fixture.connect(&csi, &id);
+    for generation in 1..=18 {
+        assert_eq!(host.read(1, u64::from(generation) * 8, 512), [generation; 512]);
+    }
+}
+
 /// Interrupts each call after the same number of API requests.
 struct Interruption<'a> {
     fixture: &'a Fixture,

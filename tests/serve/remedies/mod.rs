@@ -4,4 +4,5 @@
 mod access;
 mod device_contents;
 mod mirrors;
+mod space;
 mod upkeep;

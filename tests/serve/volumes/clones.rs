@@ -91,6 +91,35 @@ fn clones_outlive_their_template_and_its_space_returns() {
 }
 
 #[test]
+fn a_deleted_template_is_released_by_overwrites_and_copied_only_by_its_last_clone() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    run(&node, &format!("device add {} --size 4GiB", dir.path("disk0").display()));
+    run(&node, "volume create template --size 64KiB --block-size 4096");
+    node.target("t", &["template"]);
+    let mut host = node.connect("t");
+    fill(&mut host, 1, 0, 0xA1);
+    run(&node, "snapshot create template@v1");
+    for (nsid, name) in (2..).zip(["a", "b", "c"]) {
+        run(&node, &format!("volume clone template@v1 {name}"));
+        run(&node, &format!("target attach t {name} --nsid {nsid}"));
+    }
+    fill(&mut host, 4, 0, 0xC3);
+    run(&node, "group delete template --force -y");
+    node.wait_until("the overwritten clone is independent", || {
+        node.client.volume("c").unwrap().origin.is_none()
+    });
+    for name in ["a", "b"] {
+        let volume = node.client.volume(name).unwrap();
+        assert!(volume.origin.is_some() && volume.operation.is_none(), "{volume:?}");
+    }
+    run(&node, "group delete a --force -y");
+    node.wait_until("the template is gone", || group_names(&node) == ["b", "c"]);
+    assert_filled(&mut host, 3, 0, 0xA1);
+    assert_filled(&mut host, 4, 0, 0xC3);
+}
+
+#[test]
 fn an_attached_snapshot_is_read_only_and_held_until_its_group_is_deleted() {
     const DATA_PROTECT: u8 = 7;
     let dir = NodeDir::new();

@@ -338,8 +338,21 @@ async fn clone(
     let new = NewVolume { encrypt: request.encrypt || is_encrypted == Some(true), ..new };
     let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);
     let Applied { state, .. } = control.clone_volume(from, new, node).await?;
+    await_short_chain(&control, id).await;
     let live = report(&control, &state, Scope::volume(id)).await;
     let volume =
         state.catalog().volumes().get(&id).expect("the command's resulting state contains the volume");
     Ok((StatusCode::CREATED, Json(volume_view(&state, &live, volume))))
+}
+
+/// Waits a limited time for the flattening of a new clone at the end of a long chain. A script that takes its next snapshot
+/// at once would otherwise pin the chain every time, until the chain reaches its limit.
+async fn await_short_chain(control: &ControlHandle, clone: VolumeId) {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let shortened = control.wait_for_state(move |state| {
+        let catalog = state.catalog();
+        let volume = catalog.volumes().get(&clone);
+        volume.is_none_or(|it| !catalog.ends_long_chain(it) || !catalog.should_flatten(it)).then_some(())
+    });
+    let _ = tokio::time::timeout(TIMEOUT, shortened).await;
 }

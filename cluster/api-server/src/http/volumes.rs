@@ -257,7 +257,7 @@ async fn reopen(
 
 /// Start to make a clone independent of its origin
 ///
-/// Returns the operation. Nothing happens to a volume that is not a clone.
+/// Returns the operation. Nothing happens to a volume that is not a clone. Fails with `no_space` if the copy may not fit.
 #[utoipa::path(
     post, path = "/v1/volumes/{name}/flatten", operation_id = "flatten_volume",
     tag = "volumes",
@@ -270,6 +270,10 @@ async fn reopen(
 async fn flatten(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Result<Response, HttpError> {
     let what = format!("flatten volume {name}");
     let volume = parse(VolumeName::parse(&name), &what)?;
+    let state = control.state();
+    if let Some(clone) = state.catalog().volume(&volume).filter(|it| state.flattening_of(it.id).is_none()) {
+        control.admit_flattening(clone).await.map_err(|reason| reason.into_error(what.clone()))?;
+    }
     let applied = control.submit(Action::FlattenVolume { volume: volume.clone() }).await?;
     let id = applied.state.catalog().find_volume(&volume).map_err(|reason| reason.into_error(what))?.id;
     let Some(operation) = applied.state.flattening_of(id) else {

@@ -65,8 +65,13 @@ pub fn check_conversion_space(state: &State, live: &Live, action: &Action) -> Re
         draining_bytes: 0,
     };
     let physical_bytes = storage.groups.get(&group.id).and_then(|space| space.physical_bytes);
-    let single_node =
-        storage.tightest_pool.filter(|_| state.membership().nodes().len() == 1).map(load).zip(physical_bytes);
+    let single_node = storage
+        .pools
+        .get(&group.owner)
+        .copied()
+        .filter(|_| state.membership().nodes().len() == 1)
+        .map(load)
+        .zip(physical_bytes);
     let space = MeasuredSpace { data_bytes, single_node };
     state.placer().check_conversion_space(group, *replicas, *erasure_code, failure_domain.as_ref(), space)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::message::{Request, Response, unexpected_response};
 use super::peer::Peers;
-use super::{IoReport, Live, LiveStorage, PoolSpace, Scope};
+use super::{IoReport, Live, LiveStorage, Scope};
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{GroupId, NodeId, NodeRole, State};
@@ -143,7 +143,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         low_space_nodes,
         free_bytes,
         corruptions,
-        tightest_pool,
+        pools,
         moving,
         outdated_stripes,
         undersized_stripes,
@@ -174,6 +174,6 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         sum.total_bytes = sum.total_bytes.saturating_add(progress.total_bytes);
     }
     total.reclaimable_bytes = total.reclaimable_bytes.saturating_add(reclaimable_bytes);
-    total.tightest_pool = PoolSpace::tightest(total.tightest_pool.into_iter().chain(tightest_pool));
+    total.pools.extend(pools);
     total.low_space_percent = total.low_space_percent.into_iter().chain(low_space_percent).min();
 }

@@ -50,6 +50,7 @@ impl Request {
             self,
             Self::Reconcile
                 | Self::Live(_)
+                | Self::PoolSpace { .. }
                 | Self::AwaitGroup { .. }
                 | Self::Diff(_)
                 | Self::SnapshotSpace { .. }
@@ -64,6 +65,7 @@ impl Request {
             | Request::IsFit
             | Request::Outages
             | Request::LoadSeries(_)
+            | Request::PoolSpace { .. }
             | Request::Record { .. }
             | Request::Certify { .. }
             | Request::Live(_) => LIVE_TIMEOUT,
@@ -305,6 +307,7 @@ impl<'a, E: Env> Peers<'a, E> {
             }
             Request::Record { revision } => Response::Recorded(storage.await_recorded(revision).await),
             Request::LoadSeries(query) => Response::LoadSeries(self.data_plane.load_series(query)),
+            Request::PoolSpace { devices } => Response::PoolSpace(storage.pool_space(devices).await),
             Request::Outages => Response::Outages(self.healer.outages()),
             Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
             Request::Probe => match problem() {

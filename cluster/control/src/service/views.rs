@@ -35,6 +35,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         encrypted: group.is_encrypted(),
         created_ms: volume.created_ms,
         origin: state.catalog().source_of(volume),
+        flattened_from: volume.flattened_from.as_deref().map(String::from),
         operation: state.flattening_of(volume.id).map(|operation| operation.id),
         snapshots: group.snapshots_of(volume.id).count() as u64,
         space: live.storage.volumes.get(&volume.id).copied().unwrap_or_default(),

@@ -1,6 +1,6 @@
 //! Snapshot exports, imports, and the order of a volume's successive writers.
 
-use ashlar_cluster_sim::cluster::transfer::{contents, fencing};
+use ashlar_cluster_sim::cluster::transfer::{contents, fencing, space};
 
 use crate::run_seeds;
 
@@ -33,4 +33,24 @@ fn late_write_of_a_session_is_refused() {
 #[test]
 fn rollback_suspends_an_import() {
     run_seeds(2, &[], fencing::import_after_rollback);
+}
+
+#[test]
+fn import_leaves_the_host_reserve() {
+    run_seeds(1, &[], space::import);
+}
+
+#[test]
+fn flattening_waits_for_space() {
+    run_seeds(1, &[], space::flattening);
+}
+
+#[test]
+fn further_replica_waits_for_space_but_a_repair_does_not() {
+    run_seeds(1, &[], space::further_replica);
+}
+
+#[test]
+fn encoding_waits_for_space() {
+    run_seeds(1, &[], space::encoding);
 }

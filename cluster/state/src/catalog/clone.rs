@@ -11,6 +11,12 @@ use crate::{
     QosLimits, Reason, SnapshotVolumeName, Volume, VolumeId, name_in_group,
 };
 
+/// The number of ancestors at which a clone that has replaced its source is flattened, even if that takes more space.
+const GENERATIONS_MAX: usize = 4;
+
+/// The number of ancestors at which the only clone of a base is flattened, even if its source still exists.
+const LONG_CHAIN_ANCESTORS: usize = ANCESTORS_MAX - 4;
+
 impl Catalog {
     /// Returns the volumes of a group that are not bases, in the order of [`Self::volumes_of`].
     pub fn visible_volumes_of<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Volume> {
@@ -105,6 +111,42 @@ impl Catalog {
         volume.is_parent() && volume.origin.is_some_and(exists)
     }
 
+    /// Returns true if the owner of the visible `volume` should flatten that volume without a request.
+    /// `docs/design/clones.md` explains the rules.
+    pub fn should_flatten(&self, volume: &Volume) -> bool {
+        if self.is_last_of_its_source(volume) {
+            return true;
+        }
+        let Some(parent) = self.ancestors_of(volume).next() else { return false };
+        if self.children_of(parent.id).any(|child| !child.is_base() && child.id != volume.id) {
+            return false;
+        }
+        let is_exclusive =
+            |base: &Volume| self.index.children.count(&base.id) == 1 && self.is_last_of_its_source(base);
+        let has_snapshots = || self.groups[&volume.group()].snapshots_of(volume.id).next().is_some();
+        self.ends_long_chain(volume)
+            || (self.ancestors_of(volume).count() >= GENERATIONS_MAX && self.is_last_of_its_source(parent))
+            || (self.ancestors_of(volume).all(is_exclusive) && !has_snapshots())
+    }
+
+    /// Returns true if `volume` is so close to [`ANCESTORS_MAX`] that its snapshots should follow its flattening.
+    pub fn ends_long_chain(&self, volume: &Volume) -> bool {
+        self.ancestors_of(volume).count() >= LONG_CHAIN_ANCESTORS
+    }
+
+    /// Returns true if `volume` inherits from a base that only clones keep alive.
+    pub fn pins_deleted_snapshot(&self, volume: &Volume) -> bool {
+        self.ancestors_of(volume).next().is_some_and(|base| !self.is_clonable(base))
+    }
+
+    /// Returns true if `clone`, which may be a base, is the only remaining clone of a deleted volume of its own group.
+    fn is_last_of_its_source(&self, clone: &Volume) -> bool {
+        let Some(Origin { volume: source, .. }) = clone.origin else { return false };
+        let is_sibling =
+            |other: &Volume| other.id != clone.id && other.origin.is_some_and(|it| it.volume == source);
+        !self.volumes.contains_key(&source) && !self.volumes_of(&clone.group()).any(is_sibling)
+    }
+
     /// Checks that a new volume can inherit from its parent, if it has one.
     pub(super) fn check_parent(&self, new: &NewVolume) -> Result<(), Reason> {
         let Some(parent) = new.parent else { return Ok(()) };
@@ -178,6 +220,7 @@ impl Catalog {
             parent: source.parent,
             base_of: new.is_base.then(|| snapshot.name.clone()),
             is_attachment,
+            flattened_from: None,
             is_found_base: false,
             limits: QosLimits::default(),
             failure: None,
@@ -190,7 +233,10 @@ impl Catalog {
 
     /// Records that no version of a flattened volume depends on its source any more.
     pub(crate) fn release_source(&mut self, id: VolumeId) {
-        self.update_volume(id, |it| (it.origin, it.parent) = (None, None));
+        let source = self.volumes.get(&id).and_then(|volume| self.source_of(volume));
+        self.update_volume(id, |it| {
+            (it.origin, it.parent, it.flattened_from) = (None, None, source.map(Box::from))
+        });
     }
 
     /// Checks the references of clones.

@@ -55,6 +55,7 @@ impl Catalog {
                 parent: None,
                 base_of: None,
                 is_attachment: false,
+                flattened_from: None,
                 is_found_base: unlisted.bases.contains(&id),
                 limits: Default::default(),
                 failure: None,

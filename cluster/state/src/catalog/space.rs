@@ -30,6 +30,19 @@ impl Catalog {
         group.share_bytes(self.replica_bytes(group), node)
     }
 
+    /// Returns how many of the `stored_bytes` that `group` takes on `node` are garbage, according to the group's owner.
+    pub fn reclaimable_bytes(&self, group: &Group, node: NodeId, stored_bytes: u64) -> u64 {
+        let replicas = u64::from(group.replica_indexes(node).count_ones());
+        let shards = u64::from(group.shard_indexes(node).count_ones());
+        let on_node = |replica_bytes: u64, shard_bytes: u64| {
+            replica_bytes.saturating_mul(replicas).saturating_add(shard_bytes.saturating_mul(shards))
+        };
+        let reported_bytes = on_node(group.usage.reclaimable_bytes, group.usage.reclaimable_shard_bytes);
+        let needed_bytes = on_node(self.share_bytes(group, node), group.usage.shard_bytes);
+        // Garbage that compaction has freed since the report must not count twice.
+        reported_bytes.min(stored_bytes.saturating_sub(needed_bytes))
+    }
+
     /// Returns the estimated live data on `node`.
     pub(crate) fn stored_load(&self, node: NodeId) -> Load {
         self.index.loads.get(&node).copied().unwrap_or_default()

@@ -136,6 +136,7 @@ impl Catalog {
             parent: new.parent,
             base_of: None,
             is_attachment: false,
+            flattened_from: None,
             is_found_base: false,
             limits: new.limits,
             failure: None,

@@ -5,6 +5,7 @@
 //! `docs/design/placement.md` has the safety arguments.
 
 pub(crate) mod conversion;
+pub(crate) mod demand;
 mod holders;
 pub(crate) mod new_group;
 pub(crate) mod policy;

@@ -51,6 +51,10 @@ impl Placer<'_> {
         }
         check_replica_counts(replicas, min_replicas)?;
         let mut after = Group { failure_domain: domain, policy, ..group.clone() };
+        if replicas > before.replicas || after.failure_domain != group.failure_domain {
+            after.usage.converting_from.get_or_insert(before.replicas);
+        }
+        after.usage.converting_from = after.usage.converting_from.map(|count| count.min(replicas));
         after.remove_holders(|holder| holder.index >= replicas);
         self.assign_replica_nodes(group, &mut after)?;
         if !after.replica_nodes.contains(&after.owner) {

@@ -319,6 +319,46 @@ fn a_base_outlives_its_snapshot_and_its_group_until_its_last_clone_is_gone() {
     assert!(state.catalog().find_group(&hidden).is_err());
 }
 
+fn should_flatten(state: &State, volume: &str) -> bool {
+    state.catalog().should_flatten(&state.catalog().volumes()[&id(volume)])
+}
+
+#[test]
+fn only_the_last_heir_of_a_deleted_volume_is_flattened() {
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("db@a", 1), create_base("db@a", "base"), inherit("base", "one")]);
+    run(&mut state, [delete_snapshot("db@a")]);
+    assert!(!should_flatten(&state, "one"), "the source shares the blocks");
+    run(&mut state, [create_snapshot("db@b", 2), create_base("db@b", "second")]);
+    run(&mut state, [inherit("second", "two"), inherit("second", "three"), delete("db")]);
+    assert!(!should_flatten(&state, "one"), "another base shares the blocks");
+    run(&mut state, [delete("one")]);
+    let deletion = delete_base(&state, "base");
+    run(&mut state, [deletion]);
+    assert!(!should_flatten(&state, "two"), "another clone shares the base");
+    run(&mut state, [delete("three")]);
+    assert!(should_flatten(&state, "two"));
+    run(&mut state, [create_snapshot("two@a", 1), clone("two@a", "two/next")]);
+    assert!(!should_flatten(&state, "two/next"));
+    run(&mut state, [delete("two")]);
+    assert!(should_flatten(&state, "two/next"), "a clone has replaced its source within the group");
+}
+
+#[test]
+fn a_template_is_copied_only_for_a_clone_that_was_replaced_several_times() {
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("db@a", 1), create_base("db@a", "base"), inherit("base", "g1")]);
+    for depth in 2..=4 {
+        let source = format!("g{}", depth - 1);
+        let snapshot = format!("{source}@a");
+        let base = format!("base{depth}");
+        assert!(!should_flatten(&state, &source), "{source}");
+        run(&mut state, [create_snapshot(&snapshot, 1), create_base(&snapshot, &base)]);
+        run(&mut state, [inherit(&base, &format!("g{depth}")), delete(&source)]);
+    }
+    assert!(should_flatten(&state, "g4"));
+}
+
 #[test]
 fn chains_of_clones_are_limited() {
     let (mut state, mut source) = (volumes(), "db".to_owned());
@@ -328,6 +368,7 @@ fn chains_of_clones_are_limited() {
         source = format!("clone{depth}");
         if depth <= ANCESTORS_MAX {
             run(&mut state, [inherit(&base, &source)]);
+            assert_eq!(should_flatten(&state, &source), depth >= 12);
         } else {
             assert_fails(&mut state, inherit(&base, &source), ApiErrorKind::Limit, "chain of 16", "flatten");
         }

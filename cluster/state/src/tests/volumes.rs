@@ -55,6 +55,7 @@ fn create_sets_every_field() {
         parent: None,
         base_of: None,
         is_attachment: false,
+        flattened_from: None,
         is_found_base: false,
         limits: QosLimits::default(),
         failure: None,

@@ -188,7 +188,7 @@ impl Creation<'_> {
     fn complete(&self, incomplete: &str, prepare: Option<Prepare<'_>>) -> Result<()> {
         self.allocate(incomplete)?;
         let volume = self.check_matches(self.client.volume(incomplete)?, None)?;
-        if volume.origin.is_some() != self.options.snapshot.is_some() {
+        if volume.cloned_from().is_some() != self.options.snapshot.is_some() {
             return Err(self
                 .error(ErrorKind::Exists, "an interrupted request had another source")
                 .hint("retry"));
@@ -282,7 +282,7 @@ impl Creation<'_> {
         let GroupView { replicas, erasure_code, compression, dedup, failure_domain, .. } =
             self.client.group(&volume.group)?;
         let source = options.snapshot.as_deref().and_then(|source| source.split('/').next());
-        let origin = volume.origin.as_deref().map(|origin| origin.trim_end_matches(" (deleted)"));
+        let origin = volume.cloned_from().map(|origin| origin.trim_end_matches(" (deleted)"));
         let differences = [
             ("backing store", !volume.backing.is_log()),
             ("size", min_bytes.is_some_and(|min_bytes| volume.size_bytes < min_bytes)),

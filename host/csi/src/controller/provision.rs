@@ -134,8 +134,7 @@ impl Controller {
 
     /// Compares size and content source. The source may have been deleted since the first call.
     fn check_compatible(&self, new: &NewVolume<'_>, existing: &VolumeView) -> Result<()> {
-        let origin =
-            existing.origin.as_deref().and_then(|it| it.trim_end_matches(" (deleted)").split_once('@'));
+        let origin = existing.cloned_from().and_then(|it| it.trim_end_matches(" (deleted)").split_once('@'));
         let has_source = match (&new.source, origin) {
             (Some(source), Some((group, name))) => {
                 name == source.name

@@ -189,6 +189,8 @@ pub(super) struct ImportSink<'a> {
     group: &'a Name,
     session: u64,
     options: &'a RestoreOptions,
+    /// True if an earlier attempt has created the group, which may have a part of the data already.
+    is_resumed: bool,
     /// See [`Blueprint::remarks`].
     pub remarks: RefCell<Vec<String>>,
     /// The new volumes, by the UUIDs in the backup.
@@ -202,7 +204,16 @@ impl<'a> ImportSink<'a> {
         session: u64,
         options: &'a RestoreOptions,
     ) -> Self {
-        Self { control, group, session, options, remarks: RefCell::default(), volumes: RefCell::default() }
+        let is_resumed = control.state().catalog().groups().contains_key(group);
+        Self {
+            control,
+            group,
+            session,
+            options,
+            is_resumed,
+            remarks: RefCell::default(),
+            volumes: RefCell::default(),
+        }
     }
 
     /// Makes a suspended restore wait for the operator, who alone knows whether the group was in use.
@@ -227,6 +238,7 @@ impl Sink for ImportSink<'_> {
             self.remarks.replace(blueprint.remarks.clone());
             for volume in &mut manifest.volumes {
                 volume.name = moved(&volume.name, self.group)?;
+                volume.thick = self.options.thick.unwrap_or(volume.thick);
                 let (state, name) = (self.control.state(), volume.name.clone());
                 if state.catalog().volume(&name).is_none() {
                     let new = blueprint.volume(volume, !state.catalog().groups().contains_key(self.group));
@@ -242,6 +254,13 @@ impl Sink for ImportSink<'_> {
                 self.volumes.borrow_mut().insert(volume.id, ids);
             }
             Ok(())
+        })
+    }
+
+    fn admit(&self, data_bytes: u64) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let group = self.control.state().catalog().find_group(self.group)?.id;
+            Ok(self.control.admit_copy(group, if self.is_resumed { 0 } else { data_bytes }).await?)
         })
     }
 

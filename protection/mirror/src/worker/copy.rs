@@ -17,6 +17,36 @@ const WINDOW_BATCHES: usize = 4;
 const CURSOR_INTERVAL_MS: u64 = 2000;
 
 impl Worker<'_> {
+    /// Checks that the changes of `incoming` fit. Lists the changes only if the whole volumes would not fit.
+    pub(super) async fn admit(&self, incoming: &IncomingPoint) -> Result<(), Reason> {
+        let volumes = &incoming.layout.volumes;
+        if self.admit_bytes(volumes.iter().map(|it| it.size_bytes).fold(0, u64::saturating_add)).await.is_ok()
+        {
+            return Ok(());
+        }
+        let mut changed_bytes = 0;
+        for volume in volumes {
+            let mut offset_bytes = 0;
+            while offset_bytes < volume.size_bytes {
+                let page = self.changes(incoming, volume, offset_bytes).await?;
+                offset_bytes = page.next_offset_bytes.unwrap_or(volume.size_bytes);
+                changed_bytes =
+                    page.extents.iter().map(|it| it.length_bytes).fold(changed_bytes, u64::saturating_add);
+            }
+        }
+        if changed_bytes == 0 { Ok(()) } else { self.admit_bytes(changed_bytes).await }
+    }
+
+    async fn admit_bytes(&self, bytes: u64) -> Result<(), Reason> {
+        let group = self.group_id()?;
+        if self.space_failures == 0 {
+            return self.service.control.admit_copy(group, bytes).await;
+        }
+        // An estimate that stayed too low would have the same data sent and discarded for ever.
+        let margin_bytes = (bytes / 4).saturating_mul(self.space_failures);
+        self.service.control.check_space(group, bytes.saturating_add(margin_bytes)).await.map(drop)
+    }
+
     /// Copies the rest of `incoming`, and records how far it got.
     pub(super) async fn copy(&mut self, incoming: &IncomingPoint) -> Result<(), Reason> {
         let mut cursor = incoming.cursor.unwrap_or_default();

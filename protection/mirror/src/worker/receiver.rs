@@ -45,7 +45,17 @@ impl Worker<'_> {
             self.prepare_volumes(&incoming).await?;
             self.record_cursor(TransferCursor::default()).await?;
         }
-        self.copy(&incoming).await?;
+        if incoming.cursor.is_none_or(|cursor| cursor.received_bytes == 0) {
+            self.admit(&incoming).await?;
+        }
+        let copied = self.copy(&incoming).await;
+        if copied.as_ref().is_err_and(|reason| reason.kind == ApiErrorKind::NoSpace) {
+            // The next attempt begins a new transfer, which frees the data of this one before it asks for space.
+            self.space_failures += 1;
+            self.record(|progress| progress.incoming = None).await?;
+        }
+        copied?;
+        self.space_failures = 0;
         self.finish_transfer().await
     }
 

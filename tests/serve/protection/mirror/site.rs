@@ -100,16 +100,23 @@ pub struct Site {
 
 impl Site {
     pub fn new() -> Self {
+        Self::with_device("4GiB")
+    }
+
+    pub fn with_device(size: &str) -> Self {
         let mut site = Self { node: None, dir: NodeDir::new(), proxy: Proxy::start() };
         site.start(&[]);
-        site.run(&format!("device add {} --size 4GiB", site.dir.path("disk").display()));
+        site.run(&format!("device add {} --size {size}", site.dir.path("disk").display()));
         site.node().target("t", &[]);
         site
     }
 
     /// Starts the paired sites `a` and `b`.
     pub fn pair() -> (Self, Self) {
-        let (a, b) = (Self::new(), Self::new());
+        Self::pair_of(Self::new(), Self::new())
+    }
+
+    pub fn pair_of(a: Self, b: Self) -> (Self, Self) {
         let token = a.run(&format!("remote token b --address {}", a.proxy.address));
         b.run(&format!("remote add a {token} --address {}", b.proxy.address));
         (a, b)

@@ -59,12 +59,22 @@ async fn begin(
     submit(&control, names, TemporariesStep::Begin { lifetime_seconds }).await
 }
 
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct RenewParams {
+    /// The data that the client is about to copy into the volume. The request fails with `no_space` if that data would
+    /// take the space that is reserved for hosts.
+    copy_bytes: Option<u64>,
+}
+
 /// Postpone the deletion of temporary objects by their lifetime
 #[utoipa::path(
     post, path = "/v1/groups/{name}/temporaries/{tag}", operation_id = "renew_temporaries", tag = "groups",
     params(
         ("name" = String, Path, description = "Name of the group"),
-        ("tag" = String, Path, description = "The tag under which they were registered")
+        ("tag" = String, Path, description = "The tag under which they were registered"),
+        RenewParams
     ),
     responses((status = 204), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
 )]
@@ -72,8 +82,16 @@ async fn renew(
     // Without an actor, so that renewals stay out of the event log.
     State(control): State<ControlHandle>,
     ApiPath(names): ApiPath<(String, String)>,
+    ApiQuery(params): ApiQuery<RenewParams>,
 ) -> Result<StatusCode, HttpError> {
-    submit(&control, names, TemporariesStep::Renew).await
+    let what = format!("copy data into group {}", names.0);
+    let group =
+        Name::parse(&names.0).ok().and_then(|name| Some(control.state().catalog().groups().get(&name)?.id));
+    let status = submit(&control, names, TemporariesStep::Renew).await?;
+    if let Some((group, bytes)) = group.zip(params.copy_bytes) {
+        control.admit_copy(group, bytes).await.map_err(|reason| reason.into_error(what))?;
+    }
+    Ok(status)
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]

@@ -8,6 +8,7 @@ mod dependencies;
 mod paths;
 mod redundancy;
 mod single_points;
+mod space;
 mod symptoms;
 #[cfg(test)]
 mod tests;

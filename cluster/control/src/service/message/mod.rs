@@ -10,7 +10,8 @@ use uuid::Uuid;
 pub use self::certificate::{Lifetime, Subject};
 use super::outages::Outage;
 use super::{
-    ChangesQuery, CheckedGroup, Diff, DiffQuery, ImportWrite, Live, Scope, SnapshotRead, SnapshotSpace,
+    ChangesQuery, CheckedGroup, Diff, DiffQuery, ImportWrite, Live, PoolSpace, Scope, SnapshotRead,
+    SnapshotSpace,
 };
 use crate::load_history::{LoadQuery, LoadSeries};
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, NodeId, Reason};
@@ -28,6 +29,10 @@ pub(super) enum Request {
     IsFit,
     Live(Scope),
     LoadSeries(LoadQuery),
+    /// Measures the pool for data that needs a copy on each of this many devices.
+    PoolSpace {
+        devices: u8,
+    },
     /// Returns for how long the node has seen others not working.
     Outages,
     /// Waits until a device has a copy of the state with this revision. Returns false if none can get one.
@@ -96,6 +101,7 @@ pub(super) enum Response {
     Recorded(bool),
     Live(Box<Live>),
     LoadSeries(LoadSeries),
+    PoolSpace(Option<PoolSpace>),
     Outages(Vec<(NodeId, Outage)>),
     Diff(Diff),
     Wrapped(#[serde(with = "encoded_action")] Box<Action>),

@@ -1,5 +1,6 @@
 //! The capacity and the usable free space of the cluster. `docs/design/health.md` has the design.
 
+mod host_reserve;
 #[cfg(test)]
 mod tests;
 

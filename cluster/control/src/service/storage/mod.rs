@@ -178,8 +178,8 @@ pub struct LiveStorage {
     pub free_bytes: BTreeMap<NodeId, u64>,
     /// The number of known corruptions that have not been repaired, by group.
     pub corruptions: BTreeMap<GroupId, u64>,
-    /// The space of the pool with the smallest free share.
-    pub tightest_pool: Option<PoolSpace>,
+    /// The space of each node's pool, for the replica count that runs out of space first.
+    pub pools: BTreeMap<NodeId, PoolSpace>,
     /// Bytes that have all their replicas, but one of them on a draining holder, by group.
     pub moving: BTreeMap<GroupId, u64>,
     /// Stripes that await conversion to the group's erasure code or to replicas, by group.
@@ -208,6 +208,14 @@ pub struct PoolSpace {
 }
 
 impl PoolSpace {
+    /// The share of every pool that background work leaves to hosts and to repairs, in percent.
+    pub const HOST_RESERVE_PERCENT: u64 = 10;
+
+    /// Returns the free bytes beyond the [host reserve](Self::HOST_RESERVE_PERCENT).
+    pub fn spare_bytes(&self) -> u64 {
+        self.free_bytes.saturating_sub(self.total_bytes / 100 * Self::HOST_RESERVE_PERCENT)
+    }
+
     /// Returns a pool that is low on space if there is one, and otherwise the one with the smallest free share.
     pub fn tightest(pools: impl IntoIterator<Item = Self>) -> Option<Self> {
         let free_share =
@@ -393,6 +401,12 @@ pub trait Storage {
         group: GroupId,
         snapshots: Vec<u64>,
     ) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>>;
+
+    /// Measures the pool for data that needs a copy on each of `devices` devices. Returns `None` if no device accepts
+    /// data. May be called at any time.
+    fn pool_space(&self, _devices: u8) -> LocalBoxFuture<'_, Option<PoolSpace>> {
+        Box::pin(async { None })
+    }
 
     /// Reports the engine's runtime state, without device I/O. May be called at any time.
     fn report(&self) -> LocalBoxFuture<'_, LiveStorage>;

@@ -454,6 +454,7 @@ pub(super) mod tests {
             parent: None,
             base_of: None,
             is_attachment: false,
+            flattened_from: None,
             is_found_base: false,
             limits: QosLimits::default(),
             failure: None,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ashlar_api::Phase;
 use ashlar_control::service::{ControlHandle, PoolSpace, Scope};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::store::pool::Capacity;
 use ashlar_env::{Clock, Instant};
 use ashlar_iscsi::scsi::space::Space;
@@ -15,8 +16,10 @@ use ashlar_state::State;
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
+use crate::control::slices;
 use crate::data::Stopped;
 use crate::data::interface::DynChunks;
+use crate::ownership::lane_keys;
 use crate::platform::Platform;
 
 /// Maximum lifetime of a cached count of reclaimable bytes.
@@ -113,7 +116,8 @@ impl<P: Platform> FreeSpace<P> {
                 self.in_cluster.set(None);
             }
             let state = self.control.wait_for_state(|state| is_gateway(state).then(|| state.clone())).await;
-            self.in_cluster.set(self.control.live(&state, Scope::NONE).await.storage.tightest_pool);
+            let pools = self.control.live(&state, Scope::NONE).await.storage.pools;
+            self.in_cluster.set(PoolSpace::tightest(pools.into_values()));
             drop(state);
             self.env.sleep_until(self.env.now().plus(CLUSTER_POLL_INTERVAL)).await;
         }
@@ -126,10 +130,13 @@ impl<P: Platform> FreeSpace<P> {
         self.update(counts, capacity).await
     }
 
-    /// Returns the free and reclaimable bytes that one replica of new thin volumes can fill.
-    pub async fn free_bytes(&self) -> Result<u64, Stopped> {
-        let one_replica = ReplicaCounts(BTreeSet::from([1]));
-        Ok(self.capacity(one_replica, self.reclaimable_bytes().await?).await?.free_bytes)
+    /// Measures the space for new data of thin volumes that needs a copy on each of `devices` devices.
+    pub async fn for_copies(&self, devices: u8) -> Result<PoolSpace, Stopped> {
+        let counts = ReplicaCounts(BTreeSet::from([devices]));
+        let Capacity { total_bytes, free_bytes } =
+            self.capacity(counts, self.reclaimable_bytes().await?).await?;
+        let threshold_bytes = self.gauge.threshold_bytes(total_bytes);
+        Ok(PoolSpace { total_bytes, free_bytes, threshold_bytes, is_low: free_bytes < threshold_bytes })
     }
 
     /// Completes a measurement from a current `capacity` that excludes reclaimable space.
@@ -158,7 +165,7 @@ impl<P: Platform> FreeSpace<P> {
         self.dispatcher.on_pool(async move |pool| counts.tightest_capacity(pool.chunks(), &reclaimable)).await
     }
 
-    /// Returns the bytes that compaction can reclaim from the open lanes, by device.
+    /// Returns the bytes that compaction can reclaim from the pool, by device.
     async fn reclaimable_bytes(&self) -> Result<BTreeMap<Uuid, u64>, Stopped> {
         let started = self.env.now();
         if let Some((cached, expires)) = &*self.reclaimable.borrow()
@@ -168,16 +175,52 @@ impl<P: Platform> FreeSpace<P> {
         }
         let by_lane = self.dispatcher.on_all(async |engine| {
             let reports = engine.lanes().reports().await.into_iter();
-            reports.map(|(key, lane)| (key, lane.reclaimable_bytes)).collect::<Vec<_>>()
+            reports
+                .map(|(key, lane)| (key, (lane.reclaimable_bytes, lane.physical_bytes)))
+                .collect::<Vec<_>>()
         });
-        let by_lane: BTreeMap<_, _> = by_lane.await?.into_iter().flatten().collect();
-        let by_device =
-            self.dispatcher.on_pool(async move |pool| pool.chunks().apportion(&by_lane).await).await?;
+        let open_lanes: BTreeMap<_, _> = by_lane.await?.into_iter().flatten().collect();
+        let state = self.control.state();
+        let by_device = self.dispatcher.on_pool(async move |pool| {
+            let by_lane = reclaimable_in_pool(pool.chunks(), &state, &open_lanes).await;
+            pool.chunks().apportion(&by_lane).await
+        });
+        let by_device = by_device.await?;
         let now = self.env.now();
         let lifetime = (now.since(started) * RECLAIMABLE_LIFETIME_FACTOR).min(RECLAIMABLE_LIFETIME_MAX);
         self.reclaimable.replace(Some((by_device.clone(), now.plus(lifetime))));
         Ok(by_device)
     }
+}
+
+/// Returns the bytes that compaction can reclaim from `pool`, by lane. `open_lanes` has the reclaimable and the physical bytes
+/// of the lanes that this node owns, over all their nodes. The control state has the garbage of the other lanes.
+async fn reclaimable_in_pool(
+    pool: &dyn DynChunks,
+    state: &State,
+    open_lanes: &BTreeMap<LaneKey, (u64, u64)>,
+) -> BTreeMap<LaneKey, u64> {
+    let chunk_bytes = pool.devices().first().map_or(0, |device| u64::from(device.info().chunk_bytes));
+    let stored_bytes = |key: LaneKey| {
+        let lane = LaneId { key, index: 0 };
+        (pool.chunk_count(lane) + pool.chunk_count(lane.shards())) as u64 * chunk_bytes
+    };
+    let mut by_lane = BTreeMap::new();
+    slices::for_each(state.stored_groups(), |(_, group)| {
+        let group_bytes: u64 = lane_keys(group).map(stored_bytes).sum();
+        let reported =
+            (state.catalog().reclaimable_bytes(group, state.local_node(), group_bytes), group_bytes);
+        for key in lane_keys(group) {
+            let (garbage_bytes, total_bytes) = open_lanes.get(&key).copied().unwrap_or(reported);
+            let local_bytes = u128::from(stored_bytes(key).min(total_bytes));
+            by_lane.insert(
+                key,
+                (u128::from(garbage_bytes) * local_bytes / u128::from(total_bytes.max(1))) as u64,
+            );
+        }
+    })
+    .await;
+    by_lane
 }
 
 /// The low-space condition, with hysteresis.

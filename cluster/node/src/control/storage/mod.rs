@@ -57,7 +57,7 @@ use std::time::Duration;
 
 use ashlar_control::service::{
     CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, FoundCopy, Live, LiveStorage, LocalBoxFuture,
-    LogClone, LogVolume, Scope, SnapshotSpace, Storage, Transfers,
+    LogClone, LogVolume, PoolSpace, Scope, SnapshotSpace, Storage, Transfers,
 };
 use ashlar_engine::ids::LaneKey;
 use ashlar_env::units::VolumeId as EngineVolumeId;
@@ -108,7 +108,7 @@ pub(crate) struct NodeStorage<P: Platform> {
     volumes: LogVolumes,
     lane_limit: LaneLimit,
     snapshots: Snapshots<P>,
-    transfers: LaneTransfers,
+    transfers: LaneTransfers<P>,
     drainer: Rc<Drainer<P>>,
     rebuilder: Rc<Rebuilder<P>>,
     checker: Rc<Checker<P>>,
@@ -167,7 +167,7 @@ impl<P: Platform> NodeStorage<P> {
             volumes: LogVolumes::new(dispatcher.clone()),
             lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
             snapshots: Snapshots::new(env.clone(), dispatcher.clone(), control.clone()),
-            transfers: LaneTransfers::new(dispatcher.clone(), control.clone()),
+            transfers: LaneTransfers::new(env.clone(), dispatcher.clone(), control.clone()),
             drainer: Rc::new(Drainer::new(env.clone(), dispatcher.clone(), control.clone())),
             rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone(), bandwidth)),
             checker: Rc::new(Checker::new(env.clone(), dispatcher.clone(), control.clone())),
@@ -237,6 +237,7 @@ impl<P: Platform> NodeStorage<P> {
         );
         let clones =
             CloneMonitor::<P>::new(env.clone(), dispatcher.clone(), self.control.clone(), self.planted);
+        env.spawn(clones.clone().release_ancestors());
         env.spawn(clones.run());
         env.spawn(counters::sample::<P>(env.clone(), dispatcher.clone(), self.counters()));
         env.spawn(corruption::watch::<P>(env.clone(), dispatcher.clone(), self.control.clone()));
@@ -392,12 +393,13 @@ impl<P: Platform> NodeStorage<P> {
         self.rebuilder.report(&mut live);
         live.faults.extend(self.missing_devices.causes());
         live.backends = self.disks.backends();
-        live.tightest_pool = self.free_space.last();
         live.low_space_percent = self.free_space.low_percent();
         let node = self.control.state().local_node();
         live.low_space_nodes.extend(live.low_space_percent.map(|_| node));
+        live.pools.extend(self.free_space.last().map(|pool| (node, pool)));
         if only.is_none() {
-            live.free_bytes.extend(self.free_space.free_bytes().await.ok().map(|bytes| (node, bytes)));
+            live.free_bytes
+                .extend(self.free_space.for_copies(1).await.ok().map(|pool| (node, pool.free_bytes)));
         }
         live
     }
@@ -572,6 +574,12 @@ impl<P: Platform> Storage for NodeStorage<P> {
         snapshots: Vec<u64>,
     ) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>> {
         Box::pin(self.snapshots.space(group, snapshots.into_iter().collect()))
+    }
+
+    fn pool_space(&self, devices: u8) -> LocalBoxFuture<'_, Option<PoolSpace>> {
+        Box::pin(
+            async move { self.free_space.for_copies(devices).await.ok().filter(|pool| pool.total_bytes > 0) },
+        )
     }
 
     fn report(&self) -> LocalBoxFuture<'_, LiveStorage> {

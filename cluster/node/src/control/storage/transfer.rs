@@ -1,5 +1,7 @@
 //! Reads of snapshots and writes of imports, on the lanes of a group. See `docs/design/transfer.md`.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -15,7 +17,8 @@ use ashlar_env::disk::{DiskError, Durability};
 use ashlar_env::join::join;
 use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::{ByteRange, VolumeId};
-use ashlar_state::{ApiErrorKind, GroupId, Reason};
+use ashlar_env::{Clock, Instant};
+use ashlar_state::{ApiErrorKind, Backing, GroupId, Reason};
 
 use super::diff::{BLOCK_BYTES, merge, page};
 use super::dispatch::Dispatcher;
@@ -24,6 +27,7 @@ use super::placement::GroupLane;
 use crate::data::engine::snapshot_number;
 use crate::data::interface::{DynEngine, DynLane};
 use crate::data::{Claim, Writer};
+use crate::platform::Platform;
 
 /// Maximum size of one write to a lane, in bytes.
 const PIECE_BYTES: u64 = 256 << 10;
@@ -66,14 +70,34 @@ struct ClaimedWrite {
 }
 
 /// The node's implementation of [`Transfers`].
-pub(super) struct LaneTransfers {
+pub(super) struct LaneTransfers<P: Platform> {
+    env: P::Env,
     dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
+    /// The time until which each importing group may be written without another check of the host reserve.
+    admitted_until: RefCell<BTreeMap<GroupId, Instant>>,
 }
 
-impl LaneTransfers {
-    pub fn new(dispatcher: Rc<Dispatcher>, control: ControlHandle) -> Self {
-        Self { dispatcher, control }
+impl<P: Platform> LaneTransfers<P> {
+    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) -> Self {
+        Self { env, dispatcher, control, admitted_until: RefCell::default() }
+    }
+
+    /// Refuses a write that needs new space, if a pool of `group` has only its host reserve left.
+    async fn admit(&self, group: GroupId, write: &ImportWrite) -> Result<(), Reason> {
+        let is_thick = write.authorize(&self.control.state(), group)?.backing == Backing::Log { thick: true };
+        let began = self.env.now();
+        let is_admitted = self.admitted_until.borrow().get(&group).is_some_and(|until| began < *until);
+        if is_admitted || is_thick || write.data.is_empty() {
+            return Ok(());
+        }
+        let interval = self.control.check_space(group, 0).await?;
+        let now = self.env.now();
+        let mut admitted_until = self.admitted_until.borrow_mut();
+        admitted_until.retain(|_, until| now < *until);
+        // A node that is slow to answer costs the import at most half of its time.
+        admitted_until.insert(group, now.plus(interval.max(now.since(began))));
+        Ok(())
     }
 
     /// Returns the striping of an open group. A call to the lanes of any other group would place them.
@@ -87,7 +111,7 @@ impl LaneTransfers {
     }
 }
 
-impl Transfers for LaneTransfers {
+impl<P: Platform> Transfers for LaneTransfers<P> {
     fn changes(&self, group: GroupId, query: ChangesQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
         Box::pin(async move {
             self.stripes(group)?;
@@ -122,6 +146,7 @@ impl Transfers for LaneTransfers {
 
     fn write(&self, group: GroupId, write: ImportWrite) -> LocalBoxFuture<'_, Result<(), Reason>> {
         Box::pin(async move {
+            self.admit(group, &write).await?;
             let (reactors, volume) = (self.dispatcher.reactors(), VolumeId(write.volume.0));
             // This precedes the claim, because a gate may be waiting for the claims.
             reactors.drain_gates(&[volume]).await;

@@ -97,6 +97,7 @@ interface! {
         async fn close_if_empty(&self, device: Uuid) -> Result<usize, PoolError>;
 
         fn stat(&self, id: ChunkId) -> Option<ChunkStat> = Chunks::stat(self, id);
+        fn chunk_count(&self, lane: LaneId) -> usize = Chunks::chunk_count(self, lane);
         fn fence_of(&self, key: LaneKey) -> Epoch;
         async fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey>;
         async fn parts(&self) -> BTreeMap<LaneKey, Vec<ChunkId>>;

@@ -1,10 +1,11 @@
 //! Scripted runs of snapshot exports and imports.
 //!
 //! [`contents`] compares exported snapshots with a model, and [`fencing`] lets writers succeed each other while a write
-//! is delayed.
+//! is delayed. [`space`] has imports and other background work meet a pool that is too small.
 
 pub mod contents;
 pub mod fencing;
+pub mod space;
 
 use std::time::Duration;
 

@@ -46,6 +46,16 @@ pub struct GroupUsage {
     /// Bit mask of the shard indexes that lack data. Shards on a reachable draining node are not lacking.
     #[serde(skip_serializing_if = "is_default")]
     pub incomplete_shards: u32,
+    /// The space that compaction can free of one replica, in bytes. It is 0 unless the group spans nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reclaimable_bytes: u64,
+    /// The space that compaction can free of the shards with one index, in bytes. It is 0 unless the group spans nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reclaimable_shard_bytes: u64,
+    /// The replica count before a change of policy whose copies are not complete yet. A rebuild up to this count is a
+    /// repair, and a rebuild beyond this count is background work.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub converting_from: Option<u8>,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -72,6 +82,9 @@ impl GroupUsage {
         };
         self.lacks_other_data_than(committed)
             || holds_less
+            || self.converting_from != committed.converting_from
+            || exceeds(self.reclaimable_bytes, committed.reclaimable_bytes, 32)
+            || exceeds(self.reclaimable_shard_bytes, committed.reclaimable_shard_bytes, 32)
             || exceeds(self.shard_bytes, committed.shard_bytes, 32)
             || (self.rebuild_bytes == 0) != (committed.rebuild_bytes == 0)
             || exceeds(self.bytes, committed.bytes, 32)

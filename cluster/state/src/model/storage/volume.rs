@@ -107,6 +107,9 @@ pub struct Volume {
     /// hidden and deleted as a base is, because clones that the state lacks may have needed its data.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_found_base: bool,
+    /// For a clone that has been flattened: its source, as `group@snapshot`, at that time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flattened_from: Option<Box<str>>,
     /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

@@ -166,7 +166,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 Err(_) => break,
             }
             // Only a checkpoint makes room for the next stripe.
-            if self.space.is_low_on_space() {
+            if self.space.is_low_on_space() || !self.has_room_to_encode() {
                 break;
             }
         }

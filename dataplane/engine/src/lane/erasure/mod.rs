@@ -140,9 +140,12 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         // Only log segments that no recovery replays are encoded.
         self.requests.execute(Request::Log).await?;
         self.encode_and_convert(SegmentId(self.base.segments.next_number())).await?;
-        match self.has_erasure_work().await && !self.can_reach_layout() {
-            true => Err(LaneError::Unavailable("a store for the group's shards is unavailable".into())),
-            false => Ok(()),
+        match self.has_erasure_work().await {
+            true if !self.can_reach_layout() => {
+                Err(LaneError::Unavailable("a store for the group's shards is unavailable".into()))
+            }
+            true if !self.has_room_to_encode() => Err(LaneError::Full),
+            _ => Ok(()),
         }
     }
 
@@ -180,7 +183,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     /// Encodes the segments below `horizon` and converts stripes, for as long as that makes progress.
     async fn encode_and_convert(&self, mut horizon: SegmentId) -> Result<(), LaneError> {
         loop {
-            if self.encode_some(horizon).await? > 0 {
+            if self.has_room_to_encode() && self.encode_some(horizon).await? > 0 {
                 self.requests.execute(Request::Log).await?;
                 continue;
             }
@@ -246,6 +249,12 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
 
     async fn outdated_sources(&self) -> usize {
         self.outdated_victims().await.len()
+    }
+
+    /// Returns false if new stripes would take the last slots of a store for shards. Encoding frees space only on the
+    /// stores of the replicas.
+    fn has_room_to_encode(&self) -> bool {
+        self.space.has_spare_slots() || self.space.is_replica_store_fullest()
     }
 
     /// Returns true if the replicas' stores can take the data of one more stripe without becoming short of space.

@@ -66,6 +66,8 @@ pub struct ReplicationStatus {
     pub shards: ShardStatus,
     /// The space that the shards with one index need after compaction, in bytes.
     pub shard_bytes: u64,
+    /// The space that compaction can free of the shards with one index, in bytes.
+    pub reclaimable_shard_bytes: u64,
 }
 
 /// Reports the redundancy of a lane's data.
@@ -119,6 +121,7 @@ impl<E: Env, C: Chunks> Health<E, C> {
         let segment_bytes = u64::from(self.base.segments.segment_bytes());
         status.shard_bytes =
             shards.stripes.saturating_sub(summary.garbage.shard_bytes / segment_bytes) * segment_bytes;
+        status.reclaimable_shard_bytes = shards.stripes * segment_bytes - status.shard_bytes;
         status.shards = shards;
     }
 

@@ -45,9 +45,13 @@ impl UsageReporter {
         survey: &Survey,
     ) -> Result<(), Stopped> {
         let state = &survey.state;
+        if !is_needed(state) {
+            self.report_conversions(env, control, survey);
+            return Ok(());
+        }
         let committed = state.membership().reported_capacity(state.local_node());
         let has_storage = committed.is_some() || ownership::devices(state).next().is_some();
-        if self.task.is_running() || !is_needed(state) || !has_storage {
+        if self.task.is_running() || !has_storage {
             return Ok(());
         }
         let capacity_bytes = dispatcher.on_pool(async |pool| pool.usable_bytes()).await?;
@@ -74,13 +78,40 @@ impl UsageReporter {
         }
         self.last_report = Some(env.now());
         let groups = urgent.into_iter().chain(others).take(USAGE_REPORTS_MAX).collect();
+        self.submit(env, control, NodeReport::ReportUsage { capacity_bytes, groups });
+        Ok(())
+    }
+
+    /// Reports only the end of conversions, on a node that reports no usage.
+    fn report_conversions(&self, env: &impl Env, control: &ControlHandle, survey: &Survey) {
+        let ended = survey.served_groups().filter(|(_, group)| {
+            group.usage.converting_from.is_some()
+                && survey.lanes_of(group).is_some_and(|lanes| are_complete(&lanes))
+        });
+        let reports = ended.map(|(_, group)| UsageReport {
+            group: group.id,
+            epoch: group.epoch,
+            revision: group.revision,
+            usage: GroupUsage { converting_from: None, ..group.usage.clone() },
+        });
+        let groups: Vec<_> = reports.take(USAGE_REPORTS_MAX).collect();
+        if !groups.is_empty() {
+            self.submit(env, control, NodeReport::ReportUsage { capacity_bytes: None, groups });
+        }
+    }
+
+    fn submit(&self, env: &impl Env, control: &ControlHandle, report: NodeReport) {
         let control = control.clone();
         self.task.spawn(env, async move {
             // The control plane logs a failure.
-            let _ = control.submit(Action::Report(NodeReport::ReportUsage { capacity_bytes, groups })).await;
+            let _ = control.submit(Action::Report(report)).await;
         });
-        Ok(())
     }
+}
+
+/// Returns true if `lanes` have nothing left to copy.
+fn are_complete(lanes: &[&ReplicationStatus]) -> bool {
+    lanes.iter().all(|lane| lane.incomplete.is_empty() && lane.rebuild_bytes == 0)
 }
 
 /// Returns the usage of `group`, or `None` if it is not known.
@@ -100,8 +131,13 @@ async fn measure(
         rebuild_bytes: sum(|lane| lane.rebuild_bytes),
         shard_bytes: sum(|lane| lane.shard_bytes),
         incomplete_shards: lanes.iter().fold(0, |mask, lane| mask | lane.shards.incomplete),
+        converting_from: group.usage.converting_from.filter(|_| !are_complete(&lanes)),
         ..GroupUsage::default()
     };
+    if group.spans_nodes() {
+        usage.reclaimable_bytes = sum(|lane| lane.replica_bytes - lane.compacted_bytes);
+        usage.reclaimable_shard_bytes = sum(|lane| lane.reclaimable_shard_bytes);
+    }
     if has_projects {
         let Some(held_bytes) = measure_held(dispatcher, group, &lanes).await? else { return Ok(None) };
         usage.held_bytes = Some(held_bytes);

@@ -15,7 +15,8 @@ use std::time::Duration;
 use ashlar_api::Phase;
 use ashlar_control::service::ControlHandle;
 use ashlar_env::Env;
-use ashlar_state::{Action, NodeReport, State};
+use ashlar_state::{Action, NodeReport, Reason, SpaceDemand, State};
+use futures_lite::future::or;
 
 use crate::data::engine::coordinator::is_transient;
 
@@ -45,6 +46,26 @@ async fn finish(env: &impl Env, control: &ControlHandle, operation: u64, failure
 pub(super) async fn released(control: &ControlHandle, operation: u64) {
     let is_released = |state: &State| state.local_operations().all(|it| it.id != operation);
     control.wait_for_state(|state| is_released(state).then_some(())).await;
+}
+
+/// Runs background `work` for as long as the pools of its current `demands` have more space than their host reserve.
+///
+/// # Errors
+/// The lack of space for which `work` was dropped, or never started.
+pub(super) async fn outside_host_reserve<T>(
+    env: &impl Env,
+    control: &ControlHandle,
+    demands: &dyn Fn() -> Vec<SpaceDemand>,
+    work: impl Future<Output = T>,
+) -> Result<T, Reason> {
+    let mut interval = control.check_host_reserve(&demands()).await?;
+    let exhausted = async {
+        loop {
+            env.sleep_until(env.now().plus(interval)).await;
+            interval = control.check_host_reserve(&demands()).await?;
+        }
+    };
+    or(async { Ok(work.await) }, exhausted).await
 }
 
 /// Returns true if the node is shutting down. Operations then fail because their lanes are closed, which must

@@ -15,12 +15,12 @@ use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneError, RebuildBudget, ReplicationStatus};
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Clock, Instant, Spawn};
-use ashlar_state::OperationKind;
+use ashlar_state::{OperationKind, SpaceDemand};
 use futures_channel::oneshot;
 use futures_lite::future::or;
 
-use super::finish;
 use super::rebuild_queue::RebuildQueue;
+use super::{finish, outside_host_reserve};
 use crate::control::storage::dispatch::Dispatcher;
 use crate::data::Stopped;
 use crate::platform::Platform;
@@ -181,6 +181,42 @@ impl<P: Platform> Rebuilder<P> {
         done_bytes: Arc<AtomicU64>,
         preempted: oneshot::Receiver<()>,
     ) {
+        let copy = self.copy(key, done_bytes, preempted);
+        let rebuilt =
+            outside_host_reserve(&self.env, &self.control, &|| self.conversion_demands(key), copy).await;
+        let was_unsuccessful = !matches!(rebuilt, Ok(Ok(1..) | Err(LaneError::Closed)));
+        self.queue.borrow_mut().end(key, was_unsuccessful, self.env.now());
+        if let Some(run) = &mut *self.run.borrow_mut() {
+            run.jobs.remove(&key);
+            match rebuilt {
+                Ok(Ok(_) | Err(LaneError::Closed)) => run.failures.remove(&key),
+                Ok(Err(error)) => run.failures.insert(key, error.to_string()),
+                Err(shortage) => run.failures.insert(key, shortage.cause),
+            };
+        }
+        self.notify();
+    }
+
+    /// Returns the demands of a rebuild that only follows a change of policy. A repair has none: it may use the host reserve.
+    fn conversion_demands(&self, key: LaneKey) -> Vec<SpaceDemand> {
+        let state = self.control.state();
+        let Some((_, group)) = state.catalog().group_by_id(self.dispatcher.placement().lane(key).group)
+        else {
+            return Vec::new();
+        };
+        let is_conversion =
+            group.usage.converting_from.is_some_and(|count| self.queue.borrow().has_replicas(key, count));
+        if is_conversion { group.conversion_demands() } else { Vec::new() }
+    }
+
+    /// Rebuilds a lane on its reactor, and returns the number of new chunks. Dropping the future stops the lane.
+    async fn copy(
+        &self,
+        key: LaneKey,
+        done_bytes: Arc<AtomicU64>,
+        preempted: oneshot::Receiver<()>,
+    ) -> Result<u64, LaneError> {
+        let (_running, dropped) = oneshot::channel();
         let (budget, counters) = (self.budget.clone(), [done_bytes, Arc::clone(&self.rebuilt_bytes)]);
         // The lane may have left the node since the last poll, and must not be placed again.
         let reactor = self.dispatcher.placement().reactor_of(key).unwrap_or(self.dispatcher.device_reactor());
@@ -194,20 +230,10 @@ impl<P: Platform> Rebuilder<P> {
             };
             let preempted = async {
                 let stalled = |()| LaneError::Unavailable("the rebuild makes no progress".to_owned());
-                Err(preempted.await.map_or(LaneError::Closed, stalled))
+                Err(or(preempted, dropped).await.map_or(LaneError::Closed, stalled))
             };
             or(preempted, engine.lanes().rebuild_lane(key, &budget, &mut count)).await
         });
-        let rebuilt = rebuilt.await.unwrap_or(Err(LaneError::Closed));
-        let was_unsuccessful = !matches!(rebuilt, Ok(1..) | Err(LaneError::Closed));
-        self.queue.borrow_mut().end(key, was_unsuccessful, self.env.now());
-        if let Some(run) = &mut *self.run.borrow_mut() {
-            run.jobs.remove(&key);
-            match rebuilt {
-                Ok(_) | Err(LaneError::Closed) => run.failures.remove(&key),
-                Err(error) => run.failures.insert(key, error.to_string()),
-            };
-        }
-        self.notify();
+        rebuilt.await.unwrap_or(Err(LaneError::Closed))
     }
 }

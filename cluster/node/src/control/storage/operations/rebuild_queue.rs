@@ -58,8 +58,11 @@ impl RebuildQueue {
                 not_before: Instant(0),
                 delay: RETRY_DELAY_MIN,
             });
-            entry.replicas =
-                if status.replicas_min < status.wanted { status.replicas_min } else { usize::MAX };
+            let replicas = if status.replicas_min < status.wanted { status.replicas_min } else { usize::MAX };
+            // A repair must not inherit the delay of a conversion that waits for space.
+            if replicas < std::mem::replace(&mut entry.replicas, replicas) {
+                entry.not_before = Instant(0);
+            }
             entry.total_bytes = entry.progress().done_bytes + status.rebuild_bytes;
             entry.awaits_status = false;
         }
@@ -74,6 +77,11 @@ impl RebuildQueue {
         let mut due: Vec<_> = due.filter(|(_, entry)| Some(entry.replicas) == fewest).collect();
         due.sort_by_cached_key(|(_, entry)| (!entry.is_running, entry.progress().left_bytes()));
         due.into_iter().take(count_max).map(|(key, _)| *key).collect()
+    }
+
+    /// Returns true if every segment of the queued lane `key` has at least `count` replicas.
+    pub fn has_replicas(&self, key: LaneKey, count: u8) -> bool {
+        self.0.get(&key).is_some_and(|entry| entry.replicas >= usize::from(count))
     }
 
     /// Marks a selected lane as running. Returns its counter of the bytes done, unless it is running already.

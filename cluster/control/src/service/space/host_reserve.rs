@@ -1,0 +1,127 @@
+//! The rule that background work leaves the last part of every pool to hosts and to repairs.
+//! `docs/design/compaction-and-space.md` has the design.
+
+use std::time::Duration;
+
+use ashlar_state::{ApiErrorKind, Compression, GroupId, Reason, SpaceDemand, State, Volume};
+
+use crate::service::message::{Request, Response};
+use crate::service::{ControlHandle, Live, PoolSpace, Scope};
+
+/// The highest rate at which a pool is assumed to fill. A smaller pool is assumed to take 1 s.
+const FILL_BYTES_PER_MS_MAX: u64 = 8 << 20;
+/// The shortest time between two checks of running work.
+const RECHECK_MS_MIN: u64 = 10;
+/// The longest time between two checks of running work.
+const RECHECK_MS_MAX: u64 = 1000;
+
+impl ControlHandle {
+    /// Checks that the pools can meet `demands` without their host reserve. Returns the time for which the work may
+    /// continue before it checks again. A node that does not answer is passed over, as the writes pass over it.
+    ///
+    /// # Errors
+    /// [`ApiErrorKind::NoSpace`], which names the nodes that lack space.
+    pub async fn check_host_reserve(&self, demands: &[SpaceDemand]) -> Result<Duration, Reason> {
+        let state = self.state();
+        let mut recheck_ms = RECHECK_MS_MAX;
+        for demand in demands {
+            let Some((spare_bytes, total_bytes)) = self.spare_and_total_bytes(&state, demand).await else {
+                continue;
+            };
+            if spare_bytes <= demand.bytes.saturating_mul(demand.devices.into()) {
+                return Err(shortage(&state, demand));
+            }
+            recheck_ms = recheck_ms.min(spare_bytes / (total_bytes / 1000).clamp(1, FILL_BYTES_PER_MS_MAX));
+        }
+        Ok(Duration::from_millis(recheck_ms.max(RECHECK_MS_MIN)))
+    }
+
+    /// Checks that background work may add `stored_bytes` to one copy of the data of `group`. With 0, checks that the
+    /// work may continue.
+    ///
+    /// # Errors
+    /// As for [`Self::check_host_reserve`].
+    pub async fn check_space(&self, group: GroupId, stored_bytes: u64) -> Result<Duration, Reason> {
+        let demands = self.state().placer().space_demands(group, stored_bytes);
+        self.check_host_reserve(&demands).await
+    }
+
+    /// Checks that a copy of `logical_bytes` into `group` may start. A group that compresses or deduplicates may need
+    /// much less, so only the checks of the running copy limit such a group.
+    ///
+    /// # Errors
+    /// As for [`Self::check_host_reserve`].
+    pub async fn admit_copy(&self, group: GroupId, logical_bytes: u64) -> Result<(), Reason> {
+        let is_reduced = self.state().catalog().group_by_id(group).is_some_and(|(_, it)| it.reduces_data());
+        self.check_space(group, if is_reduced { 0 } else { logical_bytes }).await.map(drop)
+    }
+
+    /// Checks that the flattening of `volume` may start.
+    ///
+    /// # Errors
+    /// As for [`Self::check_host_reserve`].
+    pub async fn admit_flattening(&self, volume: &Volume) -> Result<(), Reason> {
+        let state = self.state();
+        let Some(volume) = state.catalog().volumes().get(&volume.id) else { return Ok(()) };
+        let live = self.live(&state, Scope::volume(volume.id)).await;
+        match flattening_bytes(&state, &live, volume) {
+            0 => Ok(()),
+            bytes => self.check_space(state.catalog().groups()[&volume.group()].id, bytes).await.map(drop),
+        }
+    }
+
+    /// Returns the sums over the pools of `demand`, or `None` if one pool is unknown.
+    async fn spare_and_total_bytes(&self, state: &State, demand: &SpaceDemand) -> Option<(u64, u64)> {
+        let mut spare_bytes: u64 = 0;
+        let mut total_bytes: u64 = 0;
+        for &node in &demand.nodes {
+            if node != state.local_node() {
+                state.membership().incarnation_of(node)?;
+            }
+            let response = self.ask(node, Request::PoolSpace { devices: demand.devices }).await;
+            let Ok(Response::PoolSpace(Some(pool))) = response else { return None };
+            spare_bytes = spare_bytes.saturating_add(pool.spare_bytes());
+            total_bytes = total_bytes.saturating_add(pool.total_bytes);
+        }
+        Some((spare_bytes, total_bytes))
+    }
+}
+
+/// Returns the error for an unmet `demand`. The error omits the free space: a project must not learn that figure, and work
+/// that retries records each new message in the control state.
+fn shortage(state: &State, demand: &SpaceDemand) -> Reason {
+    let names: Vec<_> = demand.nodes.iter().map(|node| state.membership().node_name(*node)).collect();
+    let amount = match demand.bytes {
+        0 => "background work".to_owned(),
+        bytes => format!("a copy of {} MiB", bytes.div_ceil(1 << 20)),
+    };
+    let cause = format!(
+        "node {} has too little free space for {amount}, because the last {} % of a pool are reserved for hosts",
+        names.join(" or "),
+        PoolSpace::HOST_RESERVE_PERCENT
+    );
+    let hint = format!(
+        "add a disk with `ashlar device add NEW_DISK --node {}`, or free space on that node",
+        names[0]
+    );
+    Reason::new(ApiErrorKind::NoSpace, cause).hint(hint)
+}
+
+/// Estimates the space that flattening adds to one copy of `volume`, in bytes. The estimate errs upwards, because the
+/// counters do not tell which blocks of its ancestors a clone has overwritten.
+fn flattening_bytes(state: &State, live: &Live, volume: &Volume) -> u64 {
+    let group_of = |volume: &Volume| &state.catalog().groups()[&volume.group()];
+    let space_of = |volume: &Volume| live.storage.volumes.get(&volume.id).copied().unwrap_or_default();
+    let group = group_of(volume);
+    let copies = state.catalog().ancestors_of(volume).map(|base| {
+        let space = space_of(base);
+        let compressed =
+            space.compression_saved_bytes.filter(|_| group.policy.compression != Compression::None);
+        let deduplicated = space.deduplicated_bytes.filter(|_| group.dedup == group_of(base).dedup);
+        compressed.into_iter().chain(deduplicated).fold(space.logical_bytes.unwrap_or(0), u64::saturating_sub)
+    });
+    let own = space_of(volume);
+    let unwritten_bytes = volume.size_bytes.saturating_sub(own.logical_bytes.unwrap_or(0));
+    let shared_bytes = volume.origin.and(own.shared_bytes.or(own.stored_bytes)).unwrap_or(0);
+    copies.fold(0, u64::saturating_add).min(unwritten_bytes).saturating_add(shared_bytes)
+}

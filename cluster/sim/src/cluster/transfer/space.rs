@@ -1,0 +1,215 @@
+//! Background work that outgrows the pool of one small node, which does not own the group. The scripts submit their actions
+//! without the admission of the API, as if hosts had taken the space after that admission.
+
+use std::time::Duration;
+
+use ashlar_api::codes;
+use ashlar_control::service::{PoolSpace, Scope};
+use ashlar_sim::{Crash, Failure, Report};
+use ashlar_state::{
+    Action, ApiErrorKind, ErasureCode, FailureDomain, NewVolume, SnapshotVolumeName, VolumeId, VolumeName,
+};
+
+use super::{Importer, extent};
+use crate::cluster::directed::{Script, run_adjusted};
+use crate::nodes::Planted;
+use crate::nodes::machine::Machine;
+use crate::nodes::plan::{GroupPlan, NodePlan, SLOT_BYTES};
+
+const MIB: u64 = 1 << 20;
+const LARGE_SLOTS: u64 = 768;
+/// The time in which work that wrongly continues would fill the small pool, and in which owners report their usage.
+const SETTLING_TIME: Duration = Duration::from_secs(8);
+
+/// Runs `script` with a group that has a replica on each of `large_nodes` nodes. One more node has `small_slots`, and is empty.
+fn run(
+    test: &str,
+    seed: u64,
+    large_nodes: u8,
+    small_slots: u64,
+    script: impl AsyncFnOnce(&Script) + 'static,
+) -> Result<Report, Failure> {
+    let small = usize::from(large_nodes);
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        *group = GroupPlan { replicas: large_nodes, is_thin: true, lanes: 1, ..*group };
+        for (index, node) in nodes.iter_mut().enumerate() {
+            node.disk.size_bytes =
+                if index == small { small_slots } else { LARGE_SLOTS } * u64::from(SLOT_BYTES);
+            node.devices = u8::from(index != small);
+            node.lanes.checkpoint_bytes = MIB;
+            node.lanes.free_share_min = 8;
+            node.placement.rebalance = false;
+            node.placement.follow_hosts = false;
+        }
+    };
+    let measured = run_adjusted(test, seed, small + 1, Planted::default(), adjust, async move |it| {
+        it.disks[small].add_device().await;
+        script(it).await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
+fn small_node(script: &Script) -> &Machine {
+    script.bed.machines.last().expect("the cluster has nodes")
+}
+
+async fn small_pool(script: &Script) -> PoolSpace {
+    let pool = small_node(script).call(async |control| {
+        let state = control.state();
+        control.live(&state, Scope::Summary).await.storage.pools[&state.local_node()]
+    });
+    pool.await.expect("the node stays up")
+}
+
+/// Checks that `work` has reached the host reserve, and has left at least `percent_min` of the pool.
+async fn ensure_stopped(script: &Script, work: &str, percent_min: u64) {
+    script.bed.sleep(SETTLING_TIME).await;
+    let pool = small_pool(script).await;
+    let percent = pool.free_bytes * 100 / pool.total_bytes;
+    script.ensure("space", (percent_min..15).contains(&percent), format!("{work} has left {pool:?}")).await;
+}
+
+async fn set_policy(script: &Script, replicas: Option<u8>, erasure_code: Option<ErasureCode>) {
+    let group = script.tenant.name().clone();
+    script
+        .submit(Action::SetGroupPolicy {
+            group,
+            compression: None,
+            replicas,
+            erasure_code,
+            min_replicas: None,
+            failure_domain: None,
+        })
+        .await;
+}
+
+/// Returns a volume in a new group that has a replica on each of 3 nodes.
+fn new_volume(script: &Script, name: &str) -> NewVolume {
+    let name = VolumeName::parse(name).expect("a valid name");
+    NewVolume {
+        size_bytes: Some(32 * MIB),
+        replicas: Some(3),
+        failure_domain: Some(FailureDomain::Node),
+        ..NewVolume::thin(VolumeId(script.tenant.operator().new_id()), name)
+    }
+}
+
+/// Follows the advice to add a disk to the small node.
+async fn add_disk(script: &Script) {
+    let bed = &script.bed;
+    let remedy = bed.await_remedy(&bed.machines[0], &codes::space::POOL_TOO_SMALL, 1).await;
+    small_node(script).bays.plug("/dev/new", bed.control.disk("new", bed.machines[0].plan.disk));
+    bed.follow(&bed.machines[0], remedy, &[("NEW_DISK", "/dev/new")]).await;
+}
+
+/// Fills the small pool with the garbage of another node's group, which must count as free, and then with an import.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn import(seed: u64) -> Result<Report, Failure> {
+    run("import_leaves", seed, 2, 96, async |script| {
+        set_policy(script, Some(3), None).await;
+        script.bed.await_health().await;
+        let mut filler = script.filler(MIB).await;
+        filler.overwrite(18 * MIB).await;
+        script.bed.sleep(SETTLING_TIME).await;
+        let pool = small_pool(script).await;
+        script
+            .ensure("space", pool.free_bytes > pool.total_bytes / 2, format!("garbage takes {pool:?}"))
+            .await;
+
+        let importer = Importer::begin(&script.bed, "restored").await;
+        importer.change(Action::CreateVolume(new_volume(script, "restored/v1"))).await;
+        let mut offset_bytes = 0;
+        let reason = loop {
+            let data = vec![7; 64 << 10];
+            let extents = vec![extent(offset_bytes, data.len() as u64)];
+            offset_bytes += data.len() as u64;
+            if let Err(reason) = importer.write(extents, data, Vec::new()).await {
+                break reason;
+            }
+        };
+        script.ensure("space", reason.kind == ApiErrorKind::NoSpace, reason.cause).await;
+        ensure_stopped(script, "the import", 5).await;
+        filler.append(MIB / 2, Duration::ZERO).await;
+        filler.verify().await;
+    })
+}
+
+/// Flattens a clone that does not fit, until a disk is added.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn flattening(seed: u64) -> Result<Report, Failure> {
+    run("flattening_waits", seed, 2, 96, async |script| {
+        let bed = &script.bed;
+        set_policy(script, Some(3), None).await;
+        bed.await_health().await;
+        let mut filler = script.filler(11 * MIB).await;
+        let from = SnapshotVolumeName::parse("g@s/v1").expect("a valid name");
+        script.submit(Action::CreateSnapshot { snapshot: from.snapshot.clone(), id: None }).await;
+        let new = new_volume(script, "copy/v1");
+        let NewVolume { id, name, .. } = new.clone();
+        let admitted = bed.machines[0].call(async move |control| {
+            let owner = control.read_barrier().await.map(|_| control.state().local_node()).ok();
+            let cloned = control.clone_volume(from, new, owner).await.expect("a clone needs little space");
+            control
+                .admit_flattening(&cloned.state.catalog().volumes()[&id])
+                .await
+                .map_err(|reason| reason.kind)
+        });
+        let admitted = admitted.await;
+        script.ensure("space", admitted == Some(Err(ApiErrorKind::NoSpace)), format!("{admitted:?}")).await;
+
+        script.submit(Action::FlattenVolume { volume: name }).await;
+        ensure_stopped(script, "flattening", 5).await;
+        filler.append(MIB / 2, Duration::ZERO).await;
+        add_disk(script).await;
+        let is_flat = || bed.state().is_some_and(|state| state.catalog().volumes()[&id].parent.is_none());
+        bed.in_time("flattening", bed.wait_until(is_flat)).await;
+        filler.verify().await;
+    })
+}
+
+/// Adds a replica that fits only into the host reserve. The loss of another replica turns that copy into a repair.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn further_replica(seed: u64) -> Result<Report, Failure> {
+    run("further_replica", seed, 2, 128, async |script| {
+        let mut filler = script.filler(22 * MIB).await;
+        while script.group().usage.bytes < 27 * MIB - MIB / 4 {
+            filler.append(MIB / 2, Duration::from_millis(800)).await;
+        }
+        let other = script.replicas().remove(0);
+        set_policy(script, Some(3), None).await;
+        ensure_stopped(script, "the new replica", 5).await;
+        let is_complete = || script.group().usage.incomplete & 0b100 == 0;
+        script.ensure("space", !is_complete(), "the new replica has taken the host reserve").await;
+        filler.append(MIB / 8, Duration::ZERO).await;
+
+        other.crash(Crash::Process);
+        script.bed.in_time("the repair", script.bed.wait_until(is_complete)).await;
+        other.start();
+        let has_ended = || script.group().usage.converting_from.is_none();
+        script.bed.in_time("the end of the conversion", script.bed.wait_until(has_ended)).await;
+        filler.verify().await;
+    })
+}
+
+/// Converts a group to an erasure code whose last shard does not fit, until a disk is added.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn encoding(seed: u64) -> Result<Report, Failure> {
+    run("encoding_waits", seed, 3, 36, async |script| {
+        let filler = script.filler(21 * MIB).await;
+        set_policy(script, None, ErasureCode::parse("3+1").ok()).await;
+        ensure_stopped(script, "encoding", 5).await;
+        add_disk(script).await;
+        let is_encoded = || script.group().usage.shard_bytes > 6 * MIB;
+        script.bed.in_time("encoding", script.bed.wait_until(is_encoded)).await;
+        filler.verify().await;
+    })
+}

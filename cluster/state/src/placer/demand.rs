@@ -1,0 +1,75 @@
+//! The pools in which background work on a group needs space.
+
+use super::Placer;
+use crate::{Compression, FULL_PERCENT, Group, GroupId, HolderRole, MoveCause, NodeId};
+
+/// The space that background work needs for one replica index or shard index.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SpaceDemand {
+    /// The nodes that can provide the space between them.
+    pub nodes: Vec<NodeId>,
+    /// The number of distinct devices of a node that each need the space.
+    pub devices: u8,
+    /// The space in bytes. With 0, the work needs some space, but the amount is unknown.
+    pub bytes: u64,
+}
+
+impl Group {
+    /// Returns true if the group compresses or deduplicates, so that the size of new data does not tell its space.
+    pub fn reduces_data(&self) -> bool {
+        self.policy.compression != Compression::None || self.dedup.is_some()
+    }
+
+    /// Returns the demands of the copies that a change of the group's policy has yet to make. Returns none while a
+    /// replica moves for another cause, because one rebuild makes all copies, and a repair or a drain must not wait.
+    pub fn conversion_demands(&self) -> Vec<SpaceDemand> {
+        let mut holders = self.holders.iter().chain(&self.draining_shards);
+        let has_other_move =
+            holders.any(|it| it.role == HolderRole::Draining && it.cause != MoveCause::Convert);
+        let Some(before) = self.usage.converting_from.filter(|_| !has_other_move) else { return Vec::new() };
+        let is_new =
+            |index: &usize| *index >= usize::from(before) || self.draining_nodes(*index).next().is_some();
+        (0..self.replica_nodes.len()).filter(is_new).map(|index| self.replica_demand(index, 0)).collect()
+    }
+
+    fn replica_demand(&self, index: usize, bytes: u64) -> SpaceDemand {
+        let devices = self.writable_count(self.replica_nodes[index]) as u8;
+        SpaceDemand { nodes: self.writable_nodes(index).collect(), devices, bytes }
+    }
+
+    fn write_demands(&self, bytes: u64) -> impl Iterator<Item = SpaceDemand> {
+        // Erasure-coded data only passes through the replicas.
+        let (replica_bytes, shard_bytes) =
+            self.policy.erasure_code.map_or((bytes, 0), |code| (0, bytes.div_ceil(code.data().into())));
+        let replicas =
+            (0..self.replica_nodes.len()).map(move |index| self.replica_demand(index, replica_bytes));
+        replicas.chain(self.shard_nodes.iter().map(move |home| SpaceDemand {
+            nodes: vec![*home],
+            devices: self.shard_nodes.iter().filter(|node| *node == home).count() as u8,
+            bytes: shard_bytes,
+        }))
+    }
+}
+
+impl Placer<'_> {
+    /// Returns the demands of work that adds `bytes` to one copy of the data of a group. A deleted group has none.
+    pub fn space_demands(&self, id: GroupId, mut bytes: u64) -> Vec<SpaceDemand> {
+        let Some((name, group)) = self.catalog.group_by_id(id) else { return Vec::new() };
+        // The planner extends a replica that outgrows its node to other nodes.
+        if bytes > 0 && group.spans_nodes() && group.policy.erasure_code.is_none() {
+            let others = self.devices.storage_nodes(self.membership).filter(|node| {
+                !node.draining && self.is_working(node.node_id) && !group.is_stored_on(node.node_id)
+            });
+            let loads = others.map(|node| self.node_load(node.node_id));
+            let rooms = loads.map(|load| load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes));
+            bytes =
+                bytes.saturating_sub(rooms.fold(0, u64::saturating_add) / u64::from(group.policy.replicas));
+        }
+        let of_store =
+            self.catalog.block_store_of(name).into_iter().flat_map(|(_, store)| store.write_demands(0));
+        let mut demands: Vec<_> = group.write_demands(bytes).chain(of_store).collect();
+        demands.sort();
+        demands.dedup();
+        demands
+    }
+}
