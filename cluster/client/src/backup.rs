@@ -4,7 +4,7 @@ use ashlar_api::{
     AddRepositoryRequest, BackupJobRequest, BackupList, OperationView, RepositoryList, RepositoryView,
     SelectorScheduleRequest,
 };
-use ashlar_state::{BackupSchedule, Selector};
+use ashlar_state::{BackupSchedule, Retention, Selector};
 use ureq::http::Method;
 
 use crate::objects::with_selector;
@@ -32,6 +32,13 @@ impl Client {
     pub fn backups(&self, repository: &str, group: Option<&str>) -> Reply<BackupList> {
         let query = group.map(|group| format!("?group={}", segment(group))).unwrap_or_default();
         self.get(&format!("{REPOSITORIES}/{}/backups{query}", segment(repository)))
+    }
+
+    /// Lists the backups of `group` that a pruning with `retention` would delete.
+    pub fn expired_backups(&self, repository: &str, group: &str, retention: Retention) -> Reply<BackupList> {
+        let retention = serde_json::json!(retention).to_string();
+        let query = format!("group={}&expired_under={}", segment(group), segment(&retention));
+        self.get(&format!("{REPOSITORIES}/{}/backups?{query}", segment(repository)))
     }
 
     /// Lists the backups of the groups whose labels matched `selector` at their last backup.

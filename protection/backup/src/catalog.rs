@@ -5,13 +5,13 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use ashlar_state::{ApiErrorKind, Labels, Name};
-use futures_util::TryStreamExt;
 use object_store::path::Path;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::error::if_intact;
 use crate::format::{Catalog, ENTRIES_MAX, Entry, Kind, Reference, group_path, to_json};
-use crate::store::Version;
+use crate::register::{CONFLICTS_MAX, Observation, Register, back_off};
 use crate::{Error, Repository, Result, now_ms};
 
 /// How long an interrupted backup can be resumed, whatever pruners do.
@@ -19,7 +19,8 @@ pub(crate) const WRITE_LEASE_MS: u64 = 24 * 3_600_000;
 /// How long a killed reader keeps its backup from being pruned.
 pub(crate) const READ_LEASE_MS: u64 = 3_600_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
-const CONFLICTS_MAX: u64 = 32;
+/// The object in which format 1 has the catalog. It counts until the register has a version.
+const FORMAT_1_CATALOG: &str = "catalog";
 
 impl Catalog {
     /// Returns a catalog that has never been stored. Its numbers exceed those of any lost one, so pruners leave the
@@ -44,6 +45,11 @@ impl Catalog {
     /// Returns true if the catalog was rebuilt in memory only.
     pub(crate) fn is_lost(&self) -> bool {
         self.rebuilt && self.revision.is_nil()
+    }
+
+    /// Returns the backup with the newest snapshot.
+    pub(crate) fn latest(&self) -> Option<&Entry> {
+        self.backups.iter().max_by_key(|entry| entry.summary.origin.created_ms)
     }
 
     /// Adds the backups whose numbers the catalog has not issued. Any other that it lacks was deleted or abandoned.
@@ -77,30 +83,39 @@ struct Found {
 }
 
 impl Repository {
+    fn register(&self, group: &Name) -> Register<'_> {
+        Register { store: &self.store, directory: group_path(group, "catalogs") }
+    }
+
     /// Reads the catalog of `group`. A group that has never been backed up has an empty one, without a version. A lost
     /// or corrupt one is rebuilt from the manifests, and the next update stores it.
-    pub(crate) async fn catalog(&self, group: &Name) -> Result<(Catalog, Option<Version>)> {
-        let (path, bytes_max) = (group_path(group, "catalog"), Kind::Catalog.object_bytes_max());
-        let mut version = if_intact(self.store.get(&path, bytes_max).await)?.flatten();
-        if version.is_none() {
-            if !self.has_objects(group).await? {
-                return Ok((Catalog::new(group), None));
+    pub(crate) async fn catalog(&self, group: &Name) -> Result<(Catalog, Observation)> {
+        let register = self.register(group);
+        let bytes_max = Kind::Catalog.object_bytes_max();
+        let (mut bytes, mut seen) = register.read(bytes_max).await?;
+        if !seen.has_version() {
+            bytes =
+                if_intact(self.store.get(&group_path(group, FORMAT_1_CATALOG), bytes_max).await)?.flatten();
+            if bytes.is_none() {
+                if !self.has_objects(group).await? {
+                    return Ok((Catalog::new(group), seen));
+                }
+                // The first version may have been stored in the meantime.
+                (bytes, seen) = register.read(bytes_max).await?;
             }
-            // The first backup may have begun in the meantime.
-            version = if_intact(self.store.get(&path, bytes_max).await)?.flatten();
         }
-        let opened = match &version {
-            Some(version) => if_intact(self.unseal(&path, Kind::Catalog, version.bytes.clone()).await)?,
+        let opened = match bytes {
+            Some(bytes) => if_intact(self.unseal(&register.directory, Kind::Catalog, bytes).await)?,
             None => None,
         };
         let decoded = opened.and_then(|(_, content)| Catalog::decode(&content));
         if let Some(catalog) = decoded.filter(|catalog| catalog.group == *group) {
-            return Ok((catalog, version));
+            return Ok((catalog, seen));
         }
         let (found, mut catalog) = (self.find_backups(group).await?, Catalog::new(group));
         catalog.adopt(&found);
         catalog.unreadable = NonZeroUsize::new(found.unreadable);
-        Ok((Catalog { first: catalog.next, rebuilt: true, labels: found.labels, ..catalog }, version))
+        Ok((Catalog { first: catalog.next, rebuilt: true, labels: found.labels, ..catalog }, seen))
     }
 
     /// Returns true if `group` has neither a catalog nor a backup. Deleting all its backups leaves the catalog.
@@ -111,8 +126,8 @@ impl Repository {
 
     /// Returns true if `group` has a manifest, an index or a pack. A backup writes its catalog before any of those.
     async fn has_objects(&self, group: &Name) -> Result<bool> {
-        let mut objects = self.store.objects().list(Some(&Path::from(format!("groups/{group}"))));
-        while let Some(object) = objects.try_next().await? {
+        let mut objects = self.store.list(&Path::from(format!("groups/{group}")));
+        while let Some(object) = objects.next().await? {
             if Reference::parse(object.location.filename().unwrap_or_default(), 0).is_some() {
                 return Ok(true);
             }
@@ -155,17 +170,20 @@ impl Repository {
     }
 
     /// Changes the catalog of `group` atomically, and returns the result. `change` must be idempotent, because it
-    /// sees its own effect after a lost reply.
+    /// may see its own effect after a conflict.
     pub(crate) async fn update(
         &self,
         group: &Name,
         change: &mut dyn FnMut(&mut Catalog) -> Result<()>,
     ) -> Result<Catalog> {
+        let register = self.register(group);
         for conflicts in 0..CONFLICTS_MAX {
-            let (old, version) = self.catalog(group).await?;
+            let began = Instant::now();
+            let (old, seen) = self.catalog(group).await?;
             let mut new = old.clone();
             change(&mut new)?;
-            if new == old && !old.is_lost() {
+            // A pruner acts on the result, so even an unchanged catalog must be final.
+            if new == old && !old.is_lost() && (old.revision.is_nil() || register.confirm(&seen).await?) {
                 return Ok(new);
             }
             new.revision = Uuid::new_v4();
@@ -180,13 +198,15 @@ impl Repository {
                 return Err(Error::Refused(ApiErrorKind::Limit, cause));
             }
             let (_, object) = self.seal(Kind::Catalog, content).await?;
-            if self.store.swap(&group_path(group, "catalog"), version.as_ref(), object).await? {
+            if register.swap(&seen, object).await? {
+                if !seen.has_version() && !old.revision.is_nil() {
+                    let _ = self.store.discard(&group_path(group, FORMAT_1_CATALOG)).await;
+                }
                 return Ok(new);
             }
-            let jitter_ms = u64::from(new.revision.as_bytes()[0] % 32);
-            tokio::time::sleep(Duration::from_millis(conflicts * jitter_ms)).await;
+            back_off(began, conflicts).await;
         }
-        Err(Error::Unavailable(format!("other jobs keep changing the catalog of group {group}")))
+        Err(register.contended())
     }
 
     /// Keeps a lease valid for `duration_ms` at a time, until the future is dropped.

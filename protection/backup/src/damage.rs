@@ -141,6 +141,7 @@ impl Repository {
     pub(crate) async fn problems(&self, group: &Name) -> Result<BackupProblems> {
         let (catalog, _) = self.catalog(group).await?;
         let damaged_backups = catalog.backups.iter().filter(|entry| entry.corrupt).count() as u32;
-        Ok(BackupProblems { damaged_backups, is_rebuilt: catalog.rebuilt })
+        let is_latest_damaged = catalog.latest().is_some_and(|entry| entry.corrupt);
+        Ok(BackupProblems { damaged_backups, is_latest_damaged, is_rebuilt: catalog.rebuilt })
     }
 }

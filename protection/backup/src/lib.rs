@@ -10,9 +10,12 @@ mod error;
 mod findings;
 mod format;
 mod prune;
+mod register;
 mod repository;
 mod restore;
 mod service;
+mod shared_directory;
+pub mod status;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -30,8 +33,10 @@ pub use error::{Error, Result};
 use findings::Findings;
 pub use format::fuzz_decoders;
 use format::{Extent, Object, Volume};
-pub use repository::Repository;
+pub use prune::Pruned;
+pub use repository::{LATEST, Repository};
 pub use service::Service;
+pub use shared_directory::check_shared;
 
 /// The number of regions, and of packs, that a job has in flight.
 const CONCURRENCY: usize = 4;

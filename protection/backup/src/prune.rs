@@ -4,9 +4,10 @@
 //! object that is garbage under one version of the catalog therefore stays garbage, and pruners need no lock.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
-use ashlar_state::{ApiErrorKind, GroupId, Name, Retention, ScheduleId};
-use futures_util::TryStreamExt;
+use ashlar_api::BackupList;
+use ashlar_state::{ApiErrorKind, GroupId, Name, Retention, ScheduleId, SnapshotName};
 use futures_util::future::try_join_all;
 use object_store::ObjectMeta;
 use object_store::path::Path;
@@ -15,11 +16,12 @@ use uuid::Uuid;
 use crate::error::if_intact;
 use crate::findings::Findings;
 use crate::format::{Catalog, Entry, Object, REGION_BLOCKS, REGIONS_MAX, Reference, group_path, region_path};
-use crate::{Error, Repository, Result, now_ms};
+use crate::repository::extend_list;
+use crate::store::CONCURRENT_DELETES;
+use crate::{Error, Progress, Repository, Result, now_ms};
 
 /// Approximate maximum of index references in memory. Larger groups are swept in several passes.
 const REFERENCES_PER_PASS: u64 = if cfg!(test) { 5 } else { 1 << 19 };
-const CONCURRENT_DELETES: usize = 16;
 
 /// The backups to remove.
 #[derive(Debug, Clone, Copy)]
@@ -31,14 +33,30 @@ pub(crate) enum Selection<'a> {
     One(Uuid),
 }
 
+/// The result of deleting backups.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Pruned {
+pub struct Pruned {
+    /// The number of deleted backups.
     pub backups: usize,
     /// The number of selected backups that remain because a job reads them.
     pub in_use: usize,
     /// The number of selected backups that remain because the catalog awaits its repair.
     pub frozen: usize,
+    /// The size of the deleted objects.
     pub freed_bytes: u64,
+}
+
+impl fmt::Display for Pruned {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "backups deleted: {}", self.backups)?;
+        if self.in_use > 0 {
+            write!(formatter, ", retained because they are in use: {}", self.in_use)?;
+        }
+        if self.frozen > 0 {
+            write!(formatter, ", retained until `ashlar backup repair`: {}", self.frozen)?;
+        }
+        Ok(())
+    }
 }
 
 /// Returns the numbers of the `entries` that `retention` selects, either among all or among the intact ones. A damaged
@@ -90,7 +108,47 @@ impl Selection<'_> {
 }
 
 impl Repository {
-    pub(crate) async fn prune(&self, group: &Name, selection: Selection<'_>) -> Result<Pruned> {
+    /// Fails unless the access key may delete objects. Deletes nothing.
+    pub async fn check_may_delete(&self) -> Result<()> {
+        match self.store.delete(&Path::from("groups/.probe")).await {
+            Err(Error::Refused(kind, _)) => {
+                let cause = "the access key may not delete objects. Use a key that may, with the repository's URL as --repository";
+                Err(Error::Refused(kind, cause.into()))
+            }
+            other => other,
+        }
+    }
+
+    /// Lists the backups of `group` that a pruning with `retention` would delete now, unless a job reads them.
+    pub async fn expired(&self, group: &Name, retention: Retention) -> Result<BackupList> {
+        let (mut catalog, _) = self.catalog(group).await?;
+        let mut numbers = Selection::Expired(retention).select(&catalog);
+        numbers.retain(|number| !catalog.is_frozen(*number));
+        catalog.backups.retain(|entry| numbers.contains(&entry.manifest.number));
+        let mut list = BackupList::default();
+        extend_list(&mut list, catalog);
+        Ok(list)
+    }
+
+    /// Deletes the backups of `group` that `retention` does not retain, and all unused objects of the group.
+    pub async fn delete_expired(&self, group: &Name, retention: Retention) -> Result<Pruned> {
+        self.prune(group, Selection::Expired(retention), &Progress::default()).await
+    }
+
+    /// Deletes one backup, and all unused objects of its group.
+    pub async fn delete(&self, backup: &SnapshotName) -> Result<Pruned> {
+        self.prune(&backup.group, Selection::One(self.backup_id(backup).await?), &Progress::default()).await
+    }
+
+    /// Deletes the selected backups. `progress` counts the freed bytes as transferred.
+    pub(crate) async fn prune(
+        &self,
+        group: &Name,
+        selection: Selection<'_>,
+        progress: &Progress,
+    ) -> Result<Pruned> {
+        // A key that cannot delete could still remove the backups from the catalog.
+        self.check_may_delete().await?;
         let (is_one, mut findings) = (matches!(selection, Selection::One(_)), Findings::default());
         // No backup may expire in favour of one whose manifest is damaged.
         if !is_one && !selection.select(&self.catalog(group).await?.0).is_empty() {
@@ -120,7 +178,8 @@ impl Repository {
             Ok(())
         };
         let catalog = self.update(group, &mut remove).await?;
-        self.sweep(&catalog, &mut findings, &mut pruned.freed_bytes).await?;
+        self.sweep(&catalog, &mut findings, progress).await?;
+        pruned.freed_bytes = progress.get().transferred_bytes;
         if !findings.is_empty() || !catalog.damage.is_empty() {
             self.record(group, &findings).await?;
         }
@@ -131,7 +190,7 @@ impl Repository {
     ///
     /// An unreadable manifest or index retains all objects that it could refer to: those with its number or a lower one,
     /// in the group or in the region.
-    async fn sweep(&self, catalog: &Catalog, findings: &mut Findings, freed_bytes: &mut u64) -> Result<()> {
+    async fn sweep(&self, catalog: &Catalog, findings: &mut Findings, progress: &Progress) -> Result<()> {
         let group = &catalog.group;
         let mut alive: BTreeSet<u64> = catalog.backups.iter().map(|entry| entry.manifest.number).collect();
         alive.extend(catalog.leases.values().filter_map(|lease| Some(lease.writes?.0)));
@@ -141,10 +200,10 @@ impl Repository {
                 .then_some((number, checksum))
         };
         // Manifests go first, so that each remaining one is complete if the catalog is lost.
-        let mut manifests = self.store.objects().list(Some(&group_path(group, "manifests")));
-        while let Some(object) = manifests.try_next().await? {
+        let mut manifests = self.store.list(&group_path(group, "manifests"));
+        while let Some(object) = manifests.next().await? {
             if candidate(&object).is_some() {
-                *freed_bytes += self.delete_all(&mut vec![object]).await?;
+                progress.add(0, self.delete_all(&mut vec![object]).await?);
             }
         }
         // The counts are untrusted, and only size the passes.
@@ -171,8 +230,8 @@ impl Repository {
             }
             // A listing has the objects of a directory together, so each region is marked once.
             let (mut marked, mut used, mut unknown, mut garbage) = (None, BTreeSet::new(), None, Vec::new());
-            let mut objects = self.store.objects().list(Some(&group_path(group, "data")));
-            while let Some(object) = objects.try_next().await? {
+            let mut objects = self.store.list(&group_path(group, "data"));
+            while let Some(object) = objects.next().await? {
                 let key = region_of(&object.location).filter(|key| is_in_pass(*key));
                 let (Some(name), Some(key)) = (candidate(&object), key) else { continue };
                 if marked.replace(key) != Some(key) {
@@ -194,10 +253,10 @@ impl Repository {
                 }
                 garbage.extend((Some(name.0) > unknown && !used.contains(&name)).then_some(object));
                 if garbage.len() == CONCURRENT_DELETES {
-                    *freed_bytes += self.delete_all(&mut garbage).await?;
+                    progress.add(0, self.delete_all(&mut garbage).await?);
                 }
             }
-            *freed_bytes += self.delete_all(&mut garbage).await?;
+            progress.add(0, self.delete_all(&mut garbage).await?);
         }
         Ok(())
     }

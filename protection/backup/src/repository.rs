@@ -9,15 +9,21 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::format::{
     Catalog, Descriptor, Entry, Index, Keys, Kind, Manifest, Object, Reference, VERSION, group_path, to_json,
 };
-use crate::store::{Contents, Store};
+use crate::register::{CONFLICTS_MAX, Register, back_off};
+use crate::store::{Contents, SHORT_RETRY_WINDOW, Store};
 use crate::{Error, Result, blocking};
 
-const DESCRIPTOR: &str = "repository.json";
+/// The name that stands for the newest backup of a group.
+pub const LATEST: &str = "latest";
+/// A command without a cluster cannot resume, so it repeats each request for longer.
+const STANDALONE_RETRY_WINDOW: Duration = Duration::from_secs(30);
+pub(crate) const DESCRIPTOR: &str = "repository.json";
 const DESCRIPTOR_BYTES_MAX: u64 = 4096;
 /// Maximum number of objects or backups in a listing.
 const LISTED_MAX: usize = 1 << 18;
@@ -29,6 +35,7 @@ const NEARBY: (usize, usize, Duration) = (3, 64, Duration::from_secs(5));
 pub(crate) type Listing = BTreeMap<Reference, Kind>;
 
 /// A place that holds the backups of any number of groups and clusters.
+#[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Store,
     id: Uuid,
@@ -38,8 +45,30 @@ pub struct Repository {
 impl Repository {
     /// Opens the repository at `location`, without writing to it. It must have the UUID `id`, if that is given.
     pub async fn open(location: &BackupLocation, id: Option<Uuid>) -> Result<Self> {
+        Self::open_with(location, id, SHORT_RETRY_WINDOW).await
+    }
+
+    /// Opens the repository at `location` for a long transfer that no job would resume.
+    pub async fn open_without_cluster(location: &BackupLocation) -> Result<Self> {
+        Ok(Self::open(location, None).await?.with_retry_window(STANDALONE_RETRY_WINDOW))
+    }
+
+    /// Returns a handle that repeats each failing request for `retry_window`.
+    pub(crate) fn with_retry_window(&self, retry_window: Duration) -> Self {
+        let mut repository = self.clone();
+        repository.store.retry_window = retry_window;
+        repository
+    }
+
+    /// Opens the repository at `location`, and repeats each failing request for `retry_window`.
+    pub(crate) async fn open_with(
+        location: &BackupLocation,
+        id: Option<Uuid>,
+        retry_window: Duration,
+    ) -> Result<Self> {
         let owned = location.clone();
-        let store = blocking(move || Store::connect(&owned, false)).await??;
+        let mut store = blocking(move || Store::connect(&owned, false)).await??;
+        store.retry_window = retry_window;
         let repository = Self::in_store(store, location.plain_key()?, false).await?;
         if id.is_some_and(|id| id != repository.id) {
             let cause = "the repository's URL now holds another repository; remove it and add it again";
@@ -81,26 +110,24 @@ impl Repository {
         if create && store.get(&path, DESCRIPTOR_BYTES_MAX).await?.is_none() {
             check_no_backups(&store).await?;
             store.make_private(Contents::Unknown).await?;
-            store.check_conditional_writes().await?;
             let id = Uuid::new_v4();
             let fingerprint = Keys::derive(id, key).fingerprint();
             let bytes = to_json(&Descriptor { format: VERSION, id, encrypted: key.is_some(), fingerprint });
-            store.swap(&path, None, bytes).await?;
-            // No object can be decrypted without the id. A concurrent creator may have chosen it.
-            if let Some(created) = store.get(&path, DESCRIPTOR_BYTES_MAX).await? {
-                store.objects().put(&Path::from("repository.copy"), created.bytes.into()).await?;
-            }
+            let bytes = agree_on_descriptor(&store, bytes).await?;
+            // No object can be decrypted without the id.
+            store.put(&Path::from("repository.copy"), bytes.clone()).await?;
+            store.put(&path, bytes).await?;
         }
         // A file system may just not be mounted.
         let missing =
             || Error::Unavailable(format!("there is no repository at this URL: {DESCRIPTOR} is missing"));
-        let bytes = store.get(&path, DESCRIPTOR_BYTES_MAX).await?.ok_or_else(missing)?.bytes;
+        let bytes = store.get(&path, DESCRIPTOR_BYTES_MAX).await?.ok_or_else(missing)?;
         let Descriptor { format, id, encrypted, fingerprint } = serde_json::from_slice(&bytes)
             .map_err(|_| Error::corrupt(&path, "is malformed; restore it from repository.copy"))?;
         let keys = Keys::derive(id, key);
         match (encrypted, key) {
-            _ if format != VERSION => Err(Error::invalid(format!(
-                "the repository has format {format}, but this release reads format {VERSION}"
+            _ if !(1..=VERSION).contains(&format) => Err(Error::invalid(format!(
+                "the repository has format {format}, but this release reads formats 1 to {VERSION}"
             ))),
             (true, None) => Err(Error::invalid("the repository is encrypted, and no key was given")),
             (false, Some(_)) => Err(Error::invalid("a key was given, but the repository is not encrypted")),
@@ -145,7 +172,7 @@ impl Repository {
         let reference = Reference { number, checksum, size_bytes: object.len() as u32 };
         if !existing.contains_key(&reference) {
             self.store.throttle(reference.size_bytes).await;
-            self.store.objects().put(&reference.path(directory, kind), object.into()).await?;
+            self.store.put(&reference.path(directory, kind), object).await?;
         }
         Ok(reference)
     }
@@ -154,7 +181,7 @@ impl Repository {
     pub(crate) async fn get(&self, directory: &Path, kind: Kind, reference: Reference) -> Result<Vec<u8>> {
         let path = reference.path(directory, kind);
         let object = self.store.get(&path, kind.object_bytes_max()).await?;
-        let object = object.ok_or_else(|| Error::corrupt(&path, "is missing"))?.bytes;
+        let object = object.ok_or_else(|| Error::corrupt(&path, "is missing"))?;
         if object.len() < reference.size_bytes as usize {
             return Err(Error::corrupt(&path, "is truncated"));
         }
@@ -178,9 +205,9 @@ impl Repository {
     }
 
     pub(crate) async fn listing(&self, directory: &Path) -> Result<Listing> {
-        let (mut objects, mut listing) = (self.store.objects().list(Some(directory)), Listing::new());
+        let (mut objects, mut listing) = (self.store.list(directory), Listing::new());
         while listing.len() < LISTED_MAX
-            && let Some(object) = objects.try_next().await?
+            && let Some(object) = objects.next().await?
         {
             if object.location.parent().as_ref() == Some(directory) {
                 listing.extend(Reference::parse(object.location.filename().unwrap_or_default(), object.size));
@@ -209,6 +236,20 @@ impl Repository {
         Ok(self.entry(backup, None).await?.0.summary.id)
     }
 
+    /// Returns the name of the group's newest backup for `GROUP@latest`, and otherwise `backup` itself. A backup that has
+    /// the name [`LATEST`] keeps it; no new backup gets that name.
+    pub async fn resolve(&self, backup: &SnapshotName) -> Result<SnapshotName> {
+        let mut resolved = backup.clone();
+        if backup.snapshot.as_str() == LATEST {
+            let (catalog, _) = self.catalog(&backup.group).await?;
+            let named = catalog.backups.iter().find(|entry| entry.summary.name == backup.snapshot);
+            if let Some(entry) = named.or(catalog.latest()) {
+                resolved.snapshot = entry.summary.name.clone();
+            }
+        }
+        Ok(resolved)
+    }
+
     /// Lists the backups of `group`, or of all groups, oldest first within each group. `selector` applies to the labels
     /// that each group had at its last backup. With a `project`, omits the groups outside it.
     pub async fn list(
@@ -219,9 +260,7 @@ impl Repository {
     ) -> Result<BackupList> {
         let mut groups: Vec<Name> = group.into_iter().collect();
         if groups.is_empty() {
-            for path in
-                self.store.objects().list_with_delimiter(Some(&Path::from("groups"))).await?.common_prefixes
-            {
+            for path in self.store.directories(&Path::from("groups")).await? {
                 groups.extend(Name::parse(path.filename().unwrap_or_default()).ok());
             }
             groups.sort();
@@ -249,7 +288,7 @@ impl Repository {
     }
 }
 
-fn extend_list(list: &mut BackupList, catalog: Catalog) {
+pub(crate) fn extend_list(list: &mut BackupList, catalog: Catalog) {
     let Catalog { group, mut backups, rebuilt, unreadable, labels, .. } = catalog;
     if rebuilt {
         let missing = unreadable
@@ -271,16 +310,31 @@ fn extend_list(list: &mut BackupList, catalog: Catalog) {
             uploaded_bytes: summary.uploaded_bytes,
             scheduled: summary.scheduled,
             corrupt,
-            verified_ms: verified_ms.filter(|_| !verification_failed),
+            verified_ms: verified_ms.filter(|_| !verification_failed && !corrupt),
             verification_failed,
             labels: if last == Some(manifest.number) { labels.to_map() } else { BTreeMap::new() },
         }
     }));
 }
 
+/// Returns the same descriptor to all concurrent creators of a repository: the `proposal` of one of them.
+async fn agree_on_descriptor(store: &Store, proposal: Vec<u8>) -> Result<Vec<u8>> {
+    let register = Register { store, directory: Path::from("creation") };
+    for conflicts in 0..CONFLICTS_MAX {
+        let began = Instant::now();
+        let (earlier, seen) = register.read(DESCRIPTOR_BYTES_MAX).await?;
+        let descriptor = earlier.unwrap_or_else(|| proposal.clone());
+        if register.swap(&seen, descriptor.clone()).await? {
+            return Ok(descriptor);
+        }
+        back_off(began, conflicts).await;
+    }
+    Err(register.contended())
+}
+
 /// Fails if a store without a descriptor has backups.
 async fn check_no_backups(store: &Store) -> Result<()> {
-    if store.objects().list(Some(&Path::from("groups"))).try_next().await?.is_none() {
+    if store.list(&Path::from("groups")).next().await?.is_none() {
         return Ok(());
     }
     Err(Error::corrupt(

@@ -16,6 +16,7 @@ use crate::error::if_intact;
 use crate::format::{
     BLOCK_BYTES, Catalog, Entry, Extent, Kind, Lease, Manifest, Object, Pack, Reference, Region,
 };
+use crate::store::SHORT_RETRY_WINDOW;
 use crate::{CONCURRENCY, Error, Progress, Repository, Result, TRANSFER_BLOCKS, now_ms};
 
 /// The destination of a restore. It initially reads as zeros.
@@ -119,7 +120,9 @@ impl Repository {
             Ok(())
         };
         // A restore must also work from a store that is full or read-only.
-        if let Err(error) = self.update(group, &mut pin).await {
+        let hasty = self.with_retry_window(self.store.retry_window.min(SHORT_RETRY_WINDOW));
+        let pinned = hasty.update(group, &mut pin).await;
+        if let Err(error) = &pinned {
             tracing::warn!(%backup, %error, "cannot protect the backup from pruning while it is read");
         }
         let download =
@@ -151,6 +154,16 @@ impl Repository {
         };
         if let Err(error) = &recorded {
             tracing::warn!(%backup, %error, "cannot record which backups are damaged");
+            // The next backup would build on the damage, so the job of a verification must try again.
+            if let (None, Err(damage)) = (sink, &result) {
+                let cause = format!(
+                    "backup {backup} is damaged: {damage}. That is not recorded, so run a backup with --full: {error}"
+                );
+                return Err(match error {
+                    Error::Refused(kind, _) => Error::Refused(*kind, cause),
+                    _ => Error::Unavailable(cause),
+                });
+            }
         }
         let verified_ms = (sink.is_none() && !matches!(result, Err(Error::Refused(..)))).then(now_ms);
         let has_failed = result.is_err();
@@ -164,8 +177,10 @@ impl Repository {
             }
             Ok(())
         };
+        let is_writable = pinned.is_ok() || recorded.as_ref().is_ok_and(|marked| *marked > 0);
+        let writer = if is_writable { self } else { &hasty };
         // If this fails, the lease expires.
-        let _ = self.update(group, &mut conclude).await;
+        let _ = writer.update(group, &mut conclude).await;
         if !findings.damaged.is_empty() {
             // Without a lease, the backup may have been pruned instead.
             self.entry(backup, Some(entry.summary.id)).await?;

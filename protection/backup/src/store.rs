@@ -1,7 +1,7 @@
-//! Access to a bucket or a directory: bounded reads, compare-and-swap, and the bandwidth limit.
+//! Access to a bucket or a directory: bounded reads, retries, and the bandwidth limit.
 
-use std::fs::{File, Permissions};
-use std::io::{ErrorKind, Read, Write};
+use std::fs::{File, Permissions, TryLockError};
+use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use ashlar_state::BackupLocation;
 use futures_util::TryStreamExt;
+use futures_util::stream::BoxStream;
 use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    ClientOptions, GetResultPayload, ObjectStore, ObjectStoreExt, PutMode, RetryConfig, UpdateVersion,
+    ClientOptions, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig,
 };
 use tokio::time::Instant;
 
@@ -22,12 +23,61 @@ use crate::{Error, Result, blocking};
 
 /// Allows for the concurrent packs of a job at 150 KiB/s in total.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-const SWAP_ATTEMPTS: u32 = 3;
+/// The retry window while a person waits for the answer, or for a write that the store may never accept.
+pub(crate) const SHORT_RETRY_WINDOW: Duration = Duration::from_secs(2);
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+pub(crate) const CONCURRENT_DELETES: usize = 16;
 
-/// An object as it was read.
-pub(crate) struct Version {
-    pub bytes: Vec<u8>,
-    e_tag: Option<String>,
+/// The repetitions of one request. The HTTP client repeats only some errors, with a backoff of its own, but services also
+/// deny valid requests now and then. Every request is idempotent, because each name has only one content.
+struct Retries {
+    window: Duration,
+    first_failure: Option<Instant>,
+}
+
+impl Retries {
+    /// Waits until the request may be repeated, or returns its `error`.
+    async fn pause(&mut self, error: Error) -> Result<()> {
+        let elapsed = self.first_failure.get_or_insert_with(Instant::now).elapsed();
+        if elapsed >= self.window || matches!(error, Error::Corrupt(_)) {
+            return Err(error);
+        }
+        tokio::time::sleep(elapsed.clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        Ok(())
+    }
+}
+
+/// A listing that continues after errors.
+pub(crate) struct Lister<'a> {
+    store: &'a Store,
+    prefix: Path,
+    objects: BoxStream<'static, object_store::Result<ObjectMeta>>,
+    last: Option<Path>,
+}
+
+impl Lister<'_> {
+    /// Returns the next object, or `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<ObjectMeta>> {
+        let mut retries = self.store.retries();
+        loop {
+            match self.objects.try_next().await {
+                Ok(object) => {
+                    self.last = object.as_ref().map(|it| it.location.clone());
+                    return Ok(object);
+                }
+                // Only a bucket is listed in order.
+                Err(error) if self.last.is_some() && self.store.directory.is_some() => {
+                    return Err(error.into());
+                }
+                Err(error) => retries.pause(error.into()).await?,
+            }
+            self.objects = match &self.last {
+                Some(last) => self.store.objects.list_with_offset(Some(&self.prefix), last),
+                None => self.store.objects.list(Some(&self.prefix)),
+            };
+        }
+    }
 }
 
 /// What the directory of a store is known to contain.
@@ -38,25 +88,42 @@ pub(crate) enum Contents {
     Unknown,
 }
 
+#[derive(Clone)]
 pub(crate) struct Store {
     objects: Arc<dyn ObjectStore>,
     /// The root, if the store is a directory.
     directory: Option<PathBuf>,
     bytes_per_second: Option<u64>,
     /// When the bandwidth that was granted so far is used up.
-    busy_until: Mutex<Instant>,
+    busy_until: Arc<Mutex<Instant>>,
+    /// For how long a failing request is repeated.
+    pub retry_window: Duration,
+    is_append_only: bool,
 }
 
 impl Store {
     pub fn new(objects: Arc<dyn ObjectStore>, bytes_per_second: Option<u64>) -> Self {
-        Self { objects, directory: None, bytes_per_second, busy_until: Mutex::new(Instant::now()) }
+        Self {
+            objects,
+            directory: None,
+            bytes_per_second,
+            busy_until: Arc::new(Mutex::new(Instant::now())),
+            retry_window: Duration::ZERO,
+            is_append_only: false,
+        }
     }
 
     /// Prepares access to `location`. Blocks, because it reads the system's certificates or the directory.
     pub fn connect(location: &BackupLocation, create: bool) -> Result<Self> {
         location.check()?;
+        let new = |objects: Arc<dyn ObjectStore>, directory: Option<PathBuf>| Self {
+            directory,
+            retry_window: SHORT_RETRY_WINDOW,
+            is_append_only: location.append_only,
+            ..Self::new(objects, location.bytes_per_second)
+        };
         let Some(directory) = location.url.strip_prefix("file://") else {
-            return Ok(Self::new(bucket(location)?, location.bytes_per_second));
+            return Ok(new(bucket(location)?, None));
         };
         let opened =
             if create { std::fs::create_dir_all(directory) } else { std::fs::read_dir(directory).map(drop) };
@@ -65,7 +132,7 @@ impl Store {
             Error::Unavailable(format!("cannot open the repository's directory: {error}"))
         })?;
         let objects = Arc::new(LocalFileSystem::new_with_prefix(directory)?.with_fsync(true));
-        Ok(Self { directory: Some(directory.into()), ..Self::new(objects, location.bytes_per_second) })
+        Ok(new(objects, Some(directory.into())))
     }
 
     /// Returns true if `location` is a directory without contents. A new file system has only `lost+found`. Blocks.
@@ -84,6 +151,7 @@ impl Store {
         blocking(move || make_private(&directory, contents)).await?
     }
 
+    /// Returns the client, whose requests are not repeated.
     pub fn objects(&self) -> &Arc<dyn ObjectStore> {
         &self.objects
     }
@@ -100,17 +168,27 @@ impl Store {
     }
 
     /// Reads an object of at most `bytes_max`. Returns `None` if the store says that it does not exist.
-    pub async fn get(&self, path: &Path, bytes_max: u64) -> Result<Option<Version>> {
+    pub async fn get(&self, path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
+        let mut retries = self.retries();
+        loop {
+            match self.get_once(path, bytes_max).await {
+                Ok(bytes) => return Ok(bytes),
+                Err(error) => retries.pause(error).await?,
+            }
+        }
+    }
+
+    async fn get_once(&self, path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
         let reply = match self.objects.get(path).await {
             Err(object_store::Error::NotFound { .. }) => return Ok(None),
             other => other?,
         };
-        let (e_tag, size_bytes) = (reply.meta.e_tag.clone(), reply.meta.size);
+        let size_bytes = reply.meta.size;
         if size_bytes > bytes_max {
             return Err(Error::corrupt(path, "is too large"));
         }
         if matches!(reply.payload, GetResultPayload::File(..)) {
-            return Ok(Some(Version { bytes: reply.bytes().await?.into(), e_tag }));
+            return Ok(Some(reply.bytes().await?.into()));
         }
         let (mut bytes, mut body) = (Vec::with_capacity(size_bytes as usize), reply.into_stream());
         while bytes.len() as u64 <= size_bytes
@@ -121,59 +199,74 @@ impl Store {
         if bytes.len() as u64 != size_bytes {
             return Err(Error::Unavailable(format!("the reply for object {path} has the wrong length")));
         }
-        Ok(Some(Version { bytes, e_tag }))
+        Ok(Some(bytes))
     }
 
-    /// Writes an object if it still is `expected`, or absent for `None`. Returns false otherwise, and also if the
-    /// write succeeded but was repeated after a lost reply.
-    pub async fn swap(&self, path: &Path, expected: Option<&Version>, bytes: Vec<u8>) -> Result<bool> {
-        let mode = match (expected, &self.directory) {
-            (None, _) => PutMode::Create,
-            (Some(old), None) => PutMode::Update(UpdateVersion { e_tag: old.e_tag.clone(), version: None }),
-            (Some(old), Some(directory)) => {
-                let (file, old) = (directory.join(path.to_string()), old.bytes.clone());
-                let swapped = blocking(move || swap_file(&file, &old, &bytes)).await?;
-                return swapped.map_err(|error| Error::Unavailable(format!("cannot write {path}: {error}")));
-            }
-        };
-        let (payload, mut attempts) = (object_store::PutPayload::from(bytes), 1);
+    /// Writes an object. All writers of `path` must have the same `bytes`.
+    pub async fn put(&self, path: &Path, bytes: Vec<u8>) -> Result<()> {
+        let payload = PutPayload::from(bytes);
+        let mut retries = self.retries();
+        while let Err(error) = self.objects.put(path, payload.clone()).await {
+            retries.pause(error.into()).await?;
+        }
+        Ok(())
+    }
+
+    /// Lists all objects below `prefix`.
+    pub fn list(&self, prefix: &Path) -> Lister<'_> {
+        Lister { store: self, prefix: prefix.clone(), objects: self.objects.list(Some(prefix)), last: None }
+    }
+
+    /// Returns the directories in `parent`.
+    pub async fn directories(&self, parent: &Path) -> Result<Vec<Path>> {
+        let mut retries = self.retries();
         loop {
-            match self.objects.put_opts(path, payload.clone(), mode.clone().into()).await {
-                Ok(_) => return Ok(true),
-                Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {
-                    return Ok(false);
-                }
-                // The client does not repeat a conditional write whose connection was reset, which happens when a
-                // server closes it after refusing the previous one.
-                Err(object_store::Error::Generic { .. }) if attempts < SWAP_ATTEMPTS => attempts += 1,
-                Err(error) => return Err(error.into()),
+            match self.objects.list_with_delimiter(Some(parent)).await {
+                Ok(listing) => return Ok(listing.common_prefixes),
+                Err(error) => retries.pause(error.into()).await?,
             }
         }
     }
 
+    /// Deletes an object, if it exists.
     pub async fn delete(&self, path: &Path) -> Result<()> {
+        let mut retries = self.retries();
+        while let Err(error) = self.discard(path).await {
+            retries.pause(error).await?;
+        }
+        Ok(())
+    }
+
+    /// Tries once to delete an object, if it exists.
+    pub async fn discard(&self, path: &Path) -> Result<()> {
+        if self.is_append_only {
+            return Err(Error::invalid("the repository is append-only"));
+        }
         match self.objects.delete(path).await {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
             other => Ok(other?),
         }
     }
 
-    /// Fails if the store ignores the conditions of writes, as some S3 servers do.
-    pub async fn check_conditional_writes(&self) -> Result<()> {
-        let path = Path::from(format!("probe-{}", uuid::Uuid::new_v4()));
-        self.swap(&path, None, vec![1]).await?;
-        let first = self.get(&path, 1).await?;
-        self.swap(&path, first.as_ref(), vec![2]).await?;
-        self.swap(&path, first.as_ref(), vec![3]).await?;
-        self.swap(&path, None, vec![4]).await?;
-        let last = self.get(&path, 1).await?;
-        self.delete(&path).await?;
-        match last {
-            Some(last) if last.bytes == [2] => Ok(()),
-            _ => {
-                Err(Error::invalid("the store does not support conditional writes (If-Match, If-None-Match)"))
+    /// In a file system, locks the existing `directory` until the result is dropped. A listing of files has no order, so
+    /// without the lock it could miss both a deleted version and its successor.
+    pub async fn lock(&self, directory: &Path) -> Result<Option<File>> {
+        let Some(root) = &self.directory else { return Ok(None) };
+        loop {
+            let path = root.join(directory.to_string()).join("lock");
+            // Waiting on helper threads could leave none for the holder of the lock.
+            match blocking(move || try_lock(&path)).await? {
+                Ok(file) => return Ok(Some(file)),
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(PAUSE_MIN).await,
+                Err(TryLockError::Error(error)) => {
+                    return Err(Error::Unavailable(format!("cannot lock {directory}: {error}")));
+                }
             }
         }
+    }
+
+    fn retries(&self) -> Retries {
+        Retries { window: self.retry_window, first_failure: None }
     }
 }
 
@@ -252,33 +345,18 @@ fn make_private(directory: &std::path::Path, contents: Contents) -> Result<()> {
     Ok(())
 }
 
-/// Replaces a file if it contains `expected`. `object_store` has no conditional update for files.
-///
-/// Other machines can write to the directory, so this never writes to an existing name: it may be a link to a file
-/// or device of this node.
-fn swap_file(path: &std::path::Path, expected: &[u8], bytes: &[u8]) -> std::io::Result<bool> {
-    let lock_path = path.with_file_name("lock");
-    let lock = match File::create_new(&lock_path) {
+/// Other machines can write to the directory, so this never creates or changes a file through an existing name: it may be a
+/// link to a file or device of this node.
+fn try_lock(path: &std::path::Path) -> std::result::Result<File, TryLockError> {
+    let opened = match File::create_new(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-            File::options().read(true).write(true).open(&lock_path)?
+            File::options().read(true).write(true).open(path)
         }
-        other => other?,
+        other => other,
     };
-    lock.lock()?;
-    let mut current = Vec::new();
-    File::open(path)?.take(expected.len() as u64 + 1).read_to_end(&mut current)?;
-    if current != expected {
-        return Ok(false);
-    }
-    let staged = path.with_extension("new");
-    // If a leftover cannot be removed, the creation fails.
-    let _ = std::fs::remove_file(&staged);
-    let mut file = File::create_new(&staged)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(staged, path)?;
-    File::open(path.with_file_name("."))?.sync_all()?;
-    Ok(true)
+    let file = opened.map_err(TryLockError::Error)?;
+    file.try_lock()?;
+    Ok(file)
 }
 
 #[cfg(test)]
@@ -291,17 +369,13 @@ mod tests {
     }
 
     #[test]
-    fn swap_does_not_write_through_links() {
+    fn lock_excludes_others_and_does_not_write_through_links() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         std::fs::write(path("device"), "data").unwrap();
-        std::fs::write(path("catalog"), "old").unwrap();
-        for name in ["lock", "catalog.new"] {
-            std::os::unix::fs::symlink(path("device"), path(name)).unwrap();
-        }
-        assert!(!super::swap_file(&path("catalog"), b"ol", b"new").unwrap());
-        assert!(super::swap_file(&path("catalog"), b"old", b"new").unwrap());
-        assert_eq!(std::fs::read(path("catalog")).unwrap(), b"new");
+        std::os::unix::fs::symlink(path("device"), path("lock")).unwrap();
+        let _held = super::try_lock(&path("lock")).unwrap();
+        assert!(super::try_lock(&path("lock")).is_err());
         assert_eq!(std::fs::read(path("device")).unwrap(), b"data");
     }
 }

@@ -1,17 +1,12 @@
-//! The API's views of backups, and the warnings of the status.
+//! The API's views of backups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use ashlar_api::{BackupGroupView, RepositoryList, RepositoryView, SelectorScheduleView};
-use ashlar_state::{
-    BackupLocation, BackupRepository, BackupTask, Group, Name, Operation, OperationState, State,
-};
+use ashlar_state::{BackupLocation, BackupRepository, Group, Name, Operation, State};
 
 use crate::now_ms;
 
-/// How long the status mentions the problem of an ended job.
-const WARNING_MS: u64 = 24 * 3_600_000;
-const WARNINGS_MAX: usize = 10;
 /// A schedule is overdue after two intervals and this time.
 const GRACE_MS: u64 = 60_000;
 
@@ -58,7 +53,10 @@ pub fn repository_view(state: &State, name: &Name, repository: &BackupRepository
         bytes_per_second,
         groups: groups.into_values().collect(),
         selectors,
+        append_only: repository.location.append_only,
         created: false,
+        unchecked_nodes: Vec::new(),
+        remaining_snapshots: Vec::new(),
     }
 }
 
@@ -101,65 +99,4 @@ pub fn repository_list(state: &State) -> RepositoryList {
     RepositoryList {
         repositories: all.map(|(name, repository)| repository_view(state, name, repository)).collect(),
     }
-}
-
-/// Returns the status warnings about failing, overdue and damaged backups, and about the problems of recent jobs.
-pub fn warnings(state: &State) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for RepositoryView { name, groups, .. } in repository_list(state).repositories {
-        for BackupGroupView { group, error, overdue, damaged_backups, catalog_rebuilt, .. } in groups {
-            let problem =
-                error.map(|error| format!("failing: {error}")).or(overdue.then(|| "overdue".to_owned()));
-            warnings
-                .extend(problem.map(|problem| format!("the backup of group {group} to {name} is {problem}")));
-            if damaged_backups > 0 {
-                warnings.push(format!(
-                    "damaged objects affect {damaged_backups} of the backups of group {group} in {name}; see `ashlar \
-                     backup list {group} --repository {name}`"
-                ));
-            }
-            if catalog_rebuilt {
-                warnings.push(format!(
-                    "the catalog of group {group} in {name} was lost and rebuilt, so its earlier backups are not \
-                     pruned; run `ashlar backup repair {group} --repository {name}`"
-                ));
-            }
-        }
-    }
-    let (mut seen, mut restored) = (BTreeSet::new(), BTreeSet::new());
-    for operation in state.operations().all().values().rev() {
-        let Some(job) = operation.kind.backup() else { continue };
-        // The errors of backups are reported above, and so is the damage that a verification has found.
-        let is_damage = || {
-            let problems = state
-                .backups()
-                .repositories()
-                .get(&job.repository)
-                .and_then(|it| it.problems.get(job.task.group()));
-            operation.kind.label() == "verify_backup"
-                && !operation.is_running()
-                && problems.is_some_and(|it| it.damaged_backups > 0)
-        };
-        // A loss ends with its group. A later restore to the same name proves that too.
-        let has_group = match &job.task {
-            BackupTask::Restore { to, .. } => {
-                restored.insert(to) && state.catalog().visible_volumes_of(to).next().is_some()
-            }
-            _ => false,
-        };
-        let is_problem = (operation.state() == OperationState::Partial && has_group)
-            || (operation.failure().is_some() && job.task.source().is_none() && !is_damage());
-        let description = operation.kind.describe();
-        if seen.insert(description.clone())
-            && let Some(message) = operation.report.message.as_ref().filter(|_| is_problem)
-            && operation.ended_ms.is_none_or(|ended| now_ms().saturating_sub(ended) < WARNING_MS)
-        {
-            warnings.push(format!("operation {} ({description}): {message}", operation.id));
-        }
-    }
-    if warnings.len() > WARNINGS_MAX {
-        let more = warnings.split_off(WARNINGS_MAX).len();
-        warnings.push(format!("{more} more warnings about backups; see `ashlar backup status`"));
-    }
-    warnings
 }

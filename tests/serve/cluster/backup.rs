@@ -4,20 +4,24 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use ashlar_api::OperationState;
+use ashlar_api::{Definition, OperationState, codes};
 
 use super::failover::{name_of, owner_of, run_eventually};
 use super::*;
 use crate::harness::binary;
+use crate::harness::bucket::start_bucket;
 use crate::harness::image::noise;
 use crate::harness::random::Random;
 
 const ACCESS_KEY: &str = "ashlar-test";
+/// The ids of further access keys, with the same secret.
+const PRUNER_KEY: &str = "pruner";
+const ADMIN_KEY: &str = "administrator";
 const SECRET_KEY: &str = "not-a-real-secret";
 
 /// Runs a command line with S3 credentials. Returns its exit code and output.
-fn with_credentials(mut command: Command, line: &str, secret: &str) -> (i32, String) {
-    command.args(line.split(' ')).env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", secret);
+fn with_credentials(mut command: Command, line: &str, key_id: &str) -> (i32, String) {
+    command.args(line.split(' ')).env("AWS_ACCESS_KEY_ID", key_id).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
     let output = command.output().unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
@@ -25,7 +29,12 @@ fn with_credentials(mut command: Command, line: &str, secret: &str) -> (i32, Str
 /// Runs a command line without a cluster.
 #[track_caller]
 fn offline(line: &str, code: i32, text: &str) {
-    let (actual, output) = with_credentials(Command::new(binary::path()), line, SECRET_KEY);
+    offline_as(ACCESS_KEY, line, code, text);
+}
+
+#[track_caller]
+fn offline_as(key_id: &str, line: &str, code: i32, text: &str) {
+    let (actual, output) = with_credentials(Command::new(binary::path()), line, key_id);
     assert!(actual == code && output.contains(text), "{line}: {actual}: {output}");
 }
 
@@ -34,7 +43,7 @@ fn add_repository(node: &Node, location: &str) {
     let (code, output) = with_credentials(
         node.cli_command(),
         &format!("backup repository add r {location} --create"),
-        SECRET_KEY,
+        ACCESS_KEY,
     );
     assert_eq!(code, 0, "{output}");
 }
@@ -65,8 +74,8 @@ fn size_of_files(directory: &Path) -> u64 {
     files_in(directory).iter().map(|path| path.metadata().unwrap().len()).sum()
 }
 
-fn has_warning(node: &Node, text: &str) -> bool {
-    node.client.status().is_ok_and(|status| status.warnings.iter().any(|it| it.contains(text)))
+fn has_finding(node: &Node, definition: &Definition) -> bool {
+    node.findings().iter().any(|it| it.is(definition))
 }
 
 /// Starts a node with the volume `vm/a` and a repository. Also returns the data and the repository's arguments.
@@ -87,7 +96,7 @@ fn backups_in_a_directory_survive_a_crash_and_report_corruption() {
     import(&node, &dir, &[7; 4096], "vm/sparse --size 1TiB");
     add_repository(&node, &format!("{location} --bandwidth 64KiB"));
     let job = start_job(&node, "create vm");
-    node.wait_until("the backup has begun", || dir.path("backups/groups/vm/catalog").exists());
+    node.wait_until("the backup has begun", || dir.path("backups/groups/vm/catalogs").exists());
     add_repository(&node, &location);
     node.crash();
     let node = dir.start();
@@ -122,12 +131,27 @@ fn backups_in_a_directory_survive_a_crash_and_report_corruption() {
     std::fs::remove_file(&image).unwrap();
 
     let pack = files_in(&dir.path("backups")).into_iter().max_by_key(|path| path.metadata().unwrap().len());
-    crate::harness::node::overwrite(&pack.unwrap(), b"ASHB altered");
+    let pack = pack.unwrap();
+    let original = std::fs::read(&pack).unwrap();
+    crate::harness::node::overwrite(&pack, b"ASHB altered");
     offline(&format!("{to_image} --volume a"), 1, "fails its checksum");
     assert_fails(&node, &format!("backup restore {backup} --to broken"), 1, "fails its checksum");
-    assert!(!image.exists() && node.client.group("broken").is_err() && has_warning(&node, "checksum"));
+    assert!(!image.exists() && node.client.group("broken").is_err());
+    node.await_remedy(&codes::backups::LATEST_BACKUP_DAMAGED, 1).follow(&node, &[]);
+    let remedy = node.await_remedy(&codes::backups::BACKUP_JOB_FAILED, 1);
+    run(&node, "backup restore vm@latest --to broken");
+    remedy.follow(&node, &[]);
+    assert!(export(&node, &dir, "broken/a") == data);
+    let remedy = node.await_remedy(&codes::backups::BACKUP_DAMAGED, 1);
+    std::fs::write(pack, original).unwrap();
+    remedy.follow(&node, &[("BACKUP", backup)]);
+
     let key = std::fs::read_to_string(dir.path("key")).unwrap();
     assert!(!(node.log() + &run(&node, "backup repository list --output json")).contains(key.trim()));
+
+    assert_fails(&node, "backup repository remove r", 2, "unless you have a copy of the encryption key");
+    run(&node, "backup repository remove r --yes");
+    assert_eq!(node.client.status().unwrap().counts.snapshots, 0);
     node.stop();
 }
 
@@ -178,7 +202,10 @@ fn damage_marks_all_its_backups_and_can_be_skipped() {
     assert_fails(&node, "backup verify vm@two", 1, "marked as damaged: 2");
     assert_eq!(run(&node, "backup list").lines().filter(|row| row.ends_with("damaged")).count(), 2);
     assert!(run(&node, "backup list").lines().any(|row| row.contains("vm@two") && row.contains(" failed ")));
-    assert!(has_warning(&node, "affect 2 of the backups") && run(&node, "events").contains("affect 2"));
+    assert!(
+        has_finding(&node, &codes::backups::LATEST_BACKUP_DAMAGED)
+            && run(&node, "events").contains("affect 2")
+    );
     assert!(node.metrics().contains("ashlar_backup_damaged{group=\"vm\",repository=\"r\"} 2"));
 
     run(&node, "snapshot create vm@three");
@@ -190,11 +217,10 @@ fn damage_marks_all_its_backups_and_can_be_skipped() {
     let range = job.loss.as_ref().unwrap().volumes[0].ranges[0];
     assert_eq!((job.state, range.offset_bytes, range.length_bytes), (OperationState::Partial, 0, 4 << 20));
     data[..4 << 20].fill(0);
-    assert!(export(&node, &dir, "holes/a") == data && has_warning(&node, "DATA WAS LOST"));
-    run(&node, "group delete holes --yes");
-    assert!(!has_warning(&node, "DATA WAS LOST"));
-    run(&node, "backup restore vm@three --to holes");
-    assert!(!has_warning(&node, "DATA WAS LOST"));
+    assert!(export(&node, &dir, "holes/a") == data);
+    node.await_remedy(&codes::backups::RESTORE_INCOMPLETE, 1)
+        .follow(&node, &[("NEW_NAME", "aside"), ("BACKUP", "vm@three")]);
+    assert!(export(&node, &dir, "aside/a") == data && export(&node, &dir, "holes/a") == noise(data.len()));
     let image = dir.path("image");
     offline(
         &format!("backup restore vm@one --repository {location} --skip-damaged --image {}", image.display()),
@@ -203,13 +229,19 @@ fn damage_marks_all_its_backups_and_can_be_skipped() {
     );
     assert!(std::fs::read(image).unwrap() == data);
 
-    std::fs::remove_file(dir.path("backups/groups/vm/catalog")).unwrap();
+    assert_fails(&node, "backup delete vm@three", 2, "NO intact backup of group vm will remain");
+    assert_fails(&node, "backup prune vm --keep-last 2", 2, "1 backup will be lost: vm@one of");
+    assert_fails(&node, "backup prune vm --keep-last 3", 2, "no data will be lost");
+    assert_fails(&node, "backup delete vm@latest --yes", 3, "no backup vm@latest");
+    run(&node, "backup delete vm@one --yes");
+    node.await_remedy(&codes::backups::BACKUP_DAMAGED, 2).follow(&node, &[("BACKUP", "vm@two")]);
+
+    std::fs::remove_dir_all(dir.path("backups/groups/vm/catalogs")).unwrap();
     run(&node, "backup create vm");
-    assert!(has_warning(&node, "are not pruned"));
-    assert_fails(&node, "backup delete vm@one --yes", 1, "backup repair vm");
-    run(&node, "backup repair vm --yes");
+    assert_fails(&node, "backup delete vm@three --yes", 1, "backup repair vm");
+    node.await_remedy(&codes::backups::BACKUP_CATALOG_REBUILT, 1).follow(&node, &[]);
+    run(&node, "backup verify vm@three");
     run(&node, "backup prune vm --keep-last 1 --yes");
-    assert!(!has_warning(&node, "are not pruned") && !has_warning(&node, "damaged objects affect"));
     assert!(size_of_files(&dir.path("backups")) < 5 << 20);
 }
 
@@ -277,22 +309,153 @@ fn restore_in_a_rolled_back_state_spares_the_writes_of_hosts() {
     assert!(run(&node, "status").contains("has a newer control state"));
     node.stop();
     let node = dir.start_with(serve(&dir, &["--drop-newer"]));
-    node.wait_until("the restore is suspended", || has_warning(&node, "Cancel the operation"));
-    run(&node, &format!("operation cancel {job}"));
+    node.await_remedy(&codes::backups::RESTORE_SUSPENDED, 1).follow(&node, &[]);
     assert!(export(&node, &dir, "copy/a --no-snapshot") == data);
+}
+
+#[test]
+fn directory_must_be_the_same_on_all_nodes() {
+    let dirs = ["a", "b"].map(member);
+    let start = |dir: &NodeDir, arguments: &[&str]| {
+        let mut command = serve(dir, arguments);
+        command.current_dir(dir.path(""));
+        dir.start_with(command)
+    };
+    let a = start(&dirs[0], &[]);
+    let _b = start(&dirs[1], &["--join", &join_token(&a)]);
+    // This path leads to another directory in each process.
+    let add = "backup repository add r file:///proc/self/cwd/backups --create";
+    assert_fails(&a, add, 2, "at this path: b.");
+    assert!(
+        !dirs[0].path("backups").exists() && a.client.backup_repositories().unwrap().repositories.is_empty()
+    );
+    std::os::unix::fs::symlink(dirs[0].path("backups"), dirs[1].path("backups")).unwrap();
+    assert!(!run(&a, add).contains("warning"));
+}
+
+/// Uses a repository in which only [`PRUNER_KEY`] may delete. Leaves one backup of `vm/a`, which has `data`.
+fn use_append_only_repository(node: &Node, dir: &NodeDir, location: &str, data: &[u8]) {
+    add_repository(node, location);
+    assert!(node.client.backup_repositories().unwrap().repositories[0].append_only);
+    run(node, "backup create vm");
+    assert!(
+        run(node, "backup schedule vm --every 366d --keep-last 1 --verify-every 366d")
+            .contains("no backup expires")
+    );
+    node.wait_until("the schedule has backed up and verified, and nothing else", || {
+        let mut jobs = node.client.operations().unwrap().operations;
+        jobs.retain(|it| it.kind.contains("backup"));
+        jobs.len() == 3 && jobs.iter().all(|it| it.state == OperationState::Done)
+    });
+    assert_fails(node, "backup prune vm --keep-last 1 --yes", 4, "append-only");
+    let prune = format!("backup prune vm --keep-last 1 --yes --repository {location}");
+    offline(&prune, 1, "may not delete");
+    offline_as(PRUNER_KEY, &prune, 0, "backups deleted: 1");
+    run(node, "backup restore vm@latest --to copy");
+    assert!(export(node, dir, "copy/a") == data);
+}
+
+#[test]
+fn store_without_conditions_denies_deletions_and_every_fifth_request() {
+    let dir = member("a");
+    let (node, data, _) = single_node(&dir);
+    let mut requests = 0;
+    let address = start_bucket(move |method, _, key_id| {
+        requests += 1;
+        requests % 5 == 0 || (method == "DELETE" && key_id != PRUNER_KEY)
+    });
+    use_append_only_repository(&node, &dir, &format!("s3://bucket/r --endpoint http://{address}"), &data);
+}
+
+#[test]
+#[ignore = "needs MinIO; the full tier runs it"]
+fn intruder_cannot_destroy_backups_under_the_policies_of_the_manual() {
+    let dir = member("a");
+    let (node, data, _) = single_node(&dir);
+    let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let _minio = Minio::start(&dir, &address, ADMIN_KEY, &node);
+    let client = |key_id: &str, line: &str| {
+        let mut command = Command::new("mc");
+        command.args(["--config-dir", "mc"]).current_dir(dir.path(""));
+        command.env("MC_HOST_store", format!("http://{key_id}:{SECRET_KEY}@{address}"));
+        with_credentials(command, line, key_id)
+    };
+    let perform = |key_id: &str, line: &str| {
+        let (code, output) = client(key_id, line);
+        assert_eq!(code, 0, "{line}: {output}");
+        output
+    };
+    let manual = include_str!("../../../docs/protection/append-only.md");
+    for line in manual.lines().filter_map(|line| line.strip_prefix("mc ")) {
+        perform(ADMIN_KEY, line);
+    }
+    for (key_id, block) in [ACCESS_KEY, PRUNER_KEY].into_iter().zip(manual.split("```json").skip(1)) {
+        std::fs::write(dir.path("policy.json"), block.split_once("```").unwrap().0).unwrap();
+        perform(ADMIN_KEY, &format!("admin user add store {key_id} {SECRET_KEY}"));
+        perform(ADMIN_KEY, &format!("admin policy create store {key_id} policy.json"));
+        perform(ADMIN_KEY, &format!("admin policy attach store {key_id} --user {key_id}"));
+    }
+    let location = format!("s3://backups/site-a --endpoint http://{address}");
+    use_append_only_repository(&node, &dir, &location, &data);
+    let before_attack =
+        String::from_utf8(Command::new("date").args(["-u", "+%FT%T.%NZ"]).output().unwrap().stdout).unwrap();
+
+    // A false backup makes the pruner delete the true one. Then the intruder overwrites whatever is left.
+    node.target("vm", &["vm/a"]);
+    write_block(&node, "vm", 9);
+    run(&node, "backup create vm --full");
+    offline_as(
+        PRUNER_KEY,
+        &format!("backup prune vm --keep-last 1 --yes --repository {location}"),
+        0,
+        "deleted: 1",
+    );
+    for object in perform(ADMIN_KEY, "find store/backups/site-a").lines() {
+        perform(ACCESS_KEY, &format!("cp policy.json {object}"));
+    }
+    offline(&format!("backup list --repository {location}"), 1, "malformed");
+    let versions = perform(ADMIN_KEY, "ls --recursive --versions store/backups");
+    for key_id in [ACCESS_KEY, PRUNER_KEY] {
+        for attack in [
+            "rm --recursive --force --versions store/backups",
+            "version suspend store/backups",
+            "ilm rule rm --all --force store/backups",
+        ] {
+            let (code, output) = client(key_id, attack);
+            assert!(code != 0 && output.contains("Access Denied"), "{key_id}: {attack}: {output}");
+        }
+    }
+    assert_eq!(perform(ADMIN_KEY, "ls --recursive --versions store/backups"), versions);
+
+    perform(ADMIN_KEY, "mb store/rescue");
+    perform(
+        ADMIN_KEY,
+        &format!(
+            "cp --recursive --rewind {} store/backups/site-a/ store/rescue/site-a/",
+            before_attack.trim()
+        ),
+    );
+    let rescued = format!("--repository s3://rescue/site-a --endpoint http://{address}");
+    offline_as(
+        ADMIN_KEY,
+        &format!("backup restore vm@latest {rescued} --image {}", dir.path("image").display()),
+        0,
+        "done",
+    );
+    assert!(std::fs::read(dir.path("image")).unwrap() == data);
 }
 
 /// A MinIO server with the bucket `backups`; killed when dropped.
 struct Minio(Child);
 
 impl Minio {
-    fn start(files: &NodeDir, address: &str, node: &Node) -> Self {
+    fn start(files: &NodeDir, address: &str, root_key: &str, node: &Node) -> Self {
         std::fs::create_dir_all(files.path("s3/backups")).unwrap();
         let mut command = Command::new("minio");
         command
             .args(["server", "--quiet", "--address", address, "--certs-dir"])
             .args([files.path("certs"), files.path("s3")]);
-        command.env("MINIO_ROOT_USER", ACCESS_KEY).env("MINIO_ROOT_PASSWORD", SECRET_KEY);
+        command.env("MINIO_ROOT_USER", root_key).env("MINIO_ROOT_PASSWORD", SECRET_KEY);
         command.env("MINIO_BROWSER", "off").env("MINIO_UPDATE", "off").stdout(Stdio::null());
         let server = Self(command.spawn().expect("`scripts/setup --test full` installs minio"));
         let url = format!("http://{address}/minio/health/cluster");
@@ -337,7 +500,7 @@ fn fresh_cluster_restores_every_backup_from_s3() {
     const VOLUMES: [&str; 2] = ["data", "log"];
     let (files, (mut nodes, dirs)) = (NodeDir::new(), storage_cluster());
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let minio = Minio::start(&files, &address, &nodes[0]);
+    let minio = Minio::start(&files, &address, ACCESS_KEY, &nodes[0]);
     offline(&format!("backup generate-key {}", files.path("key").display()), 0, "");
     let location =
         format!("s3://backups/site --endpoint http://{address} --key-file {}", files.path("key").display());
@@ -367,12 +530,12 @@ fn fresh_cluster_restores_every_backup_from_s3() {
     let job = start_job(&nodes[0], "create vm@s0");
     wait_for_progress(&nodes[0], job);
     drop(minio);
-    nodes[0].wait_until("the outage is reported", || has_warning(&nodes[0], "is failing"));
+    nodes[0].await_finding(&codes::backups::BACKUP_JOB_RETRYING);
     assert_fails(&nodes[0], "backup list", 1, "refused");
     wait_for_writes();
     wait_until_rebuilt(&nodes[0], &loads[0]);
     kill_owner(&mut nodes, "vm");
-    let (node, _minio) = (&nodes[0], Minio::start(&files, &address, &nodes[0]));
+    let (node, _minio) = (&nodes[0], Minio::start(&files, &address, ACCESS_KEY, &nodes[0]));
     wait_for_writes();
     add_repository(node, &location);
     run(node, &format!("operation wait {job}"));
@@ -399,7 +562,7 @@ fn fresh_cluster_restores_every_backup_from_s3() {
     let growth = size_of_files(&files.path("s3/backups")) - before;
     println!("a change of 1 % uploaded {:.2} %", growth as f64 * 100.0 / VOLUME_BYTES as f64);
     assert!((VOLUME_BYTES / 110..=VOLUME_BYTES / 50).contains(&growth));
-    assert!(!node.log().contains(SECRET_KEY) && !has_warning(node, "backup"));
+    assert!(!node.log().contains(SECRET_KEY) && !has_finding(node, &codes::backups::BACKUP_JOB_RETRYING));
     let hashes = |node: &Node, source: &str| {
         VOLUMES.map(|it| ashlar_state::SecretHash::of(&export(node, &files, &format!("{source}/{it}"))))
     };

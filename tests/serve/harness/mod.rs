@@ -1,6 +1,7 @@
 //! Fixtures shared by the tests: a node process, test hosts and small file systems.
 
 pub mod binary;
+pub mod bucket;
 #[allow(dead_code, reason = "shared with tests that use more of it")]
 #[path = "../../../target-iscsi/tests/common/bytes.rs"]
 mod bytes;

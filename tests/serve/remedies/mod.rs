@@ -2,6 +2,7 @@
 //! they have the fault at hand. The step `remedies` of the full tier runs the ignored tests of this module.
 
 mod access;
+mod backups;
 mod device_contents;
 mod mirrors;
 mod space;

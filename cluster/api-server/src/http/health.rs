@@ -127,7 +127,7 @@ async fn cluster_status(mirror: &MirrorHandle, control: &ControlHandle) -> Statu
     let (live, cluster) = tokio::join!(report(control, &state, Scope::Summary), cluster::status(control));
     let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
     view.findings.extend(super::protection::schedules::findings(&state, now_ms()));
-    view.warnings.extend(ashlar_backup::views::warnings(&state));
+    view.findings.extend(ashlar_backup::status::findings(&state));
     view.findings.extend(mirror.findings().await);
     view.health = view.health.max(Health::of(&view.findings));
     let mut view = spawn_planner(move || {

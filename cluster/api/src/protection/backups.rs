@@ -47,7 +47,7 @@ pub enum BackupJobRequest {
     },
     /// Restore a backup into a new group. That has the policy of the original, unless a field says otherwise.
     Restore {
-        /// `group@backup`.
+        /// `group@backup`, or `group@latest` for the newest.
         backup: String,
         /// The new group; by default it has the original name.
         to: Option<String>,
@@ -84,7 +84,7 @@ pub enum BackupJobRequest {
     },
     /// Download and check a backup.
     Verify {
-        /// `group@backup`.
+        /// `group@backup`, or `group@latest` for the newest.
         backup: String,
     },
     /// Delete a backup. Needs the admin role.
@@ -128,6 +128,8 @@ pub struct RepositoryView {
     /// Whether it accepts backups of encrypted groups without encrypting them.
     #[serde(default)]
     pub allow_plaintext: bool,
+    /// Whether the cluster deletes nothing in it. The retention of schedules then has no effect.
+    pub append_only: bool,
     /// The bandwidth limit of each job.
     pub bytes_per_second: Option<u64>,
     /// The groups of this cluster that are backed up to it, and others whose backups have problems.
@@ -137,6 +139,12 @@ pub struct RepositoryView {
     /// True in the response to the request that has created it.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub created: bool,
+    /// In the response to adding a directory, the nodes that did not answer whether they share it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unchecked_nodes: Vec<String>,
+    /// In the response to its removal, those of its snapshots that remain because they are in use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remaining_snapshots: Vec<String>,
 }
 
 /// The schedule of all groups that match a selector.
@@ -197,7 +205,7 @@ pub struct BackupView {
     pub scheduled: bool,
     /// Whether it needs an object that a job has found missing, truncated or altered.
     pub corrupt: bool,
-    /// When it passed its last verification. Null if there was none, or if that one failed.
+    /// When it passed its last verification. Null if there was none, if that one failed, or if it is damaged.
     pub verified_ms: Option<u64>,
     /// Whether its last verification failed.
     pub verification_failed: bool,

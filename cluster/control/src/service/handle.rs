@@ -82,6 +82,9 @@ pub struct MemberStatus {
 
 type Reply<T> = oneshot::Sender<T>;
 
+/// A path, and the sender of the answer whether it exists.
+type FileProbe = (String, Reply<bool>);
+
 /// A submitted action.
 pub(super) struct Job {
     pub action: Action,
@@ -195,6 +198,7 @@ pub struct ControlHandle {
     jobs: async_channel::Sender<Job>,
     saves: async_channel::Sender<Job>,
     queries: async_channel::Sender<Query>,
+    pub(super) file_probes: Arc<(async_channel::Sender<FileProbe>, async_channel::Receiver<FileProbe>)>,
     published: Arc<Mutex<Published>>,
     /// Signals every change that a task of the control plane may wait for.
     changed: Arc<event_listener::Event>,
@@ -230,6 +234,7 @@ impl ControlHandle {
             jobs: to_jobs,
             saves: to_saves,
             queries: to_queries,
+            file_probes: Arc::new(async_channel::bounded(QUEUE_MAX)),
             published: Arc::new(Mutex::new(published)),
             changed: Arc::default(),
             ownership: Arc::default(),

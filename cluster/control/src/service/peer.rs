@@ -340,6 +340,7 @@ impl<'a, E: Env> Peers<'a, E> {
                 let chain = certificates::issue(control, &subject, lifetime, self.replica.env().wall_ms())?;
                 Response::Chain(chain.into_iter().map(|certificate| certificate.0).collect())
             }
+            Request::FileExists { path } => Response::FileExists(control.probe_file(path).await?),
             Request::Diff(query) => Response::Diff(storage.diff(query).await?),
             Request::Transfer { group, transfer } => {
                 transfer::execute(self.replica, storage, group, transfer).await?

@@ -66,6 +66,17 @@ impl Backups {
         time_ms: u64,
     ) -> Result<(Option<Name>, Vec<ScheduleId>), Reason> {
         let record = self.find_repository(repository)?;
+        let deletes =
+            matches!(task, BackupTask::Delete { .. } | BackupTask::Prune { .. } | BackupTask::Expire { .. });
+        if deletes && record.location.append_only {
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                format!("repository {repository} is append-only"),
+            )
+            .hint(
+                "on a machine outside the cluster, use a key that can delete, and the URL as --repository",
+            ));
+        }
         let is_rival = |job: &BackupJob| {
             job.task == *task || (task.source().is_some() && job.task.source() == task.source())
         };

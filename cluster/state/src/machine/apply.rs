@@ -163,12 +163,19 @@ impl State {
         let mut events = self.dispatch(&action, time_ms)?;
         // The tombstones of a deleted group also stand for its last volume.
         let is_covered = events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }));
-        let is_needed = !is_covered && !self.membership.is_removed(self.local_node());
         let tombstones: Vec<_> =
-            events.iter().filter_map(Tombstone::of_event).filter(|_| is_needed).collect();
-        events.extend(
-            tombstones.into_iter().map(|tombstone| self.tombstones.add(self.local_node(), tombstone)),
-        );
+            events.iter().filter_map(Tombstone::of_event).filter(|_| !is_covered).collect();
+        for tombstone in tombstones {
+            // The removal of a repository deletes snapshots of groups that other nodes own.
+            let owner = match tombstone {
+                Tombstone::Snapshot { group, .. } => self.catalog.group_by_id(group).map(|(_, it)| it.owner),
+                _ => None,
+            };
+            let node = owner.unwrap_or(self.local_node());
+            if !self.membership.is_removed(node) {
+                events.push(self.tombstones.add(node, tombstone));
+            }
+        }
         Ok(events)
     }
 

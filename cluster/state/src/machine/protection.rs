@@ -8,10 +8,10 @@ use crate::event_log::sanitized;
 use crate::exports::activation::Site;
 use crate::model::event::Outcome;
 use crate::{
-    Action, ApiErrorKind, BackupAction, BackupJob, BackupProblems, BackupTask, Event, ExportChange,
-    ImportAction, ImportPurpose, Map, MirrorAction, MirrorChange, MirrorRole, Name, Operation, OperationKind,
-    OperationState, ProjectName, Reason, Schedule, ScheduleAction, Severity, Snapshot, SnapshotName,
-    Temporaries, TemporariesStep, Volume, VolumeName,
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupProblems, BackupRepository, BackupTask, Event,
+    ExportChange, ImportAction, ImportPurpose, Map, MirrorAction, MirrorChange, MirrorRole, Name, Operation,
+    OperationKind, OperationState, ProjectName, Reason, Schedule, ScheduleAction, Severity, Snapshot,
+    SnapshotName, Temporaries, TemporariesStep, Volume, VolumeName,
 };
 
 /// Maximum number of snapshots that one action deletes. The owner's intents wait while it releases them.
@@ -350,9 +350,7 @@ impl State {
             BackupAction::SetRepository { repository, id, location } => {
                 self.backups.set_repository(repository, *id, location)
             }
-            BackupAction::RemoveRepository { repository } => {
-                self.backups.remove_repository(&self.operations, repository)
-            }
+            BackupAction::RemoveRepository { repository } => self.remove_repository(repository),
             BackupAction::SetSchedule { repository, group, schedule } => {
                 self.backups.set_schedule(&self.catalog, repository, group, *schedule, time_ms)
             }
@@ -375,6 +373,33 @@ impl State {
                 self.start_backup_job(*id, repository, task, time_ms)
             }
         }
+    }
+
+    /// Returns the snapshots that jobs have taken for `repository`, as the bases of incremental backups.
+    pub fn snapshots_of_repository(&self, repository: &BackupRepository) -> Vec<SnapshotName> {
+        let mut snapshots = Vec::new();
+        for (name, group) in self.catalog.groups() {
+            let own = group.snapshots.values().filter(|it| repository.job_of_snapshot(&it.name).is_some());
+            snapshots.extend(own.map(|it| SnapshotName { group: name.clone(), snapshot: it.name.clone() }));
+        }
+        snapshots
+    }
+
+    /// Forgets a repository, and deletes those of its snapshots that an operator could delete at once.
+    fn remove_repository(&mut self, name: &Name) -> Outcome {
+        let snapshots = self.snapshots_of_repository(self.backups.find_repository(name)?);
+        let mut events = self.backups.remove_repository(&self.operations, name)?;
+        for snapshot in snapshots {
+            let deletion = Action::DeleteSnapshot { snapshot: snapshot.clone() };
+            // An intent may be restoring or cloning the snapshot.
+            if !self.intents.has_any(&snapshot.group)
+                && !self.catalog.groups()[&snapshot.group].is_unconfirmed
+                && self.check_import_access(&deletion).is_ok()
+            {
+                events.extend(self.delete_snapshot(&snapshot).unwrap_or_default());
+            }
+        }
+        Ok(events)
     }
 
     fn report_backup_problems(

@@ -16,7 +16,8 @@ use uuid::Uuid;
 pub(crate) use envelope::{Keys, Kind};
 pub(crate) use index::{Index, Pack, push_block};
 
-pub(crate) const VERSION: u32 = 1;
+/// The format of new repositories. Format 1 differs only in where a catalog is.
+pub(crate) const VERSION: u32 = 2;
 pub(crate) const BLOCK_BYTES: usize = 4096;
 /// Maximum number of blocks in a pack: 4 MiB.
 pub(crate) const PACK_BLOCKS: usize = 1024;
@@ -254,11 +255,11 @@ pub(crate) struct Lease {
     pub writes: Option<(u64, Origin)>,
 }
 
-/// The only mutable object of a group, and the authority on which of its backups exist.
+/// The only mutable state of a group, and the authority on which of its backups exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Catalog {
     pub group: Name,
-    /// Changes with every write, so that no entity tag recurs.
+    /// Changes with every write. Is nil in a catalog that has never been stored.
     pub revision: Uuid,
     /// The catalog has issued the backup numbers from `first` up to, but excluding, `next`.
     pub first: u64,

@@ -1,5 +1,6 @@
 //! One job on its runner: attempts until it has an outcome, and then the cleanup.
 
+use std::cell::RefCell;
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
@@ -13,14 +14,13 @@ use ashlar_state::{
 use futures_util::FutureExt;
 use uuid::Uuid;
 
+use super::retry::Attempts;
 use super::slots::Slots;
 use super::volumes::{ImportSink, SnapshotSource};
-use crate::prune::{Pruned, Selection};
+use crate::prune::Selection;
 use crate::{Error, Progress, Repository, Result};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// Attempts after which an I/O error or denied access counts as permanent. They span 30 s.
-const FAILURES_MAX: u32 = 6;
 /// How long an unreachable store may delay the end of a job.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -30,6 +30,7 @@ struct Job {
     epoch: u64,
     record: BackupJob,
     progress: Progress,
+    attempts: RefCell<Attempts>,
 }
 
 /// Gives a job its outcome, or ends one that has it. Is aborted if the job moves to another node.
@@ -41,7 +42,7 @@ pub(super) async fn run(control: ControlHandle, operation: Operation, slots: Rc<
     let is_resumable = !matches!(record.task, BackupTask::VerifyOldest { .. });
     let counters = if is_resumable { report.progress } else { OperationProgress::default() };
     let progress = Progress { counters: counters.into(), ..Progress::default() };
-    let job = Job { control, number, epoch, record: *record, progress };
+    let job = Job { control, number, epoch, record: *record, attempts: RefCell::default(), progress };
     if report.state.is_outcome() {
         let mut attempts = 0;
         while let Err(error) =
@@ -123,14 +124,9 @@ impl Job {
 
     async fn open(&self) -> Result<Repository> {
         let record = self.control.state().backups().find_repository(&self.record.repository)?.clone();
-        Repository::open(&record.location.revealed(self.control.keys())?, Some(record.id)).await
-    }
-
-    /// Opens the repository to add or delete backups. It may have been copied to another server since its creation.
-    async fn open_for_writing(&self) -> Result<Repository> {
-        let repository = self.open().await?;
-        repository.store.check_conditional_writes().await?;
-        Ok(repository)
+        let retry_window = self.attempts.borrow().retry_window();
+        Repository::open_with(&record.location.revealed(self.control.keys())?, Some(record.id), retry_window)
+            .await
     }
 
     /// Repeats attempts until one succeeds or fails permanently. Returns a remark for the operator.
@@ -138,7 +134,7 @@ impl Job {
         let queue = slots.queue_of(&self.record.task);
         let group = self.record.task.group().as_str();
         let project = self.control.state().tenancy().project_of(group).map(|(name, _)| name.clone());
-        let (mut attempts, mut failures) = (0, 0);
+        let mut is_logged = false;
         loop {
             let slot = queue.acquire(project.as_ref()).await;
             let result = tokio::select! {
@@ -146,13 +142,12 @@ impl Job {
                 never = self.report_progress() => match never {},
             };
             drop(slot);
-            failures += u32::from(matches!(result, Err(Error::Refused(..))));
-            let cause = match result {
-                Err(Error::Unavailable(cause)) => cause,
-                Err(Error::Refused(ApiErrorKind::Failed, cause)) if failures < FAILURES_MAX => cause,
-                other => return other,
+            let Err(error) = result else { return result };
+            let Some(pause) = self.attempts.borrow_mut().record_failure(&error, self.progress.get()) else {
+                return Err(error);
             };
-            if attempts == 0 {
+            let cause = error.to_string();
+            if !std::mem::replace(&mut is_logged, true) {
                 let what = self.record.task.describe(&self.record.repository);
                 let message =
                     format!("operation {} ({what}) was interrupted, and is retried: {cause}", self.number);
@@ -160,7 +155,7 @@ impl Job {
             }
             // The next attempt reports again.
             let _ = self.report(OperationState::Running, Some(cause)).await;
-            back_off(&mut attempts).await;
+            tokio::time::sleep(pause).await;
         }
     }
 
@@ -174,7 +169,7 @@ impl Job {
                 // A snapshot that an operator has named is gone if all its volumes were deleted.
                 let is_own = matches!(self.record.task, BackupTask::Create { snapshot: None, .. });
                 let source = SnapshotSource::take(control, *group, name, is_own, *full).await?;
-                let repository = self.open_for_writing().await?;
+                let repository = self.open().await?;
                 self.report_if_vanished(&repository, *group).await?;
                 repository.back_up(source.manifest(&self.record, backup)?, &source, progress).await?;
                 let remark = "objects of the previous backup were damaged. This backup is complete, and the affected ones are marked";
@@ -217,22 +212,14 @@ impl Job {
                 self.prune(group, Selection::Scheduled(*of, &retentions)).await
             }
             BackupTask::Repair { group } => {
-                let (backups, unreadable) = self.open_for_writing().await?.repair(group).await?;
+                let (backups, unreadable) = self.open().await?.repair(group).await?;
                 Ok(Some(format!("backups: {backups}, unreadable manifests: {unreadable}")))
             }
         }
     }
 
     async fn prune(&self, group: &Name, selection: Selection<'_>) -> Result<Option<String>> {
-        let Pruned { backups, in_use, frozen, freed_bytes } =
-            self.open_for_writing().await?.prune(group, selection).await?;
-        self.progress.add(0, freed_bytes);
-        let mut remark = format!("backups deleted: {backups}");
-        remark.extend((in_use > 0).then(|| format!(", retained because they are in use: {in_use}")));
-        remark.extend(
-            (frozen > 0).then(|| format!(", retained until `ashlar backup repair {group}`: {frozen}")),
-        );
-        Ok(Some(remark))
+        Ok(Some(self.open().await?.prune(group, selection, &self.progress).await?.to_string()))
     }
 
     /// Deletes what the outcome has made obsolete, and ends the job.
@@ -282,11 +269,10 @@ impl Job {
     /// Deletes the snapshots of earlier jobs after a success, and otherwise that of this job.
     async fn delete_snapshots(&self, group: GroupId, is_done: bool) -> Result<()> {
         let state = self.control.state();
-        let prefix = state.backups().find_repository(&self.record.repository)?.snapshot_prefix();
+        let repository = state.backups().find_repository(&self.record.repository)?;
         let Some((name, group)) = state.catalog().group_by_id(group) else { return Ok(()) };
         for snapshot in group.snapshots.values() {
-            let job =
-                snapshot.name.as_str().strip_prefix(&prefix).and_then(|number| number.parse::<u64>().ok());
+            let job = repository.job_of_snapshot(&snapshot.name);
             if job.is_some_and(|job| if is_done { job < self.number } else { job == self.number }) {
                 let snapshot = SnapshotName { group: name.clone(), snapshot: snapshot.name.clone() };
                 // A snapshot that is in use is left to the next backup.
@@ -303,8 +289,12 @@ impl Job {
     /// Applies the retention of the schedules in a job of its own, whose failure does not affect the backup.
     async fn start_pruning(&self, group: &Name, id: GroupId) -> Result<()> {
         let (state, repository) = (self.control.state(), self.record.repository.clone());
-        let retentions = state.backups().find_repository(&repository)?.retentions(id);
-        if retentions.iter().any(|(schedule, it)| self.record.schedules.contains(schedule) && !it.is_empty())
+        let record = state.backups().find_repository(&repository)?;
+        if !record.location.append_only
+            && record
+                .retentions(id)
+                .iter()
+                .any(|(schedule, it)| self.record.schedules.contains(schedule) && !it.is_empty())
         {
             let task = BackupTask::Expire { group: group.clone(), of: id };
             // If this fails, the next backup prunes.

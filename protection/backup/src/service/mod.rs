@@ -2,6 +2,7 @@
 
 mod job;
 pub(crate) mod policy;
+pub(crate) mod retry;
 mod slots;
 pub(crate) mod volumes;
 
@@ -18,6 +19,7 @@ use tokio::task::{JoinHandle, LocalSet};
 use uuid::Uuid;
 
 use self::slots::Slots;
+use crate::shared_directory::answer_probes;
 use crate::{default_name, now_ms};
 
 /// The thread's nice value. The helper threads that compress and encrypt inherit it.
@@ -45,6 +47,7 @@ impl Service {
                     _ = stopped => {}
                     () = run_jobs(&control) => {}
                     () = run_schedules(&control) => {}
+                    () = answer_probes(&control) => {}
                 }
             });
             // A hung file system must not delay the node's shutdown.

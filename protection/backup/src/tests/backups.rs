@@ -66,7 +66,7 @@ async fn restore_advances_through_repeated_outages() {
         (Fixture::with(&[&snapshot]).await, Memory::default(), Progress::default());
     for seed in 0..40 {
         // One attempt would need more than 60 steps.
-        fixture.store.inject(Faults { seed, down_at: Some(20), ..Faults::default() });
+        fixture.store.inject(Faults { seed, down_at: Some(30), ..Faults::default() });
         if fixture
             .repository
             .read(&snapshot.name(), None, Uuid::nil(), Some(&memory), &progress)
@@ -163,9 +163,9 @@ async fn wrong_keys_and_unsafe_stores_are_refused() {
     fixture.corrupt(".json", Corruption::Delete).await;
     assert!(refusal(&fixture.store, Some(7)).await.contains("backups exist"));
     let store = Arc::new(FaultyStore::default());
-    store.inject(Faults { ignores_conditions: true, ..Faults::default() });
-    assert!(refusal(&store, None).await.contains("conditional writes"));
-    store.inject(Faults { resets: 2, ..Faults::default() });
+    store.inject(Faults { lists_nothing: true, ..Faults::default() });
+    assert!(refusal(&store, None).await.contains("consistent listings"));
+    store.reset();
     assert_eq!(refusal(&store, None).await, "");
     assert!(refusal(&store, Some(7)).await.contains("not encrypted"));
 }
@@ -234,6 +234,10 @@ async fn repository_of_format_1_stays_readable() {
         .await
         .unwrap();
     assert!(memory.0.into_inner() == [vec![1; 4096], vec![0; 4096], vec![2; 512]].concat());
+    let next = Snapshot::filled(1, 1);
+    repository.back_up(next.manifest(), &next, &Progress::default()).await.unwrap();
+    let list = repository.list(None, None, None).await.unwrap();
+    assert!(list.warnings.is_empty() && list.backups.len() == 2, "{list:?}");
 }
 
 #[test]

@@ -56,7 +56,7 @@ async fn failed_verification_is_listed_until_one_passes() {
 async fn outage_marks_nothing() {
     let [a, b, c] = history();
     let fixture = Fixture::with(&[&a, &b]).await;
-    for step in 0..40 {
+    for step in 0..70 {
         fixture.store.inject(Faults { down_at: Some(step), omits_objects: true, ..Faults::default() });
         let results = [fixture.verify(&b).await, fixture.back_up(&c).await.map(drop)];
         assert!(results.iter().all(|it| matches!(it, Ok(()) | Err(Error::Unavailable(_)))), "{results:?}");
@@ -76,10 +76,14 @@ async fn backup_that_races_with_a_verification_is_intact_or_marked() {
         fixture.corrupt(".pack", Corruption::Alter).await;
         fixture.store.inject(Faults { seed, ..Faults::default() });
         let late = async {
-            tokio::time::sleep(Duration::from_secs(seed % 6 * 10)).await;
+            tokio::time::sleep(Duration::from_secs(seed % 6 * 25)).await;
             fixture.back_up(&b).await
         };
-        let (_, first) = tokio::join!(fixture.verify(&a), late);
+        let verify = async {
+            tokio::time::sleep(Duration::from_secs(30)).await;
+            fixture.verify(&a).await
+        };
+        let (_, first) = tokio::join!(verify, late);
         fixture.back_up(&b).await.unwrap();
         let is_marked = fixture.marked().await.contains(&b.name().to_string());
         assert_eq!(fixture.restore(&b).await.is_err(), is_marked, "seed {seed}");
@@ -116,7 +120,7 @@ async fn restore_skips_exactly_the_damaged_data_across_runners() {
     let lost = [BLOCK..2 * BLOCK, 4 * BLOCK..8 * BLOCK, 16 * BLOCK..23 * BLOCK + 512];
     let mut expected = b.data.clone();
     lost.iter().for_each(|it| expected[it.start as usize..it.end as usize].fill(0));
-    for step in 0..30 {
+    for step in 0..60 {
         for is_same_runner in [false, true] {
             let (memory, first, name) = (Memory(RefCell::default(), true), Progress::default(), b.name());
             fixture.store.inject(Faults { seed: step, down_at: Some(step), ..Faults::default() });
@@ -160,13 +164,13 @@ async fn scheduled_verifications_take_turns_despite_damage() {
 async fn vanished_backups_differ_from_deleted_ones() {
     let ([a, ..], group) = (history(), name("vm"));
     let fixture = Fixture::with(&[&a]).await;
-    fixture.repository.prune(&group, Selection::One(a.manifest().summary.id)).await.unwrap();
+    fixture.repository.delete(&a.name()).await.unwrap();
     assert_eq!(fixture.repository.lacks(&group).await, Ok(false));
-    fixture.corrupt("catalog", Corruption::Delete).await;
+    fixture.corrupt_catalog(Corruption::Delete).await;
     assert_eq!(fixture.repository.lacks(&group).await, Ok(true));
 
     let fixture = Fixture::with(&[&a]).await;
-    fixture.corrupt("catalog", Corruption::Delete).await;
+    fixture.corrupt_catalog(Corruption::Delete).await;
     assert_eq!(fixture.repository.lacks(&group).await, Ok(false));
     fixture.corrupt(".manifest", Corruption::Delete).await;
     assert_eq!(fixture.repository.lacks(&group).await, Ok(true));
@@ -177,7 +181,7 @@ async fn rebuilt_catalog_warns_of_unreadable_manifests_until_its_repair() {
     let [a, b, _] = history();
     let fixture = Fixture::with(&[&a, &b]).await;
     fixture.corrupt(".manifest", Corruption::Alter).await;
-    fixture.corrupt("catalog", Corruption::Delete).await;
+    fixture.corrupt_catalog(Corruption::Delete).await;
     // The first restore stores the catalog.
     for _ in 0..2 {
         let warnings = fixture.repository.list(None, None, None).await.unwrap().warnings;

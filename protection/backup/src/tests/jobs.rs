@@ -1,5 +1,6 @@
-//! The rules of the control state on which the service relies, and the warnings that follow from them.
+//! The rules of the control state on which the service relies, and the findings that follow from them.
 
+use ashlar_api::codes::backups::BACKUP_FAILED;
 use ashlar_state::testing::{
     N1, N2, device_on, log_volume, name, perform, recover_alone, snapshot_name, storage_cluster_of, submit,
 };
@@ -12,7 +13,7 @@ use uuid::Uuid;
 
 use crate::Error;
 use crate::service::volumes::readable_volume;
-use crate::views::warnings;
+use crate::status::findings;
 
 const END: Action = Action::Report(NodeReport::FinishOperation { operation: 1, failure: None });
 
@@ -76,7 +77,7 @@ fn scheduled_job_starts_once_holds_its_snapshot_and_fences_its_former_runner() {
     assert_eq!(apply_as(&mut state, N1, fail(1)), Err(ApiErrorKind::Conflict));
     assert_eq!(apply_as(&mut state, N2, END), Err(ApiErrorKind::Conflict), "it has no outcome");
     apply_as(&mut state, N2, fail(2)).and(apply_as(&mut state, N2, END)).unwrap();
-    assert_eq!(warnings(&state), ["the backup of group vm to r is failing: denied"]);
+    assert!(matches!(&findings(&state)[..], [only] if only.is(&BACKUP_FAILED)));
     assert_eq!(apply(&mut state, create), Err(ApiErrorKind::Conflict));
 }
 
@@ -215,6 +216,19 @@ fn vanished_backups_warn_and_make_a_backup_due() {
         "that name never had a backup"
     );
     apply(&mut state, vanished("vm")).unwrap();
-    assert!(warnings(&state)[0].contains("have vanished"));
+    assert!(matches!(&findings(&state)[..], [only] if only.is(&BACKUP_FAILED)));
     assert_eq!(apply(&mut state, create), Ok(()));
+}
+
+#[test]
+fn removing_a_repository_has_the_owner_delete_only_its_snapshots() {
+    let mut state = cluster();
+    for text in ["vm@backup-00000000-1", "vm@backup-00000000-mine", "vm@backup-11111111-2"] {
+        perform(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot_name(text), id: None });
+    }
+    apply_as(&mut state, N2, Action::Backup(BackupAction::RemoveRepository { repository: name("r") }))
+        .unwrap();
+    let remaining = state.catalog().groups()[&name("vm")].snapshots.values().map(|it| it.name.as_str());
+    assert_eq!(Vec::from_iter(remaining), ["backup-00000000-mine", "backup-11111111-2"]);
+    assert_eq!([N1, N2].map(|node| state.tombstones().of(node).count()), [1, 0]);
 }

@@ -6,6 +6,7 @@ mod jobs;
 mod policy;
 mod pruning;
 mod store;
+mod weak_stores;
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -203,9 +204,7 @@ impl Fixture {
     }
 
     async fn keep_last(&self, last: u32) -> Result<Pruned> {
-        self.repository
-            .prune(&name("vm"), Selection::Expired(Retention { last, ..Retention::default() }))
-            .await
+        self.repository.delete_expired(&name("vm"), Retention { last, ..Retention::default() }).await
     }
 
     async fn names(&self) -> Vec<String> {
@@ -220,6 +219,12 @@ impl Fixture {
 
     async fn verify(&self, snapshot: &Snapshot) -> Result<()> {
         self.repository.verify(&snapshot.name(), &Progress::default()).await
+    }
+
+    /// Corrupts the newest version of the catalog.
+    async fn corrupt_catalog(&self, how: Corruption) {
+        let newest = self.store.objects(".version").await.pop().unwrap();
+        self.corrupt(newest.location.filename().unwrap(), how).await;
     }
 
     /// Corrupts the first object whose name ends with `suffix`.

@@ -53,8 +53,12 @@ async fn pruners_race_with_backups_and_a_restore() {
         }
         fixture.keep_last(1).await.unwrap();
         fixture.restore(&e).await.unwrap();
-        fixture.repository.prune(&name("vm"), Selection::One(e.manifest().summary.id)).await.unwrap();
-        assert_eq!(fixture.store.objects("").await.len(), 3, "only the descriptors and the catalog remain");
+        fixture.repository.delete(&e.name()).await.unwrap();
+        assert_eq!(
+            fixture.store.objects("").await.len(),
+            4,
+            "only the three descriptors and the catalog remain"
+        );
     }
 }
 
@@ -77,7 +81,7 @@ async fn pruning_survives_an_outage_at_any_step() {
 async fn interrupted_restore_pins_its_backup() {
     let [a, b, ..] = history();
     let fixture = Fixture::with(&[&a, &b]).await;
-    fixture.store.inject(Faults { down_at: Some(6), ..Faults::default() });
+    fixture.store.inject(Faults { down_at: Some(16), ..Faults::default() });
     fixture.restore(&a).await.unwrap_err();
     fixture.store.reset();
     assert_eq!(fixture.keep_last(1).await, Ok(Pruned { in_use: 1, ..Pruned::default() }));
@@ -118,9 +122,7 @@ async fn damaged_metadata_retains_what_it_could_need_until_its_backup_expires() 
             fixture.back_up(&c).await.and(fixture.back_up(&d).await).unwrap();
             let bytes = fixture.store.inner.get(&object.location).await.unwrap().bytes().await.unwrap();
             fixture.corrupt(object.location.filename().unwrap(), how).await;
-            let delete = async |it: &Snapshot| {
-                fixture.repository.prune(&name("vm"), Selection::One(it.manifest().summary.id)).await.unwrap()
-            };
+            let delete = async |it: &Snapshot| fixture.repository.delete(&it.name()).await.unwrap();
             delete(&a).await;
             assert_eq!(fixture.marked().await, [b.name().to_string()], "{suffix} {how:?}");
             assert!(delete(&c).await.freed_bytes > 8 * BLOCK, "later objects are still freed");
@@ -144,14 +146,14 @@ async fn lost_catalog_is_rebuilt_and_prunes_nothing_old_until_its_repair() {
             (&fixture.store.inner, fixture.store.objects(".manifest").await.remove(1).location);
         let bytes = inner.get(&late).await.unwrap().bytes().await.unwrap();
         inner.delete(&late).await.unwrap();
-        fixture.corrupt("catalog", how).await;
+        fixture.corrupt_catalog(how).await;
         let old = fixture.store.objects(".pack").await;
         assert_eq!(fixture.repository.list(None, None, None).await.unwrap().warnings.len(), 1);
         fixture.back_up(&d).await.and(fixture.back_up(&e).await).unwrap();
         assert_eq!(d.read_bytes.replace(0), d.data.len(), "nothing builds on a backup of unknown state");
         let pruned = fixture.keep_last(1).await.unwrap();
         assert_eq!((pruned.backups, pruned.frozen), (1, 2));
-        let refused = fixture.repository.prune(&group, Selection::One(a.manifest().summary.id)).await;
+        let refused = fixture.repository.delete(&a.name()).await;
         assert!(matches!(refused, Err(Error::Refused(_, it)) if it.contains("backup repair vm")));
         let packs = fixture.store.objects(".pack").await;
         assert!(old.iter().all(|it| packs.contains(it)));
@@ -171,9 +173,8 @@ async fn lost_catalog_is_rebuilt_and_prunes_nothing_old_until_its_repair() {
 #[tokio::test(start_paused = true)]
 async fn data_without_catalog_or_manifests_is_not_garbage() {
     let fixture = Fixture::with(&[&history()[0]]).await;
-    for suffix in ["catalog", ".manifest"] {
-        fixture.corrupt(suffix, Corruption::Delete).await;
-    }
+    fixture.corrupt_catalog(Corruption::Delete).await;
+    fixture.corrupt(".manifest", Corruption::Delete).await;
     assert_eq!(fixture.keep_last(1).await, Ok(Pruned::default()));
     assert!(fixture.repository.problems(&name("vm")).await.unwrap().is_rebuilt);
 }
@@ -191,7 +192,11 @@ async fn retention_spares_manual_foreign_and_last_good_backups() {
     let newest = fixture.store.objects(".manifest").await.pop().unwrap();
     fixture.corrupt(newest.location.filename().unwrap(), Corruption::Alter).await;
     let schedules = [(ScheduleId::OWN, Retention { last: 1, ..Retention::default() })];
-    fixture.repository.prune(&group, Selection::Scheduled(GroupId(1), &schedules)).await.unwrap();
+    fixture
+        .repository
+        .prune(&group, Selection::Scheduled(GroupId(1), &schedules), &Progress::default())
+        .await
+        .unwrap();
     assert_eq!(fixture.names().await, [&a, &b, &d, &e].map(|it| it.name().to_string()));
     fixture.keep_last(1).await.unwrap();
     assert_eq!(fixture.names().await, [&b, &d, &e].map(|it| it.name().to_string()));
@@ -238,6 +243,10 @@ async fn schedule_expires_only_its_own_backups() {
     }
     let schedules =
         [(gold, 2), (cheap, 1)].map(|(id, last)| (id, Retention { last, ..Retention::default() }));
-    fixture.repository.prune(&name("vm"), Selection::Scheduled(GroupId(1), &schedules)).await.unwrap();
+    fixture
+        .repository
+        .prune(&name("vm"), Selection::Scheduled(GroupId(1), &schedules), &Progress::default())
+        .await
+        .unwrap();
     assert_eq!(fixture.names().await, [&a, &b, &c, &e].map(|it| it.name().to_string()));
 }

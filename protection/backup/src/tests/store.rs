@@ -1,4 +1,5 @@
 //! An object store in memory that delays requests, fails them, loses replies, and omits objects from listings.
+//! It panics at a conditional write, and at a write that changes an object.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,11 +19,16 @@ pub struct Faults {
     pub seed: u64,
     /// The store goes down at this step. A write has a step before it takes effect, and one after.
     pub down_at: Option<u64>,
-    /// The number of further writes that fail before they take effect.
-    pub resets: u32,
+    /// The share of requests that are denied at once.
+    pub denied_percent: u64,
+    pub denies_deletes: bool,
     pub is_full: bool,
+    /// Listings omit manifests, indexes and packs.
     pub omits_objects: bool,
-    pub ignores_conditions: bool,
+    /// Listings lag so far behind that they show nothing.
+    pub lists_nothing: bool,
+    /// The next listing fails after a few objects.
+    pub fails_second_page: bool,
     /// Each write is sent twice, as by a client that has lost the first reply.
     pub repeats_writes: bool,
     pub steps: u64,
@@ -39,6 +45,10 @@ fn failure(cause: &str) -> Error {
     Error::Generic { store: "test", source: cause.into() }
 }
 
+fn denial() -> Error {
+    Error::PermissionDenied { path: String::new(), source: "denied".into() }
+}
+
 impl FaultyStore {
     pub fn inject(&self, faults: Faults) {
         *self.faults.lock().unwrap() = faults;
@@ -52,6 +62,16 @@ impl FaultyStore {
     pub async fn objects(&self, suffix: &str) -> Vec<ObjectMeta> {
         let all: Vec<ObjectMeta> = self.inner.list(None).try_collect().await.unwrap();
         all.into_iter().filter(|object| object.location.to_string().ends_with(suffix)).collect()
+    }
+
+    /// Performs the first step of a request, unless the request is denied.
+    async fn begin(&self) -> Result<Faults> {
+        let faults = *self.faults.lock().unwrap();
+        if super::random(!faults.steps) % 100 < faults.denied_percent {
+            self.faults.lock().unwrap().steps += 1;
+            return Err(denial());
+        }
+        self.step().await
     }
 
     async fn step(&self) -> Result<Faults> {
@@ -75,16 +95,15 @@ impl std::fmt::Display for FaultyStore {
 #[async_trait::async_trait]
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let faults = self.step().await?;
-        if faults.resets > 0 {
-            self.faults.lock().unwrap().resets -= 1;
-            return Err(failure("reset"));
-        }
+        let faults = self.begin().await?;
         if faults.is_full {
             return Err(failure("full"));
         }
         self.faults.lock().unwrap().written_bytes += payload.content_length();
-        let options = if faults.ignores_conditions { PutOptions::default() } else { options };
+        assert_eq!(options.mode, object_store::PutMode::Overwrite);
+        if let Ok(old) = self.inner.get(path).await {
+            assert!(old.bytes().await?.iter().eq(payload.iter().flatten()), "{path} is overwritten");
+        }
         if faults.repeats_writes {
             self.inner.put_opts(path, payload.clone(), options.clone()).await?;
         }
@@ -93,7 +112,7 @@ impl ObjectStore for FaultyStore {
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
-        self.step().await?;
+        self.begin().await?;
         self.inner.get_opts(path, options).await
     }
 
@@ -102,7 +121,9 @@ impl ObjectStore for FaultyStore {
         let delete = move |path: Path| {
             let store = store.clone();
             async move {
-                store.step().await?;
+                if store.begin().await?.denies_deletes {
+                    return Err(denial());
+                }
                 store.inner.delete(&path).await?;
                 Ok::<_, Error>(path)
             }
@@ -113,9 +134,16 @@ impl ObjectStore for FaultyStore {
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let (store, prefix) = (self.clone(), prefix.cloned());
         let listing = async move {
-            let faults = store.step().await?;
+            let faults = store.begin().await?;
             let mut all: Vec<Result<ObjectMeta>> = store.inner.list(prefix.as_ref()).collect().await;
-            if faults.omits_objects {
+            if faults.lists_nothing {
+                all.clear();
+            }
+            if std::mem::take(&mut store.faults.lock().unwrap().fails_second_page) {
+                all.truncate(3);
+                all.push(Err(denial()));
+            }
+            if faults.omits_objects && prefix.is_some_and(|it| it.filename() != Some("catalogs")) {
                 all = all.into_iter().skip(faults.steps as usize % 2).step_by(2).collect();
             }
             Ok::<_, Error>(stream::iter(all))

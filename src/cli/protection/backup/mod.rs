@@ -1,5 +1,6 @@
 //! `ashlar backup`: backups in S3-compatible storage or in a directory.
 
+mod delete;
 mod jobs;
 mod repository;
 mod restore;
@@ -77,14 +78,15 @@ pub(crate) enum BackupCommand {
     Restore(Box<Restore>),
     /// Delete the backups of a group that no --keep option selects, and free unused space
     ///
-    /// Without a --keep option, all backups are retained.
+    /// Without a --keep option, all backups are retained. To prune an append-only repository, give its URL and an access
+    /// key that can delete, on a machine outside the cluster.
     Prune {
         /// The group's name in the repository
-        group: String,
+        group: Name,
         #[command(flatten)]
         retention: RetentionArgs,
         #[command(flatten)]
-        repository: Named,
+        repository: NamedOrUrl,
         #[command(flatten)]
         wait: Wait,
     },
@@ -92,9 +94,9 @@ pub(crate) enum BackupCommand {
     #[command(visible_alias = "rm")]
     Delete {
         /// GROUP@BACKUP
-        backup: String,
+        backup: SnapshotName,
         #[command(flatten)]
-        repository: Named,
+        repository: NamedOrUrl,
         #[command(flatten)]
         wait: Wait,
     },
@@ -145,7 +147,7 @@ pub(crate) enum BackupCommand {
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
 pub(crate) struct Backups {
-    /// GROUP@BACKUP
+    /// GROUP@BACKUP, or GROUP@latest for the newest
     backup: Option<SnapshotName>,
     /// The newest backup of each group whose labels matched at its last backup, such as app=db,tier!=test
     #[arg(long, short = 'l')]
@@ -198,14 +200,10 @@ pub(crate) fn run(command: BackupCommand, global: &Global) -> Result<(), CliErro
         }
         BackupCommand::Restore(restore) => restore.run(global),
         BackupCommand::Prune { group, retention, repository, wait } => {
-            let retention = Retention::from(retention);
-            let action = format!("The backups of group {group} beyond {retention} will be deleted.");
-            output::confirm(global.yes || retention.is_empty(), &action)?;
-            wait.start(&repository, &BackupJobRequest::Prune { group, retention }, global)
+            delete::prune(&group, Retention::from(retention), &repository.route()?, &wait, global)
         }
         BackupCommand::Delete { backup, repository, wait } => {
-            output::confirm(global.yes, &format!("Backup {backup} will be deleted."))?;
-            wait.start(&repository, &BackupJobRequest::Delete { backup }, global)
+            delete::delete(&backup, &repository.route()?, &wait, global)
         }
         BackupCommand::Repair { groups, repository, wait } => {
             if !global.yes {
@@ -216,7 +214,7 @@ pub(crate) fn run(command: BackupCommand, global: &Global) -> Result<(), CliErro
                 }
             }
             let action = format!(
-                "The next pruning will delete all data of {} that no readable manifest in the repository needs. \
+                "No backup that `ashlar backup list` shows will be lost. The next pruning will delete all other data of {}. \
                  Continue only if the repository is complete, and is not being copied or recovered.",
                 groups.join(", ")
             );
@@ -341,6 +339,7 @@ fn schedule(
     let (client, retention, groups) = (global.client(), new.retention, scope.describe());
     let current = client.backup_repositories()?.repositories.into_iter().find(|it| it.name == repository);
     let group = scope.group.as_deref().unwrap_or_default();
+    let is_append_only = current.as_ref().is_some_and(|it| it.append_only);
     let old = current.and_then(|current| match &scope.selector {
         Some(selector) => {
             let is_same = |text: &str| {
@@ -350,11 +349,12 @@ fn schedule(
         }
         None => current.groups.iter().find(|it| it.group == group)?.own_schedule,
     });
-    if old.is_some_and(|old| old.retention != retention) && !retention.is_empty() {
-        output::confirm(
-            global.yes,
-            &format!("Scheduled backups of {groups} beyond {retention} will be deleted."),
-        )?;
+    if is_append_only && !retention.is_empty() {
+        warn(&format!(
+            "repository {repository} is append-only, so no backup expires; prune it from outside the cluster"
+        ));
+    } else if let Some(old) = old.filter(|old| old.retention != retention && !retention.is_empty()) {
+        output::confirm(global.yes, &describe_retention_change(&groups, old.retention, retention))?;
     }
     let view = match scope.selector.as_ref().map(Selector::to_string) {
         Some(selector) => client.set_selector_schedule(
@@ -372,6 +372,18 @@ fn schedule(
         }
         text
     })
+}
+
+/// Says which backups of `groups` are lost if a schedule's retention changes from `old` to `new`, which has a rule.
+fn describe_retention_change(groups: &str, old: Retention, new: Retention) -> String {
+    let counts = |it: Retention| [it.last, it.hourly, it.daily, it.weekly, it.monthly];
+    if !old.is_empty() && counts(old).into_iter().zip(counts(new)).all(|(old, new)| old <= new) {
+        return format!("The schedule will retain {new} instead of {old}, so no backup will be lost.");
+    }
+    format!(
+        "The schedule will retain {new} instead of {old}. Its other backups of {groups} will be lost after the next \
+         backup. Manual backups and those that another schedule retains will remain."
+    )
 }
 
 fn unschedule(repository: &str, scope: &Scope, global: &Global) -> Result<(), CliError> {
@@ -399,7 +411,11 @@ fn describe(schedule: BackupSchedule) -> String {
 
 fn list_table(list: &BackupList) -> String {
     let rows = list.backups.iter().map(|it| {
-        let unverified = if it.verification_failed { "failed" } else { "never" };
+        let unverified = match (it.verification_failed, it.corrupt) {
+            (true, _) => "failed",
+            (false, true) => "-",
+            (false, false) => "never",
+        };
         [
             it.name.clone(),
             format_utc(it.created_ms),

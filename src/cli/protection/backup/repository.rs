@@ -10,6 +10,7 @@ use ashlar_config::Bytes;
 use ashlar_state::{BackupKey, BackupLocation, S3Credentials, SecretKey};
 use clap::{Args, Subcommand};
 
+use super::warn;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::{Global, output};
 
@@ -29,6 +30,9 @@ pub(crate) enum RepositoryCommand {
         /// Accept backups of encrypted groups although the repository is not encrypted
         #[arg(long, conflicts_with = "key_file")]
         allow_plaintext: bool,
+        /// Never delete anything in the repository; implied by an access key that cannot delete
+        #[arg(long)]
+        append_only: bool,
         /// Create the repository if there is none; an existing, empty directory does not need this
         #[arg(long)]
         create: bool,
@@ -36,7 +40,7 @@ pub(crate) enum RepositoryCommand {
     /// List all repositories
     #[command(visible_alias = "ls")]
     List,
-    /// Remove a repository and its schedules from the cluster; its backups remain
+    /// Remove a repository, its schedules and its snapshots from the cluster; its backups remain
     #[command(visible_alias = "rm")]
     Remove {
         /// The repository
@@ -74,6 +78,7 @@ impl Access {
             key: self.key_file.as_deref().map(read_key).transpose()?.map(|key| BackupKey(key).into()),
             bytes_per_second: self.bandwidth.map(Bytes::get),
             allow_plaintext: false,
+            append_only: false,
         })
     }
 }
@@ -108,7 +113,7 @@ impl Named {
 
 #[derive(Args, Debug)]
 pub(crate) struct NamedOrUrl {
-    /// The repository; optional if the cluster has only one. A URL is read directly, without a cluster
+    /// The repository; optional if the cluster has only one. A URL is accessed directly, without a cluster
     #[arg(long, value_name = "NAME|URL")]
     repository: Option<String>,
     #[command(flatten)]
@@ -138,24 +143,46 @@ impl NamedOrUrl {
 pub(super) fn run(command: RepositoryCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
-        RepositoryCommand::Add { name, url, access, allow_plaintext, create } => {
-            let location = BackupLocation { allow_plaintext, ..access.location(&url)? };
+        RepositoryCommand::Add { name, url, access, allow_plaintext, append_only, create } => {
+            let location = BackupLocation { allow_plaintext, append_only, ..access.location(&url)? };
             let added = client.add_backup_repository(&AddRepositoryRequest { name, location, create })?;
+            for node in &added.unchecked_nodes {
+                warn(&format!(
+                    "node {node} did not answer; repeat this command to check that it shares the directory"
+                ));
+            }
+            let deletion =
+                if added.append_only { "; append-only, so the cluster prunes nothing" } else { "" };
             let encryption = if added.encrypted { "encrypted" } else { "not encrypted" };
             output::show(global.output, &added, |it| {
                 let verb = if it.created { "created and added" } else { "added" };
-                format!("{verb} backup repository {} ({encryption})", it.name)
+                format!("{verb} backup repository {} ({encryption}{deletion})", it.name)
             })
         }
         RepositoryCommand::List => output::show(global.output, &client.backup_repositories()?, list_table),
         RepositoryCommand::Remove { name } => {
-            output::confirm(
-                global.yes,
-                &format!(
-                    "The cluster will forget the schedules and the encryption key of repository {name}."
-                ),
-            )?;
+            if !global.yes {
+                let all = client.backup_repositories()?.repositories;
+                let backups = match all.iter().any(|it| it.name == name && it.encrypted) {
+                    true => {
+                        "The backups remain, but ALL of them are lost unless you have a copy of the encryption key."
+                    }
+                    false => "No backup will be lost.",
+                };
+                output::confirm(
+                    false,
+                    &format!(
+                        "The cluster will forget the schedules and keys of repository {name}, and delete the snapshots that \
+                     it took for incremental backups there. No volume is changed. {backups}"
+                    ),
+                )?;
+            }
             let removed = client.remove_backup_repository(&name)?;
+            for snapshot in &removed.remaining_snapshots {
+                warn(&format!(
+                    "a snapshot is in use, and remains until you run `ashlar snapshot delete {snapshot}`"
+                ));
+            }
             output::show(global.output, &removed, |it| format!("removed backup repository {}", it.name))
         }
     }
@@ -173,10 +200,11 @@ fn list_table(list: &RepositoryList) -> String {
                 (false, false) => "no",
             }
             .to_owned(),
+            if it.append_only { "yes" } else { "no" }.to_owned(),
             output::bytes_or_dash(it.bytes_per_second),
         ]
     });
-    output::table(["NAME", "URL", "ENDPOINT", "ENCRYPTED", "BANDWIDTH"], &[4], rows.collect())
+    output::table(["NAME", "URL", "ENDPOINT", "ENCRYPTED", "APPEND-ONLY", "BANDWIDTH"], &[5], rows.collect())
 }
 
 fn read_key(path: &Path) -> Result<SecretKey, CliError> {

@@ -172,26 +172,28 @@ pub(super) fn read_directly(
     backup: &SnapshotName,
     image: Option<Image<'_>>,
 ) -> Result<Read, CliError> {
-    let description = match &image {
+    let describe = |backup: &SnapshotName| match &image {
         Some(image) => format!("restore backup {backup} to {}", image.path.display()),
         None => format!("verify backup {backup}"),
     };
     let (progress, bar) = (Progress::default(), operation::progress_bar(0));
     let work = async {
-        let repository = Repository::open(location, None).await?;
+        let repository = Repository::open_without_cluster(location).await?;
+        let backup = &repository.resolve(backup).await?;
         match &image {
             Some(it) => {
-                repository.restore_image(backup, it.volume, it.path, it.skip_damaged, &progress).await
+                repository.restore_image(backup, it.volume, it.path, it.skip_damaged, &progress).await?
             }
-            None => repository.verify(backup, &progress).await,
+            None => repository.verify(backup, &progress).await?,
         }
+        Ok(describe(backup))
     };
     let result = ashlar_backup::block_on(work, || {
         bar.set_length(progress.get().total_bytes);
         bar.set_position(progress.get().done_bytes);
     });
     bar.finish_and_clear();
-    result.map_err(|error| ClientError::from(error.into_api(&description)))?;
+    let description = result.map_err(|error| ClientError::from(error.into_api(describe(backup))))?;
     let loss = progress.loss();
     let state = if loss.is_some() { OperationState::Partial } else { OperationState::Done };
     Ok(Read { description, state, transferred_bytes: progress.get().transferred_bytes, loss })

@@ -3,8 +3,8 @@
 //! Only the command that generates a secret may print it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 
 use ashlar_control::store::{FILE_NAME, read_state};
@@ -12,11 +12,11 @@ use ashlar_load::client::HostOptions;
 use ashlar_nvmeof::view::{DhchapKey, DhchapKeys, Hash, TlsKey};
 use ashlar_state::{KeyRing, MasterKey, Name};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
-use md5::{Digest, Md5};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::harness::binary;
+use crate::harness::bucket::start_bucket;
 use crate::harness::initiator::Initiator;
 use crate::harness::node::expect_startup_error;
 use crate::harness::slots::{chunks_on, superblock_of};
@@ -95,46 +95,6 @@ fn traced(dir: &NodeDir) -> Command {
     let mut command = dir.command();
     command.env("ASHLAR_LOG", "trace");
     command
-}
-
-fn etag(object: &[u8]) -> String {
-    format!("\"{}\"", hex::encode(Md5::digest(object)))
-}
-
-/// Starts an S3 server that is sufficient to create a repository, and denies access to its backups.
-fn start_s3() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, mut objects) = (listener.local_addr().unwrap(), BTreeMap::<String, Vec<u8>>::new());
-    let mut respond = move |mut stream: &TcpStream| {
-        let mut reader = BufReader::new(stream);
-        let head: Vec<_> =
-            (&mut reader).lines().map_while(Result::ok).take_while(|it| !it.is_empty()).collect();
-        let length =
-            head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
-        let mut body = vec![0; length.unwrap_or(0)];
-        reader.read_exact(&mut body).ok()?;
-        let (method, path) = head.first()?.split_once(' ')?;
-        let (status, body) = match (method, objects.get(path).cloned()) {
-            _ if path.contains("/groups/") || path.contains("denied") => (403, Vec::new()),
-            ("GET", _) if path.contains('?') => (200, b"<ListBucketResult/>".to_vec()),
-            ("GET", Some(object)) => (200, object),
-            ("PUT", Some(object)) if !head.contains(&format!("if-match: {}", etag(&object))) => {
-                (412, Vec::new())
-            }
-            ("PUT", _) => (200, objects.insert(path.to_owned(), body).unwrap_or_default()),
-            ("DELETE", _) => (200, objects.remove(path).unwrap_or_default()),
-            _ => (404, Vec::new()),
-        };
-        let tag = etag(objects.get(path).unwrap_or(&body));
-        let head = format!("HTTP/1.0 {status} -\r\netag: {tag}\r\ncontent-length: {}\r\n\r\n", body.len());
-        stream.write_all(&[head.into_bytes(), body].concat()).ok()
-    };
-    std::thread::spawn(move || {
-        while let Ok((stream, _)) = listener.accept() {
-            respond(&stream);
-        }
-    });
-    address
 }
 
 /// A node whose outputs are recorded. The node and its objects are all named `db`, except for the host.
@@ -272,7 +232,10 @@ impl Subject {
 
     fn use_backup_secrets(&mut self) {
         let [key, wrong] = [(); 2].map(|()| hex::encode(self.audit.new_secret("a backup key")));
-        let (s3, secret) = (start_s3(), self.s3_secret.clone());
+        let s3 = start_bucket(|method, name, _| {
+            (method == "PUT" && name.contains("/groups/")) || name.contains("denied")
+        });
+        let secret = self.s3_secret.clone();
         let add = format!("backup repository add --create --endpoint http://{s3}");
         self.cli_with_file(&format!("{add} db s3://bucket/db --key-file"), &key);
         self.cli(&format!("{add} other s3://bucket/denied --key-file secret"), false);

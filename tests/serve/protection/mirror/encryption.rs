@@ -69,7 +69,7 @@ fn backups_and_restores_are_unencrypted_only_on_request() {
     a.run("backup create vm@s");
     a.run("backup schedule vm --every 1s");
     a.run(&add);
-    a.node().wait_until("the schedule fails", || a.warnings().contains("but repository r is not"));
+    a.node().await_finding(&ashlar_api::codes::backups::BACKUP_FAILED);
     a.run("backup unschedule vm");
 
     let (key, sealed) = (a.dir.path("backup.key"), a.dir.path("sealed"));

@@ -171,10 +171,6 @@ impl Site {
         self.node().wait_until(&format!("the state is {}", state.as_str()), || self.view().state == state);
     }
 
-    pub fn warnings(&self) -> String {
-        self.node().client.status().unwrap().warnings.join("\n")
-    }
-
     /// Returns the full names of the snapshots of `vm` that start with `prefix`.
     pub fn snapshots(&self, prefix: &str) -> Vec<String> {
         let all = self.node().client.snapshots(Some("vm")).unwrap().snapshots.into_iter().map(|it| it.name);

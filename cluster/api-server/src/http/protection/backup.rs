@@ -7,12 +7,12 @@ use ashlar_api::{
     AddRepositoryRequest, BackupJobRequest, BackupList, OperationView, RepositoryList, RepositoryView,
     SelectorScheduleRequest,
 };
-use ashlar_backup::Repository;
 use ashlar_backup::views::{repository_list, repository_view};
+use ashlar_backup::{LATEST, Repository, check_shared};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
     self as state, Action, ApiError, ApiErrorKind, BackupAction, BackupSchedule, BackupTask, ErasureCode,
-    FailureDomain, Labels, Name, RestoreOptions, ScheduleId, Selector, SnapshotName,
+    FailureDomain, Labels, Name, RestoreOptions, Retention, ScheduleId, Selector, SnapshotName,
 };
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -101,10 +101,11 @@ fn reduce(repository: &mut RepositoryView, tenant: &Tenant) {
 )]
 async fn add_repository(
     Caller(control): Caller,
-    ApiJson(AddRepositoryRequest { name, location, create }): ApiJson<AddRepositoryRequest>,
+    ApiJson(AddRepositoryRequest { name, mut location, create }): ApiJson<AddRepositoryRequest>,
 ) -> Result<Json<RepositoryView>, HttpError> {
     let name = parse(Name::parse(&name), "add a backup repository")?;
     let (state, what) = (control.state(), format!("add backup repository {name}"));
+    let unchecked_nodes = ask_store(&what, check_shared(&control, &location, create)).await?;
     let (repository, created) = match state.backups().repositories().contains_key(&name) {
         true => (
             ask_store(&format!("change backup repository {name}"), Repository::open(&location, None)).await?,
@@ -112,13 +113,17 @@ async fn add_repository(
         ),
         false => ask_store(&what, Repository::open_or_create(&location, create)).await?,
     };
+    location.append_only =
+        location.append_only || ask_store(&what, repository.check_may_delete()).await.is_err();
     let id = repository.id();
     let action = BackupAction::SetRepository { repository: name.clone(), id, location: Box::new(location) };
     let Json(view) = show_repository(&control.submit(Action::Backup(action)).await?.state, &name, &what)?;
-    Ok(Json(RepositoryView { created, ..view }))
+    Ok(Json(RepositoryView { created, unchecked_nodes, ..view }))
 }
 
 /// Remove a backup repository from the cluster, without deleting its backups
+///
+/// Deletes the snapshots that were retained for incremental backups to it.
 #[utoipa::path(
     delete, path = "/v1/backup/repositories/{name}", operation_id = "remove_backup_repository",
     tag = "backup", params(("name" = String, Path, description = "Name of the repository")),
@@ -130,9 +135,12 @@ async fn remove_repository(
 ) -> Result<Json<RepositoryView>, HttpError> {
     let what = "remove a backup repository";
     let repository = parse(Name::parse(&name), what)?;
-    let view = show_repository(&control.state(), &repository, what)?;
-    control.submit(Action::Backup(BackupAction::RemoveRepository { repository })).await?;
-    Ok(view)
+    let before = control.state();
+    let record = before.backups().find_repository(&repository).map_err(|reason| reason.into_error(what))?;
+    let view = repository_view(&before, &repository, record);
+    let after = control.submit(Action::Backup(BackupAction::RemoveRepository { repository })).await?.state;
+    let remaining_snapshots = after.snapshots_of_repository(record).iter().map(ToString::to_string).collect();
+    Ok(Json(RepositoryView { remaining_snapshots, ..view }))
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
@@ -143,6 +151,8 @@ struct ListParams {
     group: Option<String>,
     /// Only the groups whose labels matched this selector at their last backup.
     selector: Option<String>,
+    /// Only the backups of `group` that a pruning with this retention would delete. JSON, such as `{"daily":7}`.
+    expired_under: Option<String>,
 }
 
 /// List the backups in a repository
@@ -155,12 +165,20 @@ async fn backups(
     State(control): State<ControlHandle>,
     Extension(tenant): Extension<Tenant>,
     ApiPath(name): ApiPath<String>,
-    ApiQuery(ListParams { group, selector }): ApiQuery<ListParams>,
+    ApiQuery(ListParams { group, selector, expired_under }): ApiQuery<ListParams>,
 ) -> Result<Json<BackupList>, HttpError> {
     let what = "list backups";
     let (name, group) = (parse(Name::parse(&name), what)?, optional(group.as_deref(), Name::parse, what)?);
     let selector = optional(selector.as_deref(), Selector::parse, what)?;
     let repository = open(&control, &name).await?;
+    if let Some(text) = expired_under {
+        let group = group.filter(|group| selector.is_none() && tenant.sees(group.as_str()));
+        let Some((group, retention)) = group.zip(serde_json::from_str::<Retention>(&text).ok()) else {
+            let cause = "expired_under needs a retention in JSON, one of your groups, and no selector";
+            return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).into());
+        };
+        return Ok(Json(ask_store(what, repository.expired(&group, retention)).await?));
+    }
     Ok(Json(ask_store(what, repository.list(group, selector.as_ref(), tenant.project())).await?))
 }
 
@@ -307,8 +325,13 @@ async fn resolve(
     request: BackupJobRequest,
     what: &str,
 ) -> Result<BackupTask, ApiError> {
+    // A repeated deletion must not take one backup after another.
+    let accepts_latest = !matches!(request, BackupJobRequest::Delete { .. });
     let find = |backup: String| async move {
-        let backup = parse(SnapshotName::parse(&backup), what)?;
+        let mut backup = parse(SnapshotName::parse(&backup), what)?;
+        if accepts_latest {
+            backup = ask_store(what, repository.resolve(&backup)).await?;
+        }
         let id = ask_store(what, repository.backup_id(&backup)).await?;
         Ok::<_, ApiError>((backup, id))
     };
@@ -323,6 +346,11 @@ async fn resolve(
             };
             let group =
                 state.catalog().find_group(&backup.group).map_err(|reason| reason.into_error(what))?.id;
+            if backup.snapshot.as_str() == LATEST {
+                let cause = format!("the name {backup} stands for the group's newest backup");
+                return Err(ApiError::new(ApiErrorKind::Invalid, what, cause)
+                    .hint("back up a snapshot with another name"));
+            }
             if ask_store(what, repository.backup_id(&backup)).await.is_ok() {
                 return Err(ApiError::new(
                     ApiErrorKind::Exists,

@@ -45,6 +45,10 @@ pub(super) enum Request {
         epoch: u64,
     },
     Diff(DiffQuery),
+    /// Returns whether the node sees a file.
+    FileExists {
+        path: String,
+    },
     /// Wraps the secrets of an action for a node without the master key.
     Wrap(#[serde(with = "encoded_action")] Box<Action>),
     /// Issues a certificate, in DER encoding.
@@ -96,6 +100,7 @@ pub(super) enum Transfer {
 pub(super) enum Response {
     Done,
     IsFit(bool),
+    FileExists(bool),
     /// A certificate and its intermediates, in DER encoding.
     Chain(Vec<Vec<u8>>),
     Recorded(bool),

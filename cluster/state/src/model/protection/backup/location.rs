@@ -59,6 +59,9 @@ pub struct BackupLocation {
     /// Accept backups of encrypted groups although the repository has no encryption key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_plaintext: bool,
+    /// Never delete anything in the repository. The cluster sets this itself for an access key that cannot delete.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub append_only: bool,
 }
 
 /// Returns true if `text` has a valid length, and only letters, digits and `punctuation`.

@@ -65,6 +65,8 @@ pub struct SelectorSchedule {
 pub struct BackupProblems {
     /// The number of backups that need a damaged object.
     pub damaged_backups: u32,
+    /// Whether the newest backup is among the damaged ones.
+    pub is_latest_damaged: bool,
     /// Whether the catalog was rebuilt, and awaits a [repair](BackupTask::Repair).
     pub is_rebuilt: bool,
 }
@@ -178,6 +180,11 @@ impl BackupRepository {
     pub fn snapshot_prefix(&self) -> String {
         format!("{}{:08x}-", Self::SNAPSHOT_PREFIX, self.id.as_fields().0)
     }
+
+    /// Returns the number of the operation that took `snapshot` for this repository, or `None` for another snapshot.
+    pub fn job_of_snapshot(&self, snapshot: &Name) -> Option<u64> {
+        snapshot.as_str().strip_prefix(&self.snapshot_prefix())?.parse().ok()
+    }
 }
 
 /// A change of a backup repository or schedule, or the start of a job.
@@ -193,7 +200,7 @@ pub enum BackupAction {
         /// How to access it.
         location: Box<BackupLocation>,
     },
-    /// Forget a repository and its schedules.
+    /// Forget a repository and its schedules, and delete the snapshots that its jobs have taken.
     RemoveRepository {
         /// The repository.
         repository: Name,
