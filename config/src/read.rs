@@ -127,6 +127,7 @@ fn deserialize<T: DeserializeOwned + Default>(mut table: DeTable<'_>, path: &str
             errors.add(span, message.to_owned(), help);
             break;
         };
+        // architecture: allows wording, because this only punctuates the message
         let separator = if message.starts_with("must ") { "" } else { ":" };
         errors.add(span, format!("`{key}`{separator} {message}"), help);
     }

@@ -154,10 +154,10 @@ impl SecretPair {
     /// Converts the error of a request that carried the secrets. If the change may have been applied anyway,
     /// the message includes the generated secrets, because they cannot be retrieved later.
     pub fn request_error(&self, error: ClientError) -> CliError {
-        let outcome_unknown = error.outcome_unknown;
+        let may_have_changed = error.may_have_changed();
         let error = CliError::from(error);
         let (chap, mutual) = (self.chap.generated(), self.mutual.generated());
-        if !outcome_unknown || chap.or(mutual).is_none() {
+        if !may_have_changed || chap.or(mutual).is_none() {
             return error;
         }
         let chap = chap.map_or_else(String::new, chap_line);

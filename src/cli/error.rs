@@ -3,6 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
+use ashlar_api::ApiError;
 use ashlar_client::ClientError;
 
 /// Exit codes for errors that the command line itself detects. The numbers are a stable interface for
@@ -28,28 +29,58 @@ pub(crate) enum Exit {
 #[derive(Debug)]
 pub(crate) struct CliError {
     exit: u8,
-    /// Lines for standard error, ready to be printed.
-    text: String,
+    message: Message,
+    /// Further lines, each of which begins with a line break.
+    appendix: String,
+}
+
+#[derive(Debug)]
+enum Message {
+    /// The command line has detected the error.
+    Local { summary: String, help: String },
+    /// A request has failed.
+    Request(Box<ApiError>),
+    /// Text that has its own `error:` lines.
+    Preformatted(String),
 }
 
 impl CliError {
     /// Creates an error. `summary` states the request and the cause in one sentence, and `help` suggests an
     /// action.
     pub(crate) fn new(exit: Exit, summary: impl fmt::Display, help: impl fmt::Display) -> Self {
-        let mut text = format!("error: {summary}");
-        push_help(&mut text, &help.to_string());
-        Self { exit: exit as u8, text }
+        let message = Message::Local { summary: summary.to_string(), help: help.to_string() };
+        Self { exit: exit as u8, message, appendix: String::new() }
     }
 
     /// Creates an error from preformatted text that has its own `error:` lines.
     pub(crate) fn preformatted(exit: Exit, text: impl fmt::Display) -> Self {
-        Self { exit: exit as u8, text: text.to_string() }
+        Self { exit: exit as u8, message: Message::Preformatted(text.to_string()), appendix: String::new() }
     }
 
     /// Appends `lines` to the message.
     pub(crate) fn append(mut self, lines: &str) -> Self {
-        self.text = format!("{}\n{}", self.text, lines.trim_end());
+        self.appendix = format!("{}\n{}", self.appendix, lines.trim_end());
         self
+    }
+
+    /// Withdraws the claim that nothing was changed, because earlier requests of the command have succeeded.
+    pub(crate) fn after_changes(mut self) -> Self {
+        if let Message::Request(error) = &mut self.message
+            && error.is_refusal()
+        {
+            **error = error
+                .clone()
+                .partial("this step changed nothing, but the earlier steps of the command were not undone");
+        }
+        self
+    }
+
+    /// Returns the request and the cause.
+    pub(crate) fn summary(&self) -> String {
+        sanitize(&match &self.message {
+            Message::Local { summary, .. } | Message::Preformatted(summary) => summary.clone(),
+            Message::Request(error) => format!("cannot {error}"),
+        })
     }
 
     pub(crate) fn exit_code(&self) -> ExitCode {
@@ -60,13 +91,7 @@ impl CliError {
 impl From<ClientError> for CliError {
     /// Converts an API error or a missing response.
     fn from(error: ClientError) -> Self {
-        let detail = &error.detail;
-        let mut text = format!("error: cannot {}: {}", detail.request, detail.cause);
-        if !detail.impact.is_empty() {
-            text.push_str(&format!("\n  {}", detail.impact));
-        }
-        push_help(&mut text, &detail.hint);
-        Self { exit: error.exit_code, text }
+        Self { exit: error.exit_code, message: Message::Request(error.detail), appendix: String::new() }
     }
 }
 
@@ -76,24 +101,26 @@ impl From<ashlar_attach::Error> for CliError {
     }
 }
 
-fn push_help(text: &mut String, help: &str) {
-    if !help.is_empty() {
-        text.push_str(&format!("\n  help: {help}"));
-    }
+/// Replaces the control characters that a terminal would interpret, because a node's message may contain user input.
+fn sanitize(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() && c != '\n' { ' ' } else { c }).collect()
 }
 
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A node's message may contain user input, so strip control characters that a terminal would
-        // interpret.
-        let sanitized = self.text.chars().map(|c| if c.is_control() && c != '\n' { ' ' } else { c });
-        sanitized.into_iter().try_for_each(|c| fmt::Write::write_char(f, c))
+        let text = match &self.message {
+            Message::Local { summary, help } if help.is_empty() => format!("error: {summary}"),
+            Message::Local { summary, help } => format!("error: {summary}\n  help: {help}"),
+            Message::Request(error) => error.report(),
+            Message::Preformatted(text) => text.clone(),
+        };
+        f.write_str(&sanitize(&(text + &self.appendix)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use ashlar_api::{ApiError, ApiErrorKind};
+    use ashlar_api::ApiErrorKind;
 
     use super::*;
 
@@ -106,7 +133,7 @@ mod tests {
         assert_eq!(error.exit, 4);
         assert_eq!(
             error.to_string(),
-            "error: cannot delete volume db: target vm attaches it [31m\n  nothing was changed\n  help: detach it first"
+            "error: cannot delete volume db: target vm attaches it [31m\n  nothing was changed\n  help: detach it first\n  code: in_use"
         );
     }
 

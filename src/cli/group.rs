@@ -180,6 +180,7 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
                 format!("Group {} is offline: {}\n{}", it.group, it.cause, it.effects.join("\n"))
             };
             let plan = client.salvage_group(&group, &SalvageRequest { keep: keep.clone(), dry_run: true })?;
+            client.forget_changes();
             if dry_run {
                 return output::show(global.output, &plan, text);
             }

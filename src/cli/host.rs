@@ -196,6 +196,9 @@ pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), CliError>
             let request =
                 UpdateHostRequest { limits: set.limits.change(), nqn: set.nqn, iqn: set.iqn, node: None };
             let mut host = client.update_host(&set.host, &request)?;
+            if request == UpdateHostRequest::default() {
+                client.forget_changes();
+            }
             if set.chap_user.is_some() {
                 let request = ChapRequest { chap_user: set.chap_user, ..ChapRequest::default() };
                 host = client.set_chap(&set.host, &request)?;
@@ -238,7 +241,11 @@ impl Add {
         let mut host = host.map_err(|error| secrets.request_error(error))?;
         // No target allows the host yet, so it has no access without its keys.
         if self.keys.wants_any() {
-            host = keys.submit(&client, &host.name, || drop(client.delete_host(&host.name)))?;
+            host = keys.submit(&client, &host.name, || {
+                if client.delete_host(&host.name).is_ok() {
+                    client.forget_changes();
+                }
+            })?;
         }
         let added = format!("added {0}; grant it access with: ashlar target allow TARGET {0}", host.name);
         show_once(global.output, &host, added, &secrets, &keys)

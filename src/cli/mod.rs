@@ -30,6 +30,8 @@ mod volume;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use ashlar_client::Client;
 use ashlar_client::credentials::Credentials;
@@ -85,12 +87,15 @@ struct Global {
     /// Saved address and credentials of a cluster; see `ashlar context`
     #[arg(long, global = true, env = "ASHLAR_CONTEXT", hide_env_values = true, value_name = "NAME")]
     context: Option<Name>,
+    /// True once a request of the command has changed the cluster.
+    #[arg(skip)]
+    has_changed: Arc<AtomicBool>,
 }
 
 impl Global {
     /// Returns a client for the nodes that `--api` names.
     fn client(&self) -> Client {
-        Client::new(&self.api, self.credentials())
+        Client::new(&self.api, self.credentials()).recording(self.has_changed.clone())
     }
 
     /// Returns a client for drivers. It reads the credentials for each operation.
@@ -226,9 +231,11 @@ pub(crate) fn main() -> ExitCode {
     // On a usage error, --help or --version, this prints and exits with 2, 0 and 0 respectively.
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let has_changed = cli.global.has_changed.clone();
     match run(cli, &matches) {
         Ok(code) => code,
         Err(error) => {
+            let error = if has_changed.load(Ordering::Relaxed) { error.after_changes() } else { error };
             output::print_stderr(&error.to_string());
             error.exit_code()
         }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use ashlar_api::{
-    ApiErrorKind, MaintenanceRequest, MemberList, MemberState, MemberView, NodeRole, SolePathList,
+    ErrorCode, MaintenanceRequest, MemberList, MemberState, MemberView, NodeRole, SolePathList,
     UpdateNodeRequest,
 };
 use ashlar_config::{Bytes, duration};
@@ -246,7 +246,7 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
     let revokes = client.join_tokens().is_ok_and(|list| list.tokens.iter().any(|token| token.reusable));
     let removal = match client.remove_node(name, force) {
         // All other refusals come first, so that a node is not drained in vain.
-        Err(error) if error.detail.kind == ApiErrorKind::InUse && !force => {
+        Err(error) if error.detail.code == ErrorCode::NodeNotDrained => {
             let hint = "  help: if the node is lost for good, use --force";
             client.drain_node(name, true).map_err(|error| CliError::from(error).append(hint))?;
             await_drained(name, watch, global)?;

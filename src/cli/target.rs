@@ -141,7 +141,11 @@ pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), CliErro
             // The target has no volume yet, so nothing is exposed before it has its policy.
             if let Some(policy) = policy {
                 let changed = client.set_tls_policy(&target.name, policy);
-                target = changed.inspect_err(|_| drop(client.delete_target(&target.name, false)))?;
+                target = changed.inspect_err(|_| {
+                    if client.delete_target(&target.name, false).is_ok() {
+                        client.forget_changes();
+                    }
+                })?;
             }
             output::show(global.output, &target, |target| {
                 format!("created {}: {}, {}", target.name, target.nqn, target.iqn)

@@ -79,12 +79,7 @@ pub(crate) fn run(config: &Config, startup: Startup, options: &Options) -> ExitC
     let code = match serve(config, startup, &resources, &log, level, options) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let mut text = format!("error: cannot {}: {}\n", error.request, error.cause);
-            for (prefix, line) in [("", &error.impact), ("help: ", &error.hint)] {
-                if !line.is_empty() {
-                    text += &format!("  {prefix}{line}\n");
-                }
-            }
+            let text = error.report() + "\n";
             log.push(text.into());
             ExitCode::from(error.kind.exit_code())
         }

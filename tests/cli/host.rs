@@ -59,7 +59,7 @@ fn generated_secrets_are_distinct_and_shown_once() {
 #[test]
 fn secret_is_hidden_if_the_request_was_rejected() {
     let api_error = json!({ "error": {
-        "kind": "exists", "request": "add host esx1", "cause": "it exists", "impact": "", "hint": "",
+        "kind": "exists", "effect": "none", "request": "add host esx1", "cause": "it exists", "impact": "", "hint": "",
     }});
     let arguments = ["host", "add", "esx1", "--iqn", IQN, "--chap"];
     let (stdout, stderr, requests) = run_with(&arguments, vec![(409, api_error)], 4);
@@ -71,7 +71,8 @@ fn secret_is_hidden_if_the_request_was_rejected() {
 #[test]
 fn secret_is_shown_if_the_outcome_is_unknown() {
     let timeout = json!({ "error": {
-        "kind": "unavailable", "request": "POST /v1/hosts", "cause": "the request timed out after 30 s",
+        "kind": "unavailable", "effect": "unknown",
+        "request": "POST /v1/hosts", "cause": "the request timed out after 30 s",
         "impact": "the requested change may still be applied", "hint": "",
     }});
     let add = ["host", "add", "esx1", "--iqn", IQN, "--chap", "--mutual"];
@@ -85,7 +86,7 @@ fn secret_is_shown_if_the_outcome_is_unknown() {
         }
     }
     let stopping = json!({ "error": {
-        "kind": "unavailable", "request": "add host esx1", "cause": "the node is stopping",
+        "kind": "unavailable", "effect": "none", "request": "add host esx1", "cause": "the node is stopping",
         "impact": "nothing was changed", "hint": "",
     }});
     let (_, stderr, requests) = run_with(&add, vec![(503, stopping)], 1);

@@ -61,7 +61,8 @@ fn status(phase: &str) -> Value {
 
 fn api_error(kind: &str) -> Value {
     json!({ "error": {
-        "kind": kind, "request": "delete volume db", "cause": "because of \u{1b}[31mred",
+        "kind": kind, "code": "of_a_later_release", "effect": "none",
+        "request": "delete volume db", "cause": "because of \u{1b}[31mred",
         "impact": "nothing was changed", "hint": "detach it first",
     }})
 }
@@ -177,7 +178,7 @@ error: cannot delete volume db: because of  [31mred
   nothing was changed
   help: detach it first
 ";
-        assert_eq!(stderr, expected);
+        assert_eq!(stderr, format!("{expected}  code: {kind}\n"));
     }
 }
 

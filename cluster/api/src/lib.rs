@@ -78,15 +78,12 @@ pub use views::{
 };
 
 pub use ashlar_state::{
-    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, NodeRole, OperationState, QosChange,
-    QosLimits, Role, Selector,
+    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, ErrorCode, ErrorEffect, NodeRole,
+    OperationState, QosChange, QosLimits, Role, Selector,
 };
 
 /// Maximum number of concurrent connections, given enough file descriptors and memory.
 pub const CONNECTIONS_MAX: usize = 256;
-
-/// The cause in the response to an expired token.
-pub const TOKEN_EXPIRED: &str = "the token has expired";
 
 /// The response header with the issuer of the API's certificates, once a node has been removed. Its value is the
 /// issuer's generation, a space, and its DER certificate in hexadecimal.

@@ -54,7 +54,7 @@ impl Client {
         let may_repeat = |node: &Client, error: &ClientError| {
             // Another node would fail alike if this one is fit.
             let is_at_fault = || error.exit_code == EXIT_NO_NODE || !matches!(node.probe(), Probe::Fit);
-            (method == Method::GET || !error.outcome_unknown)
+            (method == Method::GET || !error.may_have_changed())
                 && error.detail.kind == ApiErrorKind::Unavailable
                 && is_at_fault()
         };
@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn a_change_is_repeated_only_if_it_had_no_effect() {
         let nodes = [Behavior::Crashes, Behavior::Works].map(node);
-        assert!(client(&nodes).delete_volume("db").unwrap_err().outcome_unknown);
+        assert!(client(&nodes).delete_volume("db").unwrap_err().may_have_changed());
         assert_eq!(counts(&nodes), [1, 0]);
         client(&nodes).repeat_on_failure(|it| it.delete_volume("db"), |_| true).unwrap();
         assert_eq!(counts(&nodes), [2, 1]);
@@ -285,7 +285,7 @@ mod tests {
         assert_eq!(client(&[node(Behavior::HasNoQuorum)]).openapi().unwrap_err().detail.cause, "it is down");
         let error =
             Client::new("127.0.0.1:1,127.0.0.1:2", Credentials::none()).delete_volume("db").unwrap_err();
-        assert!(error.exit_code == EXIT_NO_NODE && !error.outcome_unknown, "{error:?}");
+        assert!(error.exit_code == EXIT_NO_NODE && !error.may_have_changed(), "{error:?}");
         assert!(error.detail.cause.ends_with("none of the 2 addresses works"), "{error:?}");
     }
 

@@ -18,7 +18,7 @@ mod trust;
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,7 +28,7 @@ use crate::credentials::{Credentials, TOKEN_FILE};
 use crate::trust::{Memory, Trust};
 use ashlar_api::ErrorBody;
 use ashlar_api::timeout::client_timeout;
-use ashlar_state::{ApiError, ApiErrorKind};
+use ashlar_state::{ApiError, ApiErrorKind, ErrorCode, ErrorEffect, Reason};
 
 /// Default listen address of a node's API.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7070";
@@ -43,8 +43,13 @@ pub struct ClientError {
     pub exit_code: u8,
     /// The request, the cause, what was preserved, and the suggested action.
     pub detail: Box<ApiError>,
-    /// True if the outcome is unknown: the requested change may have been applied, or may be applied later.
-    pub outcome_unknown: bool,
+}
+
+impl ClientError {
+    /// Returns true if the request has taken effect at least in part, may have, or still may.
+    pub fn may_have_changed(&self) -> bool {
+        !self.detail.is_refusal()
+    }
 }
 
 /// Exit code when no node answered.
@@ -52,10 +57,7 @@ pub const EXIT_NO_NODE: u8 = 5;
 
 impl From<ApiError> for ClientError {
     fn from(error: ApiError) -> Self {
-        // After an internal timeout, the node does not claim that nothing was changed.
-        let outcome_unknown =
-            error.kind == ApiErrorKind::Unavailable && error.impact != ApiError::NOTHING_CHANGED;
-        ClientError { exit_code: error.kind.exit_code(), detail: Box::new(error), outcome_unknown }
+        ClientError { exit_code: error.kind.exit_code(), detail: Box::new(error) }
     }
 }
 
@@ -74,6 +76,8 @@ pub struct Client {
     current: Arc<AtomicUsize>,
     /// The index of the only node to use.
     pinned: Option<usize>,
+    /// See [`Client::recording`].
+    has_changed: Arc<AtomicBool>,
     credentials: Credentials,
 }
 
@@ -108,14 +112,34 @@ impl Client {
         let is_own_node = bases.iter().all(|base| base.parse().is_ok_and(|uri| is_loopback(&uri)))
             && credentials.token.as_ref().is_ok_and(|(path, _)| path.ends_with(TOKEN_FILE));
         let trust = Arc::new(Trust::new(&credentials, memory, !is_own_node));
-        Client { trust, addresses, bases, current: Arc::default(), pinned: None, credentials }
+        Client {
+            trust,
+            addresses,
+            bases,
+            current: Arc::default(),
+            pinned: None,
+            has_changed: Arc::default(),
+            credentials,
+        }
     }
 
     /// Returns a client of the same nodes with other credentials. It shares the choice of the node.
     #[must_use]
     pub fn with_credentials(&self, credentials: Credentials) -> Self {
         let client = Self::remembering(&self.addresses.join(","), credentials, self.trust.memory());
-        Self { current: self.current.clone(), ..client }
+        Self { current: self.current.clone(), has_changed: self.has_changed.clone(), ..client }
+    }
+
+    /// Returns a client that sets `has_changed` when a request other than a read succeeds. The error of a later request
+    /// says only that this later request has changed nothing.
+    #[must_use]
+    pub fn recording(&self, has_changed: Arc<AtomicBool>) -> Self {
+        Self { has_changed, ..self.clone() }
+    }
+
+    /// Declares that the requests so far have left no change behind.
+    pub fn forget_changes(&self) {
+        self.has_changed.store(false, Ordering::Relaxed);
     }
 
     /// Returns a client that avoids `address`, unless it has no other.
@@ -131,6 +155,7 @@ impl Client {
     /// Returns a client of other nodes of the same cluster.
     fn at(&self, addresses: &str) -> Self {
         Self::remembering(addresses, self.credentials.clone(), self.trust.memory())
+            .recording(self.has_changed.clone())
     }
 
     /// Returns the client for a request. One that `names_path` of "this node" may go only to the first node, because
@@ -196,11 +221,12 @@ impl Client {
             .read_to_vec()
             .map_err(|e| self.no_response(&e, changes))?;
         if status.is_success() {
+            self.has_changed.fetch_or(changes, Ordering::Relaxed);
             return Ok(bytes);
         }
         match serde_json::from_slice::<ErrorBody>(&bytes) {
             Ok(body) if body.error.kind == ApiErrorKind::Unauthenticated => {
-                Err(self.unauthenticated(&body.error.cause))
+                Err(self.unauthenticated(body.error.code))
             }
             Ok(body) => Err(body.error.into()),
             Err(_) => Err(self
@@ -214,16 +240,16 @@ impl Client {
     }
 
     /// Builds the error for a 401 response. Unlike the node, the client knows where its token came from.
-    fn unauthenticated(&self, reported: &str) -> ClientError {
+    fn unauthenticated(&self, code: ErrorCode) -> ClientError {
         let cause = match &self.credentials.token {
-            Ok((path, _)) if reported == ashlar_api::TOKEN_EXPIRED => {
+            Ok((path, _)) if code == ErrorCode::TokenExpired => {
                 format!("the token in {} has expired", path.display())
             }
             Ok((path, _)) => format!("the token in {} is unknown or has been revoked", path.display()),
             Err(cause) => cause.clone(),
         };
         let request = format!("authenticate to the node at {}", self.base());
-        let error = ApiError::new(ApiErrorKind::Unauthenticated, request, cause).hint(
+        let error = ApiError::new(code, request, cause).hint(
             "set --token-file or ASHLAR_TOKEN_FILE to admin.token in the node's data directory, or to a file \
              with a token from `ashlar token create`",
         );
@@ -278,26 +304,21 @@ impl Client {
                 | ureq::Error::BadUri(_)
                 | ureq::Error::Timeout(ureq::Timeout::Connect | ureq::Timeout::Resolve)
         ) || matches!(error, ureq::Error::Io(e) if e.kind() == std::io::ErrorKind::ConnectionRefused);
-        let impact = match (changes, never_sent) {
-            (false, _) | (true, true) => ApiError::NOTHING_CHANGED,
-            (true, false) => "the change may or may not have been applied; earlier changes are intact",
-        };
-        let error = ApiError::new(
-            ApiErrorKind::Unavailable,
-            format!("reach the node at {}", self.base()),
-            error.to_string(),
-        )
-        .impact(impact)
-        .hint("start a node with `ashlar serve`, or specify its address with --api");
-        let outcome_unknown = changes && !never_sent;
-        ClientError { exit_code: EXIT_NO_NODE, detail: Box::new(error), outcome_unknown }
+        let effect = if changes && !never_sent { ErrorEffect::Unknown } else { ErrorEffect::None };
+        let error = Reason::new(ErrorCode::NoResponse, error.to_string())
+            .effect(effect)
+            .into_error(format!("reach the node at {}", self.base()))
+            .hint("start a node with `ashlar serve`, or specify its address with --api");
+        ClientError { exit_code: EXIT_NO_NODE, detail: Box::new(error) }
     }
 
     fn invalid_response(&self, path: &str, cause: &str) -> ClientError {
         let error = ApiError::new(ApiErrorKind::Failed, format!("request {}{path}", self.base()), cause)
-            .impact("a requested change may or may not have been applied; earlier changes are intact")
+            .outcome_unknown(
+                "a requested change may or may not have been applied; earlier changes are intact",
+            )
             .hint("check that the address belongs to an Ashlar node of the same release");
-        ClientError { outcome_unknown: true, ..error.into() }
+        error.into()
     }
 }
 

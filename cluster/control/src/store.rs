@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use ashlar_member::{Executor, RedbStorage, StorageError, StorageErrorKind, ThreadExecutor};
-use ashlar_state::{ApiError, ApiErrorKind, State};
+use ashlar_state::{ApiError, ErrorCode, State};
 
 use crate::machine::{ControlMachine, node_id};
 
@@ -50,7 +50,7 @@ pub fn open(path: &Path) -> Result<(StoreFile, State), ApiError> {
     let request = format!("open the control state in {location}");
     let (storage, state) = load(path).map_err(|error| to_api_error(&error, &request).impact(NOT_MODIFIED))?;
     let executor = ThreadExecutor::spawn(storage).map_err(|error| {
-        ApiError::new(ApiErrorKind::Failed, request, format!("cannot start a thread: {error}"))
+        ApiError::new(ErrorCode::Failed, request, format!("cannot start a thread: {error}"))
             .hint("check pids.max and `ulimit -a`")
     })?;
     Ok((StoreFile { executor, location }, state))
@@ -74,24 +74,24 @@ fn load(path: &Path) -> Result<(RedbStorage, State), StorageError> {
 
 /// Converts a failure of the store to an error for `request`.
 pub(crate) fn to_api_error(error: &StorageError, request: impl Into<String>) -> ApiError {
-    let (kind, hint) = match error.kind {
-        StorageErrorKind::NoSpace => (ApiErrorKind::NoSpace, "free some space, then retry"),
+    let (code, hint) = match error.kind {
+        StorageErrorKind::NoSpace => (ErrorCode::NoSpaceForState, "free some space, then retry"),
         StorageErrorKind::Locked => {
-            (ApiErrorKind::InUse, "stop the other node, or start this one with another --data directory")
+            (ErrorCode::InUse, "stop the other node, or start this one with another --data directory")
         }
         StorageErrorKind::Corrupt => (
-            ApiErrorKind::Failed,
+            ErrorCode::Failed,
             "on a single node, restore the file from a backup. Newer volumes and snapshots remain on the \
              devices, and `ashlar status` then shows how to proceed. Keep this file and do not format the \
              devices, because their volumes cannot be served without a control state. Pass-through volumes' \
              disks are unaffected",
         ),
         StorageErrorKind::Version => (
-            ApiErrorKind::Failed,
+            ErrorCode::Failed,
             "start the build that wrote it; the volumes on the devices depend on this file. To move them to this \
              release, back them up with that build (`ashlar backup create`), and restore them into a new cluster",
         ),
-        StorageErrorKind::Io => (ApiErrorKind::Failed, "check the disk and the permissions, then try again"),
+        StorageErrorKind::Io => (ErrorCode::Failed, "check the disk and the permissions, then try again"),
     };
-    ApiError::new(kind, request, error.to_string()).hint(hint)
+    ApiError::new(code, request, error.to_string()).hint(hint)
 }

@@ -15,6 +15,8 @@
 mod control;
 mod counters;
 mod data;
+#[cfg(feature = "testing")]
+pub mod objects;
 mod ownership;
 pub mod platform;
 mod settings;

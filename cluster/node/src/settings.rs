@@ -62,6 +62,8 @@ ashlar_env::planted_bugs! {
         never_hand_over,
         /// A node that has peers treats its startup as a power loss to the reservations of log-structured volumes.
         drop_reservations_at_startup,
+        /// A volume that one lane refuses stays in the other lanes of its group.
+        keep_refused_parts,
     }
 }
 

@@ -14,7 +14,7 @@ use crate::model::storage::device::is_absolute;
 use crate::model::storage::location::Location;
 use crate::tombstones::Tombstones;
 use crate::{
-    ApiErrorKind, DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, ErasureCode, Event,
+    ApiErrorKind, DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, ErasureCode, ErrorCode, Event,
     IMAGE_PATH_BYTES_MAX, Map, NewDevice, Node, NodeId, Reason, is_same_disk,
 };
 
@@ -112,7 +112,7 @@ impl Devices {
         }
         let cause =
             format!("each replica needs its own active device: {replicas} requested, {devices} available");
-        Err(Reason::new(ApiErrorKind::Conflict, cause)
+        Err(Reason::new(ErrorCode::NotEnoughDevices, cause)
             .hint("add devices with `ashlar device add PATH`, or request fewer replicas"))
     }
 

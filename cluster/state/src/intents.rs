@@ -7,8 +7,8 @@ use crate::map::MultiMap;
 use crate::membership::Membership;
 use crate::tombstones::Tombstones;
 use crate::{
-    Action, ApiErrorKind, Event, INTENTS_PER_NODE_MAX, Intent, Map, Name, NodeId, ProjectName, Reason,
-    TOMBSTONES_PER_NODE_MAX,
+    Action, ApiErrorKind, ErrorCode, Event, INTENTS_PER_NODE_MAX, Intent, Map, Name, NodeId, ProjectName,
+    Reason, TOMBSTONES_PER_NODE_MAX,
 };
 
 /// Maximum size of an intent's serialized action, in bytes.
@@ -122,7 +122,7 @@ impl Intents {
         }
         if let Some(id) = action.created_id().filter(|id| self.index.creating_intents.count(id) > 0) {
             let cause = format!("an object with the UUID {id} is already being created");
-            return Err(Reason::new(ApiErrorKind::Exists, cause));
+            return Err(Reason::new(ErrorCode::CreationPending, cause));
         }
         if action.encode().len() > ACTION_BYTES_MAX {
             let cause = format!("the request is larger than {ACTION_BYTES_MAX} bytes");

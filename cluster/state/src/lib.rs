@@ -46,7 +46,7 @@ pub use backups::Backups;
 pub use catalog::Catalog;
 pub use catalog::index::Usage;
 pub use devices::Devices;
-pub use error::{ApiError, ApiErrorKind, FAILURE_BYTES_MAX, Reason};
+pub use error::{ApiError, ApiErrorKind, ErrorCode, ErrorEffect, FAILURE_BYTES_MAX, Reason};
 pub use event_log::EventLog;
 pub use exports::Exports;
 pub use history::{History, OFFER_BYTES_MAX};

@@ -6,7 +6,8 @@ use crate::map::{MultiMap, count};
 use crate::membership::Membership;
 use crate::model::event::Outcome;
 use crate::{
-    ApiErrorKind, CLEARED_TOMBSTONES_MAX, Event, Group, GroupId, Map, NodeId, Reason, Tombstone, VolumeId,
+    ApiErrorKind, CLEARED_TOMBSTONES_MAX, ErrorCode, Event, Group, GroupId, Map, NodeId, Reason, Tombstone,
+    VolumeId,
 };
 
 /// The tombstones that the nodes have yet to clear.
@@ -79,7 +80,10 @@ impl Tombstones {
         if !self.index.reserved_ids.contains_key(&id) {
             return Ok(());
         }
-        Err(Reason::new(ApiErrorKind::Exists, format!("an object with the UUID {id} is pending deletion")))
+        Err(Reason::new(
+            ErrorCode::DeletionPending,
+            format!("an object with the UUID {id} is pending deletion"),
+        ))
     }
 
     /// Returns true if `node` has a volume or replica tombstone for `group`.

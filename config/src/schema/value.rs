@@ -39,6 +39,7 @@ fn with_help(message: impl fmt::Display, help: impl fmt::Display) -> String {
 
 /// Splits the message of an error from its suggested fix.
 pub(crate) fn split_help(message: &str) -> (&str, Option<String>) {
+    // architecture: allows wording, because serde carries one string, in which HELP is a delimiter
     message.rsplit_once(HELP).map_or((message, None), |(message, help)| (message, Some(help.to_owned())))
 }
 

@@ -56,7 +56,9 @@ impl Error {
         };
         Self {
             kind,
-            source: ApiError::new(api_kind, request.to_string(), cause.to_string()).impact("").into(),
+            source: ApiError::new(api_kind, request.to_string(), cause.to_string())
+                .outcome_unknown("")
+                .into(),
         }
     }
 
@@ -86,7 +88,11 @@ impl Error {
 }
 
 impl From<ClientError> for Error {
-    fn from(source: ClientError) -> Self {
+    fn from(mut source: ClientError) -> Self {
+        // A call has several steps, in the cluster and on the host. The refusal of one says nothing about the others.
+        if source.detail.is_refusal() {
+            *source.detail = source.detail.outcome_unknown("");
+        }
         let kind = match source.detail.kind {
             ApiErrorKind::Conflict => ErrorKind::Conflict,
             ApiErrorKind::Exists => ErrorKind::Exists,

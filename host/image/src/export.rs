@@ -52,7 +52,10 @@ pub struct ExportedImage {
 /// the requested name.
 pub fn export(client: &Client, options: &ExportOptions, monitor: &dyn Monitor) -> Reply<ExportedImage> {
     let request = format!("export {} to {}", options.source, options.file.display());
-    run(client, options, monitor).map_err(|error| in_request(error, request))
+    // The cluster deletes the temporary objects of a transfer that has failed.
+    run(client, options, monitor)
+        .inspect_err(|_| client.forget_changes())
+        .map_err(|error| in_request(error, request))
 }
 
 fn run(client: &Client, options: &ExportOptions, monitor: &dyn Monitor) -> Reply<ExportedImage> {

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use ashlar_api::{CreateVolumeRequest, UpdateVolumeRequest, VolumeView};
 use ashlar_client::{Client, Reply};
-use ashlar_state::{ApiErrorKind, Backing, VolumeName};
+use ashlar_state::{ApiErrorKind, Backing, ErrorEffect, VolumeName};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
 
@@ -42,7 +42,10 @@ pub struct ImportOptions {
 /// incomplete volume never has the requested name.
 pub fn import(client: &Client, options: &ImportOptions, monitor: &dyn Monitor) -> Reply<VolumeView> {
     let request = format!("import {} to volume {}", options.file.display(), options.volume.name);
-    run(client, options, monitor).map_err(|error| in_request(error, request))
+    // The cluster deletes the temporary objects of a transfer that has failed.
+    run(client, options, monitor)
+        .inspect_err(|_| client.forget_changes())
+        .map_err(|error| in_request(error, request))
 }
 
 fn run(client: &Client, options: &ImportOptions, monitor: &dyn Monitor) -> Reply<VolumeView> {
@@ -100,7 +103,8 @@ fn unused_name(client: &Client, name: &str) -> Reply<VolumeName> {
 fn rename(client: &Client, volume: &VolumeView, name: &VolumeName) -> Reply<VolumeView> {
     let request = UpdateVolumeRequest { name: Some(name.to_string()), ..Default::default() };
     let renamed = client.update_volume(&volume.name, &request).map_err(|mut error| {
-        let caveat = if error.outcome_unknown { ", which may have been renamed" } else { "" };
+        let caveat = if error.may_have_changed() { ", which may have been renamed" } else { "" };
+        error.detail.effect = error.detail.effect.max(ErrorEffect::Partial);
         error.detail.impact = format!("the complete image is in volume {}{caveat}", volume.name);
         error.detail.hint = "rename it at once with `ashlar volume rename`, or delete it".into();
         error

@@ -63,15 +63,16 @@ impl MirrorService {
             let error = fail(reason)
                 .hint("repeat the command; if the name is in use there, choose another with --as");
             return Err(if is_undone {
+                self.control.forget_steps();
                 error
             } else {
-                error.impact("this side is enabled, but may have no replica")
+                error.partial("this side is enabled, but may have no replica")
             });
         }
         let shares_secrets = after.mirrors().exports_of(&group).is_some_and(|it| it.shares_secrets);
         if let Some(wanted) = request.copy_secrets.filter(|wanted| *wanted != shares_secrets) {
             let changed = self.change_exports(&group, ExportChange::ShareSecrets(wanted)).await;
-            changed.map_err(|error| error.impact("the mirror is enabled").hint("repeat the command"))?;
+            changed.map_err(|error| error.partial("the mirror is enabled").hint("repeat the command"))?;
             // The replica may have fetched the hosts already, and does so again with the next point.
             let _ = self.change(&group, MirrorChange::Sync).await;
         }
@@ -108,7 +109,7 @@ impl MirrorService {
             let impact = "the group is being promoted, but may not be exported";
             self.submit_when_settled(activate)
                 .await
-                .map_err(|it| it.impact(impact).hint("repeat the command"))?;
+                .map_err(|it| it.partial(impact).hint("repeat the command"))?;
         }
         self.mirror(group).await
     }
@@ -130,7 +131,7 @@ impl MirrorService {
         steps.await.map_err(|error| {
             let hint =
                 format!("repeat the command, or attach them again with `ashlar mirror promote {group}`");
-            error.impact("the data is intact, but volumes may have been detached").hint(hint)
+            error.partial("the data is intact, but volumes may have been detached").hint(hint)
         })
     }
 
@@ -143,10 +144,7 @@ impl MirrorService {
         const ATTEMPTS_MAX: usize = 50;
         for _ in 1..ATTEMPTS_MAX {
             match self.control.submit(Action::Mirror(action.clone())).await {
-                Err(error)
-                    if error.kind == ApiErrorKind::Unavailable
-                        && error.impact == ApiError::NOTHING_CHANGED =>
-                {
+                Err(error) if error.kind == ApiErrorKind::Unavailable && error.is_refusal() => {
                     self.control.read_barrier().await.map_err(|_| error)?;
                     self.runtime.sleep(worker::TICK).await;
                 }
@@ -249,7 +247,7 @@ impl MirrorService {
     pub async fn disable(&self, group: &Name) -> Result<(), ApiError> {
         let fail = |reason: Reason| {
             let error = reason.into_error(format!("disable the mirror of group {group}"));
-            error.impact("the mirror is paused").hint("repeat the command, or resume the mirror")
+            error.partial("the mirror is paused").hint("repeat the command, or resume the mirror")
         };
         self.change_when_settled(group, MirrorChange::SetPaused(true)).await?;
         let mut worker = Worker::new(self, group).map_err(fail)?;
@@ -324,7 +322,7 @@ impl MirrorService {
             let new = NewVolume { read_only: volume.read_only, ..new };
             if let Err(error) = self.clone_when_settled(from, new).await {
                 return Err(
-                    error.impact(format!("the replica is intact; group {to} may have some of the clones"))
+                    error.partial(format!("the replica is intact; group {to} may have some of the clones"))
                 );
             }
             clones.push(name);

@@ -65,7 +65,13 @@ impl MirrorService {
         self.remotes
             .call_at(&name, &issuer, Request::Pair(own))
             .await
-            .map_err(|reason| fail(reason).hint(AGAIN))?;
+            .map_err(|reason| match reason.kind {
+                // Only the response may have been lost.
+                ApiErrorKind::Unavailable => fail(reason)
+                    .outcome_unknown("this cluster is unchanged, but the token may have been used"),
+                _ => fail(reason),
+            })
+            .map_err(|error| error.hint(AGAIN))?;
         let add = RemoteChange::Add {
             remote: Remote { secret, ..issuer },
             replace: request.replace,
@@ -73,7 +79,7 @@ impl MirrorService {
         };
         self.change_remote(&name, add)
             .await
-            .map_err(|error| error.impact("the token has been used").hint(AGAIN))?;
+            .map_err(|error| error.partial("the token has been used").hint(AGAIN))?;
         self.remotes.refresh(&name).await;
         Ok(self.remote(&name).await)
     }

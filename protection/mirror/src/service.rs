@@ -107,7 +107,7 @@ impl MirrorService {
 
 /// Converts the error of one step to the reason for the failure of a larger request.
 pub(crate) fn failed_step(error: ApiError) -> Reason {
-    Reason::new(error.kind, format!("cannot {error}")).hint(error.hint)
+    Reason { cause: format!("cannot {error}"), ..error.into_reason() }
 }
 
 /// Checks that this cluster can hold the replica of an encrypted group.

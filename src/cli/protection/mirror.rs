@@ -462,7 +462,7 @@ impl Awaited {
                 Err(error) if error.detail.kind == ApiErrorKind::Unavailable => {
                     (view.state, poll_failure) = (Failed, Some(error.detail.cause));
                 }
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(CliError::from(error).after_changes()),
             }
         }
     }

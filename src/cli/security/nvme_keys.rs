@@ -201,7 +201,7 @@ impl NewKeys {
     ) -> Result<HostView, CliError> {
         let view = match client.set_nvme_keys(host, &self.request) {
             Ok(view) => view,
-            Err(error) if error.outcome_unknown => return Err(self.rescue(error.into())),
+            Err(error) if error.may_have_changed() => return Err(self.rescue(error.into())),
             Err(error) => {
                 on_refusal();
                 return Err(error.into());

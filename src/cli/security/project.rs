@@ -1,12 +1,14 @@
 //! `ashlar project`: tenants and their quotas.
 
-use ashlar_api::{ApiErrorKind, CreateProjectRequest, ProjectList, ProjectView, UpdateProjectRequest};
+use ashlar_api::{
+    ApiError, ApiErrorKind, CreateProjectRequest, ErrorCode, ProjectList, ProjectView, UpdateProjectRequest,
+};
 use ashlar_client::Client;
 use ashlar_config::Bytes;
 use ashlar_state::ProjectName;
 use clap::{Args, Subcommand};
 
-use crate::cli::error::{CliError, Exit};
+use crate::cli::error::CliError;
 use crate::cli::{Global, output};
 
 #[derive(Debug, Subcommand)]
@@ -76,7 +78,12 @@ pub(crate) fn run(command: ProjectCommand, global: &Global) -> Result<(), CliErr
         ProjectCommand::Show { name: Some(name) } => client.project(&name)?,
         ProjectCommand::Show { name: None } => {
             let help = "name one; `ashlar project list` shows them";
-            let unconfined = || CliError::new(Exit::Usage, "the token is not confined to a project", help);
+            let cause = "the token is not confined to a project";
+            let unconfined = || {
+                ashlar_client::ClientError::from(
+                    ApiError::new(ErrorCode::TokenNotConfined, "show the project", cause).hint(help),
+                )
+            };
             client.project(&client.whoami()?.project.ok_or_else(unconfined)?)?
         }
         ProjectCommand::Set { name, limits: Limits { quota, objects_max } } => {

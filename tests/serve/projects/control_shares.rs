@@ -281,8 +281,8 @@ fn a_project_that_takes_all_space_for_a_remotes_copies_leaves_another_working() 
         mirror(group);
     }
     let failures: Vec<_> = groups.iter().filter_map(|group| await_copy(group)).collect();
-    let is_share = |cause: &String| cause.contains("their share of the space for copies");
-    assert!((1..GROUPS / 4).contains(&failures.len()) && failures.iter().all(is_share), "{failures:?}");
+    assert!((1..GROUPS / 4).contains(&failures.len()), "{failures:?}");
+    assert!(failures.iter().all(|it| it.contains("their share of the space for copies")), "{failures:?}");
 
     replica.assert_shop_works("shop.local");
     primary.assert_shop_works("shop.db");

@@ -56,7 +56,7 @@ fn finish(node: &Node) -> (i32, String) {
     let mut result = (0, String::new());
     node.wait_until("the gateways report the keys in use", || {
         result = node.cli(&["host", "rotate", "host", "--finish"]);
-        !result.1.contains("did not report")
+        !result.1.contains("code: gateway_report_missing")
     });
     result
 }

@@ -5,5 +5,6 @@ mod images;
 mod log_structured;
 mod orchestrators;
 mod qos;
+mod refusals;
 mod striping;
 mod thin;

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use ashlar_api::{self as api, Backing, Role, TOKEN_EXPIRED, TokenSecret};
+use ashlar_api::{self as api, Backing, Role, TokenSecret};
 use ashlar_control::service::AUDIT_TARGET;
-use ashlar_state::{ApiError, ApiErrorKind, MirrorRole, Name, ProjectName};
+use ashlar_state::{ApiError, ApiErrorKind, ErrorCode, MirrorRole, Name, ProjectName};
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
@@ -471,7 +471,7 @@ pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request
             let reason = match error.kind {
                 ApiErrorKind::Forbidden => "forbidden",
                 ApiErrorKind::Invalid => "plaintext",
-                _ if error.cause == TOKEN_EXPIRED => "expired",
+                _ if error.code == ErrorCode::TokenExpired => "expired",
                 _ => "unauthenticated",
             };
             record(reason, &error.cause);
@@ -499,7 +499,7 @@ pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request
             let cause = "the token expired or was revoked during the request";
             record("interrupted", cause);
             let error = ApiError::new(ApiErrorKind::Unavailable, what, cause)
-                .impact("a requested change may still be applied; earlier changes are intact")
+                .outcome_unknown("a requested change may still be applied; earlier changes are intact")
                 .hint("check the current state with another token");
             HttpError::from(error).into_response()
         }
@@ -526,12 +526,12 @@ async fn invalidated(keyring: &Keyring, token: &TokenSecret) {
 /// Returns the caller's role, name and project with the route's rule for projects, or `None` if the request
 /// needs no token.
 fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor, Tenant, Confined)>, ApiError> {
-    let error = |kind, cause: &str| {
-        ApiError::new(kind, format!("{} {}", request.method(), request.uri().path()), cause)
+    let error = |code: ErrorCode, cause: &str| {
+        ApiError::new(code, format!("{} {}", request.method(), request.uri().path()), cause)
     };
     let transport = request.extensions().get::<Transport>().copied().unwrap_or_default();
     if !transport.is_loopback && !transport.is_tls {
-        return Err(error(ApiErrorKind::Invalid, "the API accepts only HTTPS on this address").hint(
+        return Err(error(ErrorCode::Invalid, "the API accepts only HTTPS on this address").hint(
             "use https:// with the certificate in ca.pem of the node's data directory; if the request had a \
              token, revoke it, because it was sent unencrypted",
         ));
@@ -546,23 +546,24 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor, Te
         Access::Remote => {
             let is_known = link::secret_of(request.headers()).is_some_and(|it| keyring.is_remote(&it));
             let cause = "the caller is not paired with it, and has no valid and unused pairing token";
-            return if is_known { Ok(None) } else { Err(error(ApiErrorKind::Unauthenticated, cause)) };
+            return if is_known { Ok(None) } else { Err(error(ErrorCode::Unauthenticated, cause)) };
         }
         Access::Local => Role::Monitor,
         Access::AtLeast(role) => role,
     };
     let (role, name, project) = bearer_token(request.headers())
+        .map_err(|cause| (ErrorCode::Unauthenticated, cause))
         .and_then(|token| {
             keyring.identify(&token).ok_or_else(|| {
                 if keyring.has_expired(&token) {
-                    TOKEN_EXPIRED
+                    (ErrorCode::TokenExpired, "the token has expired")
                 } else {
-                    "the token is unknown or has been revoked"
+                    (ErrorCode::Unauthenticated, "the token is unknown or has been revoked")
                 }
             })
         })
-        .map_err(|cause| {
-            error(ApiErrorKind::Unauthenticated, cause).hint(
+        .map_err(|(code, cause)| {
+            error(code, cause).hint(
                 "send the header `Authorization: Bearer TOKEN`, with a token from `ashlar token create` or \
                  from admin.token in the node's data directory",
             )
@@ -570,13 +571,13 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor, Te
     // A confined token cannot get the admin role, so it gets no such hint.
     if let Some(project) = project.as_ref().filter(|_| confined == Refused) {
         let reason = project.forbid("make this request");
-        return Err(error(reason.kind, &reason.cause).hint(reason.hint));
+        return Err(error(reason.code, &reason.cause).hint(reason.hint));
     }
     if role < required {
         let (role, required) = (role.as_str(), required.as_str());
         let cause = format!("the token has the role {role}, but the request requires {required}");
         let hint = format!("ask an admin for a token from `ashlar token create --role {required}`");
-        return Err(error(ApiErrorKind::Forbidden, &cause).hint(hint));
+        return Err(error(ErrorCode::Forbidden, &cause).hint(hint));
     }
     Ok(Some((role, Actor(name), Tenant(project), confined)))
 }

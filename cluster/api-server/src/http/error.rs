@@ -1,14 +1,17 @@
 //! Conversion of errors to HTTP responses.
 
-use axum::Json;
+use axum::extract::Request;
 use axum::http::{StatusCode, header};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 
 use ashlar_api::ErrorBody;
+use ashlar_control::service::CommittedSteps;
 use ashlar_state::ApiError;
 
 /// An error response.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct HttpError {
     status: StatusCode,
     error: ApiError,
@@ -34,6 +37,20 @@ impl IntoResponse for HttpError {
         let challenge =
             (self.status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
         let retry = (self.status == StatusCode::SERVICE_UNAVAILABLE).then_some([(header::RETRY_AFTER, "1")]);
-        (self.status, challenge, retry, Json(ErrorBody { error: self.error })).into_response()
+        (self.status, challenge, retry, Extension(self.clone()), Json(ErrorBody { error: self.error }))
+            .into_response()
     }
+}
+
+/// Records the changes that a handler commits through its `Caller`, and names those changes in the handler's error.
+pub async fn report_partial_effects(mut request: Request, next: Next) -> Response {
+    let steps = CommittedSteps::default();
+    request.extensions_mut().insert(steps.clone());
+    let mut response = next.run(request).await;
+    let Some(HttpError { status, error }) = response.extensions_mut().remove::<HttpError>() else {
+        return response;
+    };
+    let effect = error.effect;
+    let error = steps.amend(error);
+    if error.effect == effect { response } else { HttpError { status, error }.into_response() }
 }

@@ -30,9 +30,10 @@ impl FromRequestParts<ControlHandle> for Caller {
     type Rejection = std::convert::Infallible;
 
     async fn from_request_parts(parts: &mut Parts, control: &ControlHandle) -> Result<Self, Self::Rejection> {
+        let control = control.recording(parts.extensions.get().cloned().unwrap_or_default());
         let control = match parts.extensions.get::<Tenant>().and_then(Tenant::project) {
             Some(project) => control.confined_to(project.clone()),
-            None => control.clone(),
+            None => control,
         };
         Ok(Self(match parts.extensions.get::<Actor>() {
             Some(Actor(name)) => control.acting_as(name.clone()),
@@ -130,6 +131,7 @@ fn cause(error: &dyn std::error::Error) -> String {
     }
     let mut message = innermost.to_string();
     // The parser quotes unexpected names and values, which may be secrets.
+    // architecture: allows wording, because the errors of serde have nothing but their text
     if let Some((before, quoted)) = message.split_once("invalid type: string \"")
         && let Some((_, expected)) = quoted.rsplit_once("\", expected ")
     {

@@ -134,19 +134,15 @@ async fn update(
         let live = report(&control, &state, Scope::Objects { volumes: Vec::new(), groups: vec![id] }).await;
         check_conversion_space(&state, &live, &action).map_err(|reason| reason.into_error(what.clone()))?;
     }
-    // A request with an invalid label must not change the policy.
-    let changes = request.labels.iter().map(|(key, value)| (key.as_str(), value.as_deref()));
-    state.catalog().groups().get(&group).map(|it| parse(it.labels.changed(changes), &what)).transpose()?;
-    if changes_policy {
-        control.submit(action).await?;
-    }
+    let mut actions = Vec::from_iter(changes_policy.then_some(action));
     if !request.labels.is_empty() {
-        control.submit(Action::SetGroupLabels { group: group.clone(), labels: request.labels }).await?;
+        actions.push(Action::SetGroupLabels { group: group.clone(), labels: request.labels });
     }
     // Last, because it cannot be undone.
     if let Some(domain) = domain {
-        control.submit(Action::JoinDedupDomain { group: group.clone(), domain }).await?;
+        actions.push(Action::JoinDedupDomain { group: group.clone(), domain });
     }
+    control.submit_all(actions).await?;
     view(&control, &group, &what).await
 }
 

@@ -62,7 +62,9 @@ pub async fn guard(
                 let cause = format!("the request timed out after {} s", timeout.as_secs());
                 HttpError::from(
                     ApiError::new(ApiErrorKind::Unavailable, what, cause)
-                        .impact("the requested change may still be applied; earlier changes are intact")
+                        .outcome_unknown(
+                            "the requested change may still be applied; earlier changes are intact",
+                        )
                         .hint("check the current state before you retry"),
                 )
                 .into_response()
@@ -86,7 +88,7 @@ async fn run_current(control: &ControlHandle, what: &str, request: Request, next
     let path = request.uri().path();
     let needs_barrier = path.starts_with("/v1/") && !LOCAL_PATHS.contains(&path);
     if needs_barrier && let Err(reason) = control.read_barrier().await {
-        return HttpError::from(reason.into_error(what).impact("nothing was changed")).into_response();
+        return HttpError::from(reason.into_error(what)).into_response();
     }
     next.run(request).await
 }

@@ -120,11 +120,11 @@ async fn create(
         chap,
         limits: request.limits,
     };
-    control.submit(Action::CreateHost(new)).await?;
+    let mut actions = vec![Action::CreateHost(new)];
     if node.is_some() {
-        let located = control.submit(Action::LocateHost { host: name.clone(), node }).await;
-        located.map_err(|error| error.impact("the host was added, but may lack its node"))?;
+        actions.push(Action::LocateHost { host: name.clone(), node });
     }
+    control.submit_all(actions).await?;
     Ok((StatusCode::CREATED, view(&control, &name, &what).await?))
 }
 
@@ -151,19 +151,17 @@ async fn update(
         None | Some("") => None,
         Some(node) => Some(member(&control, node, &what)?),
     };
+    let mut actions = Vec::new();
     if nqn.is_some() || iqn.is_some() {
-        // Validate the limits before the name is set, because their error states that nothing was changed.
-        let state = control.state();
-        let limits = state.exports().find_host(&host).and_then(|found| found.limits.changed(&request.limits));
-        limits.map_err(|reason| reason.into_error(&what))?;
-        control.submit(Action::SetHostNames { host: host.clone(), nqn, iqn }).await?;
+        actions.push(Action::SetHostNames { host: host.clone(), nqn, iqn });
     }
     if request.limits != QosChange::default() {
-        control.submit(Action::SetHostLimits { host: host.clone(), change: request.limits }).await?;
+        actions.push(Action::SetHostLimits { host: host.clone(), change: request.limits });
     }
     if request.node.is_some() {
-        control.submit(Action::LocateHost { host: host.clone(), node }).await?;
+        actions.push(Action::LocateHost { host: host.clone(), node });
     }
+    control.submit_all(actions).await?;
     view(&control, &host, &what).await
 }
 

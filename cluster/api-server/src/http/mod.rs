@@ -169,6 +169,7 @@ fn router(
         .merge(console::routes(assets))
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
+        .layer(axum::middleware::from_fn(error::report_partial_effects))
         .layer(axum::middleware::from_fn_with_state(control.clone(), security::tenant::confine))
         .layer(axum::middleware::from_fn_with_state(Arc::clone(&keyring), auth::authorize))
         .layer(axum::middleware::from_fn_with_state(guard, guard::guard))

@@ -166,7 +166,7 @@ impl Slot {
             None
         };
         if let Some(cause) = cause {
-            let error = ApiError::new(ApiErrorKind::Unavailable, what, cause).impact("nothing was changed");
+            let error = ApiError::new(ApiErrorKind::Unavailable, what, cause);
             return Err(error.hint("retry later, with fewer requests at a time").into());
         }
         table.entries.entry(self.id).and_modify(|entry| (entry.waiting_since, entry.sender) = (None, sender));
@@ -204,7 +204,7 @@ impl Slot {
     pub async fn refusal(&self, what: &str) -> HttpError {
         self.closing.notified().await;
         let cause = "the API is overloaded, and the body of the request has not arrived";
-        let error = ApiError::new(ApiErrorKind::Unavailable, what, cause).impact("nothing was changed");
+        let error = ApiError::new(ApiErrorKind::Unavailable, what, cause);
         error.hint("retry later, with fewer requests at a time").into()
     }
 }

@@ -163,13 +163,15 @@ async fn update(
             return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).into());
         }
         UpdateTargetRequest { any_host, listen } => {
+            let mut actions = Vec::new();
             if let Some(listen) = listen {
                 let listen: BTreeSet<_> = listen.into_iter().collect();
-                control.submit(Action::SetListen { target: target.clone(), listen }).await?;
+                actions.push(Action::SetListen { target: target.clone(), listen });
             }
             if let Some(any_host) = any_host {
-                control.submit(Action::SetAnyHost { target: target.clone(), any_host }).await?;
+                actions.push(Action::SetAnyHost { target: target.clone(), any_host });
             }
+            control.submit_all(actions).await?;
         }
     }
     view(&control, &target, &what).await

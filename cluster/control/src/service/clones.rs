@@ -12,7 +12,7 @@ impl ControlHandle {
     /// source; its other options, and `node`, apply to its group as in any creation.
     ///
     /// The first clone in another group also creates the base of `from`, which lasts as long as the snapshot even
-    /// if the clone then fails.
+    /// if a node then fails to create the clone.
     pub async fn clone_volume(
         &self,
         from: SnapshotVolumeName,
@@ -47,49 +47,60 @@ impl ControlHandle {
         node: Option<NodeId>,
         request: &str,
     ) -> Result<Applied, ApiError> {
-        let (mut state, group) = (self.state(), &from.snapshot.group);
+        let state = self.state();
         let (snapshot, source) =
             state.catalog().find_in_snapshot(&from).map_err(|reason| reason.into_error(request))?;
-        // A clone that exceeds a quota must not leave a base behind.
-        let lanes = new.lanes.or(Some(state.catalog().groups()[group].policy.lanes));
-        let sized = NewVolume {
+        let group = &state.catalog().groups()[&from.snapshot.group];
+        // Outside the command queue, because it may take minutes.
+        let persist = || async {
+            self.persist_snapshot(group.id, snapshot.id).await.map_err(|reason| reason.into_error(request))
+        };
+        if new.name.group() == from.snapshot.group {
+            let clone = NewClone {
+                id: new.id,
+                from: from.clone(),
+                name: new.name,
+                is_base: false,
+                read_only: new.read_only,
+            };
+            let action = Action::CloneVolume(clone);
+            self.confine(&action)?;
+            state.check_limits(action.clone()).map_err(|reason| reason.into_error(request))?;
+            persist().await?;
+            return self.submit(action).await;
+        }
+        let is_new_group = !state.catalog().groups().contains_key(&new.name.group());
+        let clone_of = |base| NewVolume {
             backing: Backing::Log { thick: false },
             size_bytes: Some(snapshot.volumes[&source.id]),
             block_size_bytes: Some(source.block_size_bytes),
-            lanes,
-            // The data key is generated later, and costs nothing.
-            encrypt: false,
+            compression: new.compression.or(is_new_group.then_some(group.policy.compression)),
+            // All volumes of the source are large enough for these.
+            lanes: new.lanes.or(is_new_group.then_some(group.policy.lanes)),
+            parent: Some(base),
+            encrypt: new.encrypt || (is_new_group && group.is_encrypted()),
             ..new.clone()
         };
-        state.check_limits(Action::CreateVolume(sized)).map_err(|reason| reason.into_error(request))?;
-        let is_local = new.name.group() == *group;
-        if is_local || state.catalog().base_of(&from).is_none() {
-            // Outside the command queue, because it may take minutes.
-            let persisted = self.persist_snapshot(state.catalog().groups()[group].id, snapshot.id).await;
-            persisted.map_err(|reason| reason.into_error(request))?;
-            if is_local {
-                let clone =
-                    NewClone { id: new.id, from, name: new.name, is_base: false, read_only: new.read_only };
-                return self.submit(Action::CloneVolume(clone)).await;
-            }
-            let id = VolumeId(Uuid::new_v5(&new.id.0, b"base"));
-            state = self.submit(Action::CloneVolume(NewClone::base(id, from.clone()))).await?.state;
+        if let Some(base) = state.catalog().base_of(&from) {
+            return self.submit_on(Action::CreateVolume(clone_of(base.id)), node).await;
         }
+
+        let base = VolumeId(Uuid::new_v5(&new.id.0, b"base"));
+        let create_base = Action::CloneVolume(NewClone::base(base, from.clone()));
+        // A refused clone must leave no base behind. The key of the source stands in for the one that is generated later.
+        let mut trial = clone_of(base);
+        trial.data_key = group.data_key.clone().filter(|_| trial.encrypt);
+        self.confine(&create_base)?;
+        self.confine(&Action::CreateVolume(NewVolume { parent: None, ..clone_of(base) }))?;
+        state.check_sequence(&[create_base.clone(), Action::CreateVolume(trial)], node)?;
+        persist().await?;
+        let with_base = self.submit(create_base).await?.state;
+        // A concurrent request may have created the base first.
         let deleted = || ApiError::new(ApiErrorKind::NotFound, request, "the snapshot has been deleted");
-        let base = state.catalog().base_of(&from).ok_or_else(deleted)?;
-        let inherited = state.catalog().groups()[group].policy.compression;
-        let is_new_group = !state.catalog().groups().contains_key(&new.name.group());
-        let clone = NewVolume {
-            backing: Backing::Log { thick: false },
-            size_bytes: Some(base.size_bytes),
-            block_size_bytes: Some(base.block_size_bytes),
-            compression: new.compression.or(is_new_group.then_some(inherited)),
-            // All volumes of the source are large enough for these.
-            lanes: new.lanes.or(is_new_group.then_some(state.catalog().groups()[group].policy.lanes)),
-            parent: Some(base.id),
-            encrypt: new.encrypt || (is_new_group && state.catalog().groups()[group].is_encrypted()),
-            ..new
-        };
-        self.submit_on(Action::CreateVolume(clone), node).await
+        let base = with_base.catalog().base_of(&from).ok_or_else(deleted)?;
+        let cloned = self.submit_on(Action::CreateVolume(clone_of(base.id)), node).await;
+        cloned.map_err(|error| {
+            error.partial("the snapshot has a hidden base for clones now, which is deleted with the snapshot")
+        })
     }
 }

@@ -57,7 +57,7 @@ pub use data_plane::{
     LiveVhostDevice, Scope, SpaceHistory, Unanswered,
 };
 pub use erasure::check_conversion_space;
-pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
+pub use handle::{Applied, ClusterStatus, CommittedSteps, ControlHandle, MemberStatus};
 pub use healing_views::{add_loss_to_plan, explanation_view, healing_warnings, plan_view, rebuild_view};
 pub use health::{
     CUT_OFF_WARNING, NO_LEASE_WARNING, omit_effects_of_lost_quorum, single_points_of_failure, sole_paths,

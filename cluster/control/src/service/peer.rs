@@ -129,7 +129,7 @@ fn decode_reply(bytes: &[u8]) -> Result<Response, Reason> {
     }
     let result: Result<Response, ApiError> =
         serde_json::from_slice(bytes).map_err(|_| unexpected_response())?;
-    result.map_err(|error| Reason::new(error.kind, error.cause).hint(error.hint))
+    result.map_err(ApiError::into_reason)
 }
 
 /// The unsent pages of a reply.

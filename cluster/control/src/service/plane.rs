@@ -29,7 +29,7 @@ use crate::machine::member_id;
 use crate::state_copy::snapshot;
 use crate::store::Store;
 use ashlar_env::Env;
-use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, Reason, State};
+use ashlar_state::{Action, ApiError, ApiErrorKind, ErrorCode, NodeId, Reason, State};
 
 /// Timeout for a removed node to leave, which includes the expiry of its lease.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -224,14 +224,19 @@ impl<E: Env> ControlPlane<E> {
         replica.member().remove(member_id(node)).await.map_err(|error| explain(&error, &request))?;
         replica.timeout(REMOVAL_TIMEOUT, replica.handle().wait_for(has_left)).await.ok_or_else(|| {
             ApiError::new(ApiErrorKind::Unavailable, request, "it has not left yet")
-                .impact(OUTCOME_UNKNOWN)
+                .outcome_unknown(OUTCOME_UNKNOWN)
                 .hint("the removal continues once a majority of the remaining voters is reachable; repeat the command then")
         })?;
-        if force { replace().await } else { Ok(()) }
+        if force {
+            replace()
+                .await
+                .map_err(|error| error.partial("the node was removed").hint("repeat the command"))?;
+        }
+        Ok(())
     }
 }
 
-/// Checks that `node` has no data. The error is [`ApiErrorKind::InUse`] if a drain would change that.
+/// Checks that `node` has no data. The error is [`ErrorCode::NodeNotDrained`] if a drain would change that.
 fn check_is_empty(state: &State, node: NodeId) -> Result<(), Reason> {
     if let Some((name, _)) = state.catalog().groups_of(node).find(|(_, group)| !group.spans_nodes()) {
         return Err(Reason::new(
@@ -247,7 +252,7 @@ fn check_is_empty(state: &State, node: NodeId) -> Result<(), Reason> {
         0 if devices == 0 => Ok(()),
         replicas => {
             let cause = format!("it is not drained (replicas: {replicas}, devices: {devices})");
-            Err(Reason::new(ApiErrorKind::InUse, cause)
+            Err(Reason::new(ErrorCode::NodeNotDrained, cause)
                 .hint("drain it first, or use --force if it is lost for good"))
         }
     }

@@ -373,11 +373,13 @@ impl<'a, E: Env> Reconciler<'a, E> {
                     "the volumes were restored to {snapshot} and later writes are lost, but the restored sizes \
                      are not recorded yet"
                 );
-                (error.impact(impact), unfinished)
+                (error.partial(impact), unfinished)
             }
             (Ok(_), _) => {
                 let epoch = unfinished.epoch;
                 self.abandon(unfinished).await;
+                let interrupted = intent.interrupted(error.clone().into_reason());
+                let error = if interrupted.is_refusal() { error } else { interrupted };
                 let result = Err(error.clone());
                 (error, Unfinished { intent: intent.clone(), epoch, result, may_be_committed: false })
             }
@@ -443,13 +445,7 @@ pub(super) fn interrupted(state: &State, intent: &Intent) -> ApiError {
         "node {} restarted before it completed the request",
         state.membership().node_name(intent.node)
     );
-    let error = ApiError::new(ApiErrorKind::Unavailable, intent.action.describe(), cause).hint("retry");
-    match &intent.action {
-        Action::RestoreSnapshot { snapshot, .. } => error
-            .impact(format!(
-                "the volumes may have been restored to {snapshot}, but their sizes are unchanged"
-            ))
-            .hint("repeat the restore"),
-        _ => error,
-    }
+    let hint =
+        if matches!(intent.action, Action::RestoreSnapshot { .. }) { "repeat the restore" } else { "retry" };
+    intent.interrupted(Reason::new(ApiErrorKind::Unavailable, cause).hint(hint))
 }

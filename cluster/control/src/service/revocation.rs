@@ -98,7 +98,7 @@ fn unconfirmed(state: &State, nodes: &[NodeId], request: &str) -> ApiError {
     let names: Vec<_> = nodes.iter().map(|node| state.membership().node_name(*node)).collect();
     let cause = format!("these nodes have not confirmed the change: {}", names.join(", "));
     ApiError::new(ApiErrorKind::Unavailable, request, cause)
-        .impact("the change was committed, but those nodes may still admit hosts as before")
+        .partial("the change was committed, but those nodes may still admit hosts as before")
         .hint("reconnect or stop those nodes; a node applies the change when it reaches the cluster again")
 }
 

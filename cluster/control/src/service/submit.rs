@@ -112,7 +112,8 @@ impl<'a, E: Env> Submitter<'a, E> {
             }
             Ok(applied) => tracing::info!(request, change = applied.state.applied(), "control state changed"),
             Err(error) => {
-                tracing::warn!(request, kind = error.kind.as_str(), cause = error.cause, "request failed");
+                let (code, effect) = (error.code.as_str(), error.effect.as_str());
+                tracing::warn!(request, code, effect, cause = error.cause, "request failed");
             }
         }
     }
@@ -182,7 +183,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         let (reconciled, _) = zip(self.reconciled(transition.state.applied()), nodes).await;
         if let (Err(reason), Some(_)) = (reconciled, revocation) {
             let impact = "the change was committed, but this node may still admit hosts as before";
-            return Err(reason.into_error(request).impact(impact));
+            return Err(reason.into_error(request).partial(impact));
         }
         if transition.events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }))
             && let Some(group) = reopened.and_then(|name| transition.state.catalog().groups().get(&name))
@@ -190,7 +191,7 @@ impl<'a, E: Env> Submitter<'a, E> {
             let served =
                 self.peers.ask(group.owner, Request::AwaitGroup { group: group.id, epoch: group.epoch });
             let impact = "the change was committed, but the group is not known to be served yet";
-            served.await.map_err(|reason| reason.into_error(request).impact(impact))?;
+            served.await.map_err(|reason| reason.into_error(request).partial(impact))?;
         }
         Ok(applied(transition))
     }
@@ -209,7 +210,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         let (reply, answer) = oneshot::channel();
         // If the reconciler is gone, this drops `reply`.
         drop(self.reports.send(Report { action, reply }).await);
-        answer.await.unwrap_or_else(|_| Err(stopping().into_error(request)))
+        answer.await.unwrap_or_else(|_| Err(stopping().into_error(request).outcome_unknown(OUTCOME_UNKNOWN)))
     }
 
     /// Commits a command, and waits for its intent if it has one. Returns `None` if it changes nothing.
@@ -263,8 +264,9 @@ impl<'a, E: Env> Submitter<'a, E> {
     /// Waits for the result of `intent`, as long as `node` can work on it and the result can be committed.
     async fn await_intent(&self, intent: u64, node: NodeId, request: &str) -> Result<IntentResult, ApiError> {
         let replica = self.replica;
-        let unknown =
-            |error: ApiError| ApiError { request: request.to_owned(), ..error }.impact(OUTCOME_UNKNOWN);
+        let unknown = |error: ApiError| {
+            ApiError { request: request.to_owned(), ..error }.outcome_unknown(OUTCOME_UNKNOWN)
+        };
         let mut failed_checks = 0;
         loop {
             let result = replica.handle().wait_for(|| replica.take_result(intent));
@@ -296,7 +298,13 @@ impl<'a, E: Env> Submitter<'a, E> {
             let cancelled = replica.propose(Change::Cancel { intent }, request).await;
             let result = replica.take_result(intent);
             return match cancelled {
-                Ok(transition) if !transition.events.is_empty() => Err(error),
+                Ok(transition) if !transition.events.is_empty() => Err(match result {
+                    // The state machine knows whether the node may have done work that cannot be undone.
+                    Some(IntentResult { result: Err(ApiError { effect, impact, .. }), .. }) => {
+                        ApiError { effect, impact, ..error }
+                    }
+                    _ => error,
+                }),
                 // The node may have finished just before the cancellation.
                 _ => result.ok_or_else(|| unknown(error)),
             };
@@ -334,7 +342,7 @@ impl<'a, E: Env> Submitter<'a, E> {
     }
 
     fn unchanged(&self) -> Applied {
-        Applied { state: self.replica.state(), events: [].into() }
+        Applied { state: self.replica.state(), events: [].into(), has_changed: false }
     }
 }
 
@@ -345,6 +353,7 @@ fn applied(transition: Transition) -> Applied {
     };
     Applied {
         events: transition.events.iter().filter(is_visible).cloned().collect(),
+        has_changed: !transition.events.is_empty(),
         state: transition.state,
     }
 }

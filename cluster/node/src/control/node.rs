@@ -149,6 +149,16 @@ impl<P: Platform> Node<P> {
         self.storage.scrub(key).await;
     }
 
+    /// Returns the objects in the data plane, or `None` if the node is stopping.
+    #[cfg(feature = "testing")]
+    pub async fn objects(&self) -> Option<crate::objects::Objects> {
+        let mut objects = self.storage.objects().await?;
+        objects.served_volumes =
+            self.volumes.open_ids().into_iter().filter_map(|id| self.volumes.info(id)).collect();
+        objects.exports = self.exports.describe();
+        Some(objects)
+    }
+
     /// Returns the number of buffers that forwarded reads and reads of bases hold.
     #[cfg(feature = "testing")]
     pub async fn read_buffers_in_use(&self) -> usize {

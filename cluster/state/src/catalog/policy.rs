@@ -8,7 +8,8 @@ use crate::model::security::data_key::adjective;
 use crate::model::storage::erasure::{requested_replicas, thick_conflict};
 use crate::model::storage::group::{check_replica_counts, check_stripes};
 use crate::{
-    ApiErrorKind, Backing, FailureDomain, Group, LANES_MAX, Name, NewVolume, NodeId, Policy, Reason,
+    ApiErrorKind, Backing, ErrorCode, FailureDomain, Group, LANES_MAX, Name, NewVolume, NodeId, Policy,
+    Reason,
 };
 
 impl Catalog {
@@ -171,7 +172,8 @@ impl Catalog {
                 .hint("choose a group that is not encrypted, and omit --encrypt"));
         }
         if new.encrypt && master_keys.current().is_none() {
-            return Err(conflict("encryption needs a master key, and the cluster has none".to_owned()).hint(
+            let cause = "encryption needs a master key, and the cluster has none";
+            return Err(Reason::new(ErrorCode::MasterKeyRequired, cause).hint(
                 "create one with `ashlar master-key generate`, and set security.master_key_file on every gateway",
             ));
         }

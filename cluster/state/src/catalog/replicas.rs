@@ -6,7 +6,7 @@ use crate::devices::Devices;
 use crate::error::{conflict, ensure, unavailable};
 use crate::membership::Membership;
 use crate::model::event::Outcome;
-use crate::{ApiErrorKind, Event, Group, GroupId, GroupUsage, Holder, Name, Node, NodeId, Reason};
+use crate::{ApiErrorKind, ErrorCode, Event, Group, GroupId, GroupUsage, Holder, Name, Node, NodeId, Reason};
 
 impl Catalog {
     /// Returns the groups that have a replica or shards on `node`, ordered by name.
@@ -128,10 +128,10 @@ impl Catalog {
             membership.check_member(node)?;
             let record = &membership.nodes()[&node];
             if devices.capacity_bytes(node) == 0 {
-                return Err(conflict(format!(
-                    "node {} has no device for log-structured volumes",
-                    record.name
-                )));
+                return Err(Reason::new(
+                    ErrorCode::NotEnoughDevices,
+                    format!("node {} has no device for log-structured volumes", record.name),
+                ));
             }
             if group.failure_domain.of(record).is_none() {
                 return Err(conflict(format!("node {} has no label {}", record.name, group.failure_domain)));

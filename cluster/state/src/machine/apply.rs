@@ -117,18 +117,38 @@ impl State {
         if self.tenancy().quota_for(&action).is_none() {
             return Ok(());
         }
-        let placement = Placement {
-            node: None,
-            reachable: self.membership.nodes().keys().copied().collect(),
-            spread: true,
-        };
-        let proposal = Proposal { time_ms: 0, actor: None, change: Change::submit(self, action, placement) };
-        match self.clone().apply_proposal(self.local_node(), &proposal) {
-            Err(error) if error.kind == ApiErrorKind::Limit => {
-                Err(Reason::new(error.kind, error.cause).hint(error.hint))
-            }
+        match self.clone().rehearse_submission(action, None) {
+            Err(error) if error.kind == ApiErrorKind::Limit => Err(error.into_reason()),
             _ => Ok(()),
         }
+    }
+
+    /// Checks that the rules would accept all `actions` in this order, before a request commits the first. `node` is the
+    /// owner of a group that an action creates.
+    ///
+    /// # Errors
+    /// The first refusal. A temporary obstacle only ends the check, because a submission waits for some of those.
+    pub fn check_sequence(&self, actions: &[Action], node: Option<NodeId>) -> Result<(), ApiError> {
+        let mut state = self.clone();
+        match actions.iter().try_for_each(|action| state.rehearse_submission(action.clone(), node)) {
+            Err(error) if error.kind == ApiErrorKind::Unavailable => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Applies `action` to a copy of the state as if all nodes were reachable, and the responsible one succeeded at once.
+    fn rehearse_submission(&mut self, action: Action, node: Option<NodeId>) -> Result<(), ApiError> {
+        let local = self.local_node();
+        let placement =
+            Placement { node, reachable: self.membership.nodes().keys().copied().collect(), spread: true };
+        let proposal = Proposal { time_ms: 0, actor: None, change: Change::submit(self, action, placement) };
+        let effects = self.apply_proposal(local, &proposal)?;
+        if let Some(&Event::IntentQueued { intent, .. }) = effects.events.first() {
+            // Without its intent, the state is the one in which the submission has validated the action.
+            let intent = self.intents.dequeue(intent);
+            *self = self.preview(&intent)?.after.seen_from(local);
+        }
+        Ok(())
     }
 
     /// Runs `rule` with `node` as the local node, and counts it as one command if it succeeds.

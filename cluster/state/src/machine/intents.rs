@@ -29,6 +29,23 @@ pub struct Preview {
     pub epoch: u64,
 }
 
+impl Intent {
+    /// Returns the error for an intent that ends for `reason` after its node may have begun the work. The error names
+    /// the work that cannot be undone.
+    pub fn interrupted(&self, reason: Reason) -> ApiError {
+        let error = reason.into_error(self.action.describe());
+        match &self.action {
+            Action::RestoreSnapshot { snapshot, .. } => error.outcome_unknown(format!(
+                "the volumes may have been restored to {snapshot}, but their sizes are unchanged"
+            )),
+            Action::AddDevice(new) => {
+                error.partial(format!("no device was added, but {} may have been formatted", new.path))
+            }
+            _ => error,
+        }
+    }
+}
+
 impl State {
     /// Validates `intent` against this state, and returns its expected result.
     ///
@@ -224,10 +241,7 @@ impl State {
     /// Fails an intent whose work may have been done, and leaves a tombstone for that work.
     fn abandon_intent(&mut self, id: u64, reason: Reason) -> Vec<Event> {
         let action = &self.intents.all()[&id].action;
-        let mut error = reason.into_error(action.describe());
-        if let Action::RestoreSnapshot { .. } = action {
-            error = error.impact("the volumes may have been restored, but their sizes were not recorded");
-        }
+        let error = self.intents.all()[&id].interrupted(reason);
         let events = self
             .tombstone_of_abandoned(action)
             .map(|tombstone| self.tombstones.add(self.local_node(), tombstone));
@@ -238,8 +252,12 @@ impl State {
     pub(super) fn fail_intents(&mut self, reason: &Reason) -> Vec<Event> {
         let mut events = Vec::new();
         while let Some(intent) = self.intents.next_of(self.local_node()) {
-            let (id, error) = (intent.id, reason.clone().into_error(intent.action.describe()));
-            events = self.end_intent(id, events, Some(error));
+            // The node can have started only its first intent.
+            let error = match events.is_empty() {
+                true => intent.interrupted(reason.clone()),
+                false => reason.clone().into_error(intent.action.describe()),
+            };
+            events = self.end_intent(intent.id, events, Some(error));
         }
         events
     }

@@ -8,10 +8,10 @@ use crate::event_log::sanitized;
 use crate::exports::activation::Site;
 use crate::model::event::Outcome;
 use crate::{
-    Action, ApiErrorKind, BackupAction, BackupJob, BackupProblems, BackupRepository, BackupTask, Event,
-    ExportChange, ImportAction, ImportPurpose, Map, MirrorAction, MirrorChange, MirrorRole, Name, Operation,
-    OperationKind, OperationState, ProjectName, Reason, Schedule, ScheduleAction, Severity, Snapshot,
-    SnapshotName, Temporaries, TemporariesStep, Volume, VolumeName,
+    Action, ApiErrorKind, BackupAction, BackupJob, BackupProblems, BackupRepository, BackupTask, ErrorCode,
+    Event, ExportChange, ImportAction, ImportPurpose, Map, MirrorAction, MirrorChange, MirrorRole, Name,
+    Operation, OperationKind, OperationState, ProjectName, Reason, Schedule, ScheduleAction, Severity,
+    Snapshot, SnapshotName, Temporaries, TemporariesStep, Volume, VolumeName,
 };
 
 /// Maximum number of snapshots that one action deletes. The owner's intents wait while it releases them.
@@ -192,7 +192,7 @@ impl State {
             }
             if let Some((target, _)) = self.exports.attachments(volume.id).first() {
                 let cause = format!("volume {name} is attached to target {target}");
-                return Err(Reason::new(ApiErrorKind::InUse, cause).hint(format!(
+                return Err(Reason::new(ErrorCode::VolumeAttached, cause).hint(format!(
                     "unmount it on every host, then run `ashlar target detach {target} {name}`"
                 )));
             }

@@ -3,7 +3,6 @@
 use uuid::Uuid;
 
 use super::State;
-use crate::Policy;
 use crate::devices::Devices;
 use crate::error::{conflict, unavailable};
 use crate::model::event::Outcome;
@@ -16,6 +15,7 @@ use crate::{
     NewClone, NewDevice, NewVolume, NodeId, OperationKind, Origin, Reason, SnapshotName, SnapshotVolumeName,
     Volume, VolumeId, VolumeName,
 };
+use crate::{ErrorCode, Policy};
 
 impl State {
     /// Adds a device to the local node, unless a pass-through volume uses its disk. A device of another node moves.
@@ -348,7 +348,7 @@ impl State {
             && !force
         {
             return Err(Reason::new(
-                ApiErrorKind::InUse,
+                ErrorCode::VolumeAttached,
                 format!("volume {volume} is attached to target {target}, and its contents would change while hosts use it"),
             )
             .hint(format!(
@@ -367,10 +367,10 @@ impl State {
         let volume = self.catalog.volume(name).map_or_else(|| self.catalog.find_volume(name), Ok)?;
         let (id, group) = (volume.id, name.group());
         self.catalog.check_unused_base(volume)?;
-        self.check_detached(volume)?;
+        self.check_detached(volume, "it")?;
         let is_version = |it: &Volume| it.origin.is_some_and(|origin| origin.volume == id);
         if let Some((_, attachment)) = self.attached_snapshots(&group).find(|(_, it)| is_version(it)) {
-            self.check_detached(attachment)?;
+            self.check_detached(attachment, "it")?;
         }
         if self.catalog.visible_volumes_of(&group).all(|other| other.id == id) {
             self.mirrors.check_not_primary(&group)?;
@@ -396,10 +396,8 @@ impl State {
         let mut events = Vec::new();
         for volume in self.catalog.volumes_of(name) {
             if !force {
-                self.check_detached(volume).map_err(|reason| {
-                    let cause = reason.cause.replacen("it is", &format!("volume {} is", volume.name), 1);
-                    Reason::new(reason.kind, cause)
-                        .hint("detach it, or unmount it on every host and retry with --force")
+                self.check_detached(volume, &format!("volume {}", volume.name)).map_err(|reason| {
+                    reason.hint("detach it, or unmount it on every host and retry with --force")
                 })?;
             }
             let targets: Vec<_> =
@@ -414,11 +412,12 @@ impl State {
         Ok(events)
     }
 
-    fn check_detached(&self, volume: &Volume) -> Result<(), Reason> {
+    /// Checks that no target exports `volume`. The error calls the volume `subject`, but an attached snapshot by its name.
+    fn check_detached(&self, volume: &Volume, subject: &str) -> Result<(), Reason> {
         let Some((target, _)) = self.exports.attachments(volume.id).first().copied() else { return Ok(()) };
         let name = self.catalog.exported_name(volume);
-        let subject = if volume.is_attachment { name.as_str() } else { "it" };
-        Err(Reason::new(ApiErrorKind::InUse, format!("{subject} is attached to target {target}"))
+        let subject = if volume.is_attachment { name.as_str() } else { subject };
+        Err(Reason::new(ErrorCode::VolumeAttached, format!("{subject} is attached to target {target}"))
             .hint(format!("ashlar target detach {target} {name}")))
     }
 

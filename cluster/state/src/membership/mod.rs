@@ -18,7 +18,7 @@ use crate::model::event::Outcome;
 use crate::secret::key_ring::SEE_STATUS;
 use crate::secret::value::{Secrets, erase};
 use crate::{
-    ApiErrorKind, CLUSTER_VERSIONS, CaRotation, Cluster, Event, Group, JoinToken, Map, Name, Node,
+    ApiErrorKind, CLUSTER_VERSIONS, CaRotation, Cluster, ErrorCode, Event, Group, JoinToken, Map, Name, Node,
     NodeChange, NodeId, NodeProfile, NodeRole, Reason, SecretHash,
 };
 
@@ -162,7 +162,7 @@ impl Membership {
     pub(crate) fn lacks_master_key(&self, node: NodeId) -> Reason {
         let cause =
             format!("node {} does not have the master key of an encrypted group", self.node_name(node));
-        Reason::new(ApiErrorKind::Conflict, cause).hint(SEE_STATUS)
+        Reason::new(ErrorCode::MasterKeyRequired, cause).hint(SEE_STATUS)
     }
 
     /// Returns one bit mask of replica indexes per site of `group`, or nothing if no two of its replicas share a

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Placer;
-use crate::Backing;
 use crate::devices::Devices;
 use crate::model::security::data_key::KEY_HOLDERS_MIN;
 use crate::model::storage::erasure::requested_replicas;
@@ -12,6 +11,7 @@ use crate::{
     Action, ApiErrorKind, FailureDomain, Group, HolderRole, LANES_MAX, NewVolume, NodeId, Placement, Policy,
     Reason, Tombstone,
 };
+use crate::{Backing, ErrorCode};
 
 /// Replica count of a new group that spans nodes, if there are enough failure domains.
 const REPLICAS_DEFAULT: u8 = 3;
@@ -175,14 +175,14 @@ impl Placer<'_> {
 
     fn cannot_own(&self, node: NodeId, is_up: bool, domain: &FailureDomain) -> Reason {
         let name = self.membership.node_name(node);
-        let (kind, cause) = match is_up {
-            false => (ApiErrorKind::Unavailable, format!("node {name} is unreachable or has no lease")),
+        let (code, cause) = match is_up {
+            false => (ErrorCode::Unavailable, format!("node {name} is unreachable or has no lease")),
             true if self.devices.capacity_bytes(node) == 0 => {
-                (ApiErrorKind::Conflict, format!("node {name} has no device for log-structured volumes"))
+                (ErrorCode::NotEnoughDevices, format!("node {name} has no device for log-structured volumes"))
             }
-            true => (ApiErrorKind::Conflict, format!("node {name} has no label {domain}")),
+            true => (ErrorCode::Conflict, format!("node {name} has no label {domain}")),
         };
-        Reason::new(kind, cause).hint("choose another node, or omit --node")
+        Reason::new(code, cause).hint("choose another node, or omit --node")
     }
 
     /// Extends the primaries `nodes` to `replicas` nodes, evenly over the failure domains. Prefers nodes that are up,
@@ -280,5 +280,13 @@ fn too_few_domains(domain: &FailureDomain, replicas: u8, available: usize) -> Re
         ),
     };
     let cause = format!("each replica needs its own {unit}: {replicas} requested, {available} available");
-    Reason::new(ApiErrorKind::Conflict, cause).hint(hint)
+    Reason::new(shortage_code(domain), cause).hint(hint)
+}
+
+/// Returns the error code for a cluster with too few failure domains. Labels may be what is missing, instead of devices.
+pub(super) fn shortage_code(domain: &FailureDomain) -> ErrorCode {
+    match domain {
+        FailureDomain::Label(_) => ErrorCode::Conflict,
+        FailureDomain::Device | FailureDomain::Node => ErrorCode::NotEnoughDevices,
+    }
 }

@@ -90,7 +90,7 @@ impl Placer<'_> {
             }
         };
         let cause = format!("the erasure code {code} needs {needed} {unit}, but the cluster has {available}");
-        Err(Reason::new(ApiErrorKind::Conflict, cause)
+        Err(Reason::new(super::new_group::shortage_code(domain), cause)
             .hint(format!("{hint}, or choose a code with fewer shards")))
     }
 

@@ -382,11 +382,9 @@ impl State {
         };
         let owner = self.membership.node_name(node);
         let cause = format!("all data of group {name} is on node {owner}");
-        group.check_spans_nodes(name, &owner).map_err(|reason| Reason {
-            kind: ApiErrorKind::InUse,
-            cause,
-            ..reason
-        })
+        group
+            .check_spans_nodes(name, &owner)
+            .map_err(|reason| Reason::new(ApiErrorKind::InUse, cause).hint(reason.hint))
     }
 
     /// Returns the node with the most data, and the bytes of it for which the others would have no space after its

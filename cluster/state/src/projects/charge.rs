@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use super::quota::size_text;
 use super::{Tenancy, within};
 use crate::{
-    Action, ApiErrorKind, BackupAction, BackupRepository, BackupTask, DedupRole, ErasureCode, Group, Name,
+    Action, BackupAction, BackupRepository, BackupTask, DedupRole, ErasureCode, ErrorCode, Group, Name,
     ProjectName, Reason, RecoveryPoint, SnapshotName, VolumeId,
 };
 
@@ -180,7 +180,7 @@ impl<'a> Tenancy<'a> {
         } else {
             return Ok(());
         };
-        Err(Reason::new(ApiErrorKind::Limit, cause).hint(format!(
+        Err(Reason::new(ErrorCode::QuotaTooLow, cause).hint(format!(
             "the charge includes replicas and lanes, and for a few seconds the full size of a new snapshot; delete \
              volumes or snapshots; an admin can raise the quota with `ashlar project set {project} --quota SIZE`"
         )))

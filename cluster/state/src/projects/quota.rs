@@ -14,8 +14,8 @@ use crate::model::cluster::project::record_bytes;
 use crate::model::layout::usage::saturate;
 use crate::placer::new_group::default_lanes;
 use crate::{
-    Action, ApiErrorKind, Intent, LANES_MAX, Mirror, Name, Project, ProjectName, Reason, RecoveryPoint,
-    SnapshotName, VolumeId,
+    Action, ApiErrorKind, ErrorCode, Intent, LANES_MAX, Mirror, Name, Project, ProjectName, Reason,
+    RecoveryPoint, SnapshotName, VolumeId,
 };
 
 /// An upper bound on the usage that a set of actions adds.
@@ -283,7 +283,7 @@ fn check_remote_size(
     let cause = format!(
         "remote {remote} would exceed its quota of {quota}: its volumes have {used}, and this adds {added}"
     );
-    Err(Reason::new(ApiErrorKind::Limit, cause)
+    Err(Reason::new(ErrorCode::QuotaTooLow, cause)
         .hint(format!("raise it with `ashlar remote set {remote} --quota SIZE`")))
 }
 

@@ -59,6 +59,19 @@ struct World {
     rotten: Rc<RefCell<Vec<(SegmentId, u32)>>>,
 }
 
+/// Why the log was not opened.
+enum OpenFailure {
+    /// A store has failed, so another attempt may succeed.
+    Store(String),
+    Other(String),
+}
+
+impl From<String> for OpenFailure {
+    fn from(message: String) -> Self {
+        Self::Other(message)
+    }
+}
+
 impl World {
     fn coordinator(&self, env: &SimEnv) -> SlowCoordinator {
         SlowCoordinator { env: env.clone(), decisions: self.decisions.clone() }
@@ -73,11 +86,13 @@ impl World {
                     sometimes!(self.control.marks(), "only replica unreachable");
                     return None;
                 }
-                Err(error) if self.media.len() == 1 || !error.starts_with("store") => {
+                Err(OpenFailure::Store(_)) if self.media.len() > 1 => {
+                    sometimes!(self.control.marks(), "recovery retried");
+                }
+                Err(OpenFailure::Store(error) | OpenFailure::Other(error)) => {
                     self.control.fail("log", error);
                     return None;
                 }
-                Err(_) => sometimes!(self.control.marks(), "recovery retried"),
                 Ok(opened) => return opened,
             }
         }
@@ -89,7 +104,7 @@ impl World {
 
     /// Opens the log under a new epoch, as a new owner would. Returns `None` if another writer took over
     /// meanwhile.
-    async fn try_open(&self, env: &SimEnv) -> Result<Option<(TestLog, Segments<Store>, u64)>, String> {
+    async fn try_open(&self, env: &SimEnv) -> Result<Option<(TestLog, Segments<Store>, u64)>, OpenFailure> {
         self.epoch.set(self.epoch.get() + 1);
         let epoch = Epoch(self.epoch.get());
         self.decisions.advance_epoch(LANE, epoch);
@@ -100,7 +115,7 @@ impl World {
         let segments = match take_over(env, stores, &self.decisions, epoch, &self.config).await {
             Ok(segments) => segments,
             Err(_) if self.epoch.get() > epoch.0 => return Ok(None),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(OpenFailure::Other(error.to_string())),
         };
         let coordinator = self.coordinator(env);
         if self.model.owner.get() == 0 {
@@ -113,7 +128,7 @@ impl World {
                 self.config,
                 AnySink::new(sink),
             );
-            let log = created.await.map_err(|error| format!("store: {error}"))?;
+            let log = created.await.map_err(|error| OpenFailure::Store(error.to_string()))?;
             // The log may start without a store that has failed.
             self.origin.set(log.position());
             self.model.owner.set(epoch.0);
@@ -133,9 +148,9 @@ impl World {
             return Ok(None);
         }
         let recovered = found.map_err(|error| match error {
-            RecoverError::Store(failed) => format!("store: {failed}"),
-            error @ RecoverError::Interrupted { .. } => format!("store: {error}"),
-            other => other.to_string(),
+            RecoverError::Store(failed) => OpenFailure::Store(failed.to_string()),
+            error @ RecoverError::Interrupted { .. } => OpenFailure::Store(error.to_string()),
+            other => OpenFailure::Other(other.to_string()),
         })?;
         open_sealed(&segments).await;
         let order = sink.inner.borrow().order.clone();

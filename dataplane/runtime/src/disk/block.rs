@@ -94,6 +94,7 @@ impl Queue {
         let text = |name: &str| std::fs::read_to_string(dir.join(name)).ok();
         let number = |name: &str| text(name).and_then(|text| text.trim().parse::<u64>().ok()).unwrap_or(0);
         Self {
+            // architecture: allows wording, because this is a value of sysfs
             write_back: text("write_cache").map(|text| text.trim() != "write through"),
             discard_granularity_bytes: u32::try_from(number("discard_granularity")).unwrap_or(u32::MAX),
             discard_max_bytes: number("discard_max_bytes"),

@@ -38,13 +38,7 @@ impl Outcome {
     pub fn direct(group: String, result: Result<String, CliError>) -> Self {
         let (state, message) = match result {
             Ok(message) => (OperationState::Done, message),
-            Err(error) => {
-                let text = error.to_string();
-                (
-                    OperationState::Failed,
-                    text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned(),
-                )
-            }
+            Err(error) => (OperationState::Failed, error.summary()),
         };
         Self { group, state, message, operation: None }
     }

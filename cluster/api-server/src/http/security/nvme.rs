@@ -11,7 +11,9 @@ use crate::http::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use crate::http::{hosts, parse, report, targets};
 use ashlar_api::{ErrorBody, HostView, NvmeKeysRequest, TargetView, TlsPolicyRequest};
 use ashlar_control::service::{ControlHandle, Scope};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Name, NvmeKeyChange, NvmeSecurityAction, Reason};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, ErrorCode, Name, NvmeKeyChange, NvmeSecurityAction, Reason,
+};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -99,7 +101,8 @@ async fn check_previous_keys_unused(control: &ControlHandle, name: &Name) -> Res
         Some(node) => format!("node {} did not report which keys are in use", node.name),
         None => return Ok(()),
     };
-    Err(Reason::new(ApiErrorKind::InUse, cause)
+    let code = if count > 0 { ErrorCode::InUse } else { ErrorCode::GatewayReportMissing };
+    Err(Reason::new(code, cause)
         .hint("install the new keys on the host; --force closes the connections that use a previous key"))
 }
 

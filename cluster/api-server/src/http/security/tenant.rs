@@ -54,6 +54,7 @@ const PLAIN_FIELDS: &[&str] = &[
     "chap",
     "code",
     "compression",
+    "effect",
     "failure_domain",
     "health",
     "kind",
@@ -197,7 +198,8 @@ pub async fn confine(State(control): State<ControlHandle>, mut request: Request,
     }
     let Some(mut value) = bytes.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok()) else {
         let error = ApiError::new(ApiErrorKind::Failed, what, "the response cannot be confined to a project");
-        return HttpError::from(error.impact("a requested change may have been applied")).into_response();
+        return HttpError::from(error.outcome_unknown("a requested change may have been applied"))
+            .into_response();
     };
     hide(&mut value, &linked);
     parts.headers.remove(header::CONTENT_LENGTH);

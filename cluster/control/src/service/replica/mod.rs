@@ -18,7 +18,8 @@ use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
 use ashlar_member::{Error, Member, Rejection, StorageErrorKind, StoreDelay};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Event, GroupId, Name, NodeId, Placement, Proposal, Reason, State,
+    Action, ApiError, ApiErrorKind, Change, ErrorCode, ErrorEffect, Event, GroupId, Name, NodeId, Placement,
+    Proposal, Reason, State,
 };
 
 /// Transitions that may wait for the reconciler. Beyond that, it resynchronizes from the latest state.
@@ -291,8 +292,8 @@ impl<E: Env> Replica<E> {
     /// Waits until the local state contains every change that was committed before the call.
     pub async fn read_barrier(&self) -> Result<Arc<State>, Reason> {
         self.member.read_barrier().await.map_err(|error| {
-            let ApiError { kind, cause, hint, .. } = explain(&error, "");
-            Reason::new(kind, cause).hint(hint)
+            // A barrier changes nothing, even if its outcome is unknown.
+            explain(&error, "").into_reason().effect(ErrorEffect::None)
         })?;
         self.refresh();
         Ok(self.state())
@@ -405,7 +406,8 @@ pub(super) fn explain(error: &Error, request: &str) -> ApiError {
         Error::Storage { error, .. } => store::to_api_error(error, request)
             .impact("the change was not applied; all earlier changes are intact"),
         Error::Rejected(Rejection::Unavailable) | Error::Unknown => {
-            unavailable("this node has no quorum: it cannot reach a majority of the voting nodes")
+            let cause = "this node has no quorum: it cannot reach a majority of the voting nodes";
+            ApiError::new(ErrorCode::QuorumUnreachable, request, cause)
                 .hint("use another node, or restore the unreachable nodes; `ashlar status` lists them")
         }
         Error::Rejected(Rejection::Busy) => {
@@ -429,7 +431,7 @@ pub(super) fn explain(error: &Error, request: &str) -> ApiError {
         Error::Membership(error) => ApiError::new(ApiErrorKind::Conflict, request, error.to_string()),
         Error::Halted(halt) => unavailable(&halt.to_string()),
     };
-    if error.is_outcome_known() { explained } else { explained.impact(OUTCOME_UNKNOWN) }
+    if error.is_outcome_known() { explained } else { explained.outcome_unknown(OUTCOME_UNKNOWN) }
 }
 
 /// Returns the reason for a request that needs `node` while it is unreachable.

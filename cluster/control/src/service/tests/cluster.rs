@@ -10,13 +10,14 @@ use futures_lite::future::zip;
 
 use super::model::{Cluster, Objects, simulate};
 use super::{DISK_FULL, sleep_ms, wait_until};
-use crate::service::handle::OUTCOME_UNKNOWN;
 use crate::service::*;
 use ashlar_api::{Health, Phase};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Rng};
 use ashlar_state::testing::{log_volume, name, new_host, snapshot_name, volume_name};
-use ashlar_state::{Action, ApiError, ApiErrorKind, FailureDomain, NewVolume, NodeChange, NodeId, NodeRole};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, ErrorEffect, FailureDomain, NewVolume, NodeChange, NodeId, NodeRole,
+};
 
 /// The time within which every request ends.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
@@ -78,7 +79,7 @@ fn isolated_node_fails_requests_and_is_reported_as_unreachable() {
         cluster.isolate(2, true);
         let start = cluster.env.now();
         let error = minority.submit(Action::CreateHost(new_host("lost"))).await.unwrap_err();
-        assert!(error.cause.contains("quorum") && error.impact != OUTCOME_UNKNOWN, "{error:?}");
+        assert!(error.cause.contains("quorum") && error.is_refusal(), "{error:?}");
         assert!(cluster.env.now().since(start) < Duration::from_secs(6));
         assert_eq!(minority.read_barrier().await.unwrap_err().kind, ApiErrorKind::Unavailable);
 
@@ -166,7 +167,7 @@ fn intent_of_a_node_that_becomes_unreachable_is_cancelled_and_undone() {
             model.hangs.set(false);
         };
         let error = zip(control.submit(snapshot("db@a")), isolate).await.0.unwrap_err();
-        assert!(error.cause == "node c lost its lease" && error.impact != OUTCOME_UNKNOWN, "{error:?}");
+        assert!(error.cause == "node c lost its lease" && error.is_refusal(), "{error:?}");
         cluster.isolate(2, false);
         assert!(cluster.converge().await.catalog().groups()[&name("db")].snapshots.is_empty());
     });
@@ -178,7 +179,7 @@ fn intent_of_a_node_with_a_full_disk_fails_in_bounded_time() {
         cluster.machines[2].disk.borrow().set_fault(DISK_FULL);
         let start = cluster.env.now();
         let error = create(&cluster, 0, 2, "db").await.unwrap_err();
-        assert!(error.cause.contains("node c") && error.impact != OUTCOME_UNKNOWN, "{error:?}");
+        assert!(error.cause.contains("node c") && error.is_refusal(), "{error:?}");
         assert!(cluster.env.now().since(start) < ANSWER_TIME_MAX);
         cluster.machines[2].disk.borrow().set_fault(None);
         assert!(cluster.converge().await.catalog().volumes().is_empty());
@@ -335,7 +336,7 @@ async fn attempt(cluster: &Cluster, action: Action) -> Option<bool> {
     let answered = async {
         match process.control.submit(action.clone()).await {
             Ok(_) => Some(true),
-            Err(error) => (error.impact != OUTCOME_UNKNOWN).then_some(false),
+            Err(error) => (error.effect != ErrorEffect::Unknown).then_some(false),
         }
     };
     crashed.or(answered).await

@@ -261,9 +261,9 @@ fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
             bench.fill_disk_during(done);
             let error = bench.control.submit(action.clone()).await.unwrap_err();
             assert_eq!(error.kind, ApiErrorKind::NoSpace, "{error:?}");
-            // A restore cannot be undone.
-            let says_so = error.impact.contains("later writes are lost");
-            assert_eq!(says_so, undo.is_none(), "{error:?}");
+            // Neither a restore nor the formatting of a disk can be undone.
+            assert_eq!(error.is_refusal(), undo.is_some() && done != "add_device", "{error:?}");
+            assert_eq!(error.impact.contains("later writes are lost"), undo.is_none(), "{error:?}");
             let mut calls = vec!["prepare", done];
             calls.extend(undo.into_iter().flat_map(|undo| [undo, "abandoned"]));
             assert_eq!(bench.node.take(), calls);

@@ -160,6 +160,12 @@ impl<P: Platform> Exports<P> {
         })
     }
 
+    /// Returns the configuration that the reactors have, in its debug format.
+    #[cfg(feature = "testing")]
+    pub fn describe(&self) -> String {
+        format!("{:?}", self.configuration.borrow())
+    }
+
     pub fn throttles(&self) -> ThrottleTable {
         self.throttles.clone()
     }

@@ -13,8 +13,8 @@ use ashlar_engine::store::{Attachment, OpenError};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, ReactorId};
 use ashlar_state::{
-    Action, ApiErrorKind, Device, DeviceFinding, DeviceState, DiskIdentity, Group, GroupId, History,
-    NewDevice, NodeReport, Position, Reason, RecoveryAction, State,
+    Action, ApiErrorKind, Device, DeviceFinding, DeviceState, DiskIdentity, ErrorEffect, Group, GroupId,
+    History, NewDevice, NodeReport, Position, Reason, RecoveryAction, State,
 };
 use uuid::Uuid;
 
@@ -289,6 +289,8 @@ impl<P: Platform> Devices<P> {
             self.disks.unregister(id);
             if is_new_file {
                 self.disks.remove_file(&new.path).await;
+                // Whatever was written is gone with the file.
+                return formatted.map(drop).map_err(|reason| reason.effect(ErrorEffect::None));
             }
         }
         new.secret_hash = Some(formatted?.secret_hash);
@@ -321,7 +323,10 @@ impl<P: Platform> Devices<P> {
         });
         let (attachment, claim) = formatted.await.map_err(failed)??;
         // A restart would not find its chunks before `after` is committed.
-        self.join_pool(id, disk, attachment, true, None).await.map_err(failed)?;
+        let joined = self.join_pool(id, disk, attachment, true, None).await;
+        joined.map_err(|cause| {
+            failed(format!("the disk was formatted, but {cause}")).effect(ErrorEffect::Partial)
+        })?;
         Ok(claim)
     }
 

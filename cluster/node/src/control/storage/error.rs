@@ -6,7 +6,7 @@ use ashlar_engine::lane::LaneError;
 use ashlar_engine::log::LogError;
 use ashlar_engine::segment::ReplicaError;
 use ashlar_env::disk::DiskError;
-use ashlar_state::{ApiErrorKind, Reason};
+use ashlar_state::{ApiErrorKind, ErrorCode, Reason};
 
 use crate::data::Stopped;
 
@@ -16,7 +16,7 @@ const MIB: u64 = 1 << 20;
 pub(super) fn reason(error: LaneError) -> Reason {
     let kind = match &error {
         LaneError::Store(StoreError::NoDevice) => {
-            return Reason::new(ApiErrorKind::Conflict, "there are fewer usable devices than replicas")
+            return Reason::new(ErrorCode::NotEnoughDevices, "there are fewer usable devices than replicas")
                 .hint("check `ashlar device list`, or add a device with `ashlar device add PATH`");
         }
         LaneError::ReservationRefused { what, bytes, bytes_max } => {
@@ -32,6 +32,7 @@ pub(super) fn reason(error: LaneError) -> Reason {
             return Reason::new(ApiErrorKind::Unavailable, error.to_string())
                 .hint("see `ashlar status`, then retry");
         }
+        error if is_disk_error(error) => return Reason::new(ErrorCode::DiskIoError, error.to_string()),
         LaneError::NoVolume | LaneError::NoSnapshot => ApiErrorKind::NotFound,
         LaneError::InUse(_) => ApiErrorKind::InUse,
         LaneError::Exists => ApiErrorKind::Exists,
@@ -40,6 +41,15 @@ pub(super) fn reason(error: LaneError) -> Reason {
         _ => ApiErrorKind::Failed,
     };
     Reason::new(kind, error.to_string())
+}
+
+/// Returns true if a disk has reported an I/O error, or has timed out.
+pub(super) fn is_disk_error(error: &LaneError) -> bool {
+    let (LaneError::Store(error) | LaneError::Log(LogError::Failed(ReplicaError { error, .. }))) = error
+    else {
+        return false;
+    };
+    matches!(error, StoreError::Disk(DiskError::Medium(_) | DiskError::Latched(_)))
 }
 
 /// Returns true if the request may succeed once the group has reopened, or its nodes and devices are back.

@@ -164,7 +164,7 @@ impl<P: Platform> NodeStorage<P> {
                 control.clone(),
                 settings.planted,
             )),
-            volumes: LogVolumes::new(dispatcher.clone()),
+            volumes: LogVolumes::new(dispatcher.clone(), settings.planted),
             lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
             snapshots: Snapshots::new(env.clone(), dispatcher.clone(), control.clone()),
             transfers: LaneTransfers::new(env.clone(), dispatcher.clone(), control.clone()),
@@ -357,6 +357,22 @@ impl<P: Platform> NodeStorage<P> {
             }
         });
         let _ = scrubbed.await;
+    }
+
+    /// Returns the objects of the engine, or `None` if the node is stopping.
+    #[cfg(feature = "testing")]
+    pub async fn objects(&self) -> Option<crate::objects::Objects> {
+        let lanes = self.dispatcher.on_all(async |engine| engine.lanes().reports().await).await.ok()?;
+        let pool = self.dispatcher.on_pool(async |pool| {
+            (pool.stored_lanes(), pool.devices().iter().map(|it| it.device()).collect::<Vec<_>>())
+        });
+        let (stored_lanes, devices) = pool.await.ok()?;
+        Some(crate::objects::Objects {
+            open_lanes: lanes.into_iter().flatten().collect(),
+            stored_lanes,
+            devices,
+            ..Default::default()
+        })
     }
 
     pub fn counters(&self) -> Arc<EngineCounters> {

@@ -10,10 +10,10 @@ use ashlar_engine::lane::multi_lane::RestoreError;
 use ashlar_engine::lane::{LaneError, RestorePoint};
 use ashlar_env::timeout::within;
 use ashlar_env::units::VolumeId;
-use ashlar_state::{ApiErrorKind, GroupId, Reason};
+use ashlar_state::{ApiErrorKind, ErrorCode, ErrorEffect, GroupId, Reason};
 
 use super::dispatch::Dispatcher;
-use super::error::{first_error, is_outage, reason};
+use super::error::{first_error, is_disk_error, is_outage, reason};
 use super::multi_lane;
 use crate::data::Writer;
 use crate::data::engine::snapshot_number;
@@ -115,7 +115,7 @@ impl<P: Platform> Snapshots<P> {
         within(&self.env, DRAIN_TIMEOUT, drain).await.ok_or_else(|| {
             let cause =
                 format!("earlier writes to the group have not completed in {} s", DRAIN_TIMEOUT.as_secs());
-            Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry")
+            Reason::new(ErrorCode::WritesPending, cause).hint("see `ashlar status`, then retry")
         })
     }
 
@@ -131,7 +131,12 @@ impl<P: Platform> Snapshots<P> {
         if self.is_striped(group) {
             return self.restore_striped(group, point).await;
         }
-        self.on_lanes(group, async move |lane| lane.restore(point).await).await.map_err(retry_deletion)
+        let restored = self.on_lanes(group, async move |lane| lane.restore(point).await).await;
+        restored.map_err(|reason| match reason.kind {
+            // The record of the restore may be durable although its write has failed.
+            ApiErrorKind::Failed | ApiErrorKind::Unavailable => reason.effect(ErrorEffect::Unknown),
+            _ => retry_deletion(reason),
+        })
     }
 
     /// Restores a striped group. If that is interrupted, the group is reopened, which completes it.
@@ -197,21 +202,25 @@ async fn lane_space(
 
 /// Lets clients retry a restore that a lane has refused. Only the deletion of a later snapshot causes that, and it ends
 /// by itself.
-fn retry_deletion(mut reason: Reason) -> Reason {
+fn retry_deletion(reason: Reason) -> Reason {
     if reason.kind == ApiErrorKind::InUse {
-        reason.kind = ApiErrorKind::Unavailable;
+        return Reason::new(ApiErrorKind::Unavailable, reason.cause).hint(reason.hint);
     }
     reason
 }
 
 fn restore_reason(error: RestoreError) -> Reason {
+    let code_of = |cause| if is_disk_error(cause) { ErrorCode::DiskIoError } else { ErrorCode::Failed };
     match error {
         RestoreError::NotStarted(error) => retry_deletion(reason(error)),
         // Whether the restore has begun is unknown, and it may be repeated.
         RestoreError::Incomplete(ref cause) if is_outage(cause) => {
-            Reason::new(ApiErrorKind::Unavailable, error.to_string()).hint("see `ashlar status`, then retry")
+            Reason::new(ApiErrorKind::Unavailable, error.to_string())
+                .effect(ErrorEffect::Unknown)
+                .hint("see `ashlar status`, then retry")
         }
-        RestoreError::Incomplete(_) => Reason::new(ApiErrorKind::Failed, error.to_string())
+        RestoreError::Incomplete(ref cause) => Reason::new(code_of(cause), error.to_string())
+            .effect(ErrorEffect::Unknown)
             .hint("see `ashlar status` for the cause; host I/O waits until the restore completes"),
     }
 }
@@ -225,6 +234,14 @@ mod tests {
         let kind = |cause| restore_reason(RestoreError::Incomplete(cause)).into_error("restore").kind;
         assert_eq!(kind(LaneError::Closed), ApiErrorKind::Unavailable);
         assert_eq!(kind(LaneError::NoSnapshot), ApiErrorKind::Failed);
+    }
+
+    #[test]
+    fn interrupted_restore_does_not_claim_that_nothing_was_changed() {
+        for cause in [LaneError::Closed, LaneError::NoSnapshot] {
+            assert_eq!(restore_reason(RestoreError::NotStarted(cause.clone())).effect, ErrorEffect::None);
+            assert_eq!(restore_reason(RestoreError::Incomplete(cause)).effect, ErrorEffect::Unknown);
+        }
     }
 
     #[test]

@@ -18,15 +18,17 @@ use super::placement::GroupLane;
 use crate::data::engine::{code_of, compression_of, snapshot_number};
 use crate::data::interface::DynEngine;
 use crate::data::{Part, VolumeSpec};
+use crate::settings::Planted;
 
 /// The operations on log-structured volumes.
 pub(super) struct LogVolumes {
     dispatcher: Rc<Dispatcher>,
+    planted: Planted,
 }
 
 impl LogVolumes {
-    pub fn new(dispatcher: Rc<Dispatcher>) -> Self {
-        Self { dispatcher }
+    pub fn new(dispatcher: Rc<Dispatcher>, planted: Planted) -> Self {
+        Self { dispatcher, planted }
     }
 
     /// Checks that the group of `new`, whose lanes are created by their first writes, has enough devices.
@@ -76,7 +78,7 @@ impl LogVolumes {
     ) -> Result<(), Reason> {
         let is_created: Vec<_> = results.iter().map(Result::is_ok).collect();
         let result: Result<(), Reason> = results.into_iter().collect();
-        if result.is_err() && is_created.contains(&true) {
+        if result.is_err() && is_created.contains(&true) && !self.planted.keep_refused_parts() {
             let deleted = self.dispatcher.on_group(group, async move |engine, lane| {
                 if is_created[lane.index] {
                     engine.lanes().delete_volume(lane.key, volume).await

@@ -18,7 +18,9 @@ use ashlar_engine::store::{
 use ashlar_env::overlay::Overlaid;
 use ashlar_env::timeout::within;
 use ashlar_env::{Disk, Env, Spawn};
-use ashlar_state::{ApiErrorKind, Device, History, Position, Reason, State, state_area_bytes};
+use ashlar_state::{
+    ApiErrorKind, Device, ErrorCode, ErrorEffect, History, Position, Reason, State, state_area_bytes,
+};
 use uuid::Uuid;
 
 use super::DeviceDisk;
@@ -129,7 +131,9 @@ impl<P: Platform> DrivenDevices<P> {
         if force {
             match self.claim_of(&disk).await {
                 Ok(found) => check_not_member(found.device_in(state))?,
-                Err(error @ OpenError::Unresponsive) => return Err(failed(error)),
+                Err(error @ OpenError::Unresponsive) => {
+                    return Err(Reason::new(ErrorCode::DiskIoError, error.to_string()));
+                }
                 _ => {}
             }
         }
@@ -149,16 +153,18 @@ impl<P: Platform> DrivenDevices<P> {
                 let found = self.claim_of(&disk).await.map_err(failed)?;
                 check_not_member(found.device_in(state))?;
                 if found.is_imitation_in(state) {
-                    return Err(
-                        Reason::new(ApiErrorKind::Invalid, found.describe_imitation()).hint(ERASE_IMITATION)
-                    );
+                    return Err(Reason::new(ErrorCode::DiskNotBlank, found.describe_imitation())
+                        .hint(ERASE_IMITATION));
                 }
                 return Err(format_reason(&error));
             }
             formatted => formatted.map_err(|error| format_reason(&error))?,
         };
         let claim = DeviceClaim::of(&store.superblock());
-        let (area, _) = self.open_area(&store).await.map_err(failed)?;
+        let (area, _) = self.open_area(&store).await.map_err(|error| {
+            Reason::new(ErrorCode::DiskIoError, format!("the disk was formatted, but {error}"))
+                .effect(ErrorEffect::Partial)
+        })?;
         Ok((self.take_over(store, area), claim))
     }
 
@@ -314,15 +320,23 @@ fn format_reason(error: &FormatError) -> Reason {
         }
         FormatError::Occupied(OpenError::Older { found }) => {
             let cause = format!("the device has format version {found}, which this release no longer reads");
-            return Reason::new(ApiErrorKind::Invalid, cause).hint(
+            return Reason::new(ErrorCode::DiskNotBlank, cause).hint(
                 "back up its volumes with the build that wrote it (`ashlar backup create`), and restore them \
                  into this cluster. Once nothing on it is needed, --force erases it",
             );
         }
-        FormatError::Unresponsive => return failed(error),
-        _ => "",
+        FormatError::Unresponsive => {
+            return Reason::new(ErrorCode::DiskIoError, error.to_string()).effect(ErrorEffect::Partial);
+        }
+        FormatError::Disk(_) | FormatError::Reopen(_) => {
+            return Reason::new(ErrorCode::FormatFailed, error.to_string()).effect(ErrorEffect::Partial);
+        }
+        FormatError::TooSmall { .. } | FormatError::Sizes { .. } => {
+            return Reason::new(ErrorCode::Invalid, error.to_string());
+        }
+        FormatError::Occupied(_) => "",
     };
-    Reason::new(ApiErrorKind::Invalid, error.to_string()).hint(hint)
+    Reason::new(ErrorCode::DiskNotBlank, error.to_string()).hint(hint)
 }
 
 /// Refuses to overwrite a disk that is `device` or a copy of it, if that is in use.

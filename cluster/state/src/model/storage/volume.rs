@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::device::is_absolute;
-use crate::{ApiErrorKind, DiskIdentity, Name, Origin, QosLimits, Reason, VolumeName};
+use crate::{ApiErrorKind, DiskIdentity, ErrorCode, Name, Origin, QosLimits, Reason, VolumeName};
 
 /// Maximum number of volumes in a cluster.
 pub const VOLUMES_MAX: usize = 1_000_000;
@@ -142,7 +142,7 @@ pub const BLOCK_SIZES_BYTES: [u32; 2] = [512, 4096];
 
 /// Builds the error for creating a log-structured volume on a node without devices.
 pub fn no_device() -> Reason {
-    Reason::new(ApiErrorKind::Conflict, "this node has no device for log-structured volumes")
+    Reason::new(ErrorCode::NotEnoughDevices, "this node has no device for log-structured volumes")
         .hint("add one with `ashlar device add PATH`, or create a pass-through volume with --image")
 }
 

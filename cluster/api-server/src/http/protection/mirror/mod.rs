@@ -84,7 +84,7 @@ impl MirrorHandle {
         drop(self.jobs.send(job).await);
         answer.await.map_err(|_| {
             ApiError::new(ApiErrorKind::Unavailable, "reach the mirror service", "it has stopped")
-                .impact("the requested change may have been applied")
+                .outcome_unknown("the requested change may have been applied")
         })
     }
 

@@ -133,8 +133,13 @@ sub _execute($self, @arguments) {
 
 # Returns the quota and usage of the project. Dies unless the token is confined to it.
 sub _project_view($self) {
-    my $view = eval { $self->run(qw(project show)) };
-    die "cannot use project $self->{project}: " . $@ =~ s/(not confined to a project).*/$1/r if !$view;
+    my $view = eval {
+        my @outcome = $self->_execute(qw(project show));
+        # The advice of the command, to name a project, does not apply to a storage.
+        die "the token is not confined to a project\n" if $outcome[2] =~ /^  code: token_not_confined$/m;
+        $self->_result(@outcome);
+    };
+    die "cannot use project $self->{project}: $@" if !$view;
     die "cannot use project $self->{project}: the token is confined to project $view->{name}\n"
         if $view->{name} ne $self->{project};
     return $view;

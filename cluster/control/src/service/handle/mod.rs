@@ -1,5 +1,7 @@
 //! The handle through which other tasks and threads reach the control task.
 
+mod steps;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -8,6 +10,7 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use uuid::Uuid;
 
+pub use self::steps::CommittedSteps;
 use super::message::{Request, Response, unexpected_response};
 use super::ownership::{Fitness, OwnershipFeed, as_clause};
 use super::{
@@ -37,8 +40,10 @@ pub(super) const OUTCOME_UNKNOWN: &str = "the change may still be applied; earli
 pub struct Applied {
     /// The state after the action.
     pub state: Arc<State>,
-    /// The changes. Empty if the state already was as requested.
+    /// The changes that concern the data plane.
     pub events: Arc<[Event]>,
+    /// False if the state already was as requested.
+    pub has_changed: bool,
 }
 
 /// The state of consensus, as one node sees it.
@@ -209,6 +214,7 @@ pub struct ControlHandle {
     for_startup: bool,
     actor: Option<Name>,
     project: Option<ProjectName>,
+    steps: Option<CommittedSteps>,
 }
 
 impl std::fmt::Debug for ControlHandle {
@@ -244,6 +250,7 @@ impl ControlHandle {
             for_startup: false,
             actor: None,
             project: None,
+            steps: None,
         };
         (handle, Queues { jobs, saves, queries })
     }
@@ -277,7 +284,7 @@ impl ControlHandle {
     ///
     /// # Errors
     ///
-    /// The error's impact says whether the action may still take effect. Without a quorum, or if the
+    /// The error's effect says whether the action may still take effect. Without a quorum, or if the
     /// responsible node is unreachable, the call fails within about 10 s.
     pub async fn submit(&self, action: Action) -> Result<Applied, ApiError> {
         self.submit_on(action, None).await
@@ -341,9 +348,8 @@ impl ControlHandle {
         epoch: Option<u64>,
     ) -> Result<Applied, ApiError> {
         let request = action.describe();
-        if let Some(project) = &self.project {
-            self.state().tenancy().confine(project, &action).map_err(|reason| reason.into_error(&request))?;
-        }
+        self.confine(&action)?;
+        let is_log_entry = matches!(action, Action::Log(_));
         let (reply, answer) = oneshot::channel();
         let queue = if SaveKey::of(&action).is_some() { &self.saves } else { &self.jobs };
         let job =
@@ -351,7 +357,12 @@ impl ControlHandle {
         if queue.send(job).await.is_err() {
             return Err(stopping().into_error(request));
         }
-        answer.await.unwrap_or_else(|_| Err(stopping().into_error(request).impact(OUTCOME_UNKNOWN)))
+        let applied =
+            answer.await.map_err(|_| stopping().into_error(&request).outcome_unknown(OUTCOME_UNKNOWN))??;
+        if applied.has_changed && !is_log_entry {
+            self.record_step(&request);
+        }
+        Ok(applied)
     }
 
     /// Durably saves the persistent reservation state of a volume.
@@ -570,8 +581,13 @@ impl ControlHandle {
             let replace =
                 Action::ReplaceHolder { group: group.clone(), from, to, cause: MoveCause::Locality };
             match self.submit(replace).await {
-                Ok(_) => return self.submit(action).await,
-                Err(error) if error.kind == ApiErrorKind::Unavailable => return Err(error),
+                Ok(_) => {
+                    let impact = "a replica of the group is moving to the node";
+                    return self.submit(action).await.map_err(|error| error.partial(impact));
+                }
+                Err(error) if error.kind == ApiErrorKind::Unavailable || !error.is_refusal() => {
+                    return Err(error);
+                }
                 Err(error) => refusal = refusal.or(Some(error)),
             }
         }
@@ -595,7 +611,7 @@ impl ControlHandle {
     ) -> Result<(JoinToken, u64), ApiError> {
         let created =
             self.query(|reply| Query::JoinToken { control: self.clone(), valid_for, reusable, reply }).await;
-        created.map_err(|reason| reason.into_error("create a join token"))?
+        created.map_err(|reason| reason.into_error("create a join token").outcome_unknown(OUTCOME_UNKNOWN))?
     }
 
     /// Removes `node` from the cluster for good, and waits until it has left. Another node then takes its
@@ -608,7 +624,7 @@ impl ControlHandle {
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
         let request = format!("remove node {}", self.state().membership().node_name(node));
         let removed = self.query(|reply| Query::RemoveNode { node, force, reply }).await;
-        removed.map_err(|reason| reason.into_error("remove a node"))??;
+        removed.map_err(|reason| reason.into_error("remove a node").outcome_unknown(OUTCOME_UNKNOWN))??;
         self.log_request("remove_node", request).await;
         Ok(())
     }
@@ -697,11 +713,15 @@ impl ControlHandle {
         change: Request,
         request: &str,
     ) -> Result<Option<Uuid>, ApiError> {
-        let unknown = |reason: Reason| reason.into_error(request).impact(OUTCOME_UNKNOWN);
+        let unknown = |reason: Reason| reason.into_error(request).outcome_unknown(OUTCOME_UNKNOWN);
         let Response::Device(result) = self.ask(node, change).await.map_err(unknown)? else {
             return Err(unknown(unexpected_response()));
         };
         let device = result?;
+        if device.is_some() && node != self.state().local_node() {
+            // On this node, the actions have recorded themselves.
+            self.record_step(request);
+        }
         self.read_barrier().await.map_err(unknown)?;
         Ok(device)
     }

@@ -1,8 +1,11 @@
-//! Errors of commands: a human-readable message and a machine-readable kind.
+//! Errors of commands: a human-readable message and a machine-readable kind, code and effect.
+
+mod codes;
 
 use serde::{Deserialize, Serialize};
 use strsim::levenshtein;
 
+pub use self::codes::ErrorCode;
 use crate::ProjectName;
 
 /// The category of an error. Determines the HTTP status and the exit code of the command line.
@@ -81,12 +84,54 @@ impl ApiErrorKind {
     }
 }
 
+/// What a failed request has done to the cluster.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum ErrorEffect {
+    /// The request has changed nothing, and never will.
+    None,
+    /// The request stopped after some of its steps, which were not undone. The impact names those steps.
+    Partial,
+    /// The request may have taken effect, wholly or in part, or may still take effect.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl ErrorEffect {
+    /// Returns the name used in JSON, in the output of commands and in log lines.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Partial => "partial",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    /// Returns the impact of an error that has no more specific one.
+    fn impact(self) -> &'static str {
+        match self {
+            Self::None => "nothing was changed",
+            Self::Partial => "a part of the request has taken effect",
+            Self::Unknown => "the change may or may not have been applied; earlier changes are intact",
+        }
+    }
+}
+
 /// An error: the failed request, its cause, its impact, and the suggested action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, thiserror::Error)]
 #[error("{request}: {cause}")]
+#[serde(from = "ReceivedError")]
 pub struct ApiError {
-    /// The error category.
+    /// The error category, which follows from the code.
     pub kind: ApiErrorKind,
+    /// The stable identifier of the cause. Later releases add codes, so treat an unknown code like its kind.
+    #[schema(value_type = String)]
+    pub code: ErrorCode,
+    /// Whether the request has changed anything.
+    pub effect: ErrorEffect,
     /// The request, e.g. `create volume db`.
     pub request: String,
     /// The cause, e.g. `a volume with that name already exists`.
@@ -99,19 +144,33 @@ pub struct ApiError {
     pub hint: String,
 }
 
-impl ApiError {
-    /// The `impact` text of an error without side effects.
-    pub const NOTHING_CHANGED: &str = "nothing was changed";
+/// An [`ApiError`] whose sender may know more codes than this release.
+#[derive(Deserialize)]
+struct ReceivedError {
+    kind: ApiErrorKind,
+    #[serde(default)]
+    code: String,
+    #[serde(default)]
+    effect: ErrorEffect,
+    request: String,
+    cause: String,
+    #[serde(default)]
+    impact: String,
+    #[serde(default)]
+    hint: String,
+}
 
-    /// Creates an error that states that nothing was changed.
-    pub fn new(kind: ApiErrorKind, request: impl Into<String>, cause: impl Into<String>) -> Self {
-        ApiError {
-            kind,
-            request: request.into(),
-            cause: cause.into(),
-            impact: Self::NOTHING_CHANGED.into(),
-            hint: String::new(),
-        }
+impl From<ReceivedError> for ApiError {
+    fn from(ReceivedError { kind, code, effect, request, cause, impact, hint }: ReceivedError) -> Self {
+        let code = ErrorCode::parse(&code).filter(|code| code.kind() == kind).unwrap_or_else(|| kind.into());
+        Self { kind, code, effect, request, cause, impact, hint }
+    }
+}
+
+impl ApiError {
+    /// Creates the error of a request that has changed nothing. A kind stands for its general code.
+    pub fn new(code: impl Into<ErrorCode>, request: impl Into<String>, cause: impl Into<String>) -> Self {
+        Reason::new(code, cause).into_error(request)
     }
 
     /// Sets the suggested action.
@@ -120,7 +179,50 @@ impl ApiError {
         self
     }
 
-    /// Sets the description of the data or state that was preserved.
+    /// Records that the steps which `impact` describes have taken effect. An unknown effect stays unknown.
+    pub fn partial(mut self, impact: impl Into<String>) -> Self {
+        let impact = impact.into();
+        self.impact = match self.effect {
+            ErrorEffect::None => impact,
+            _ => format!("{impact}; {}", self.impact),
+        };
+        self.effect = self.effect.max(ErrorEffect::Partial);
+        self
+    }
+
+    /// Records that the request may have taken effect or may still do so, as `impact` describes.
+    pub fn outcome_unknown(mut self, impact: impl Into<String>) -> Self {
+        self.effect = ErrorEffect::Unknown;
+        self.impact(impact)
+    }
+
+    /// Returns true if the request has changed nothing, and never will.
+    pub fn is_refusal(&self) -> bool {
+        self.effect == ErrorEffect::None
+    }
+
+    /// Returns the lines that a command prints for the error, without a final line break.
+    pub fn report(&self) -> String {
+        let effect = if self.is_refusal() { "" } else { self.effect.as_str() };
+        let details = [
+            ("", self.impact.as_str()),
+            ("help: ", self.hint.as_str()),
+            ("code: ", self.code.as_str()),
+            ("effect: ", effect),
+        ];
+        let details = details.iter().filter(|(_, text)| !text.is_empty());
+        details.fold(format!("error: cannot {self}"), |report, (label, text)| {
+            format!("{report}\n  {label}{text}")
+        })
+    }
+
+    /// Converts the error to a reason for the failure of another request.
+    pub fn into_reason(self) -> Reason {
+        Reason::new(self.code, self.cause).hint(self.hint).effect(self.effect)
+    }
+
+    /// Sets the description of the data or state that was preserved. The effect stays the same, so describe a change
+    /// with [`Self::partial`] or [`Self::outcome_unknown`] instead.
     pub fn impact(mut self, impact: impl Into<String>) -> Self {
         self.impact = impact.into();
         self
@@ -130,8 +232,12 @@ impl ApiError {
 /// An error without the description of the request, as returned by the state machine's rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
-    /// The error category.
+    /// The error category, which follows from the code.
     pub kind: ApiErrorKind,
+    /// The stable identifier of the cause.
+    pub code: ErrorCode,
+    /// Whether the request has changed anything.
+    pub effect: ErrorEffect,
     /// The cause.
     pub cause: String,
     /// The suggested action.
@@ -139,9 +245,22 @@ pub struct Reason {
 }
 
 impl Reason {
-    /// Creates a reason without a suggested action.
-    pub fn new(kind: ApiErrorKind, cause: impl Into<String>) -> Self {
-        Reason { kind, cause: cause.into(), hint: String::new() }
+    /// Creates a reason without an effect or a suggested action. A kind stands for its general code.
+    pub fn new(code: impl Into<ErrorCode>, cause: impl Into<String>) -> Self {
+        let code = code.into();
+        Reason {
+            kind: code.kind(),
+            code,
+            effect: ErrorEffect::None,
+            cause: cause.into(),
+            hint: String::new(),
+        }
+    }
+
+    /// Sets the effect of the failed request.
+    pub fn effect(mut self, effect: ErrorEffect) -> Self {
+        self.effect = effect;
+        self
     }
 
     /// Sets the suggested action.
@@ -152,7 +271,8 @@ impl Reason {
 
     /// Converts the reason to an error for `request`.
     pub fn into_error(self, request: impl Into<String>) -> ApiError {
-        ApiError::new(self.kind, request, self.cause).hint(self.hint)
+        let Self { kind, code, effect, cause, hint } = self;
+        ApiError { kind, code, effect, request: request.into(), cause, impact: effect.impact().into(), hint }
     }
 }
 
@@ -241,6 +361,26 @@ mod tests {
             assert_eq!((kind.http_status(), kind.exit_code()), (status, exit), "{kind:?}");
             assert_eq!(serde_json::to_string(&kind).unwrap(), format!("\"{}\"", kind.as_str()));
         }
+    }
+
+    #[test]
+    fn codes_are_distinct_and_survive_encoding() {
+        for &code in ErrorCode::ALL {
+            let error = ApiError::new(code, "do it", "it failed").partial("half is done");
+            let json = serde_json::to_value(&error).unwrap();
+            assert_eq!(json["code"], code.as_str());
+            assert_eq!(json["effect"], error.effect.as_str());
+            assert_eq!(serde_json::from_value::<ApiError>(json).unwrap(), error);
+            assert_eq!(ErrorCode::from(code.kind()).as_str(), code.kind().as_str());
+        }
+    }
+
+    #[test]
+    fn unknown_code_falls_back_to_its_kind_and_unknown_effect_promises_nothing() {
+        let json = r#"{"kind":"in_use","code":"new_code","effect":"new_effect","request":"r","cause":"c"}"#;
+        let error: ApiError = serde_json::from_str(json).unwrap();
+        assert_eq!((error.code, error.effect), (ErrorCode::InUse, ErrorEffect::Unknown));
+        assert_eq!(error.partial("half is done").effect, ErrorEffect::Unknown);
     }
 
     #[test]
