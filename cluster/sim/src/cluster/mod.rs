@@ -34,6 +34,7 @@ mod plan;
 mod probe;
 pub mod races;
 pub mod recovery;
+pub mod refusals;
 pub mod remedies;
 mod reservations;
 pub mod sites;
@@ -164,6 +165,9 @@ impl<'a> Scenario<'a> {
         }
         bed.in_time("the integrity check", self.disks[0].check()).await;
         bed.await_health().await;
+        for tenant in &self.tenants {
+            tenant.operator().verify_refusals().await;
+        }
         self.cold_start_with_losses().await;
         bed.in_time("reading after a cold start", join_all(self.tenants.iter().map(Tenant::audit))).await;
         if let Some(contest) = &self.contest {

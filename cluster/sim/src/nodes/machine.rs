@@ -18,6 +18,7 @@ use ashlar_env::Spawn;
 use ashlar_member::StorageErrorKind;
 use ashlar_member::testing::{Fault, MemoryDisk};
 use ashlar_mirror::MirrorService;
+use ashlar_node::objects::Objects;
 use ashlar_node::platform::Platform;
 use ashlar_node::{Node, Settings, StorageCounters, TargetLimits};
 use ashlar_sim::conformance::{Signal, sleep};
@@ -420,6 +421,12 @@ impl Machine {
     pub async fn read_buffers_in_use(&self) -> Option<usize> {
         let node = self.node.borrow().clone();
         self.call(async move |_| Some(node.upgrade()?.read_buffers_in_use().await)).await?
+    }
+
+    /// Returns the objects in the node's data plane, unless the node is down.
+    pub async fn objects(&self) -> Option<Objects> {
+        let node = self.node.borrow().clone();
+        self.call(async move |_| node.upgrade()?.objects().await).await?
     }
 
     /// Makes all later processes take part in the mirroring with other clusters.

@@ -127,6 +127,9 @@ impl Scenario {
         self.in_time("writing and reading after the faults", join_all(self.tenants().map(Tenant::probe)))
             .await;
         for operator in &self.operators {
+            operator.verify_refusals().await;
+        }
+        for operator in &self.operators {
             let _disruption = self.clients.disruptions.begin(&self.env);
             operator.machine().crash(Crash::Power);
             operator.machine().start();

@@ -9,8 +9,8 @@ use ashlar_env::Rng;
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::sleep;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Name, NewClone, NewVolume, SnapshotName, SnapshotVolumeName, State,
-    VolumeId, VolumeName,
+    Action, ApiError, ApiErrorKind, ErrorCode, GroupId, Name, NewClone, NewVolume, SnapshotName,
+    SnapshotVolumeName, State, VolumeId, VolumeName,
 };
 use uuid::Uuid;
 
@@ -66,18 +66,7 @@ fn catalog_of(state: &State) -> Catalog {
 /// Returns true if `error` reports a disk that is missing, slow or failing. None of these explains corruption, a lack
 /// of space or an unknown object.
 fn is_disk_error(error: &ApiError) -> bool {
-    let causes: &[&str] = match error.kind {
-        ApiErrorKind::Conflict => &[
-            "usable device",
-            "node with an active device",
-            "needs its own active device",
-            "nodes with an active device",
-            "has no device for log-structured volumes",
-        ],
-        ApiErrorKind::Failed => &["write failed", "flush failed", "timed out", "every replica has failed"],
-        _ => &[],
-    };
-    causes.iter().any(|cause| error.cause.contains(cause))
+    matches!(error.code, ErrorCode::NotEnoughDevices | ErrorCode::DiskIoError)
 }
 
 /// Where an operator's commands go, and where the groups that it creates are stored.
@@ -101,12 +90,25 @@ pub struct Operator {
     expected: RefCell<Catalog>,
     /// The effects of the commands in flight; `None` for a deletion.
     pending: RefCell<BTreeMap<Object, Option<u64>>>,
+    /// The volumes whose creation was refused. Each attempt has its own UUID, so a retry cannot explain one of them.
+    refused_volumes: RefCell<BTreeMap<VolumeId, VolumeName>>,
+    /// The groups for which a command was refused.
+    refused_groups: RefCell<BTreeSet<Name>>,
 }
 
 impl Operator {
     pub fn new(env: SimEnv, site: Site) -> Rc<Self> {
-        let (changed, expected, pending) = Default::default();
-        Rc::new(Self { env, site, commands: Counter::default(), changed, expected, pending })
+        let (changed, expected, pending, refused_volumes, refused_groups) = Default::default();
+        Rc::new(Self {
+            env,
+            site,
+            commands: Counter::default(),
+            changed,
+            expected,
+            pending,
+            refused_volumes,
+            refused_groups,
+        })
     }
 
     /// Returns the machines of the site.
@@ -187,6 +189,7 @@ impl Operator {
         self.changed.borrow_mut().extend(effects.iter().map(|(object, _)| object.clone()));
         self.pending.borrow_mut().extend(effects.iter().cloned());
         let mut pause = Duration::from_millis(10);
+        let mut were_all_refused = true;
         let machine = loop {
             let (machine, submitted, uses_any_node) = (self.machine(), action.clone(), self.uses_any_node());
             self.commands.increment();
@@ -209,12 +212,18 @@ impl Operator {
                 None => None,
             };
             error.iter().for_each(|error| machine.log(format_args!("failed: {}", error.cause)));
+            match &error {
+                Some(error) if error.is_refusal() => self.record_refusal(&action, &effects),
+                _ => were_all_refused = false,
+            }
             let had_disk_fault = generation.is_none() || generation != self.fault_generation();
             // An earlier attempt may have gone through another node.
             if uses_any_node
                 && machine.call(async |control| control.read_barrier().await.is_ok()).await != Some(true)
             {
                 error = None;
+            } else if were_all_refused && let Some(object) = self.first_changed(machine, &effects) {
+                self.env.fail("refusal", format!("{object:?} has changed despite {error:?}"));
             } else if machine.state().is_some_and(|state| is_done(&state)) {
                 self.env.marks().hit("operator: unacknowledged command took effect");
                 break machine;
@@ -225,13 +234,11 @@ impl Operator {
                     self.env.marks().hit("operator: node unavailable");
                 }
                 // An earlier attempt, whose outcome was unknown, is still in progress.
-                Some(error) if error.cause.ends_with("is already being created") => {}
-                // After a recovery, the administrator first deletes the remains of interrupted commands.
-                Some(error) if error.cause.contains("lost-found") => {}
+                Some(error) if error.code == ErrorCode::CreationPending => {}
                 // A device keeps its UUID in a retry.
-                Some(error) if error.cause.ends_with("is pending deletion") => {}
+                Some(error) if error.code == ErrorCode::DeletionPending => {}
                 Some(error)
-                    if error.cause.contains("master key")
+                    if error.code == ErrorCode::MasterKeyRequired
                         && self.machines().iter().any(|it| it.keys.has_changed()) =>
                 {
                     self.env.marks().hit("operator: command failed without a master key");
@@ -242,7 +249,7 @@ impl Operator {
                 Some(error) => {
                     // A lost command is the more useful diagnosis.
                     self.verify_on(machine);
-                    self.env.fail("command", format!("{:?}: {error}", error.kind));
+                    self.env.fail("command", format!("{}: {error}", error.code));
                 }
             }
             sleep(&self.env, pause).await;
@@ -265,6 +272,75 @@ impl Operator {
         self.verify_on(machine);
     }
 
+    fn record_refusal(&self, action: &Action, effects: &[(Object, Option<u64>)]) {
+        self.env.marks().hit("operator: command refused");
+        if let Action::CreateVolume(NewVolume { id, name, .. })
+        | Action::CloneVolume(NewClone { id, name, .. }) = action
+        {
+            self.refused_volumes.borrow_mut().insert(*id, name.clone());
+        }
+        self.refused_groups.borrow_mut().extend(effects.iter().filter_map(|(object, _)| match object {
+            Object::Volume(name) => Some(name.group()),
+            Object::Snapshot(name) => Some(name.group.clone()),
+            _ => None,
+        }));
+    }
+
+    /// Returns an object that has its new value from `effects` on `machine`. No other task changes these objects.
+    fn first_changed(&self, machine: &Machine, effects: &[(Object, Option<u64>)]) -> Option<Object> {
+        let found = catalog_of(&*machine.state()?);
+        let expected = self.expected.borrow();
+        let changed = effects.iter().find(|(object, value)| {
+            found.get(object) == value.as_ref() && expected.get(object) != value.as_ref()
+        });
+        changed.map(|(object, _)| object.clone())
+    }
+
+    /// Checks that refused commands have left nothing in the engines. Call it once the faults and the commands have ended,
+    /// and before a restart, which would delete such remains.
+    pub async fn verify_refusals(&self) {
+        // A node that was unreachable undoes its work after its return.
+        const POLLS_MAX: usize = 100;
+        let mut polls = 0;
+        while let Some(remains) = self.remains_of_refusals().await {
+            polls += 1;
+            if polls == POLLS_MAX {
+                self.env.fail("refusal", remains);
+            }
+            sleep(&self.env, Duration::from_millis(200)).await;
+        }
+    }
+
+    /// Describes a volume or snapshot that only an engine has, in a group for which a command was refused.
+    async fn remains_of_refusals(&self) -> Option<String> {
+        if self.refused_groups.borrow().is_empty() {
+            return None;
+        }
+        for machine in self.machines().iter().filter(|machine| machine.is_member()) {
+            let (Some(objects), Some(state)) = (machine.objects().await, machine.state()) else { continue };
+            for (key, lane) in objects.open_lanes {
+                let Some((name, group)) = state.catalog().group_of_lane(GroupId(key.0)) else {
+                    return Some(format!("{} has the lane {key:?} of no group", machine.name));
+                };
+                let volume = lane
+                    .volumes
+                    .iter()
+                    .find(|it| !state.catalog().volumes().contains_key(&VolumeId(it.id.0)));
+                let snapshot = lane
+                    .snapshots
+                    .iter()
+                    .find(|it| !it.deleted && !group.snapshots.contains_key(&u64::from(it.number)));
+                if self.refused_groups.borrow().contains(name) && (volume.is_some() || snapshot.is_some()) {
+                    return Some(format!(
+                        "unlisted in group {name} on {}: {volume:?}, {snapshot:?}",
+                        machine.name
+                    ));
+                }
+            }
+        }
+        None
+    }
+
     /// Checks that the control state, if the node is up, holds the effects of all completed commands and
     /// nothing that was not asked for.
     pub fn verify(&self) {
@@ -276,6 +352,11 @@ impl Operator {
         let (found, expected, pending) = (catalog_of(&state), self.expected.borrow(), self.pending.borrow());
         // In a cluster, the objects of the other nodes' operators are checked by those.
         let is_alone = state.membership().nodes().len() == 1 && matches!(self.site, Site::Node(_));
+        for (id, name) in self.refused_volumes.borrow().iter() {
+            if state.catalog().volume(name).is_some_and(|volume| volume.id == *id) {
+                self.env.fail("refusal", format!("a refused request has created volume {name}"));
+            }
+        }
         let changed = self.changed.borrow();
         for object in found.keys().filter(|_| is_alone).chain(changed.iter()) {
             let (found, expected) = (found.get(object).copied(), expected.get(object).copied());

@@ -17,6 +17,7 @@ mod many_groups;
 mod nodes;
 mod partial;
 mod recovery;
+mod refusals;
 mod sites;
 mod transfer;
 mod vhost;

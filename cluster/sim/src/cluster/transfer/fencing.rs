@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, DiskFaults, Failure, Prng, Profile, Rate, Report};
-use ashlar_state::{Action, ApiErrorKind, Reason, SnapshotName, VolumeName};
+use ashlar_state::{Action, ApiErrorKind, ErrorCode, Reason, SnapshotName, VolumeName};
 use futures_lite::future::zip;
 
 use super::{Importer, ensure, extent, perform};
@@ -185,7 +185,7 @@ pub fn restore_after_host(seed: u64) -> Result<Report, Failure> {
                 // After 30 s the device is abandoned, and its group stays closed until the write has ended.
                 let is_closed =
                     error.kind == ApiErrorKind::Unavailable && bed.now().since(began).as_secs() >= 30;
-                let has_timed_out = error.cause.contains("earlier writes");
+                let has_timed_out = error.code == ErrorCode::WritesPending;
                 ensure(bed, has_timed_out || is_closed, error.to_string()).await;
                 ashlar_sim::sometimes!(bed.env.marks(), has_timed_out, "fencing: restore timed out");
                 bed.sleep(MOMENT).await;
