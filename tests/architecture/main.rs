@@ -11,6 +11,7 @@ mod determinism;
 mod documents;
 mod fuzzing;
 mod memcpy;
+mod messages;
 mod modules;
 mod profiles;
 mod release;
@@ -100,6 +101,12 @@ fn host_data_copies_are_counted() {
     assert_no_violations(
         covered.iter().flat_map(|source| memcpy::check(&source.path, &source.text)).collect(),
     );
+}
+
+#[test]
+fn no_code_depends_on_the_wording_of_a_message() {
+    let files = &Workspace::load().files;
+    assert_no_violations(files.iter().flat_map(|file| messages::check(&file.path, &file.text)).collect());
 }
 
 #[test]

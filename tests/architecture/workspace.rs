@@ -52,7 +52,8 @@ impl Workspace {
         let is_text = |name: &&String| {
             let in_corpus = name.contains("/corpus/");
             let is_script = name.starts_with("scripts/") || name.starts_with(".ci/");
-            !in_corpus && ([".rs", ".toml", ".md"].iter().any(|end| name.ends_with(end)) || is_script)
+            !in_corpus
+                && ([".rs", ".toml", ".md", ".js", ".pm"].iter().any(|end| name.ends_with(end)) || is_script)
         };
         let read = |path: &String| {
             let text = std::fs::read(root.join(path)).expect("a file of the repository");
