@@ -36,7 +36,7 @@ pub use load::LoadError;
 pub use nearest::nearest;
 pub use schema::{
     Api, Cluster, Config, Iscsi, IscsiLimits, Limits, Log, LogFormat, LogLevel, Memory, Node, NumaNode,
-    Nvmeof, Placement, Reactors, Repair, Role, Scrub, Security, Space, Spin, Vhost,
+    Nvmeof, Placement, Reactors, Repair, Role, Scrub, Security, Space, Spin, Targets, Vhost,
 };
 pub use schema::{Backend, Device};
 pub use size::{Bytes, ParseBytesError};

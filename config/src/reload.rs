@@ -58,7 +58,7 @@ fn fixed(old: &Config, new: &Config) -> Vec<Comparison> {
         api.certificate_file, api.key_file, cluster.certificate_lifetime,
         cluster.advertise, cluster.peers, cluster.encrypt_data, cluster.max_version, placement.follow_hosts,
         placement.follow_after, repair.device_timeout, log.format, vhost.directory, vhost.max_sockets,
-        vhost.require_prealloc,
+        vhost.require_prealloc, targets.prefix,
     );
     keys.push(("space.warn_below", old.space.warn_below_percent != new.space.warn_below_percent));
     keys.push(("device.backend", passthrough_paths(old) != passthrough_paths(new)));

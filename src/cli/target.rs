@@ -69,6 +69,9 @@ pub(crate) enum TargetCommand {
     Show {
         /// The target
         target: String,
+        /// Print only this name of the target, for scripts
+        #[arg(long, value_enum, value_name = "NAME")]
+        print: Option<QualifiedName>,
     },
     /// Delete a target; its volumes are retained
     #[command(visible_alias = "rm")]
@@ -96,6 +99,12 @@ pub(crate) enum TargetCommand {
     },
 }
 
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(crate) enum QualifiedName {
+    Nqn,
+    Iqn,
+}
+
 #[derive(Args, Debug)]
 pub(crate) struct Create {
     /// The name of the new target
@@ -103,10 +112,10 @@ pub(crate) struct Create {
     /// Listen only on this ADDRESS:PORT (repeatable); by default on all of the node's listen addresses
     #[arg(long, value_name = "ADDR")]
     listen: Vec<SocketAddr>,
-    /// Subsystem NQN; by default nqn.2026-11.io.ashlar:NAME
+    /// Subsystem NQN; by default nqn.PREFIX:NAME, with a prefix that is unique to the cluster
     #[arg(long)]
     nqn: Option<String>,
-    /// iSCSI target name; by default iqn.2026-11.io.ashlar:NAME, adjusted if NAME has capitals or _
+    /// iSCSI target name; by default iqn.PREFIX:NAME, adjusted if NAME has capitals or _
     #[arg(long)]
     iqn: Option<String>,
     /// Allow any host that can reach the target
@@ -170,7 +179,13 @@ pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), CliErro
         }
         TargetCommand::Tls { target, policy } => set_tls_policy(&target, policy, global),
         TargetCommand::List => output::show(global.output, &client.targets()?, list_table),
-        TargetCommand::Show { target } => output::show(global.output, &client.target(&target)?, show_table),
+        TargetCommand::Show { target, print } => {
+            output::show(global.output, &client.target(&target)?, |target| match print {
+                Some(QualifiedName::Nqn) => target.nqn.clone(),
+                Some(QualifiedName::Iqn) => target.iqn.clone(),
+                None => show_table(target),
+            })
+        }
         TargetCommand::Delete { target, force } => delete(&target, force, global),
         TargetCommand::ConnectHelp { target } => {
             connect_help(&client.target(&target)?, client.base(), global)

@@ -35,7 +35,7 @@ use ashlar_engine::store::FormatOptions;
 use ashlar_node::{CannotListen, Planted, Settings};
 use ashlar_platform::{Machine, pending_mount};
 use ashlar_runtime::Resources;
-use ashlar_state::{ApiError, ApiErrorKind, Name, NodeRole, State};
+use ashlar_state::{ApiError, ApiErrorKind, Name, NodeRole, State, TargetPrefix};
 use prometheus_client::registry::Registry;
 use uuid::Uuid;
 
@@ -202,6 +202,7 @@ fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> Resu
     let mut node = NodeConfig {
         portals: config.iscsi.listen.clone(),
         roles: config.node.roles.as_ref().map(|roles| roles.iter().map(role).collect()),
+        target_prefix: target_prefix(config)?,
         labels: config.node.labels.iter().map(label).collect::<Result<_, _>>()?,
         api_address: config.publishes_addresses().then_some(api_address),
         healing: HealingConfig {
@@ -218,6 +219,12 @@ fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> Resu
         seeds::resolve(&config.cluster.peers).map_err(|error| failed("start the resolver", &error))?;
     node.member.certificate_lifetime = config.cluster.certificate_lifetime;
     Ok(node)
+}
+
+/// Validates `targets.prefix`, whose rules belong to the control state.
+pub(crate) fn target_prefix(config: &Config) -> Result<Option<TargetPrefix>, ApiError> {
+    let prefix = config.targets.prefix.as_deref().map(TargetPrefix::parse).transpose();
+    prefix.map_err(|error| ApiError::new(ApiErrorKind::Invalid, "use targets.prefix", error.to_string()))
 }
 
 /// Returns the node's settings: `config`, fitted to the budget of `machine`.

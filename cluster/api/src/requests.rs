@@ -111,10 +111,10 @@ pub struct UpdateVolumeRequest {
 pub struct CreateTargetRequest {
     /// Name, 1 to 128 of `A-Z a-z 0-9 . _ -`.
     pub name: String,
-    /// Subsystem NQN; by default `nqn.2026-11.io.ashlar:NAME`.
+    /// Subsystem NQN; by default `nqn.PREFIX:NAME`, with a prefix that is unique to the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nqn: Option<String>,
-    /// iSCSI target name; by default `iqn.2026-11.io.ashlar:NAME`. iSCSI names have no capitals and no `_`:
+    /// iSCSI target name; by default `iqn.PREFIX:NAME`. iSCSI names have no capitals and no `_`:
     /// these are replaced, and a suffix keeps the result unique. Read the IQN from the reply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iqn: Option<String>,

@@ -148,8 +148,8 @@ pub use model::storage::volume::{
 };
 pub use names::labels::{LABEL_CHARS_MAX, LABELS_MAX, Labels, Selector};
 pub use names::object::{
-    DISCOVERY_NQN, IQN_BYTES_MAX, IQN_PREFIX, Iqn, NAME_CHARS_MAX, NQN_BYTES_MAX, NQN_PREFIX, Name,
-    NameError, Nqn, VolumeName,
+    DISCOVERY_NQN, IQN_BYTES_MAX, Iqn, NAME_CHARS_MAX, NAMING_AUTHORITY, NQN_BYTES_MAX, Name, NameError, Nqn,
+    TargetPrefix, VolumeName,
 };
 pub use names::project::{PROJECT_CHARS_MAX, ProjectName};
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};

@@ -50,6 +50,8 @@ pub struct Config {
     pub scrub: Scrub,
     /// `[space]`: the low-space warning.
     pub space: Space,
+    /// `[targets]`: the default names of targets.
+    pub targets: Targets,
     /// `[nvmeof]`: the NVMe target, over TCP and RDMA.
     pub nvmeof: Nvmeof,
     /// `[iscsi]`: the iSCSI target.
@@ -278,6 +280,14 @@ pub struct IscsiLimits {
     /// `queue_depth`: commands outstanding in one session (the window from ExpCmdSN to MaxCmdSN).
     #[serde(deserialize_with = "value::number::<_, _, 32, 1024>")]
     pub queue_depth: u16,
+}
+
+/// `[targets]`
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Targets {
+    /// `prefix`: the common part of default NQNs and IQNs. `None` leaves that of the cluster unchanged.
+    pub prefix: Option<String>,
 }
 
 /// `[vhost]`

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::{fmt, fs};
 
-use ashlar_state::{IQN_PREFIX, NAME_CHARS_MAX, NQN_PREFIX, Name};
+use ashlar_state::{NAME_CHARS_MAX, NAMING_AUTHORITY, Name};
 use uuid::Uuid;
 
 use crate::{Error, ErrorKind, Result};
@@ -107,7 +107,7 @@ impl HostId {
 
     /// Returns its iSCSI initiator name.
     pub fn iqn(&self) -> String {
-        format!("{IQN_PREFIX}host:{}", self.uuid())
+        format!("iqn.{NAMING_AUTHORITY}:host:{}", self.uuid())
     }
 
     pub(crate) fn uuid(&self) -> Uuid {
@@ -168,9 +168,12 @@ pub(crate) struct Claim {
 impl Claim {
     /// Parses a target's name, NQN or IQN. Returns `None` for a target that does not belong to a publication.
     pub fn parse(name: &str) -> Option<Self> {
-        let name = name.strip_prefix(NQN_PREFIX).or(name.strip_prefix(IQN_PREFIX)).unwrap_or(name);
-        // An IQN has a suffix if the project's name has characters that iSCSI lacks.
-        let name = name.split(':').next()?.rsplit('.').next()?;
+        // The cluster's prefix precedes the target's name, and suffixes may follow it.
+        name.split(':').find_map(Self::parse_target_name)
+    }
+
+    fn parse_target_name(name: &str) -> Option<Self> {
+        let name = name.rsplit('.').next()?;
         let [access, volume, host, nonce] = name.split('-').collect::<Vec<_>>()[..] else { return None };
         let access = Access::ALL.into_iter().find(|it| it.as_str() == access)?;
         u64::from_str_radix(nonce, 16).ok()?;
@@ -181,5 +184,27 @@ impl Claim {
     pub fn new_target_name(&self, prefix: &str) -> String {
         let (access, volume) = (self.access.as_str(), self.volume_id.simple());
         format!("{prefix}{access}-{volume}-{:016x}-{}", self.host_key, nonce())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_state::TargetPrefix;
+
+    use super::*;
+
+    #[test]
+    fn a_claim_is_recognized_under_every_prefix() {
+        let claim = Claim { access: Access::Shared, volume_id: hash("volume"), host_key: 7 };
+        let chosen = TargetPrefix::parse("2014-08.com.example").unwrap();
+        for prefix in [TargetPrefix::of_cluster(hash("cluster")), chosen] {
+            for project in ["", "acme."] {
+                let name = Name::parse(&claim.new_target_name(project)).unwrap();
+                for text in [name.as_str(), prefix.nqn(&name).as_str(), prefix.iqn(&name).as_str()] {
+                    assert_eq!(Claim::parse(text), Some(claim), "{text}");
+                }
+            }
+            assert_eq!(Claim::parse(prefix.nqn(&Name::parse("shared-db").unwrap()).as_str()), None);
+        }
     }
 }

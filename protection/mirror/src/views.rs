@@ -10,7 +10,7 @@ use ashlar_api::{
 };
 use ashlar_env::timeout::with_deadline;
 use ashlar_state::MirrorRole::{Demoting, HandingOver, Primary, Replica, Suspended};
-use ashlar_state::{ApiError, Iqn, Mirror, Name, Nqn, Reason, State, TargetCopy};
+use ashlar_state::{ApiError, Mirror, Name, Reason, State, TargetCopy};
 use futures_util::future::join_all;
 
 use crate::service::MirrorService;
@@ -177,7 +177,7 @@ fn exports_view(state: &State, group: &Name) -> MirrorExportsView {
     let target_view = |(name, copy): (&Name, &TargetCopy)| {
         let (nqn, iqn) = match state.exports().targets().get(name) {
             Some(own) => (own.nqn.clone(), own.iqn.clone()),
-            None => (Nqn::of_copied_target(name, cluster), Iqn::of_copied_target(name, cluster)),
+            None => state.target_prefix().names_of_copy(name, cluster),
         };
         InactiveTargetView {
             name: name.to_string(),

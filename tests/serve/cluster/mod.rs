@@ -34,7 +34,7 @@ use ashlar_load::client::{Data, io};
 use ashlar_load::load::multipath::{HostPlan, Multipath, Paths, Plan};
 use ashlar_nvmeof::wire::Sqe;
 
-use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, cli_ok, nqn};
+use crate::harness::node::{FIXED_PREFIX, Host, Node, NodeDir, TIMEOUT, cli_ok, nqn};
 
 const BLOCK_BYTES: usize = 512;
 /// The NVMe status code type of path errors.
@@ -60,7 +60,7 @@ fn configure(dir: &NodeDir, name: &str, node_keys: &str) {
 fn configure_at(dir: &NodeDir, name: &str, node_keys: &str, [nvme, iscsi, api, peers]: &[String; 4]) {
     let text = format!(
         "[node]\nname = {name:?}\ndata = {:?}\n{node_keys}\n[reactors]\ncores = 1\npin = false\nspin = \"0s\"\n\
-         [memory]\nbuffers = \"16MiB\"\n[nvmeof]\nlisten = [{nvme:?}]\n[iscsi]\nlisten = [{iscsi:?}]\n\
+         [memory]\nbuffers = \"16MiB\"\n{FIXED_PREFIX}[nvmeof]\nlisten = [{nvme:?}]\n[iscsi]\nlisten = [{iscsi:?}]\n\
          [api]\nlisten = {api:?}\n[cluster]\nlisten = {peers:?}\n{NO_AUTOMATIC_MOVES}",
         dir.data()
     );

@@ -22,6 +22,9 @@ use crate::harness::binary;
 /// Timeout for a startup, a shutdown or a check on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The table of a configuration with which targets get the names that [`nqn`] predicts.
+pub const FIXED_PREFIX: &str = "[targets]\nprefix = \"2026-11.io.ashlar\"\n";
+
 /// A directory for a node, with its configuration.
 pub struct NodeDir {
     dir: TempDir,
@@ -56,10 +59,17 @@ impl NodeDir {
 
     pub fn configure_data(&self, data: &Path, nvme: &[&str], api: &str) {
         let text = format!(
-            "[node]\nname = \"test\"\ndata = {data:?}\n[nvmeof]\nlisten = {nvme:?}\ndiscovery = []\n\
+            "[node]\nname = \"test\"\ndata = {data:?}\n{FIXED_PREFIX}[nvmeof]\nlisten = {nvme:?}\ndiscovery = []\n\
              [iscsi]\nlisten = [\"127.0.0.1:0\"]\n[api]\nlisten = \"{api}\"\n"
         );
         std::fs::write(self.config(), text).unwrap();
+    }
+
+    /// Replaces [`FIXED_PREFIX`] in the configuration by `table`.
+    pub fn replace_prefix(&self, table: &str) {
+        let text = std::fs::read_to_string(self.config()).unwrap();
+        assert!(text.contains(FIXED_PREFIX), "{text}");
+        std::fs::write(self.config(), text.replace(FIXED_PREFIX, table)).unwrap();
     }
 
     /// Creates a zero-filled image file of `size_bytes` and returns its path.
@@ -330,7 +340,7 @@ fn word_after<'a>(line: &'a str, key: &str) -> &'a str {
     rest.split_whitespace().next().unwrap()
 }
 
-/// Returns the default NQN of a target.
+/// Returns the default NQN of a target under [`FIXED_PREFIX`].
 pub fn nqn(target: &str) -> String {
     format!("nqn.2026-11.io.ashlar:{target}")
 }

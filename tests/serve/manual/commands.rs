@@ -52,10 +52,15 @@ fn the_quick_start_works() {
     assert_eq!(first, &["ashlar", "serve"]);
     assert!(rest.iter().any(|words| words[0] == "ashlar-load"), "the quick start does no I/O");
     let dir = NodeDir::new();
+    dir.replace_prefix("");
     let node = start_node(&dir);
+    let mut nqn = String::new();
     for words in rest {
+        let words: Vec<_> =
+            words.iter().map(|word| word.trim_end_matches(')').replace("\"$nqn\"", &nqn)).collect();
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         match words[0] {
+            "nqn=$(ashlar" => nqn = cli_ok(&node, &words[1..]).trim().to_owned(),
             "ashlar" => drop(cli_ok(&node, &words[1..])),
             "ashlar-load" => run_load(&node, &words),
             _ => panic!("cannot run {words:?}; put commands for hosts into a `console` block"),

@@ -131,7 +131,7 @@ async fn create(
         id: Uuid::new_v4(),
         name: name.clone(),
         nqn: optional(request.nqn.as_deref(), Nqn::parse, &what)?,
-        iqn: Some(iqn.unwrap_or_else(|| Iqn::of_target(&name))),
+        iqn,
         listen: request.listen.into_iter().collect(),
         any_host: request.any_host,
         read_only: request.read_only,

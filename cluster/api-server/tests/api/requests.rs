@@ -137,7 +137,8 @@ fn targets_from_creation_to_deletion() {
     }
     client.create_host(&host("esx1")).unwrap();
     let created = client.create_target(&target("vmware")).unwrap();
-    assert_eq!(created.nqn, "nqn.2026-11.io.ashlar:vmware");
+    let parts: Vec<_> = created.nqn.split(':').collect();
+    assert!(matches!(parts[..], ["nqn.2026-11.io.ashlar", id, "vmware"] if id.len() == 12), "{parts:?}");
     assert_eq!(created.serial.len(), 20);
     assert!(!created.any_host && created.hosts.is_empty());
 

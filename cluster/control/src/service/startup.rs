@@ -18,7 +18,7 @@ use ashlar_env::{Env, Rng};
 use ashlar_member::{JoinToken, Member, Profile, Start, StartError};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, KeyRing, Name, NodeChange, NodeProfile,
-    NodeReport, NodeRole, State,
+    NodeReport, NodeRole, State, TargetPrefix,
 };
 
 /// The labels that make up a node's failure domain when voters are chosen, outermost first.
@@ -35,6 +35,8 @@ pub struct NodeConfig {
     pub roles: Option<BTreeSet<NodeRole>>,
     /// Labels to set at each startup. Other labels are unchanged.
     pub labels: BTreeMap<Name, String>,
+    /// The prefix to set for the whole cluster at each startup. With `None`, the prefix is unchanged.
+    pub target_prefix: Option<TargetPrefix>,
     /// The address at which clients reach the node's API.
     pub api_address: Option<SocketAddr>,
     /// The rules by which this node moves replicas while it is the leader.
@@ -55,6 +57,7 @@ impl NodeConfig {
             name,
             portals,
             roles: None,
+            target_prefix: None,
             labels,
             api_address: None,
             healing,
@@ -211,6 +214,9 @@ async fn try_catch_up<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Resu
     submit(Action::Report(NodeReport::RenameNode { name: config.name.clone() })).await?;
     if !state.has_portals(&config.portals) {
         submit(Action::Report(NodeReport::SetPortals { listen: config.portals.clone() })).await?;
+    }
+    if let Some(prefix) = &config.target_prefix {
+        submit(Action::SetTargetPrefix(prefix.clone())).await?;
     }
     // A full disk must not prevent startup, so the remaining steps may fail. The reconciler fails the
     // intents that are left.

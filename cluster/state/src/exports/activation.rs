@@ -12,8 +12,8 @@ use crate::catalog::Catalog;
 use crate::error::conflict;
 use crate::model::event::Outcome;
 use crate::{
-    Action, Attachment, Event, ExportCopy, Host, Iqn, Mirror, MirrorExports, Name, NewHost, NewTarget, Nqn,
-    ProjectName, Provenance, Reason, Target, TargetCopy, TlsPolicy, Volume, VolumeId,
+    Action, Attachment, Event, ExportCopy, Host, Mirror, MirrorExports, Name, NewHost, NewTarget,
+    ProjectName, Provenance, Reason, Target, TargetCopy, TargetPrefix, TlsPolicy, Volume, VolumeId,
 };
 
 /// Maximum number of conflicts, and of notes, that are recorded.
@@ -24,6 +24,7 @@ pub(crate) struct Site<'a> {
     pub catalog: &'a Catalog,
     /// The id of this cluster.
     pub cluster: Uuid,
+    pub prefix: TargetPrefix,
     pub group: &'a Name,
     pub mirror: &'a Mirror,
     /// The [`Provenance::source`] of the remote's copies.
@@ -211,11 +212,12 @@ impl<'a> Activation<'a> {
     }
 
     fn create_target(&mut self, name: &Name, wanted: &TargetCopy) -> bool {
+        let (nqn, iqn) = self.site.prefix.names_of_copy(name, self.site.cluster);
         let new = NewTarget {
             id: self.new_id("target", name),
             name: name.clone(),
-            nqn: Some(Nqn::of_copied_target(name, self.site.cluster)),
-            iqn: Some(Iqn::of_copied_target(name, self.site.cluster)),
+            nqn: Some(nqn),
+            iqn: Some(iqn),
             listen: BTreeSet::new(),
             any_host: false,
             read_only: wanted.read_only,
@@ -223,7 +225,8 @@ impl<'a> Activation<'a> {
         let admitted = self
             .check_new(name, "targets", |project| self.exports.project_counts(project).0)
             .and_then(|()| self.exports.admit(&Action::CreateTarget(new.clone())));
-        let outcome = admitted.and_then(|()| self.exports.create_target(&new, self.site.time_ms));
+        let outcome =
+            admitted.and_then(|()| self.exports.create_target(&new, &self.site.prefix, self.site.time_ms));
         if !self.step(&format!("create target {name}"), outcome) {
             return false;
         }

@@ -11,8 +11,8 @@ use crate::error::not_found;
 use crate::model::event::Outcome;
 use crate::model::export::target::serial;
 use crate::{
-    Access, ApiErrorKind, Backing, DISCOVERY_NQN, Event, Iqn, LISTEN_PER_TARGET_MAX, Map,
-    NAMESPACES_PER_TARGET_MAX, Name, NewTarget, Nqn, Reason, TARGETS_MAX, Target, TlsPolicy, Volume,
+    Access, ApiErrorKind, Backing, DISCOVERY_NQN, Event, LISTEN_PER_TARGET_MAX, Map,
+    NAMESPACES_PER_TARGET_MAX, Name, NewTarget, Reason, TARGETS_MAX, Target, TargetPrefix, TlsPolicy, Volume,
 };
 
 /// Maximum number of deleted targets that are remembered.
@@ -51,7 +51,7 @@ impl Exports {
     }
 
     /// Adds a target. It continues the namespace ids of a deleted one of the same name.
-    pub(crate) fn create_target(&mut self, new: &NewTarget, time_ms: u64) -> Outcome {
+    pub(crate) fn create_target(&mut self, new: &NewTarget, prefix: &TargetPrefix, time_ms: u64) -> Outcome {
         let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
         if self.targets.contains_key(&new.name) {
             return exists("a target with that name already exists".into());
@@ -62,8 +62,8 @@ impl Exports {
                 format!("the limit of {TARGETS_MAX} targets has been reached"),
             ));
         }
-        let nqn = new.nqn.clone().unwrap_or_else(|| Nqn::of_target(&new.name));
-        let iqn = new.iqn.clone().unwrap_or_else(|| Iqn::of_target(&new.name));
+        let nqn = new.nqn.clone().unwrap_or_else(|| prefix.nqn(&new.name));
+        let iqn = new.iqn.clone().unwrap_or_else(|| prefix.iqn(&new.name));
         if nqn.as_str() == DISCOVERY_NQN {
             return Err(Reason::new(ApiErrorKind::Invalid, "that NQN is reserved for discovery"));
         }

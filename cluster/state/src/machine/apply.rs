@@ -7,7 +7,7 @@ use super::audit::Audit;
 use crate::model::event::Outcome;
 use crate::{
     Action, ApiError, ApiErrorKind, Change, Command, Event, JoinToken, NodeId, NodeReport, Placement,
-    ProjectAction, ProjectName, Proposal, Reason, Severity, Target, Tombstone,
+    ProjectAction, ProjectName, Proposal, Reason, Severity, Target, TargetPrefix, Tombstone,
 };
 
 /// The effects of a proposal.
@@ -323,7 +323,8 @@ impl State {
             Action::ReleaseShards { group, indexes } => self.release_shards(group, *indexes),
 
             // Commands for targets and hosts.
-            Action::CreateTarget(new) => self.exports.create_target(new, time_ms),
+            Action::CreateTarget(new) => self.exports.create_target(new, &self.target_prefix(), time_ms),
+            Action::SetTargetPrefix(prefix) => Ok(self.set_target_prefix(prefix)),
             Action::DeleteTarget { target, force } => {
                 self.exports.delete_target(&self.catalog, self.applied, target, *force)
             }
@@ -411,6 +412,11 @@ impl State {
                 self.lanes.update(&mut self.catalog, *group, *lane, update)
             }
         }
+    }
+
+    fn set_target_prefix(&mut self, prefix: &TargetPrefix) -> Vec<Event> {
+        let former = self.target_prefix.replace(prefix.clone());
+        if former == self.target_prefix { Vec::new() } else { vec![Event::TargetPrefixChanged] }
     }
 
     fn apply_project(&mut self, project: &ProjectName, step: &ProjectAction, time_ms: u64) -> Outcome {

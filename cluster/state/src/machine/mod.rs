@@ -38,7 +38,7 @@ use crate::operations::Operations;
 use crate::projects::Projects;
 use crate::tokens::Tokens;
 use crate::tombstones::Tombstones;
-use crate::{CLUSTER_VERSION, CLUSTER_VERSIONS, DecodeError, Device, DeviceState, NodeId};
+use crate::{CLUSTER_VERSION, CLUSTER_VERSIONS, DecodeError, Device, DeviceState, NodeId, TargetPrefix};
 
 /// The only field of a serialized state that all versions have in common.
 #[derive(Deserialize)]
@@ -87,6 +87,8 @@ pub struct State {
     pub(crate) projects: Projects,
     /// The sets of temporary objects, by tag.
     temporaries: crate::Map<crate::Name, crate::Temporaries>,
+    /// The prefix that an operator has chosen in place of the cluster's own.
+    target_prefix: Option<TargetPrefix>,
 }
 
 /// The node from which a state is seen. It is not replicated, so it does not affect equality.
@@ -139,6 +141,12 @@ impl State {
     /// [`Event::IncarnationChanged`](crate::Event::IncarnationChanged).
     pub fn assignment_version(&self) -> u64 {
         self.assignment_version
+    }
+
+    /// Returns the prefix of the default NQNs and IQNs of new targets. A recovery does not change it.
+    pub fn target_prefix(&self) -> TargetPrefix {
+        let of_cluster = || self.history.cluster().map(TargetPrefix::of_cluster);
+        self.target_prefix.clone().or_else(of_cluster).unwrap_or_default()
     }
 
     /// Returns the canonical serialized form.

@@ -299,6 +299,7 @@ impl State {
         };
         let site = Site {
             catalog: &self.catalog,
+            prefix: self.target_prefix(),
             cluster: self.membership.cluster().map_or(Uuid::nil(), |cluster| cluster.id),
             group,
             mirror,

@@ -67,6 +67,8 @@ pub(super) struct StoredState {
     backups: Backups,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     temporaries: Map<Name, crate::Temporaries>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    target_prefix: Option<crate::TargetPrefix>,
     #[serde(default, skip_serializing_if = "MasterKeys::is_unused")]
     master_keys: MasterKeys,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
@@ -114,6 +116,7 @@ impl StoredState {
             backups,
             projects,
             temporaries,
+            target_prefix,
         } = state;
         Self {
             format_version: membership.cluster_version(),
@@ -139,6 +142,7 @@ impl StoredState {
             mirrors: mirrors.clone(),
             backups: backups.clone(),
             temporaries: temporaries.clone(),
+            target_prefix: target_prefix.clone(),
             master_keys: master_keys.clone(),
             deleted_targets: exports.deleted_targets().clone(),
             portals: exports.portals().clone(),
@@ -191,6 +195,7 @@ impl StoredState {
             backups: self.backups,
             projects: self.projects,
             temporaries: self.temporaries,
+            target_prefix: self.target_prefix,
         }
     }
 }

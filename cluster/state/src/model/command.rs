@@ -10,7 +10,7 @@ use crate::{
     AnaState, Backing, Chap, ChapSecret, ChapUser, Cluster, Compression, DataKey, DedupRole, DiskIdentity,
     ErasureCode, FailureDomain, ImportAction, Iqn, Labels, LogAction, MoveCause, Name, NewNode, NewToken,
     NodeChange, NodeId, NodeReport, Nqn, QosChange, QosLimits, ScheduleAction, Secret, SecretHash,
-    SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
+    SnapshotName, SnapshotVolumeName, TargetPrefix, VolumeId, VolumeName,
 };
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
@@ -169,9 +169,9 @@ pub struct NewTarget {
     pub id: Uuid,
     /// Name.
     pub name: Name,
-    /// Subsystem NQN; by default `nqn.2026-11.io.ashlar:NAME`.
+    /// Subsystem NQN; by default [`TargetPrefix::nqn`].
     pub nqn: Option<Nqn>,
-    /// iSCSI target name; by default [`Iqn::of_target`].
+    /// iSCSI target name; by default [`TargetPrefix::iqn`].
     pub iqn: Option<Iqn>,
     /// Listen addresses; empty means every address the node listens on.
     pub listen: BTreeSet<SocketAddr>,
@@ -674,6 +674,8 @@ pub enum Action {
         /// The addresses; empty means every address the node listens on.
         listen: BTreeSet<SocketAddr>,
     },
+    /// Set the prefix of the default NQNs and IQNs of future targets.
+    SetTargetPrefix(TargetPrefix),
     /// Change a volume's QoS limits, which all hosts share.
     SetVolumeLimits {
         /// The volume.

@@ -85,6 +85,7 @@ impl Action {
                 format!("set the CHAP user name of host {host}")
             }
             Action::SetChap { host, .. } => format!("set the CHAP secrets of host {host}"),
+            Action::SetTargetPrefix(prefix) => format!("set the target prefix {prefix}"),
             Action::SetGroupLabels { group, .. } => format!("change the labels of group {group}"),
             Action::SetGroupPolicy { group, .. } => format!("change group {group}"),
             Action::MoveGroup { group, .. } => format!("move group {group}"),
@@ -174,6 +175,7 @@ impl Action {
             Action::SetAnaState { .. } => "set_ana_state",
             Action::SetAnyHost { .. } => "set_any_host",
             Action::SetChap { .. } => "set_chap",
+            Action::SetTargetPrefix(_) => "set_target_prefix",
             Action::SetGroupLabels { .. } => "set_group_labels",
             Action::SetGroupPolicy { .. } => "set_group_policy",
             Action::MoveGroup { .. } => "move_group",

@@ -248,6 +248,8 @@ pub enum Event {
     },
     /// A project was created, changed or deleted.
     ProjectChanged,
+    /// Future targets get other default names.
+    TargetPrefixChanged,
     /// An API token was revoked.
     TokenRevoked {
         /// The name it had.

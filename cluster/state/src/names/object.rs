@@ -14,10 +14,10 @@ pub const NQN_BYTES_MAX: usize = 223;
 pub const IQN_BYTES_MAX: usize = 223;
 /// The NQN every discovery subsystem has (NVMe Base Specification, section 4.7); no target may take it.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
-/// Prefix of a target's default NQN, followed by the target's name.
-pub const NQN_PREFIX: &str = "nqn.2026-11.io.ashlar:";
-/// Prefix of a target's default IQN, followed by the target's name.
-pub const IQN_PREFIX: &str = "iqn.2026-11.io.ashlar:";
+/// The date and the reversed domain under which Ashlar names targets and initiators.
+pub const NAMING_AUTHORITY: &str = "2026-11.io.ashlar";
+/// Longest [`TargetPrefix`], in characters. The longest name of a target then still fits into an IQN.
+const TARGET_PREFIX_CHARS_MAX: usize = 43;
 
 /// Error for an invalid name. The message quotes the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -101,6 +101,11 @@ text_newtype! {
     /// An iSCSI name of a target or an initiator (`iqn.`, `eui.` or `naa.`), kept in lower case
     /// because such names are compared without regard to case (RFC 7143, section 4.2.7.1).
     Iqn
+}
+
+text_newtype! {
+    /// The common part of a cluster's default target names, `nqn.PREFIX:NAME` and `iqn.PREFIX:NAME`.
+    TargetPrefix
 }
 
 /// Quotes `text` for an error message, truncated and escaped so that a hostile name cannot flood a log.
@@ -188,17 +193,6 @@ impl Nqn {
         }
         Ok(Nqn(text.into()))
     }
-
-    /// Returns the default NQN of the target `name`.
-    pub fn of_target(name: &Name) -> Self {
-        Nqn(format!("{NQN_PREFIX}{name}"))
-    }
-
-    /// Returns the NQN that the target `name` gets when it fails over to `cluster`. No other cluster derives it, so
-    /// that hosts do not take the two sites for one subsystem.
-    pub fn of_copied_target(name: &Name, cluster: uuid::Uuid) -> Self {
-        Nqn(format!("{NQN_PREFIX}{name}{}", site_suffix(cluster)))
-    }
 }
 
 impl Iqn {
@@ -230,31 +224,66 @@ impl Iqn {
         }
         Ok(Iqn(lower))
     }
+}
+
+impl Default for TargetPrefix {
+    /// Returns the prefix of a state that belongs to no cluster yet.
+    fn default() -> Self {
+        Self(NAMING_AUTHORITY.into())
+    }
+}
+
+impl TargetPrefix {
+    /// Checks `text`: `YYYY-MM.reversed.domain[:anything]`, in the characters that both NQNs and IQNs allow.
+    pub fn parse(text: &str) -> Result<Self, NameError> {
+        let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b':');
+        let has_empty_part = text.split(['.', ':']).any(str::is_empty);
+        if text.len() <= TARGET_PREFIX_CHARS_MAX
+            && has_date(text)
+            && text.bytes().all(is_allowed)
+            && !has_empty_part
+        {
+            return Ok(Self(text.into()));
+        }
+        Err(NameError(format!(
+            "{} is not a valid target prefix: it must look like 2014-08.com.example:east, with at most \
+             {TARGET_PREFIX_CHARS_MAX} lower-case letters, digits, '.', '-' and ':'",
+            quoted(text)
+        )))
+    }
+
+    /// Returns the default prefix of `cluster`. It has the first 48 bits of the UUID, which are all random.
+    pub fn of_cluster(cluster: uuid::Uuid) -> Self {
+        Self(format!("{NAMING_AUTHORITY}:{:012x}", cluster.as_u128() >> 80))
+    }
+
+    /// Returns the default NQN of the target `name`.
+    pub fn nqn(&self, name: &Name) -> Nqn {
+        Nqn(format!("nqn.{self}:{name}"))
+    }
 
     /// Returns the default IQN of a target. It is valid by RFC 3722, and distinct for distinct names.
     ///
     /// Capitals become lower case and `_` becomes `-`. If that changes the name, `:` and a hexadecimal mask
     /// of the changed positions follow (`a_b` gives `a-b:2`), from which the name could be reconstructed.
-    pub fn of_target(name: &Name) -> Self {
+    pub fn iqn(&self, name: &Name) -> Iqn {
         const _: () = assert!(NAME_CHARS_MAX <= u128::BITS as usize);
         let valid = name.as_str().to_ascii_lowercase().replace('_', "-");
         let pairs = name.as_str().bytes().zip(valid.bytes()).enumerate();
         let changed = pairs.fold(0_u128, |mask, (at, (old, new))| mask | u128::from(old != new) << at);
         Iqn(if changed == 0 {
-            format!("{IQN_PREFIX}{valid}")
+            format!("iqn.{self}:{valid}")
         } else {
-            format!("{IQN_PREFIX}{valid}:{changed:x}")
+            format!("iqn.{self}:{valid}:{changed:x}")
         })
     }
 
-    /// Returns the IQN that goes with [`Nqn::of_copied_target`].
-    pub fn of_copied_target(name: &Name, cluster: uuid::Uuid) -> Self {
-        Iqn(format!("{}{}", Self::of_target(name), site_suffix(cluster)))
+    /// Returns the NQN and the IQN that the target `name` gets when it fails over to `cluster`. They differ from those
+    /// of the other site even if both have the same prefix, so that hosts do not take the sites for one subsystem.
+    pub fn names_of_copy(&self, name: &Name, cluster: uuid::Uuid) -> (Nqn, Iqn) {
+        let suffix = format!(":site-{:08x}", cluster.as_fields().0);
+        (Nqn(format!("{}{suffix}", self.nqn(name))), Iqn(format!("{}{suffix}", self.iqn(name))))
     }
-}
-
-fn site_suffix(cluster: uuid::Uuid) -> String {
-    format!(":site-{:08x}", cluster.as_fields().0)
 }
 
 #[cfg(test)]
@@ -331,8 +360,8 @@ mod tests {
             assert!(Iqn::parse(bad).is_err(), "{bad:?}");
         }
         let name = Name::parse("VMware").unwrap();
-        assert_eq!(Iqn::of_target(&name).as_str(), "iqn.2026-11.io.ashlar:vmware:3");
-        assert_eq!(Nqn::of_target(&name).as_str(), "nqn.2026-11.io.ashlar:VMware");
+        assert_eq!(TargetPrefix::default().iqn(&name).as_str(), "iqn.2026-11.io.ashlar:vmware:3");
+        assert_eq!(TargetPrefix::default().nqn(&name).as_str(), "nqn.2026-11.io.ashlar:VMware");
     }
 
     #[test]
@@ -343,13 +372,28 @@ mod tests {
         let (mut iqns, mut nqns) = (std::collections::BTreeSet::new(), std::collections::BTreeSet::new());
         for text in short.into_iter().chain(long.iter().chain([&last_differs]).map(String::as_str)) {
             let name = Name::parse(text).unwrap();
-            let (iqn, nqn) = (Iqn::of_target(&name), Nqn::of_target(&name));
+            let (iqn, nqn) = (TargetPrefix::default().iqn(&name), TargetPrefix::default().nqn(&name));
             let by_rfc_3722 = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b':');
             assert!(iqn.as_str().bytes().all(by_rfc_3722), "{iqn}");
             assert!(Iqn::parse(iqn.as_str()).is_ok() && Nqn::parse(nqn.as_str()).is_ok(), "{text}");
             assert!(iqns.insert(iqn) && nqns.insert(nqn), "{text}");
         }
-        assert_eq!(Iqn::of_target(&Name::parse("a-b.9").unwrap()).as_str(), "iqn.2026-11.io.ashlar:a-b.9");
+        assert_eq!(
+            TargetPrefix::default().iqn(&Name::parse("a-b.9").unwrap()).as_str(),
+            "iqn.2026-11.io.ashlar:a-b.9"
+        );
+    }
+
+    #[test]
+    fn the_longest_prefix_leaves_space_for_every_name() {
+        let longest = format!("{:x<TARGET_PREFIX_CHARS_MAX$}", "2014-08.com.example:");
+        let name = Name::parse(&"X".repeat(NAME_CHARS_MAX)).unwrap();
+        let (nqn, iqn) = TargetPrefix::parse(&longest).unwrap().names_of_copy(&name, uuid::Uuid::max());
+        assert!(Nqn::parse(nqn.as_str()).is_ok() && Iqn::parse(iqn.as_str()).is_ok(), "{nqn} {iqn}");
+        let too_long = format!("{longest}x");
+        for bad in ["", "east", "nqn.2014-08.com.example", "2014-08.com.Example", "2014-08.com:", &too_long] {
+            assert!(TargetPrefix::parse(bad).is_err(), "{bad:?}");
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::{Tenancy, within};
 use crate::{
-    Action, ApiErrorKind, BackupAction, BackupTask, Host, Iqn, MirrorAction, MirrorChange, MoveCause, Name,
+    Action, ApiErrorKind, BackupAction, BackupTask, Host, MirrorAction, MirrorChange, MoveCause, Name,
     NvmeSecurityAction, Operation, OperationKind, ProjectName, Reason, TemporariesStep, Volume,
 };
 
@@ -124,8 +124,7 @@ impl Tenancy<'_> {
                 own(&new.name)?;
                 unless(new.any_host, "admit any host")?;
                 unless(!new.listen.is_empty(), "choose the addresses of a target")?;
-                let has_other_iqn = new.iqn.as_ref().is_some_and(|iqn| *iqn != Iqn::of_target(&new.name));
-                unless(new.nqn.is_some() || has_other_iqn, "choose the NQN or IQN of a target")
+                unless(new.nqn.is_some() || new.iqn.is_some(), "choose the NQN or IQN of a target")
             }
             Action::SetAnyHost { target, any_host } => {
                 own_target(target).and(unless(*any_host, "admit any host"))
@@ -212,6 +211,7 @@ impl Tenancy<'_> {
             | Action::Rotation(_)
             | Action::SetListen { .. }
             | Action::SetMaintenance { .. }
+            | Action::SetTargetPrefix(_)
             | Action::UpdateNode { .. } => Err(project.forbid("do this")),
         }
     }

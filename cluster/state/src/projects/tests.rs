@@ -674,7 +674,10 @@ fn confinement_refuses_foreign_names_and_shared_resources() {
         Action::CreateVolume(new_volume("acme.m")),
         resize("acme.memory", 2),
         Action::CreateTarget(NewTarget { any_host: true, ..target.clone() }),
-        Action::CreateTarget(NewTarget { nqn: Some(Nqn::of_target(&name("other.t"))), ..target }),
+        Action::CreateTarget(NewTarget {
+            nqn: Some(TargetPrefix::default().nqn(&name("other.t"))),
+            ..target
+        }),
         Action::PinGroup { group: name("acme.a"), node: None },
         Action::CheckGroups { group: None },
         quota(0),

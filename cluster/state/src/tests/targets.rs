@@ -250,3 +250,19 @@ fn listen_addresses_are_validated_and_update_discovery() {
     let bad = with("u", |new| new.listen = ["10.0.0.1:0".parse().unwrap()].into());
     assert_eq!(expect_error(&mut state, bad).kind, ApiErrorKind::Invalid);
 }
+
+#[test]
+fn the_prefix_survives_a_recovery_and_applies_only_to_new_targets() {
+    let mut state = cluster_of(1);
+    let own = state.target_prefix();
+    assert_ne!(own, TargetPrefix::default());
+    recover_alone(&mut state, N1);
+    let set = Action::SetTargetPrefix(TargetPrefix::parse("2014-08.com.example:east").unwrap());
+    run(&mut state, [Action::CreateTarget(new_target("old")), set.clone()]);
+    let mut state = State::decode(&state.encode()).unwrap();
+    assert_eq!(run(&mut state, [set]), []);
+    run(&mut state, [Action::CreateTarget(new_target("new"))]);
+    let targets = state.exports().targets();
+    assert_eq!(targets[&name("old")].nqn, own.nqn(&name("old")));
+    assert_eq!(targets[&name("new")].iqn.as_str(), "iqn.2014-08.com.example:east:new");
+}

@@ -19,8 +19,8 @@ use ashlar_sim::check::volume::VolumeChecker;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Rate, Report, SimEnv};
 use ashlar_state::{
-    Action, DedupRole, ErasureCode, FailureDomain, Iqn, Name, NewTarget, NewVolume, Nqn, SnapshotName,
-    SnapshotVolumeName, VolumeId, VolumeName,
+    Action, DedupRole, ErasureCode, FailureDomain, Name, NewTarget, NewVolume, SnapshotName,
+    SnapshotVolumeName, TargetPrefix, VolumeId, VolumeName,
 };
 
 use crate::cluster::admin::set_replicas;
@@ -280,8 +280,8 @@ impl<'a> Tenancy<'a> {
         let new = NewTarget {
             id: operators[0].new_id(),
             name: target.clone(),
-            nqn: Some(Nqn::of_target(&target)),
-            iqn: Some(Iqn::of_target(&target)),
+            nqn: Some(TargetPrefix::default().nqn(&target)),
+            iqn: Some(TargetPrefix::default().iqn(&target)),
             listen: BTreeSet::new(),
             any_host: true,
             read_only: false,
@@ -341,8 +341,8 @@ impl<'a> Tenancy<'a> {
             .change(Object::Namespace(target.clone(), name.clone()), Some(nsid.into()), attach)
             .await;
         let export = Export {
-            nqn: Nqn::of_target(target).to_string(),
-            iqn: Iqn::of_target(target).to_string(),
+            nqn: TargetPrefix::default().nqn(target).to_string(),
+            iqn: TargetPrefix::default().iqn(target).to_string(),
             nsid,
             paths: self.bed.machines.iter().flat_map(|machine| Path::all_to(machine.id)).collect(),
         };

@@ -13,8 +13,8 @@ use ashlar_env::{Clock, Rng};
 use ashlar_mirror::MirrorService;
 use ashlar_sim::check::volume::VolumeChecker;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Iqn, Mirror, MirrorRole, Name, NewTarget, NewVolume, Nqn, SnapshotName,
-    SnapshotVolumeName, State, VolumeId, VolumeName, name_in_group,
+    Action, ApiError, ApiErrorKind, Mirror, MirrorRole, Name, NewTarget, NewVolume, SnapshotName,
+    SnapshotVolumeName, State, TargetPrefix, VolumeId, VolumeName, name_in_group,
 };
 use futures_lite::future::or;
 
@@ -223,7 +223,7 @@ impl<'a> Site<'a> {
     /// Attaches the volumes of `group` to a new target.
     pub async fn mount(&self, group: &Name) -> Mount {
         let target = self.new_name("t");
-        let (nqn, iqn) = (Nqn::of_target(&target), Iqn::of_target(&target));
+        let (nqn, iqn) = (TargetPrefix::default().nqn(&target), TargetPrefix::default().iqn(&target));
         let create = || {
             Action::CreateTarget(NewTarget {
                 id: self.operator.new_id(),

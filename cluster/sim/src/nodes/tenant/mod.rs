@@ -18,7 +18,7 @@ use ashlar_sim::check::volume::{SnapshotTicket, VolumeChecker};
 use ashlar_sim::conformance::{Signal, sleep};
 use ashlar_state::{
     Action, Backing, DedupRole, FailureDomain, Iqn, Name, NewClone, NewHost, NewTarget, NewVolume, NodeRole,
-    Nqn, QosLimits, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
+    Nqn, QosLimits, SnapshotName, SnapshotVolumeName, TargetPrefix, VolumeId, VolumeName,
 };
 
 use super::operator::{Object, Operator};
@@ -277,8 +277,8 @@ impl Tenant {
         let new = NewTarget {
             id: self.operator.new_id(),
             name: self.name.clone(),
-            nqn: Some(Nqn::of_target(&self.name)),
-            iqn: Some(Iqn::of_target(&self.name)),
+            nqn: Some(TargetPrefix::default().nqn(&self.name)),
+            iqn: Some(TargetPrefix::default().iqn(&self.name)),
             listen: BTreeSet::new(),
             any_host: self.plan.any_host,
             read_only: false,
@@ -447,8 +447,8 @@ impl Tenant {
             .await;
         let gateways = machines.iter().filter(|machine| machine.plan.roles.contains(&NodeRole::Gateway));
         let export = Export {
-            nqn: Nqn::of_target(&self.name).to_string(),
-            iqn: Iqn::of_target(&self.name).to_string(),
+            nqn: TargetPrefix::default().nqn(&self.name).to_string(),
+            iqn: TargetPrefix::default().iqn(&self.name).to_string(),
             nsid,
             paths: gateways.flat_map(|machine| Path::all_to(machine.id)).collect(),
         };
