@@ -88,7 +88,7 @@ fn requests() -> Seeds {
     one("target", 2, json!(target));
     one("target-change", 3, json!({ "any_host": true, "listen": ["[::1]:4420"] }));
     one("attach", 4, json!({ "volume": "db/data", "nsid": 7 }));
-    one("allow", 5, json!(AllowHostRequest { host: "esx1".into() }));
+    one("allow", 5, json!(AllowHostRequest { host: Some("esx1".into()), hosts: Vec::new() }));
     one("ana", 6, json!({ "state": "non_optimized" }));
     let host = CreateHostRequest {
         name: "esx1".into(),
@@ -195,7 +195,7 @@ fn requests() -> Seeds {
             chap: None,
             limits: QosLimits::default(),
         }),
-        Action::AllowHost { target: name("one"), host: name("esx1") },
+        Action::AllowHosts { target: name("one"), hosts: [name("esx1")].into() },
         device(10, "/dev/nvme1n1"),
         device(11, "/dev/nvme2n1"),
         log(5, "vm/boot"),

@@ -36,9 +36,15 @@ pub(crate) enum TargetCommand {
         /// The volume, or GROUP@SNAPSHOT/VOLUME
         volume: String,
     },
-    /// Allow a host to connect
-    #[command(override_usage = "ashlar target allow [OPTIONS] <TARGET> <HOST|--any-host>")]
-    Allow(Access),
+    /// Allow hosts to connect; if one is unknown, none is allowed
+    #[command(override_usage = "ashlar target allow [OPTIONS] <TARGET> <HOST...|--any-host>")]
+    Allow {
+        #[command(flatten)]
+        access: Access,
+        /// Further hosts
+        #[arg(value_name = "HOST")]
+        further_hosts: Vec<String>,
+    },
     /// Revoke a host's access and disconnect it
     #[command(override_usage = "ashlar target deny [OPTIONS] <TARGET> <HOST|--any-host>")]
     Deny(Access),
@@ -171,8 +177,8 @@ pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), CliErro
                 format!("detached {volume} from {}; its data is retained", target.name)
             })
         }
-        TargetCommand::Allow(access) => access.set(true, global),
-        TargetCommand::Deny(access) => access.set(false, global),
+        TargetCommand::Allow { access, further_hosts } => access.allow(further_hosts, global),
+        TargetCommand::Deny(access) => access.deny(global),
         TargetCommand::Listen { target, addresses } => {
             let request = UpdateTargetRequest { any_host: None, listen: Some(addresses) };
             output::show(global.output, &client.update_target(&target, &request)?, listen_message)
@@ -214,21 +220,29 @@ impl Create {
 }
 
 impl Access {
-    fn set(self, allow: bool, global: &Global) -> Result<(), CliError> {
+    fn allow(self, further_hosts: Vec<String>, global: &Global) -> Result<(), CliError> {
         let client = global.client();
-        let target = match (&self.host, allow) {
-            (Some(host), true) => {
-                let target = client.allow_host(&self.target, host)?;
-                client.host(host).iter().for_each(warn_about);
-                target
-            }
-            (Some(host), false) => {
+        let hosts: Vec<_> = self.host.into_iter().chain(further_hosts).collect();
+        let target = match self.any_host {
+            true => client.set_any_host(&self.target, true)?,
+            false => client.allow_hosts(&self.target, &hosts)?,
+        };
+        hosts.iter().filter_map(|host| client.host(host).ok()).for_each(|host| warn_about(&host));
+        output::show(global.output, &target, |target| {
+            format!("{} now allows: {}", target.name, allowed_hosts(target))
+        })
+    }
+
+    fn deny(self, global: &Global) -> Result<(), CliError> {
+        let client = global.client();
+        let target = match &self.host {
+            Some(host) => {
                 client.deny_host(&self.target, host)?;
                 client.target(&self.target)?
             }
-            (None, allow) => client.set_any_host(&self.target, allow)?,
+            None => client.set_any_host(&self.target, false)?,
         };
-        let stays_open = !allow && self.host.is_none() && target.any_host;
+        let stays_open = self.any_host && target.any_host;
         output::show(global.output, &target, |target| match stays_open {
             true => format!(
                 "{} still allows any local host, as all targets do while the node runs without a \

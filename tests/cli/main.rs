@@ -271,7 +271,7 @@ fn target_commands_send_the_expected_requests() {
     assert_eq!(requests[0], ("POST /v1/targets/vm/volumes".to_owned(), json!({ "volume": "db" })));
     let (stdout, _, requests) = run_with(&["target", "allow", "vm", "esx1"], vec![ok()], 0);
     assert_eq!(stdout, "vm now allows: esx1\n");
-    assert_eq!(requests[0].1, json!({ "host": "esx1" }));
+    assert_eq!(requests[0].1, json!({ "hosts": ["esx1"] }));
     let (_, _, requests) = run_with(&["target", "allow", "vm", "--any-host"], vec![ok()], 0);
     assert_eq!(requests[0], ("PATCH /v1/targets/vm".to_owned(), json!({ "any_host": true })));
     let (_, _, requests) = run_with(&["target", "deny", "vm", "esx1"], vec![(204, Value::Null), ok()], 0);

@@ -154,12 +154,16 @@ pub struct AttachVolumeRequest {
     pub nsid: Option<u32>,
 }
 
-/// A host to allow on a target.
+/// The hosts to allow on a target. If one is refused, none is allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AllowHostRequest {
-    /// Name of the host.
-    pub host: String,
+    /// Name of one host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// Names of several hosts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<String>,
 }
 
 /// The state of the paths to a volume group through a target.

@@ -416,7 +416,12 @@ impl Client {
 
     /// `POST /v1/targets/{name}/hosts`
     pub fn allow_host(&self, target: &str, host: &str) -> Reply<TargetView> {
-        let request = AllowHostRequest { host: host.into() };
+        self.allow_hosts(target, &[host.to_owned()])
+    }
+
+    /// `POST /v1/targets/{name}/hosts`: allows all of `hosts`, or none.
+    pub fn allow_hosts(&self, target: &str, hosts: &[String]) -> Reply<TargetView> {
+        let request = AllowHostRequest { host: None, hosts: hosts.to_vec() };
         self.send(Method::POST, &format!("/v1/targets/{}/hosts", segment(target)), &request)
     }
 

@@ -142,6 +142,7 @@ pub const OWN: &[(&str, &str)] = &[
     (r#"POST /v1/volumes {"name":"$w","size_bytes":1048576}"#, "acme.w"),
     (r#"POST /v1/targets/$t2/volumes {"volume":"$w"}"#, "acme.w"),
     (r#"POST /v1/targets/$t2/hosts {"host":"$h2"}"#, "acme.h2"),
+    (r#"POST /v1/targets/$t2/hosts {"hosts":["$h2","$h"]}"#, "acme.h2"),
     (r#"PUT /v1/targets/$t2/ana/$w {"state":"non-optimized"}"#, "non-optimized"),
     (r#"POST /v1/targets/$t2/snapshots {"volume":"$v@1"}"#, "acme.v@1"),
     ("DELETE /v1/targets/$t2/volumes/$v@1", ""),

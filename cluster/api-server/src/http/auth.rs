@@ -270,7 +270,6 @@ cluster_wide! {
 }
 
 naming! {
-    api::AllowHostRequest { host; }
     api::AnaStateRequest { ; state }
     api::AttachVolumeRequest { volume; nsid }
     api::ChapRequest { ; chap_secret, mutual_chap_secret, chap_user }
@@ -299,6 +298,13 @@ impl RequestBody for api::AddDeviceRequest {
 
     fn names_node_path(&self) -> bool {
         true
+    }
+}
+
+impl RequestBody for api::AllowHostRequest {
+    fn reach(&self) -> Reach<'_> {
+        let Self { host, hosts } = self;
+        Ok(host.iter().chain(hosts).collect())
     }
 }
 

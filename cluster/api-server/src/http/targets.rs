@@ -273,7 +273,7 @@ async fn detach(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Allow a host to connect
+/// Allow hosts to connect
 #[utoipa::path(
     post, path = "/v1/targets/{name}/hosts", operation_id = "allow_host",
     tag = "targets", request_body = AllowHostRequest,
@@ -287,10 +287,14 @@ async fn allow(
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<AllowHostRequest>,
 ) -> Result<Json<TargetView>, HttpError> {
-    let what = format!("allow host {} on target {name}", request.host);
+    let what = format!("allow hosts on target {name}");
     let target = parse(Name::parse(&name), &what)?;
-    let host = parse(Name::parse(&request.host), &what)?;
-    control.submit(Action::AllowHost { target: target.clone(), host }).await?;
+    let hosts = request.host.iter().chain(&request.hosts).map(|host| Name::parse(host));
+    let hosts: BTreeSet<_> = parse(hosts.collect(), &what)?;
+    if hosts.is_empty() {
+        return Err(ApiError::new(ApiErrorKind::Invalid, what, "the request names no host").into());
+    }
+    control.submit(Action::AllowHosts { target: target.clone(), hosts }).await?;
     view(&control, &target, &what).await
 }
 

@@ -313,7 +313,7 @@ impl<'a> Activation<'a> {
                 self.notes.insert(format!("target {target} does not list host {name}, unlike the original"));
                 return true;
             };
-            let outcome = self.ensure_host(wanted).and_then(|()| self.exports.allow_host(target, name));
+            let outcome = self.ensure_host(wanted).and_then(|()| self.exports.allow_hosts(target, [name]));
             if !self.step(&format!("allow host {name} on target {target}"), outcome) {
                 return false;
             }

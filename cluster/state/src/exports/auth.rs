@@ -150,7 +150,7 @@ mod tests {
 
     fn state() -> State {
         let host = NewHost { iqn: Iqn::parse("iqn.2014-08.org.example:h").ok(), ..new_host("h") };
-        let allow = Action::AllowHost { target: name("t"), host: name("h") };
+        let allow = Action::AllowHosts { target: name("t"), hosts: [name("h")].into() };
         let mut state = State::default();
         run(&mut state, [Action::CreateHost(host), Action::CreateTarget(new_target("t")), allow]);
         state

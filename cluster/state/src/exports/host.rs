@@ -184,17 +184,25 @@ impl Exports {
         self.index.host(host, true);
     }
 
-    /// Adds a host to the allow list of a target.
-    pub(crate) fn allow_host(&mut self, target: &Name, host: &Name) -> Outcome {
-        self.find_target(target)?;
-        self.find_host(host)?;
-        if !self.target_mut(target).access.hosts.insert(host.clone()) {
+    /// Adds `hosts` to the allow list of a target, unless one of them is unknown.
+    pub(crate) fn allow_hosts<'a>(
+        &mut self,
+        target: &Name,
+        hosts: impl IntoIterator<Item = &'a Name>,
+    ) -> Outcome {
+        let allowed = &self.find_target(target)?.access.hosts;
+        let added: Vec<_> = hosts.into_iter().filter(|host| !allowed.contains(*host)).collect();
+        added.iter().try_for_each(|host| self.find_host(host).map(drop))?;
+        if added.is_empty() {
             return Ok(Vec::new());
         }
-        if let Some(provenance) = &mut self.target_mut(target).provenance {
-            provenance.awaited_hosts.remove(host);
+        for host in added {
+            self.target_mut(target).access.hosts.insert(host.clone());
+            if let Some(provenance) = &mut self.target_mut(target).provenance {
+                provenance.awaited_hosts.remove(host);
+            }
+            self.index.allowed_host(host, target, true);
         }
-        self.index.allowed_host(host, target, true);
         Ok(self.access_changed(target))
     }
 

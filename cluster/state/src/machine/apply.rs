@@ -343,7 +343,7 @@ impl State {
             }
             Action::SetListen { target, listen } => self.exports.set_listen(target, listen),
             Action::SetAnyHost { target, any_host } => self.exports.set_any_host(target, *any_host),
-            Action::AllowHost { target, host } => self.exports.allow_host(target, host),
+            Action::AllowHosts { target, hosts } => self.exports.allow_hosts(target, hosts),
             Action::DenyHost { target, host } => self.exports.deny_host(target, host),
             Action::CreateHost(new) => self.exports.create_host(new, time_ms),
             Action::DeleteHost { host } => self.exports.delete_host(host),

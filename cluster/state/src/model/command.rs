@@ -210,12 +210,12 @@ pub enum Action {
     Report(NodeReport),
     /// Add a disk.
     AddDevice(NewDevice),
-    /// Allow a host to connect to a target.
-    AllowHost {
+    /// Allow hosts to connect to a target: all of them, or none.
+    AllowHosts {
         /// The target.
         target: Name,
-        /// The host.
-        host: Name,
+        /// The hosts.
+        hosts: BTreeSet<Name>,
     },
     /// Export a volume of a snapshot through a target, read-only.
     AttachSnapshot {

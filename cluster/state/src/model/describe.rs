@@ -8,7 +8,11 @@ impl Action {
         match self {
             Action::Report(report) => report.describe(),
             Action::AddDevice(new) => format!("add device {}", new.path),
-            Action::AllowHost { target, host } => format!("allow host {host} on target {target}"),
+            Action::AllowHosts { target, hosts } => {
+                let noun = if hosts.len() == 1 { "host" } else { "hosts" };
+                let names = crate::error::list_names(hosts.iter().map(ToString::to_string).collect());
+                format!("allow {noun} {names} on target {target}")
+            }
             Action::AttachSnapshot { target, from, .. } => format!("attach {from} to target {target}"),
             Action::DetachSnapshot { target, from } => format!("detach {from} from target {target}"),
             Action::DeleteGroup { group, .. } => format!("delete group {group}"),
@@ -118,7 +122,7 @@ impl Action {
         match self {
             Action::Report(report) => report.label(),
             Action::AddDevice(_) => "add_device",
-            Action::AllowHost { .. } => "allow_host",
+            Action::AllowHosts { .. } => "allow_host",
             Action::AttachSnapshot { .. } => "attach_snapshot",
             Action::DetachSnapshot { .. } => "detach_snapshot",
             Action::DeleteGroup { .. } => "delete_group",

@@ -149,9 +149,10 @@ impl Tenancy<'_> {
                 }
                 Ok(())
             }
-            Action::AllowHost { target, host: other }
-            | Action::DenyHost { target, host: other }
-            | Action::SetAnaState { target, group: other, .. } => {
+            Action::AllowHosts { target, hosts } => {
+                hosts.iter().try_for_each(own).and_then(|()| own_target(target))
+            }
+            Action::DenyHost { target, host: other } | Action::SetAnaState { target, group: other, .. } => {
                 own(other).and_then(|()| own_target(target))
             }
             Action::CreateHost(new) => own(&new.name),

@@ -56,7 +56,7 @@ impl<'a> Tenancy<'a> {
             Action::AttachSnapshot { from, .. } => from.snapshot.group.clone(),
             Action::CreateTarget(new) => new.name.clone(),
             Action::CreateHost(new) => new.name.clone(),
-            Action::AllowHost { target, .. } | Action::AttachVolume { target, .. } => target.clone(),
+            Action::AllowHosts { target, .. } | Action::AttachVolume { target, .. } => target.clone(),
             Action::JoinDedupDomain { group, .. } | Action::SetGroupLabels { group, .. } => group.clone(),
             Action::RenameGroup { group, to } => return self.check_transfer(group, to),
             Action::RenameVolume { volume, to } => return self.check_transfer(&volume.group(), &to.group()),
@@ -233,10 +233,9 @@ impl<'a> Tenancy<'a> {
                 both.filter(|(target, volume)| target.nsid_of(volume.id).is_none())
                     .map_or(0, |_| record_bytes::LINK)
             }
-            Action::AllowHost { target, host } => targets
+            Action::AllowHosts { target, hosts } => targets
                 .get(target)
-                .filter(|it| !it.access.hosts.contains(host))
-                .map_or(0, |_| record_bytes::LINK),
+                .map_or(0, |it| hosts.difference(&it.access.hosts).count() * record_bytes::LINK),
             _ => 0,
         }
     }

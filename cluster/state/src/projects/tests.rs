@@ -491,7 +491,7 @@ fn a_project_at_its_share_of_the_state_can_still_repeat_shrink_and_fence() {
     let state = &mut with_quota(0);
     let attach =
         |volume| Action::AttachVolume { target: name("acme.t"), volume: volume_name(volume), nsid: None };
-    let allow = |host| Action::AllowHost { target: name("acme.t"), host: name(host) };
+    let allow = |host| Action::AllowHosts { target: name("acme.t"), hosts: [name(host)].into() };
     let label = |value: Option<&str>| Action::SetGroupLabels {
         group: name("acme.a"),
         labels: [("k".to_owned(), value.map(String::from))].into(),
@@ -642,7 +642,8 @@ fn confinement_refuses_foreign_names_and_shared_resources() {
         volume: volume_name(volume),
         nsid: None,
     };
-    let allow = |target: &str, host: &str| Action::AllowHost { target: name(target), host: name(host) };
+    let allow =
+        |target: &str, host: &str| Action::AllowHosts { target: name(target), hosts: [name(host)].into() };
     let dedup = |domain: &str| Action::JoinDedupDomain { group: name("acme.a"), domain: name(domain) };
     let pairs: [&dyn Fn(&str) -> Action; 10] = [
         &|it| create(it, 1),

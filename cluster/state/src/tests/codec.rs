@@ -18,7 +18,7 @@ fn sample() -> State {
             Action::CreateTarget(new_target("vmware")),
             Action::CreateHost(new_host("esx1")),
             Action::AttachVolume { target: name("vmware"), volume: volume_name("shop/db"), nsid: Some(5) },
-            Action::AllowHost { target: name("vmware"), host: name("esx1") },
+            Action::AllowHosts { target: name("vmware"), hosts: [name("esx1")].into() },
             Action::SetAnaState {
                 target: name("vmware"),
                 group: name("shop"),

@@ -8,7 +8,7 @@ fn create(text: &str) -> Action {
 }
 
 fn allow(target: &str, host: &str) -> Action {
-    Action::AllowHost { target: name(target), host: name(host) }
+    Action::AllowHosts { target: name(target), hosts: [name(host)].into() }
 }
 
 fn deny(target: &str, host: &str) -> Action {

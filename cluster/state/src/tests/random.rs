@@ -276,7 +276,7 @@ pub(super) fn actions() -> impl Strategy<Value = Action> {
             .prop_map(|(target, volume, nsid)| Action::AttachVolume { target, volume, nsid }),
         1 => (target_names(), volume_names())
             .prop_map(|(target, volume)| Action::DetachVolume { target, volume }),
-        2 => (target_names(), host_names()).prop_map(|(target, host)| Action::AllowHost { target, host }),
+        2 => (target_names(), host_names()).prop_map(|(target, host)| Action::AllowHosts { target, hosts: [host].into() }),
         1 => (target_names(), host_names()).prop_map(|(target, host)| Action::DenyHost { target, host }),
         1 => (target_names(), any::<bool>())
             .prop_map(|(target, any_host)| Action::SetAnyHost { target, any_host }),
@@ -535,7 +535,7 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
             *volume = state.catalog().volumes()[nth(pick / 5, found.namespaces.values())?].name.clone();
         }
         Action::SetChap { host, .. } | Action::ClearChap { host } => *host = a_host()?,
-        Action::AllowHost { target, host } => (*target, *host) = (a_target()?, a_host()?),
+        Action::AllowHosts { target, hosts } => (*target, *hosts) = (a_target()?, [a_host()?].into()),
         Action::DenyHost { target, host } => {
             let found = nth(
                 pick,

@@ -20,7 +20,7 @@ fn populate(state: &mut State, numbers: std::ops::Range<usize>) {
             Action::CreateVolume(NewVolume { backing, ..new_volume(&text) }),
             Action::CreateTarget(new_target(&text)),
             Action::CreateHost(new_host(&text)),
-            Action::AllowHost { target: target.clone(), host: target.clone() },
+            Action::AllowHosts { target: target.clone(), hosts: [target.clone()].into() },
             Action::AttachVolume { target, volume, nsid: None },
         ];
         run(state, actions);
@@ -48,7 +48,7 @@ fn costs(mut state: State) -> Vec<(&'static str, u64)> {
         Action::Report(NodeReport::UpdateLane { group, lane: 0, update: LaneUpdate::Written }),
         Action::CreateTarget(new_target("t")),
         Action::CreateHost(new_host("h")),
-        Action::AllowHost { target: target(), host: host() },
+        Action::AllowHosts { target: target(), hosts: [host()].into() },
         Action::SetHostLimits { host: host(), change },
         Action::SetVolumeLimits { volume: volume(), change },
         Action::ResizeVolume { volume: volume(), size_bytes: 2 << 20, allow_shrink: false },

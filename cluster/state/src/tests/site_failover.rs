@@ -17,7 +17,7 @@ fn on_exports(group: &str, change: ExportChange) -> Action {
 }
 
 fn allow(target: &str, host: &str) -> Action {
-    Action::AllowHost { target: name(target), host: name(host) }
+    Action::AllowHosts { target: name(target), hosts: [name(host)].into() }
 }
 
 fn attach(target: &str, volume: &str, nsid: u32) -> Action {

@@ -533,7 +533,7 @@ fn with_temporaries() -> State {
             create_snapshot("db@t", 1),
             Action::CreateHost(new_host("t")),
             Action::CreateTarget(new_target("t")),
-            Action::AllowHost { target: name("t"), host: name("t") },
+            Action::AllowHosts { target: name("t"), hosts: [name("t")].into() },
             attach("db/t.partial"),
             attach_snapshot("db@t/db"),
         ],

@@ -118,7 +118,7 @@ fn revocation_succeeds_only_if_no_gateway_can_still_admit_the_host() {
         control.submit(Action::CreateHost(new_host("h"))).await.unwrap();
         for text in ["local", "shared"] {
             let attach = Action::AttachVolume { target: name(text), volume: volume_name(text), nsid: None };
-            let allow = Action::AllowHost { target: name(text), host: name("h") };
+            let allow = Action::AllowHosts { target: name(text), hosts: [name("h")].into() };
             for action in [Action::CreateTarget(new_target(text)), attach, allow] {
                 control.submit(action).await.unwrap();
             }

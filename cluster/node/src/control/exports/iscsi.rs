@@ -276,8 +276,8 @@ mod tests {
             host("one", 11, None),
             host("two", 12, Some(chap)),
             host("three", 13, None),
-            Action::AllowHost { target: name("Vm"), host: name("one") },
-            Action::AllowHost { target: name("Vm"), host: name("two") },
+            Action::AllowHosts { target: name("Vm"), hosts: [name("one")].into() },
+            Action::AllowHosts { target: name("Vm"), hosts: [name("two")].into() },
         ])
     }
 

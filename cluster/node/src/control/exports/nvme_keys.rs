@@ -85,7 +85,7 @@ pub(super) mod tests {
         let target = |text| Action::CreateTarget(NewTarget { any_host: true, ..new_target(text) });
         run(&mut state, OPEN_TARGETS.map(target));
         run(&mut state, ["acme.h", "h"].map(|text| Action::CreateHost(edit(new_host(text)))));
-        run(&mut state, [Action::AllowHost { target: name("listing"), host: name("acme.h") }]);
+        run(&mut state, [Action::AllowHosts { target: name("listing"), hosts: [name("acme.h")].into() }]);
         state
     }
 

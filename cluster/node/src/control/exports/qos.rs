@@ -96,7 +96,7 @@ mod tests {
             limits: QosLimits { iops_max: Some(100), ..QosLimits::default() },
             ..host
         });
-        let allow = Action::AllowHost { target: name("closed"), host: name("acme.h") };
+        let allow = Action::AllowHosts { target: name("closed"), hosts: [name("acme.h")].into() };
         run(&mut state, [Action::CreateTarget(new_target("closed")), allow]);
         let mut volumes = Vec::new();
         for text in OPEN_TARGETS.into_iter().chain(["closed"]) {

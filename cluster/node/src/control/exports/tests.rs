@@ -137,7 +137,7 @@ fn a_configuration_is_derived_again_only_if_its_inputs_have_changed() {
     let actions = [
         Action::AddDevice(device_on(N1, "/e")),
         Action::CreateHost(new_host("h")),
-        Action::AllowHost { target: name("t"), host: name("h") },
+        Action::AllowHosts { target: name("t"), hosts: [name("h")].into() },
     ];
     let is_same = actions.map(|action| {
         let before = inputs(&state);

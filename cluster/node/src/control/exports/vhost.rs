@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     fn allow(target: &str, host: &str) -> Action {
-        Action::AllowHost { target: name(target), host: name(host) }
+        Action::AllowHosts { target: name(target), hosts: [name(host)].into() }
     }
 
     /// Exports the volume "v" through `target`, to the host "h".

@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn operations_count_for_the_node_of_a_listed_host_and_otherwise_for_their_gateway() {
         let mut state = cluster();
-        let allow = |host| Action::AllowHost { target: name("t"), host: name(host) };
+        let allow = |host| Action::AllowHosts { target: name("t"), hosts: [name(host)].into() };
         let locate = |host| Action::LocateHost { host: name(host), node: Some(N2) };
         for action in [
             Action::CreateTarget(new_target("t")),

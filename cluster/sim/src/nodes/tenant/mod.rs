@@ -310,7 +310,7 @@ impl Tenant {
                 limits: QosLimits::default(),
             };
             self.operator.create(Object::Host(name.clone()), Action::CreateHost(new)).await;
-            let allow = Action::AllowHost { target: self.name.clone(), host: name.clone() };
+            let allow = Action::AllowHosts { target: self.name.clone(), hosts: [name.clone()].into() };
             self.operator.create(Object::Access(self.name.clone(), name), allow).await;
         }
         let timeout = self.operator.uses_any_node().then_some(HOST_TIMEOUT);
