@@ -45,6 +45,17 @@ impl Bytes {
         Self(mib << 20)
     }
 
+    /// Parses a capacity or a rate that a person has typed. Unlike [`FromStr`], it refuses a bare number from 1 to below
+    /// 1 MiB: other tools read `10` as GiB or `10240` as MiB, and nobody means so few bytes.
+    pub fn parse_option(text: &str) -> Result<Self, ParseBytesError> {
+        let size: Self = text.parse()?;
+        let is_bare = Decimal::split(text).is_some_and(|number| number.unit.is_empty());
+        if is_bare && (1..1 << 20).contains(&size.0) {
+            return Err(ParseBytesError::MissingUnit(size.0));
+        }
+        Ok(size)
+    }
+
     /// The number of bytes.
     pub const fn get(self) -> u64 {
         self.0
@@ -99,6 +110,8 @@ pub enum ParseBytesError {
     TooLarge(String),
     /// It is not a whole number of bytes.
     Fraction(String),
+    /// It has no unit, and is implausibly small as a number of bytes.
+    MissingUnit(u64),
 }
 
 impl fmt::Display for ParseBytesError {
@@ -112,6 +125,9 @@ impl fmt::Display for ParseBytesError {
                 "`{unit}` is not a unit of size; use KiB, MiB, GiB, TiB, PiB (binary; K, M, G, T, P for short) \
                  or kB, MB, GB, TB, PB (decimal)"
             ),
+            Self::MissingUnit(number) => {
+                write!(f, "`{number}` has no unit; write {number}MiB, {number}GiB, or {number}B for bytes")
+            }
             Self::TooLarge(text) => write!(f, "`{text}` is too large; sizes must be less than 16 EiB"),
             Self::Fraction(text) => write!(f, "`{text}` is not a whole number of bytes"),
         }
@@ -182,6 +198,16 @@ mod tests {
         assert_eq!(error("10GiBB"), ParseBytesError::UnknownUnit("GiBB".into()));
         assert_eq!(error("16EiB"), ParseBytesError::TooLarge("16EiB".into()));
         assert_eq!(error("0.3KiB"), ParseBytesError::Fraction("0.3KiB".into()));
+    }
+
+    #[test]
+    fn a_small_option_needs_a_unit() {
+        for number in [1, 10, 10_240, (1 << 20) - 1] {
+            assert_eq!(Bytes::parse_option(&number.to_string()), Err(ParseBytesError::MissingUnit(number)));
+        }
+        for text in ["0", "10B", "4k", "1048576"] {
+            assert_eq!(Bytes::parse_option(text), Ok(Bytes::new(size(text))));
+        }
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub(crate) struct Add {
     /// A block device, a file, or a bound NVMe controller: pci:0000:3b:00.0
     path: PathBuf,
     /// Create a sparse file of this size, such as 100GiB, unless the file exists
-    #[arg(long)]
+    #[arg(long, value_parser = Bytes::parse_option)]
     size: Option<Bytes>,
     /// Erase a disk that contains data. A device of this node is never erased; it is brought back online
     #[arg(long)]

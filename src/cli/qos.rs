@@ -39,7 +39,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
-    text.parse::<Bytes>().map(Bytes::get).map_err(|error| format!("{error}, or `none`"))
+    Bytes::parse_option(text).map(Bytes::get).map_err(|error| format!("{error}, or `none`"))
 }
 
 impl QosArgs {

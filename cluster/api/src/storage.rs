@@ -375,13 +375,16 @@ impl SnapshotView {
     /// Looks up the volume that `group@snapshot/name` stands for.
     ///
     /// # Errors
-    /// If the snapshot contains no such volume.
+    /// If the snapshot contains no such volume, or two.
     pub fn member(&self, name: &str) -> Result<&SnapshotVolumeView, ashlar_state::ApiError> {
         let named = |wanted: &str| self.volumes.iter().find(|it| it.volume == wanted);
-        let found =
-            named(&format!("{}/{name}", self.group)).or_else(|| named(name).filter(|_| name == self.group));
-        found.ok_or_else(|| {
-            let request = format!("find {}/{name}", self.name);
+        let request = format!("find {}/{name}", self.name);
+        let qualified = named(&format!("{}/{name}", self.group));
+        let ungrouped = named(name).filter(|_| name == self.group);
+        if qualified.and(ungrouped).is_some() {
+            return Err(ashlar_state::ambiguous_volume(name).into_error(request));
+        }
+        qualified.or(ungrouped).ok_or_else(|| {
             ashlar_state::ApiError::new(
                 ashlar_state::ApiErrorKind::NotFound,
                 request,

@@ -141,7 +141,9 @@ pub use model::storage::lane::{
     LANE_SEALS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneSeal, LaneUpdate, LaneWriter, RESERVED_SEGMENTS,
 };
 pub use model::storage::location::DiskIdentity;
-pub use model::storage::snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, name_in_group};
+pub use model::storage::snapshot::{
+    Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, ambiguous_volume, name_in_group,
+};
 pub use model::storage::volume::{
     Backing, IMAGE_PATH_BYTES_MAX, RESERVATION_BYTES_MAX, Reservation, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume,
     VolumeId, no_device, round_up_to_block,

@@ -164,12 +164,15 @@ impl VolumeOptions {
             Error::new(ErrorKind::Invalid, format!("use the option `{key:.80}`"), cause)
         };
         let text = |parsed: std::result::Result<String, _>| parsed.map(Some).map_err(|error| invalid(&error));
-        let bytes = || or_none(value, |it| it.parse::<Bytes>().map(Bytes::get)).map_err(|it| invalid(&it));
+        let bytes =
+            || or_none(value, |it| Bytes::parse_option(it).map(Bytes::get)).map_err(|it| invalid(&it));
         if value.len() > VALUE_BYTES_MAX {
             return Err(invalid(&"its value is too long"));
         }
         match key {
-            "size" => self.size_bytes = Some(value.parse::<Bytes>().map_err(|error| invalid(&error))?.get()),
+            "size" => {
+                self.size_bytes = Some(Bytes::parse_option(value).map_err(|error| invalid(&error))?.get())
+            }
             "replicas" => {
                 let count = value.parse().ok().filter(|count| (1..=REPLICAS_MAX).contains(count));
                 self.replicas =

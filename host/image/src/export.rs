@@ -131,12 +131,7 @@ fn take_snapshot(client: &Client, volume: &VolumeView, tag: &str) -> Reply<Volum
         error
     })?;
     let name = volume.name.rsplit('/').next().unwrap_or_default();
-    // In a snapshot, the name `db` selects the volume `db/db` rather than the volume `db`.
     let member = snapshot.member(name)?;
-    if member.volume_id != volume.id {
-        let cause = format!("in a snapshot, its name refers to volume {}", member.volume);
-        return Err(error(ApiErrorKind::Exists, cause, "rename one of them"));
-    }
     Ok(VolumeView {
         name: format!("{}/{name}", snapshot.name),
         size_bytes: member.size_bytes,

@@ -58,7 +58,7 @@ pub(crate) struct Limits {
 
 /// Parses a quota into the form of the API, in which 0 means none.
 pub(crate) fn parse_quota(text: &str) -> Result<u64, String> {
-    match text.parse::<Bytes>().map(Bytes::get) {
+    match Bytes::parse_option(text).map(Bytes::get) {
         _ if text == "none" => Ok(0),
         Ok(0) => Err("a quota must be positive; specify none for no limit".to_owned()),
         result => result.map_err(|error| error.to_string()),

@@ -30,7 +30,7 @@ pub(crate) struct Import {
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     scratch_dir: PathBuf,
     /// Size of the volume, if it is to be larger than the image; rounded up to a whole block
-    #[arg(long)]
+    #[arg(long, value_parser = Bytes::parse_option)]
     size: Option<Bytes>,
     #[command(flatten)]
     cleanup: Cleanup,

@@ -115,7 +115,7 @@ pub(crate) struct Create {
     #[arg(long)]
     null: bool,
     /// Size, such as 10GiB or 10G (binary units) or 1.5TB (decimal units); rounded up to a whole block
-    #[arg(long, conflicts_with = "image", required_unless_present = "image")]
+    #[arg(long, conflicts_with = "image", required_unless_present = "image", value_parser = Bytes::parse_option)]
     size: Option<Bytes>,
     /// Make the volume read-only for hosts
     #[arg(long)]
@@ -247,7 +247,7 @@ pub(crate) struct Resize {
     /// The volume
     volume: String,
     /// New size, such as 10GiB or 1.5TB; rounded up to a whole block
-    #[arg(long)]
+    #[arg(long, value_parser = Bytes::parse_option)]
     size: Bytes,
     /// Allow shrinking; data beyond the new end is lost
     #[arg(long)]

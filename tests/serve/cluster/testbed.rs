@@ -108,7 +108,7 @@ impl Testbed {
     pub fn fill_with(&mut self, volumes: u64, volume_bytes: u64, options: &str) {
         (self.volumes, self.volume_bytes) = (volumes, volume_bytes >> 20 << 20);
         for (number, node) in (0..volumes).zip(self.nodes_with(NodeRole::Storage).into_iter().cycle()) {
-            run_eventually(node, &format!("volume create v{number} --size {} {options}", self.volume_bytes));
+            run_eventually(node, &format!("volume create v{number} --size {}B {options}", self.volume_bytes));
             run(node, &format!("target create v{number} --any-host"));
             run(node, &format!("target attach v{number} v{number}"));
         }

@@ -229,7 +229,7 @@ fn images_that_refer_to_other_files_or_are_truncated_are_refused() {
 #[test]
 fn an_export_shows_one_instant() {
     let it = Fixture::new();
-    it.run("volume create db --size 512");
+    it.run("volume create db --size 512B");
     it.node.target("t", &["db"]);
     let write = |fill| assert!(it.node.connect("t").write(1, 0, &[fill; 512]).is_success());
     write(1);
@@ -253,8 +253,8 @@ fn an_export_shows_one_instant() {
     it.run("volume export legacy fourth --no-snapshot");
     assert_eq!(it.read("fourth"), [1; 512]);
 
-    it.run("volume create db/db --size 512");
-    it.fails("volume export db fifth", 4, "refers to volume db/db");
+    it.run("volume create db/db --size 512B");
+    it.fails("volume export db fifth", 4, "matches two volumes");
     it.assert_only(&["db", "db/db", "legacy"]);
 }
 

@@ -8,7 +8,7 @@ use crate::model::layout::usage::saturate;
 use crate::tombstones::Tombstones;
 use crate::{
     ApiErrorKind, Event, Group, Name, NodeId, Reason, RecoveryPoint, SNAPSHOTS_PER_GROUP_MAX, Schedule,
-    Snapshot, SnapshotName, SnapshotVolumeName, Volume, VolumeId, name_in_group,
+    Snapshot, SnapshotName, SnapshotVolumeName, Volume, VolumeId, ambiguous_volume, name_in_group,
 };
 
 /// Returns true if the engine includes the visible `volume` in a new snapshot.
@@ -39,6 +39,9 @@ impl Catalog {
                 let qualified = format!("{group}/{name}");
                 let ungrouped = if name == group { group.as_str() } else { qualified.as_str() };
                 let named = |text: &str| held().find(|volume| volume.name.as_str() == text);
+                if name == group && named(&qualified).and(named(ungrouped)).is_some() {
+                    return Err(ambiguous_volume(group.as_str()));
+                }
                 named(&qualified).or_else(|| named(ungrouped))
             }
             None if snapshot.volumes.len() == 1 => held().next(),

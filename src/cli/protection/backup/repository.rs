@@ -60,7 +60,7 @@ pub(crate) struct Access {
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// Bytes per second that each job may transfer
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = Bytes::parse_option)]
     bandwidth: Option<Bytes>,
 }
 

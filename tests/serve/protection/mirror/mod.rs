@@ -180,7 +180,7 @@ fn replica_follows_the_layout_of_the_group() {
     a.run("snapshot create vm@before");
     let before = contents.clone();
     for (name, size) in [("data", MIB + 512), ("data", 3 * MIB), ("log", 2 * MIB)] {
-        a.run(&format!("volume resize vm/{name} --size {size} --shrink -y"));
+        a.run(&format!("volume resize vm/{name} --size {size}B --shrink -y"));
         let data = contents.get_mut(name).unwrap();
         *data = [&data[..], &vec![0; size]].concat()[..size].to_vec();
     }

@@ -178,7 +178,7 @@ impl Site {
     }
 
     pub fn create(&self, contents: &mut Contents, name: &'static str, size_bytes: usize) {
-        self.run(&format!("volume create vm/{name} --size {size_bytes}"));
+        self.run(&format!("volume create vm/{name} --size {size_bytes}B"));
         contents.insert(name, vec![0; size_bytes]);
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Group, Name, VolumeId, VolumeName};
+use crate::{ApiErrorKind, Group, Name, Reason, VolumeId, VolumeName};
 
 /// Maximum number of snapshots per group.
 pub const SNAPSHOTS_PER_GROUP_MAX: usize = 4096;
@@ -60,4 +60,11 @@ impl Group {
 /// Returns a volume's name without its group prefix.
 pub fn name_in_group(name: &VolumeName) -> &str {
     name.as_str().split_once('/').map_or(name.as_str(), |(_, name)| name)
+}
+
+/// Returns the error for `GROUP@SNAPSHOT/GROUP`, if the snapshot has both the volumes `GROUP` and `GROUP/GROUP`.
+pub fn ambiguous_volume(group: &str) -> Reason {
+    let cause =
+        format!("within a snapshot, the name {group} matches two volumes: {group} and {group}/{group}");
+    Reason::new(ApiErrorKind::Conflict, cause).hint("rename one of them with `ashlar volume rename`")
 }

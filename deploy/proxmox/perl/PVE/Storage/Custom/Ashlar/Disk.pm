@@ -92,7 +92,7 @@ sub _creation_options($self, $preferred_node) {
 }
 
 sub create($self, $bytes, $preferred_node) {
-    my @options = ("--size=$bytes", $self->_creation_options($preferred_node));
+    my @options = ("--size=${bytes}B", $self->_creation_options($preferred_node));
     $self->{storage}->run(qw(volume create), $self->{group}, @options);
 }
 
@@ -120,7 +120,7 @@ sub grow($self, $bytes) {
     my $lock = $self->_lock;
     $self->volume;
     $self->_forget_template_snapshot if $self->{is_template};
-    $self->{storage}->run(qw(volume resize), $self->{group}, "--size=$bytes");
+    $self->{storage}->run(qw(volume resize), $self->{group}, "--size=${bytes}B");
     await_size($self->path, $bytes) if -e $self->path;
 }
 
