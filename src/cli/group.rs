@@ -8,6 +8,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use super::error::CliError;
 use super::output::{fields, or_dash, scrub, space_rows};
 use super::selector::{Filter, check_match, format_labels, parse_label_change};
+use super::volume::loss;
 use super::{Global, operation, output};
 
 #[derive(Debug, Subcommand)]
@@ -47,6 +48,18 @@ pub(crate) enum GroupCommand {
         /// Detach its volumes and snapshots first; no host may have them mounted
         #[arg(long)]
         force: bool,
+    },
+    /// Protect a group's volumes from being deleted, shrunk or restored, even with --force
+    ///
+    /// Its snapshots can still be deleted, and expire; see `ashlar snapshot protect`.
+    Protect {
+        /// The group
+        group: String,
+    },
+    /// Lift the protection of a group
+    Unprotect {
+        /// The group
+        group: String,
     },
     /// Make another node the owner of a group; returns when that node serves it
     ///
@@ -146,17 +159,21 @@ pub(super) fn listed(names: &[String]) -> String {
 fn delete(name: &str, force: bool, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let group = client.group(name)?;
+    let snapshots = if group.snapshots > 0 { client.snapshots(Some(name))?.snapshots } else { Vec::new() };
+    loss::check_group(&group)?;
+    snapshots.iter().try_for_each(loss::check_snapshot)?;
     let mut contents = format!("its volumes ({})", listed(&group.volumes));
-    if group.snapshots > 0 {
-        let snapshots: Vec<_> =
-            client.snapshots(Some(name))?.snapshots.into_iter().map(|it| it.name).collect();
-        contents.push_str(&format!(" and snapshots ({})", listed(&snapshots)));
+    if !snapshots.is_empty() {
+        let names: Vec<_> = snapshots.into_iter().map(|it| it.name).collect();
+        contents.push_str(&format!(" and snapshots ({})", listed(&names)));
     }
-    let hosts = if force { " Hosts lose the attached ones at once." } else { "" };
-    output::confirm(
-        global.yes,
-        &format!("Group {name} will be deleted with {contents}, and with its schedules.{hosts}"),
-    )?;
+    if !global.yes {
+        let effect = loss::of_group(&client, &group)?;
+        let hosts = if force { " Hosts lose the attached volumes at once." } else { "" };
+        let action =
+            format!("Group {name} will be deleted with {contents}, and with its schedules. {effect}{hosts}");
+        output::confirm(false, &action)?;
+    }
     client.delete_group(name, force)?;
     output::show(global.output, &group, |_| format!("deleted group {name} with {contents}"))
 }
@@ -191,6 +208,16 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
             })
         }
         GroupCommand::Delete { group, force } => delete(&group, force, global),
+        GroupCommand::Protect { group } => {
+            output::show(global.output, &client.set_group_protection(&group, true)?, |_| {
+                format!("group {group} is protected")
+            })
+        }
+        GroupCommand::Unprotect { group } => {
+            output::show(global.output, &client.set_group_protection(&group, false)?, |_| {
+                format!("group {group} is not protected")
+            })
+        }
         GroupCommand::Show { group } => output::show(global.output, &client.group(&group)?, show_table),
         GroupCommand::Set(Set { group, compress, replicas, ec, min_replicas, failure_domain, dedup }) => {
             let changes_replication = replicas.or(min_replicas).is_some() || failure_domain.is_some();
@@ -309,6 +336,7 @@ fn show_table(group: &GroupView) -> String {
         ("Snapshots", group.snapshots.to_string()),
         ("Compression", group.compression.as_str().to_owned()),
         ("Encrypted", if group.encrypted { "yes" } else { "no" }.to_owned()),
+        ("Protected", if group.protected { "yes" } else { "no" }.to_owned()),
         ("Replicas", replication(group)),
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),

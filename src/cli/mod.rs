@@ -180,6 +180,9 @@ enum Command {
     /// Manage projects: tenants with their own objects, tokens and quota
     #[command(subcommand)]
     Project(security::project::ProjectCommand),
+    /// Offer snapshots to all projects, for cloning
+    #[command(subcommand)]
+    Template(security::template::TemplateCommand),
     /// Manage API tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
@@ -292,6 +295,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Host(command) => host::run(command, &global),
         Command::MasterKey(command) => security::master_key::run(command, &global),
         Command::Project(command) => security::project::run(command, &global),
+        Command::Template(command) => security::template::run(command, &global),
         Command::Token(command) => token::run(command, &global),
         Command::DockerPlugin(plugin) => plugin.run(&global),
         Command::Csi(driver) => driver.run(&global),

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::error::{CliError, Exit};
 use super::output::{bytes_or_dash, count, fields, or_dash, time_ago};
+use super::volume::loss;
 use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
@@ -33,6 +34,16 @@ pub(crate) enum SnapshotCommand {
     Diff(Diff),
     /// Restore a group's volumes, or one of them, to a snapshot; writes that no snapshot contains are lost
     Restore(Restore),
+    /// Protect a snapshot from deletion and expiry, also with its volumes or its group
+    Protect {
+        /// The snapshot: GROUP@SNAPSHOT
+        snapshot: String,
+    },
+    /// Lift the protection of a snapshot; its schedule may then delete it
+    Unprotect {
+        /// The snapshot: GROUP@SNAPSHOT
+        snapshot: String,
+    },
     /// Delete a snapshot; the volumes are unchanged
     #[command(visible_alias = "rm")]
     Delete {
@@ -73,6 +84,16 @@ pub(crate) fn run(command: SnapshotCommand, global: &Global) -> Result<(), CliEr
         SnapshotCommand::Show { snapshot } => {
             output::show(global.output, &client.snapshot(&snapshot)?, show_table)
         }
+        SnapshotCommand::Protect { snapshot } => {
+            output::show(global.output, &client.set_snapshot_protection(&snapshot, true)?, |_| {
+                format!("snapshot {snapshot} is protected")
+            })
+        }
+        SnapshotCommand::Unprotect { snapshot } => {
+            output::show(global.output, &client.set_snapshot_protection(&snapshot, false)?, |_| {
+                format!("snapshot {snapshot} is not protected")
+            })
+        }
         SnapshotCommand::Diff(diff) => diff.run(&client, global),
         SnapshotCommand::Restore(restore) => restore.run(global),
         SnapshotCommand::Delete { snapshot } => delete(&snapshot, global),
@@ -90,12 +111,15 @@ impl Restore {
             }
             None => snapshot.volumes.iter().map(|member| member.volume.as_str()).collect(),
         };
-        let action = format!(
-            "{} will return to the snapshot ({}); writes that no snapshot contains will be lost.",
-            volumes.join(", "),
-            time_ago(snapshot.created_ms)
-        );
-        output::confirm(global.yes, &action)?;
+        if !global.yes {
+            loss::check_group(&client.group(&snapshot.group)?)?;
+            let effect = loss::of_restore(&client, &snapshot.group, &volumes)?;
+            let age = time_ago(snapshot.created_ms);
+            output::confirm(
+                false,
+                &format!("{} will return to the snapshot ({age}). {effect}", volumes.join(", ")),
+            )?;
+        }
         let snapshot = client.restore_snapshot(&self.snapshot, self.force)?;
         output::show(global.output, &snapshot, |snapshot| {
             format!("restored {} to {}", volumes.join(", "), snapshot.name)
@@ -106,7 +130,14 @@ impl Restore {
 fn delete(name: &str, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let snapshot = client.snapshot(name)?;
-    output::confirm(global.yes, &format!("Snapshot {name} will be deleted; its volumes are not affected."))?;
+    if !global.yes {
+        loss::check_snapshot(&snapshot)?;
+        let effect = loss::of_snapshot(&client, &snapshot);
+        output::confirm(
+            false,
+            &format!("Snapshot {name} will be deleted; its volumes are not affected. {effect}"),
+        )?;
+    }
     client.delete_snapshot(name)?;
     output::show(global.output, &snapshot, |snapshot| match snapshot.exclusive_bytes {
         _ if !snapshot.clones.is_empty() => {
@@ -183,6 +214,15 @@ fn diff_text(report: &DiffReport) -> String {
     text
 }
 
+fn protection(snapshot: &SnapshotView) -> &'static str {
+    match (snapshot.protected, snapshot.template) {
+        (true, true) => "yes, template",
+        (true, false) => "yes",
+        (false, true) => "template",
+        (false, false) => "no",
+    }
+}
+
 fn list_table(list: &SnapshotList) -> String {
     let rows = list.snapshots.iter().map(|snapshot| {
         [
@@ -192,9 +232,10 @@ fn list_table(list: &SnapshotList) -> String {
             bytes_or_dash(snapshot.exclusive_bytes),
             bytes_or_dash(snapshot.shared_bytes),
             or_dash(snapshot.clones.join(", ")),
+            protection(snapshot).to_owned(),
         ]
     });
-    let header = ["NAME", "CREATED", "VOLUMES", "EXCLUSIVE", "SHARED", "CLONES"];
+    let header = ["NAME", "CREATED", "VOLUMES", "EXCLUSIVE", "SHARED", "CLONES", "PROTECTED"];
     output::table(header, &[2, 3, 4], rows.collect())
 }
 
@@ -208,6 +249,7 @@ fn show_table(snapshot: &SnapshotView) -> String {
         ("Created", time_ago(snapshot.created_ms)),
         ("Volumes", volumes.collect::<Vec<_>>().join("\n")),
         ("Clones", or_dash(snapshot.clones.join("\n"))),
+        ("Protected", protection(snapshot).to_owned()),
         ("Exclusive", bytes_or_dash(snapshot.exclusive_bytes)),
         ("Shared", bytes_or_dash(snapshot.shared_bytes)),
         ("ID", snapshot.id.to_string()),

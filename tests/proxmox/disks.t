@@ -40,6 +40,9 @@ subtest 'disks are allocated with the policy of the stanza, and listed' => sub {
     fails_with { $host->allocate(100, $_) } qr/must start with 'vm-100-'/ for qw(vm-101-disk-0 base-100-disk-0);
     fails_with { $host->alloc_image(100, 'qcow2', undef, 1024) } qr/only the format raw/;
     fails_with { $host->volume_size_info('vm-100-disk-9') } qr/there is no volume disks.vm-100-disk-9/;
+    admin(qw(group protect disks.vm-100-disk-1));
+    fails_with { $host->free_image('vm-100-disk-1') } qr/is protected, and is unchanged/;
+    admin(qw(group unprotect disks.vm-100-disk-1));
     $host->free_image($_) for qw(vm-100-disk-1 vm-100-disk-1 vm-1000-cloudinit);
     is_deeply $host->names, ['vm-100-disk-0'];
 };

@@ -56,7 +56,10 @@ pub use security::master_keys::{
     AbandonMasterKeyRequest, MasterKeyView, NodeKeysView, RotateMasterKeyRequest, master_key_problem,
 };
 pub use security::nvme::{DhchapView, NvmeKeysRequest, TlsPolicyRequest};
-pub use security::projects::{CreateProjectRequest, ProjectList, ProjectView, UpdateProjectRequest};
+pub use security::projects::{
+    CreateProjectRequest, ProjectList, ProjectView, TemplateList, TemplateView, TemplateVolumeView,
+    UpdateProjectRequest,
+};
 pub use security::rotation::{
     CaBundleView, CaPhase, CaStep, NodeKeyView, RotateCaRequest, RotationView, issuer_header,
 };

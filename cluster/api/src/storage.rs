@@ -247,6 +247,9 @@ pub struct GroupView {
     /// Its dedup domain; null if it has none.
     #[serde(default)]
     pub dedup: Option<String>,
+    /// Whether its volumes are protected from being deleted, shrunk or restored.
+    #[serde(default)]
+    pub protected: bool,
     /// Whether it stores the shared blocks of its dedup domain. Such a group has no volumes for hosts.
     #[serde(default)]
     pub is_block_store: bool,
@@ -359,6 +362,12 @@ pub struct SnapshotView {
     pub id: u64,
     /// Creation time, in milliseconds since 1970 UTC.
     pub created_ms: u64,
+    /// Whether it is protected from deletion.
+    #[serde(default)]
+    pub protected: bool,
+    /// Whether all projects may clone it. A template cannot be deleted.
+    #[serde(default)]
+    pub template: bool,
     /// The volumes it holds.
     pub volumes: Vec<SnapshotVolumeView>,
     /// Names of the volumes that were cloned from it.

@@ -227,6 +227,9 @@ pub struct VolumeView {
     /// The operation that is flattening it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<u64>,
+    /// Whether it cannot be deleted, because its group or a snapshot that contains it is protected or a template.
+    #[serde(default)]
+    pub protected: bool,
     /// Number of snapshots that hold it.
     #[serde(default)]
     pub snapshots: u64,

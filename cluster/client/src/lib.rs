@@ -12,6 +12,7 @@ mod mirror;
 mod nvme_keys;
 mod objects;
 mod projects;
+mod safeguards;
 mod schedules;
 pub mod tls;
 mod trust;

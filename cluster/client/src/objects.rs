@@ -147,6 +147,11 @@ impl Client {
         Ok(self.get::<VolumeList>(&format!("/v1/volumes?id={}", segment(&id.to_string())))?.volumes.pop())
     }
 
+    /// `GET /v1/volumes`, of one group
+    pub fn volumes_of(&self, group: &str) -> Reply<VolumeList> {
+        self.get(&format!("/v1/volumes?group={}", segment(group)))
+    }
+
     /// `GET /v1/volumes/{name}`
     pub fn volume(&self, name: &str) -> Reply<VolumeView> {
         self.get(&format!("/v1/volumes/{}", segment(name)))

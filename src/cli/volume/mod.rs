@@ -1,6 +1,7 @@
 //! `ashlar volume`: virtual disks.
 
 mod image;
+pub(super) mod loss;
 
 use std::path::{Path, PathBuf};
 
@@ -454,27 +455,14 @@ fn flatten(name: &str, watch: bool, global: &Global) -> Result<(), CliError> {
 fn delete(name: &str, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let volume = client.volume(name)?;
-    let effect = match &volume.backing {
-        Backing::Image { path } => format!("its image {path} is not modified"),
-        Backing::Log { .. } if volume.snapshots > 0 => {
-            let mut snapshots = client.snapshots(Some(&volume.group))?.snapshots;
-            snapshots.retain(|it| it.volumes.iter().any(|member| member.volume_id == volume.id));
-            let names = |is_only: bool| {
-                let names = snapshots
-                    .iter()
-                    .filter(|it| (it.volumes.len() == 1) == is_only)
-                    .map(|it| it.name.clone());
-                Some(group::listed(&names.collect::<Vec<_>>())).filter(|text| !text.is_empty())
-            };
-            let left =
-                names(false).map(|names| format!(", also in the snapshots {names}")).unwrap_or_default();
-            let deleted =
-                names(true).map(|names| format!("; these snapshots go with it: {names}")).unwrap_or_default();
-            format!("its data is lost{left}{deleted}")
-        }
-        Backing::Memory | Backing::Log { .. } => "its data is lost".to_owned(),
-        Backing::Null => "it holds no data".to_owned(),
-    };
+    let mut snapshots =
+        if volume.snapshots > 0 { client.snapshots(Some(&volume.group))?.snapshots } else { Vec::new() };
+    snapshots.retain(|it| it.volumes.iter().any(|member| member.volume_id == volume.id));
+    if volume.protected {
+        loss::check_group(&client.group(&volume.group)?)?;
+        snapshots.iter().try_for_each(loss::check_snapshot)?;
+    }
+    let effect = loss::of_volume(&volume, &snapshots);
     output::confirm(global.yes, &format!("Volume {name} will be deleted; {effect}."))?;
     client.delete_volume(name)?;
     output::show(global.output, &volume, |_| format!("deleted {name}; {effect}"))
@@ -573,6 +561,7 @@ fn show_table(volume: &VolumeView) -> String {
         ("UUID", volume.id.to_string()),
     ];
     rows.extend((!volume.labels.is_empty()).then(|| ("Labels", format_labels(&volume.labels, "\n"))));
+    rows.extend(volume.protected.then(|| ("Protected", "yes".to_owned())));
     rows.extend(volume.operation.map(|id| ("Flatten", format!("operation {id}"))));
     if volume.backend.is_some() {
         rows.push(("Backend", device::backend_details(volume.backend, volume.fallback_reason.as_deref())));

@@ -123,6 +123,13 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("PUT", "/v1/groups/{name}/schedule", OPERATOR, Own),
     ("DELETE", "/v1/groups/{name}/schedule", OPERATOR, Own),
     ("GET", "/v1/schedules", VIEWER, Own),
+    ("PUT", "/v1/groups/{name}/protection", OPERATOR, Own),
+    ("DELETE", "/v1/groups/{name}/protection", OPERATOR, Own),
+    ("PUT", "/v1/snapshots/{name}/protection", OPERATOR, Own),
+    ("DELETE", "/v1/snapshots/{name}/protection", OPERATOR, Own),
+    ("PUT", "/v1/templates/{name}", ADMIN, Refused),
+    ("DELETE", "/v1/templates/{name}", ADMIN, Refused),
+    ("GET", "/v1/templates", VIEWER, Shared),
     ("GET", "/v1/snapshots", VIEWER, Own),
     ("POST", "/v1/snapshots", OPERATOR, Own),
     ("GET", "/v1/snapshots/{name}", VIEWER, Own),
@@ -273,9 +280,10 @@ naming! {
     api::AnaStateRequest { ; state }
     api::AttachVolumeRequest { volume; nsid }
     api::ChapRequest { ; chap_secret, mutual_chap_secret, chap_user }
+    // The handler checks `from`, which may be a template.
     api::CloneVolumeRequest {
-        from, name, dedup;
-        replicas, node, preferred_node, erasure_code, failure_domain, read_only, encrypt, compression, labels
+        name, dedup;
+        from, replicas, node, preferred_node, erasure_code, failure_domain, read_only, encrypt, compression, labels
     }
     api::CreateHostRequest { name; nqn, iqn, chap_secret, mutual_chap_secret, chap_user, node, limits }
     api::CreateSnapshotRequest { name; }

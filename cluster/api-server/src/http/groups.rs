@@ -72,7 +72,11 @@ async fn list(
     Ok((total, Json(GroupList { groups })))
 }
 
-async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<GroupView>, HttpError> {
+pub(super) async fn view(
+    control: &ControlHandle,
+    name: &Name,
+    what: &str,
+) -> Result<Json<GroupView>, HttpError> {
     let state = control.state();
     let group = state.catalog().find_group(name).map_err(|reason| reason.into_error(what))?;
     let volumes = state.catalog().volumes_of(name).map(|volume| volume.id).collect();

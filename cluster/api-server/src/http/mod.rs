@@ -108,6 +108,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(volumes::routes())
         .merge(groups::routes())
         .merge(snapshots::routes())
+        .merge(protection::safeguards::routes())
         .merge(protection::schedules::routes())
         .merge(protection::temporaries::routes())
         .merge(protection::events::routes())

@@ -116,7 +116,7 @@ async fn space(
     tokio::time::timeout_at(end, queried).await.unwrap_or_default()
 }
 
-async fn view(
+pub(super) async fn view(
     control: &ControlHandle,
     state: &std::sync::Arc<ashlar_state::State>,
     name: &SnapshotName,
@@ -305,9 +305,11 @@ async fn diff(
 )]
 async fn clone(
     Caller(control): Caller,
+    Extension(tenant): Extension<Tenant>,
     ApiJson(request): ApiJson<CloneVolumeRequest>,
 ) -> Result<(StatusCode, Json<VolumeView>), HttpError> {
     let what = format!("clone {} to volume {}", request.from, request.name);
+    tenant.check_clone_source(&control.state(), &request.from).map_err(|reason| reason.into_error(&what))?;
     let from = parse(SnapshotVolumeName::parse(&request.from), &what)?;
     let name = parse(VolumeName::parse(&request.name), &what)?;
     let node = named_node(&control, request.node.as_deref(), &what)?;

@@ -96,3 +96,32 @@ pub struct ProjectList {
     /// The projects.
     pub projects: Vec<ProjectView>,
 }
+
+/// A snapshot that all projects may clone. The view has nothing about its clones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TemplateView {
+    /// `group@snapshot`.
+    pub name: String,
+    /// Creation time, in milliseconds since 1970 UTC.
+    pub created_ms: u64,
+    /// Whether it is encrypted at rest, and thus its clones.
+    pub encrypted: bool,
+    /// Its volumes, ordered by name.
+    pub volumes: Vec<TemplateVolumeView>,
+}
+
+/// A volume of a template.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TemplateVolumeView {
+    /// `group@snapshot/volume`, as the source of a clone.
+    pub name: String,
+    /// Size in bytes.
+    pub size_bytes: u64,
+}
+
+/// All templates, ordered by group name and then oldest first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TemplateList {
+    /// The templates.
+    pub templates: Vec<TemplateView>,
+}

@@ -94,7 +94,10 @@ impl ControlHandle {
         self.confine(&Action::CreateVolume(NewVolume { parent: None, ..clone_of(base) }))?;
         state.check_sequence(&[create_base.clone(), Action::CreateVolume(trial)], node)?;
         persist().await?;
-        let with_base = self.submit(create_base).await?.state;
+        // An entry in a project's event log would reveal that no other project has cloned the template.
+        let submitter =
+            if state.tenancy().is_template(&from.snapshot) { self.without_actor() } else { self.clone() };
+        let with_base = submitter.submit(create_base).await?.state;
         // A concurrent request may have created the base first.
         let deleted = || ApiError::new(ApiErrorKind::NotFound, request, "the snapshot has been deleted");
         let base = with_base.catalog().base_of(&from).ok_or_else(deleted)?;

@@ -429,6 +429,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::GroupLabelsChanged { .. }
             | Event::GroupPreferenceChanged { .. }
             | Event::HostLocated { .. }
+            | Event::SafeguardChanged
             | Event::TargetPrefixChanged
             | Event::TemporariesChanged
             | Event::UsageReported { .. }

@@ -588,6 +588,7 @@ fn affects_targets(state: &State, event: &Event) -> bool {
         | Event::HostLimitsChanged { .. }
         | Event::ImportChanged { .. }
         | Event::ImportEnded { .. }
+        | Event::SafeguardChanged
         | Event::SnapshotCreated { .. }
         | Event::SnapshotDeleted { .. }
         | Event::GroupLabelsChanged { .. }

@@ -69,8 +69,15 @@ impl Catalog {
                 continue;
             }
             let name = Name::parse(&format!("lost-found-{id}")).expect("a valid name");
-            let snapshot =
-                Snapshot { id, name, created_ms: time_ms, volumes: volumes.clone(), is_scheduled: false };
+            let snapshot = Snapshot {
+                id,
+                name,
+                created_ms: time_ms,
+                volumes: volumes.clone(),
+                is_scheduled: false,
+                is_protected: false,
+                is_template: false,
+            };
             self.update_group(group, |group| {
                 group.usage.held_bytes = None;
                 group.snapshots.insert(id, snapshot);

@@ -106,6 +106,7 @@ impl Catalog {
             usage: GroupUsage::default(),
             policy,
             labels: first.labels.clone(),
+            is_protected: false,
             dedup: None,
             data_key: first.data_key.clone(),
             snapshots: Map::default(),

@@ -141,6 +141,8 @@ impl Catalog {
             Action::CloneVolume(new) => Some(new.from.snapshot.group.clone()),
             Action::CreateSnapshot { snapshot, .. }
             | Action::DeleteSnapshot { snapshot }
+            | Action::OfferTemplate { snapshot, .. }
+            | Action::ProtectSnapshot { snapshot, .. }
             | Action::RestoreSnapshot { snapshot, .. } => Some(snapshot.group.clone()),
             Action::CheckGroups { group } => group.clone(),
             Action::ExtendReplica { group, .. }
@@ -148,6 +150,7 @@ impl Catalog {
             | Action::JoinDedupDomain { group, .. }
             | Action::MoveGroup { group, .. }
             | Action::PinGroup { group, .. }
+            | Action::ProtectGroup { group, .. }
             | Action::Schedule { group, .. }
             | Action::ReleaseDraining { group, .. }
             | Action::RenameGroup { group, .. }

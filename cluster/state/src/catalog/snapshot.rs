@@ -163,8 +163,15 @@ impl Catalog {
     ) -> Event {
         let stored = self.visible_volumes_of(&name.group).filter(|volume| joins_snapshots(volume));
         let volumes = stored.map(|volume| (volume.id, volume.size_bytes)).collect();
-        let snapshot =
-            Snapshot { id, name: name.snapshot.clone(), created_ms: time_ms, volumes, is_scheduled };
+        let snapshot = Snapshot {
+            id,
+            name: name.snapshot.clone(),
+            created_ms: time_ms,
+            volumes,
+            is_scheduled,
+            is_protected: false,
+            is_template: false,
+        };
         self.update_group(&name.group, |group| {
             // Hosts may have overwritten every block since the last report.
             group.usage.held_bytes =

@@ -223,6 +223,7 @@ impl State {
     /// Runs the rule of `action`: that of its domain, or one of the machine if the action spans domains.
     pub(crate) fn dispatch(&mut self, action: &Action, time_ms: u64) -> Outcome {
         self.protect_block_store(action)?;
+        self.check_group_protection(action)?;
         match action {
             Action::Report(report) => self.apply_report(report, time_ms),
 
@@ -281,6 +282,11 @@ impl State {
             Action::RestoreSnapshot { snapshot, volume, force } => {
                 self.restore_snapshot(snapshot, volume.as_ref(), *force)
             }
+            Action::ProtectGroup { group, protected } => self.protect_group(group, *protected),
+            Action::ProtectSnapshot { snapshot, protected } => {
+                self.mark_snapshot(snapshot, *protected, |it| &mut it.is_protected)
+            }
+            Action::OfferTemplate { snapshot, offered } => self.offer_template(snapshot, *offered),
             Action::Schedule { group, step } => self.apply_schedule(group, step, time_ms),
 
             // Commands for groups and their placement.

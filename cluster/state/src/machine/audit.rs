@@ -21,6 +21,9 @@ fn is_destructive(action: &Action) -> bool {
         Action::DeleteVolume { .. }
             | Action::DeleteGroup { .. }
             | Action::DeleteSnapshot { .. }
+            | Action::ProtectGroup { protected: false, .. }
+            | Action::ProtectSnapshot { protected: false, .. }
+            | Action::OfferTemplate { .. }
             | Action::Temporaries { step: TemporariesStep::End { .. }, .. }
             | Action::RestoreSnapshot { .. }
             | Action::ResizeVolume { allow_shrink: true, .. }

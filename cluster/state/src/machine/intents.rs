@@ -111,6 +111,7 @@ impl State {
                 | Action::DeleteGroup { .. }
                 | Action::DeleteSnapshot { .. }
                 | Action::DeleteVolume { .. }
+                | Action::ProtectGroup { .. }
                 | Action::RenameGroup { .. }
                 | Action::RenameVolume { .. }
                 | Action::Temporaries { .. }

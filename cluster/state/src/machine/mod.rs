@@ -12,6 +12,7 @@ mod operations;
 mod protection;
 mod queries;
 mod recovery;
+mod safeguards;
 mod secrets;
 mod storage;
 mod stored;

@@ -27,7 +27,8 @@ impl State {
             let (target, _) = self.attachment_of(group, snapshot)?;
             Some(format!("target {target}, to which it is attached"))
         };
-        job.or_else(|| self.mirrors.holder_of(group, snapshot)).or_else(target)
+        let operator = || snapshot.is_undeletable().then(|| "an operator".to_owned());
+        job.or_else(|| self.mirrors.holder_of(group, snapshot)).or_else(target).or_else(operator)
     }
 
     /// Returns a target to which `snapshot` is attached, with the attachment.
@@ -657,6 +658,19 @@ mod tests {
         assert_eq!(prune(&mut state), [1, 2, 4]);
         assert_eq!(state.tombstones().of(N1).count(), 1);
         assert_eq!(State::decode(&state.encode()).unwrap(), state);
+    }
+
+    #[test]
+    fn a_protected_snapshot_does_not_expire() {
+        let mut state = scheduled(1, 1..=3);
+        let protect = |protected| Action::ProtectSnapshot {
+            snapshot: snapshot_name("v1@auto-19700101T010000Z"),
+            protected,
+        };
+        run(&mut state, [protect(true), Action::ProtectGroup { group: name("v1"), protected: true }]);
+        assert_eq!(prune(&mut state), [1, 3]);
+        run(&mut state, [protect(false)]);
+        assert_eq!(prune(&mut state), [3]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use uuid::Uuid;
 
 use super::State;
+use super::safeguards::check_deletable;
 use crate::devices::Devices;
 use crate::error::{conflict, unavailable};
 use crate::model::event::Outcome;
@@ -324,9 +325,10 @@ impl State {
         Ok(vec![self.catalog.add_snapshot(name, id, is_scheduled, !self.projects.is_unused(), time_ms)])
     }
 
-    /// Deletes a snapshot, unless a backup, a mirror or a target holds it.
+    /// Deletes a snapshot, unless it is protected, or a backup, a mirror or a target holds it.
     pub(super) fn delete_snapshot(&mut self, name: &SnapshotName) -> Outcome {
         let (_, snapshot) = self.catalog.find_snapshot(name)?;
+        check_deletable(&name.group, snapshot)?;
         self.check_not_held(&name.group, snapshot)?;
         Ok(vec![self.catalog.remove_snapshot(&name.group, snapshot.id)])
     }
@@ -367,6 +369,7 @@ impl State {
         let volume = self.catalog.volume(name).map_or_else(|| self.catalog.find_volume(name), Ok)?;
         let (id, group) = (volume.id, name.group());
         self.catalog.check_unused_base(volume)?;
+        self.catalog.groups()[&group].snapshots_of(id).try_for_each(|it| check_deletable(&group, it))?;
         self.check_detached(volume, "it")?;
         let is_version = |it: &Volume| it.origin.is_some_and(|origin| origin.volume == id);
         if let Some((_, attachment)) = self.attached_snapshots(&group).find(|(_, it)| is_version(it)) {
@@ -380,7 +383,7 @@ impl State {
 
     /// Deletes all volumes of a group. With `force`, they and its snapshots are detached first.
     pub(super) fn destroy_group(&mut self, name: &Name, force: bool) -> Outcome {
-        self.catalog.find_group(name)?;
+        self.catalog.find_group(name)?.snapshots.values().try_for_each(|it| check_deletable(name, it))?;
         let ids: Vec<_> = self.catalog.visible_volumes_of(name).map(|volume| volume.id).collect();
         if ids.is_empty() {
             self.catalog.check_created(name)?;

@@ -548,6 +548,27 @@ pub enum Action {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         user: Option<ChapUser>,
     },
+    /// Set [`Group::is_protected`](crate::Group::is_protected).
+    ProtectGroup {
+        /// The group.
+        group: Name,
+        /// False to lift the protection.
+        protected: bool,
+    },
+    /// Set [`Snapshot::is_protected`](crate::Snapshot::is_protected).
+    ProtectSnapshot {
+        /// The snapshot.
+        snapshot: SnapshotName,
+        /// False to lift the protection.
+        protected: bool,
+    },
+    /// Let all projects clone a snapshot.
+    OfferTemplate {
+        /// The snapshot.
+        snapshot: SnapshotName,
+        /// False to withdraw the offer. Existing clones stay.
+        offered: bool,
+    },
     /// Change a group's labels.
     SetGroupLabels {
         /// The group.

@@ -89,6 +89,14 @@ impl Action {
                 format!("set the CHAP user name of host {host}")
             }
             Action::SetChap { host, .. } => format!("set the CHAP secrets of host {host}"),
+            Action::ProtectGroup { group, protected: true } => format!("protect group {group}"),
+            Action::ProtectGroup { group, protected: false } => format!("unprotect group {group}"),
+            Action::ProtectSnapshot { snapshot, protected: true } => format!("protect snapshot {snapshot}"),
+            Action::ProtectSnapshot { snapshot, protected: false } => {
+                format!("unprotect snapshot {snapshot}")
+            }
+            Action::OfferTemplate { snapshot, offered: true } => format!("offer template {snapshot}"),
+            Action::OfferTemplate { snapshot, offered: false } => format!("withdraw template {snapshot}"),
             Action::SetTargetPrefix(prefix) => format!("set the target prefix {prefix}"),
             Action::SetGroupLabels { group, .. } => format!("change the labels of group {group}"),
             Action::SetGroupPolicy { group, .. } => format!("change group {group}"),
@@ -179,6 +187,12 @@ impl Action {
             Action::SetAnaState { .. } => "set_ana_state",
             Action::SetAnyHost { .. } => "set_any_host",
             Action::SetChap { .. } => "set_chap",
+            Action::ProtectGroup { protected: true, .. } => "protect_group",
+            Action::ProtectGroup { protected: false, .. } => "unprotect_group",
+            Action::ProtectSnapshot { protected: true, .. } => "protect_snapshot",
+            Action::ProtectSnapshot { protected: false, .. } => "unprotect_snapshot",
+            Action::OfferTemplate { offered: true, .. } => "offer_template",
+            Action::OfferTemplate { offered: false, .. } => "withdraw_template",
             Action::SetTargetPrefix(_) => "set_target_prefix",
             Action::SetGroupLabels { .. } => "set_group_labels",
             Action::SetGroupPolicy { .. } => "set_group_policy",

@@ -248,6 +248,8 @@ pub enum Event {
     },
     /// A project was created, changed or deleted.
     ProjectChanged,
+    /// A group or a snapshot was protected or offered as a template, or that was undone.
+    SafeguardChanged,
     /// Future targets get other default names.
     TargetPrefixChanged,
     /// An API token was revoked.

@@ -133,6 +133,7 @@ impl<'a> Tenancy<'a> {
             | Action::CreateSnapshot { .. }
             | Action::CreateVolume(_)
             | Action::JoinDedupDomain { .. }
+            | Action::ProtectSnapshot { protected: true, .. }
             | Action::ResizeVolume { .. }
             | Action::RestoreSnapshot { .. }
             | Action::SetGroupPolicy { .. } => self.catalog.group_of_action(self.devices, action)?,
@@ -193,6 +194,7 @@ fn pins_replaceable_snapshot(action: &Action) -> bool {
     let snapshot = match action {
         Action::AttachSnapshot { from, .. } => &from.snapshot.snapshot,
         Action::CloneVolume(new) => &new.from.snapshot.snapshot,
+        Action::ProtectSnapshot { snapshot, .. } => &snapshot.snapshot,
         Action::Backup(BackupAction::Start {
             task: BackupTask::Create { snapshot: Some(snapshot), .. },
             ..

@@ -78,9 +78,13 @@ impl Tenancy<'_> {
                 own(&new.name.group())?;
                 new.dedup.iter().try_for_each(|role| own(role.domain()))?;
                 let parent = new.parent.and_then(|id| self.catalog.volumes().get(&id));
-                parent.iter().try_for_each(|base| own(&base.group()))?;
+                parent
+                    .iter()
+                    .filter(|base| !self.is_base_of_template(base))
+                    .try_for_each(|base| own(&base.group()))?;
                 unless(!new.backing.is_log(), "create volumes that are not log-structured")
             }
+            Action::CloneVolume(new) if new.is_base && self.is_template(&new.from.snapshot) => Ok(()),
             Action::CloneVolume(new) => own(&new.from.snapshot.group).and(own(&new.name.group())),
             Action::RenameVolume { volume, to } => own(&volume.group()).and(own(&to.group())),
             Action::ResizeVolume { volume, .. } => {
@@ -95,9 +99,9 @@ impl Tenancy<'_> {
                 own(&snapshot.group)?;
                 unless(self.is_recovery_point(snapshot), "name a snapshot like those of its group's mirror")
             }
-            Action::DeleteSnapshot { snapshot } | Action::RestoreSnapshot { snapshot, .. } => {
-                own(&snapshot.group)
-            }
+            Action::DeleteSnapshot { snapshot }
+            | Action::ProtectSnapshot { snapshot, .. }
+            | Action::RestoreSnapshot { snapshot, .. } => own(&snapshot.group),
             Action::DeleteGroup { group, .. } => {
                 own(group)?;
                 let volumes = self.catalog.volumes_of(group);
@@ -111,6 +115,7 @@ impl Tenancy<'_> {
             Action::CheckGroups { group: Some(group) }
             | Action::MoveGroup { group, .. }
             | Action::OptimizeGroup { group }
+            | Action::ProtectGroup { group, .. }
             | Action::ReplaceHolder { group, cause: MoveCause::Locality, .. }
             | Action::Schedule { group, .. }
             | Action::SetGroupLabels { group, .. }
@@ -193,6 +198,7 @@ impl Tenancy<'_> {
             | Action::LocateDisk { .. }
             | Action::MasterKey(_)
             | Action::Mirror(_)
+            | Action::OfferTemplate { .. }
             | Action::PinGroup { .. }
             | Action::Project { .. }
             | Action::RaiseClusterVersion { .. }
@@ -269,6 +275,7 @@ impl Tenancy<'_> {
                     .as_ref()
                     .filter(|_| catalog.groups()[other].is_block_store());
                 !project.contains(role.map_or(other, |role| role.domain()).as_str())
+                    && self.templates_of(other).next().is_none()
             };
             catalog.dependencies(name).into_keys().filter(is_foreign).for_each(|other| link(other.as_str()));
             for volume in catalog.volumes_of(name) {

@@ -7,6 +7,7 @@ mod charge;
 mod confinement;
 mod quota;
 mod shares;
+mod templates;
 #[cfg(test)]
 mod tests;
 
@@ -178,6 +179,7 @@ impl<'a> Tenancy<'a> {
     /// Checks a submitted `action` against the projects and their limits, except for their charges. An intent is not
     /// checked again, because it may already have been performed.
     pub fn admit(self, action: &Action) -> Result<(), Reason> {
+        self.check_templates_stay_outside(action)?;
         match action.without_session() {
             Action::Project { project, step: ProjectAction::Create { adopt: false, .. } }
                 if !self.projects().contains_key(project) =>

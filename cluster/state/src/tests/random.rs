@@ -334,7 +334,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::TombstoneAdded { node } => state.tombstones().of(*node).next().is_some(),
         Event::TombstonesCleared { node } => state.membership.is_member(*node),
         Event::OperationChanged { operation } => state.operations().all().contains_key(operation),
-        Event::ProjectChanged | Event::TargetPrefixChanged => true,
+        Event::ProjectChanged | Event::SafeguardChanged | Event::TargetPrefixChanged => true,
         Event::Logged => !state.event_log().is_empty(),
         Event::ScheduleChanged { group } => state.catalog().groups().contains_key(group),
         Event::RecoveryAdvanced => state.membership().cluster().is_some(),

@@ -67,6 +67,8 @@ fn snapshot_contains_all_volumes_of_the_group() {
         created_ms: 1_790_000_000_000,
         volumes: [(id("vm/boot"), 1 << 20), (id("vm/data"), 2 << 20)].into(),
         is_scheduled: false,
+        is_protected: false,
+        is_template: false,
     };
     assert_eq!(*snapshot, expected);
     assert!(state.catalog().groups()[&name("db")].snapshots.is_empty());
@@ -109,6 +111,8 @@ fn snapshots_per_group_are_limited() {
         created_ms: 0,
         volumes: [(id("db"), 1 << 20)].into(),
         is_scheduled: false,
+        is_protected: false,
+        is_template: false,
     };
     let mut group = state.catalog().groups()[&name("db")].clone();
     for number in 1..=SNAPSHOTS_PER_GROUP_MAX as u64 {

@@ -88,12 +88,32 @@ impl Cluster {
         Ok(snapshots)
     }
 
-    /// Returns `options` with the project's prefix on the names that lack it.
+    /// Returns `options` with the project's prefix on the names that lack it, except for that of a template.
     pub(super) fn in_project(&self, options: &VolumeOptions) -> Result<VolumeOptions> {
         let prefix = self.project_prefix()?;
         let qualify = |name: &String| format!("{prefix}{}", name.strip_prefix(prefix).unwrap_or(name));
-        let (dedup, snapshot) = (options.dedup.as_ref().map(qualify), options.snapshot.as_ref().map(qualify));
-        Ok(VolumeOptions { dedup, snapshot, ..options.clone() })
+        let snapshot = match &options.snapshot {
+            Some(source) if !source.starts_with(prefix) && self.is_template(prefix, source)? => {
+                Some(source.clone())
+            }
+            source => source.as_ref().map(qualify),
+        };
+        Ok(VolumeOptions { dedup: options.dedup.as_ref().map(qualify), snapshot, ..options.clone() })
+    }
+
+    /// Returns true if `source` is in a template. Fails if the project with `prefix` has a snapshot of that name too.
+    fn is_template(&self, prefix: &str, source: &str) -> Result<bool> {
+        let name = source.split('/').next().unwrap_or_default();
+        if !self.call(Client::templates)?.templates.iter().any(|template| template.name == name) {
+            return Ok(false);
+        }
+        let own = format!("{prefix}{name}");
+        if unless(ErrorKind::NotFound, self.call(|client| client.snapshot(&own)))?.is_some() {
+            let cause = format!("the name matches both a template and the snapshot {own}");
+            return Err(Error::new(ErrorKind::Invalid, format!("clone {source}"), cause)
+                .hint(format!("specify {own}, or rename its group to use the template")));
+        }
+        Ok(true)
     }
 }
 

@@ -78,9 +78,21 @@ impl Cluster {
         Ok(())
     }
 
+    /// Fails with [`ErrorKind::InUse`] if `volume` is protected. The cluster would refuse the deletion itself, but not the
+    /// steps before it, such as ending the mirror.
+    pub fn check_unprotected(volume: &VolumeView) -> Result<()> {
+        if !volume.protected {
+            return Ok(());
+        }
+        let cause = "its group or one of its snapshots is protected";
+        Err(Error::new(ErrorKind::InUse, format!("delete volume {}", volume.name), cause)
+            .hint(format!("see `ashlar group show {0}` and `ashlar snapshot list {0}`", volume.group)))
+    }
+
     /// Deletes `volume` from its group, its snapshots and its mirror, but not another volume that has taken its name
     /// while this call waited or failed over.
     pub fn delete_exactly(&self, volume: &VolumeView, takeover: Takeover) -> Result<()> {
+        Self::check_unprotected(volume)?;
         self.on_one_node(|client| {
             publish::vacate(client, volume, takeover)?;
             if find_volume(client, &volume.name)?.is_some_and(|found| found.id == volume.id) {
@@ -205,14 +217,28 @@ impl Creation<'_> {
         let Some(source) = &self.options.snapshot else { return Ok(()) };
         let source =
             SnapshotVolumeName::parse(source).map_err(|error| self.error(ErrorKind::Invalid, error))?;
-        let mut volumes = self.client.snapshot(&source.snapshot.to_string())?.volumes;
+        let snapshot = source.snapshot.to_string();
+        // A project sees a template only in the list.
+        let template = self.client.templates()?.templates.into_iter().find(|it| it.name == snapshot);
+        let mut volumes: Vec<_> = match template {
+            Some(template) => template.volumes.into_iter().map(|it| (it.name, it.size_bytes)).collect(),
+            None => self
+                .client
+                .snapshot(&snapshot)?
+                .volumes
+                .into_iter()
+                .map(|it| (it.volume, it.size_bytes))
+                .collect(),
+        };
         if let Some(wanted) = &source.volume {
-            volumes.retain(|it| it.volume.rsplit('/').next() == Some(wanted.as_str()));
+            volumes.retain(|(name, _)| name.rsplit('/').next() == Some(wanted.as_str()));
         }
         match (&volumes[..], self.options.size_bytes) {
-            ([volume], Some(size)) if ashlar_state::round_up_to_block(size, None) < volume.size_bytes => {
+            ([(_, source_bytes)], Some(size))
+                if ashlar_state::round_up_to_block(size, None) < *source_bytes =>
+            {
                 let cause =
-                    format!("{source} has {}, more than the requested size", Bytes::new(volume.size_bytes));
+                    format!("{source} has {}, more than the requested size", Bytes::new(*source_bytes));
                 Err(self.error(ErrorKind::OutOfRange, cause))
             }
             _ => Ok(()),

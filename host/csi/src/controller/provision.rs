@@ -160,6 +160,7 @@ impl Controller {
 
     /// Deletes a volume. One that has permanent snapshots is retained for them, and deleted with the last.
     pub(super) fn delete_or_retain(&self, volume: &VolumeView) -> Result<()> {
+        ashlar_attach::Cluster::check_unprotected(volume)?;
         // The API addresses volumes by name, so the name must not be reused meanwhile.
         let _guard = lock(&self.locks, format!("volume {}", volume.name))?;
         let has_permanent = |volume: &VolumeView| {

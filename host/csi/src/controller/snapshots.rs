@@ -123,7 +123,7 @@ impl Controller {
             let _guard = lock(&self.locks, id.volume)?;
             self.remove_snapshot(&id)?;
             tracing::info!(snapshot = %id, "snapshot deleted");
-            if let Some(volume) = self.find_volume(id.volume)?.filter(is_retained) {
+            if let Some(volume) = self.find_volume(id.volume)?.filter(|it| is_retained(it) && !it.protected) {
                 self.delete_or_retain(&volume)?;
             }
         }

@@ -218,7 +218,8 @@ impl Worker<'_> {
         .await
     }
 
-    /// Returns true if a snapshot has discarded writes of the volume `id`, or is being read by a test failover or a host.
+    /// Returns true if the volume `id` is protected, or if a snapshot has discarded writes of it, or is being read by a
+    /// test failover or a host.
     fn is_retained(&self, id: VolumeId) -> bool {
         let state = self.service.control.state();
         let pin = state.mirrors().all().get(self.group).and_then(|it| it.pin.as_ref());
@@ -229,6 +230,7 @@ impl Worker<'_> {
         let mut attached = state.attached_snapshots(self.group).filter_map(|(_, it)| it.origin);
         snapshots.any(|it| it.name.as_str().starts_with(DISCARDED_PREFIX) || pinned == Some(&it.name))
             || attached.any(|origin| origin.volume == id)
+            || state.catalog().volumes().get(&id).is_some_and(|volume| state.is_protected(volume))
     }
 
     /// Deletes the volumes that are not wanted. One that [is retained](Self::is_retained) is renamed instead.

@@ -3,5 +3,6 @@
 pub(super) mod backup;
 pub(super) mod events;
 pub(super) mod mirror;
+pub(super) mod safeguards;
 pub(super) mod schedules;
 pub(super) mod temporaries;

@@ -107,6 +107,15 @@ impl Tenant {
         self.project().is_none_or(|project| project.contains(name))
     }
 
+    /// Checks that the caller may clone `source`: an object of its project, or a template. The error is the same for a
+    /// foreign source and an unknown one.
+    pub fn check_clone_source(&self, state: &state::State, source: &str) -> Result<(), Reason> {
+        let is_template = || {
+            state::SnapshotVolumeName::parse(source).is_ok_and(|it| state.tenancy().is_template(&it.snapshot))
+        };
+        self.project().filter(|_| !is_template()).map_or(Ok(()), |project| project.check_contains(source))
+    }
+
     /// Returns true if the caller may know `entry`. A project gets the requests of its tokens. A revoked token may have
     /// had the same name as one of them.
     pub fn sees_event(&self, state: &state::State, entry: &LogEntry) -> bool {

@@ -139,10 +139,13 @@ impl Group {
         self.snapshots.values().filter(|snapshot| snapshot.is_scheduled)
     }
 
-    /// Returns the scheduled snapshots that the retention policy does not select, oldest first.
+    /// Returns the scheduled snapshots that are neither selected by the retention policy nor protected, oldest first.
     pub fn expired_snapshots(&self) -> impl Iterator<Item = &Snapshot> {
         let times: Vec<u64> = self.scheduled_snapshots().map(|snapshot| snapshot.created_ms / 1000).collect();
         let retained = self.schedule.as_ref().map(|it| it.retention).unwrap_or_default().select(&times);
-        self.scheduled_snapshots().zip(retained).filter(|(_, is_retained)| !is_retained).map(|(it, _)| it)
+        self.scheduled_snapshots()
+            .zip(retained)
+            .filter(|(it, is_retained)| !is_retained && !it.is_undeletable())
+            .map(|(it, _)| it)
     }
 }

@@ -210,6 +210,9 @@ pub struct Group {
     /// The labels by which selectors find it.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// True if its volumes cannot be deleted, shrunk or restored to a snapshot.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_protected: bool,
     /// Its part in a dedup domain. It never changes once it is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup: Option<DedupRole>,

@@ -25,9 +25,20 @@ pub struct Snapshot {
     /// True if the group's current schedule has taken it, and will delete it.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_scheduled: bool,
+    /// True if neither the snapshot nor any of its volumes can be deleted.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_protected: bool,
+    /// True if all projects may clone it. A template cannot be deleted either.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_template: bool,
 }
 
 impl Snapshot {
+    /// Returns true if an operator has ruled out its deletion, by protecting or offering it.
+    pub fn is_undeletable(&self) -> bool {
+        self.is_protected || self.is_template
+    }
+
     /// Returns the size of its volumes, in bytes.
     pub(crate) fn size_bytes(&self) -> u128 {
         self.volumes.values().copied().map(u128::from).sum()
@@ -49,6 +60,11 @@ impl Group {
     /// Looks up a snapshot by name.
     pub fn snapshot(&self, name: &Name) -> Option<&Snapshot> {
         self.snapshots.values().find(|snapshot| snapshot.name == *name)
+    }
+
+    /// Returns the snapshots that are offered to all projects, oldest first.
+    pub fn templates(&self) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots.values().filter(|snapshot| snapshot.is_template)
     }
 
     /// Returns the snapshots that contain `volume`, oldest first.

@@ -139,9 +139,11 @@ sub rename_to($self, $new, $may_fence) {
 # Deletes the disk with its snapshots, if it exists. Its clones stay.
 sub destroy($self, $may_fence) {
     my $lock = $self->_lock;
-    my $exists = $self->find;
+    my $volume = $self->find;
+    # The cluster would refuse too, but only after the hosts have been fenced off.
+    die "$self->{group} or one of its snapshots is protected, and is unchanged\n" if $volume && $volume->{protected};
     $self->_release($may_fence);
-    $self->{storage}->run_if_exists(qw(volume delete), $self->{group}) if $exists;
+    $self->{storage}->run_if_exists(qw(volume delete), $self->{group}) if $volume;
 }
 
 sub create_snapshot($self, $snapshot) {
