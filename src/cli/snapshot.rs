@@ -16,7 +16,7 @@ use super::{Global, output};
 pub(crate) enum SnapshotCommand {
     /// Create a crash-consistent snapshot of all volumes of a group
     Create {
-        /// The name of the new snapshot: GROUP@SNAPSHOT
+        /// The name of the new snapshot: GROUP@SNAPSHOT, or GROUP to name it after the time in UTC
         snapshot: String,
     },
     /// List snapshots, the oldest of each group first

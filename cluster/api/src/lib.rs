@@ -10,6 +10,7 @@ mod healing;
 mod health;
 mod load;
 mod protection;
+mod redundancy;
 mod requests;
 mod scrub;
 mod security;
@@ -46,6 +47,7 @@ pub use protection::mirror::{
     RemoteView, TestFailoverRequest, TestFailoverView, UpdateRemoteRequest,
 };
 pub use protection::schedules::{ScheduleList, ScheduleView, SetScheduleRequest};
+pub use redundancy::RedundancyView;
 pub use requests::{
     AllowHostRequest, AnaStateRequest, AttachVolumeRequest, ChapRequest, CreateHostRequest,
     CreateTargetRequest, CreateVolumeRequest, ReopenVolumeRequest, UpdateHostRequest, UpdateTargetRequest,

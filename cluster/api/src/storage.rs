@@ -294,7 +294,7 @@ pub struct GroupList {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateSnapshotRequest {
-    /// `group@snapshot`.
+    /// `group@snapshot`, or `group` for a snapshot that is named after the time.
     pub name: String,
 }
 
@@ -314,7 +314,8 @@ pub struct RestoreSnapshotRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CloneVolumeRequest {
-    /// `group@snapshot/volume`, or `group@snapshot` where the snapshot holds one volume.
+    /// `group@snapshot/volume`, or `group@snapshot` where the snapshot holds one volume. The name of a volume
+    /// stands for its current contents.
     pub from: String,
     /// Name of the clone: `group/name` with any group, or just `name`, which is also that of its group.
     pub name: String,

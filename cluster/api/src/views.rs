@@ -227,6 +227,9 @@ pub struct VolumeView {
     /// The operation that is flattening it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<u64>,
+    /// The redundancy of its group; absent unless it is log-structured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redundancy: Option<super::RedundancyView>,
     /// Whether it cannot be deleted, because its group or a snapshot that contains it is protected or a template.
     #[serde(default)]
     pub protected: bool,

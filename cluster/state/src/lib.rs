@@ -159,6 +159,7 @@ pub use operations::Operations;
 pub use placer::Placer;
 pub use placer::conversion::MeasuredSpace;
 pub use placer::demand::SpaceDemand;
+pub use placer::new_group::REPLICAS_DEFAULT;
 pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
 pub use planner::{Move, Observations, Observer, PlannerSettings};
 pub use projects::{ChargeRate, Tenancy};

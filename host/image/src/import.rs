@@ -110,7 +110,12 @@ fn rename(client: &Client, volume: &VolumeView, name: &VolumeName) -> Reply<Volu
         error
     })?;
     // Its temporary target is about to be deleted.
-    Ok(VolumeView { rounded_up_from_bytes: volume.rounded_up_from_bytes, attached: Vec::new(), ..renamed })
+    Ok(VolumeView {
+        rounded_up_from_bytes: volume.rounded_up_from_bytes,
+        redundancy: volume.redundancy.clone(),
+        attached: Vec::new(),
+        ..renamed
+    })
 }
 
 /// An open image that refers to no other file.

@@ -13,7 +13,7 @@ use indicatif::ProgressBar;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag;
 
-use super::{Settings, describe, rounding_note};
+use super::{Settings, describe_new};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::{Global, operation, output};
 
@@ -77,7 +77,7 @@ impl Import {
             ImportOptions { file, format, scratch_dir, cleanup_after, volume: settings.request(name, size)? };
         let volume = ashlar_image::import(&global.client(), &options, &Terminal::new()?)?;
         output::show(global.output, &volume, |volume| {
-            format!("imported {} to {}{}", options.file.display(), describe(volume), rounding_note(volume))
+            format!("imported {} to {}", options.file.display(), describe_new(volume))
         })
     }
 }

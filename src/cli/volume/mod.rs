@@ -27,7 +27,7 @@ pub(crate) enum VolumeCommand {
     /// clones and space reclamation. --image, --memory and --null select another backing store.
     #[command(override_usage = "ashlar volume create [OPTIONS] <NAME> <--size <SIZE>|--image <PATH>>")]
     Create(Create),
-    /// Create a copy-on-write clone of a volume in a snapshot
+    /// Create a copy-on-write clone of a volume, as it is now or in a snapshot
     ///
     /// A clone in another group has that group's owner, snapshots and restores. The snapshot and its volume can be
     /// deleted while clones exist; the blocks that these share stay.
@@ -198,7 +198,7 @@ struct Settings {
 
 #[derive(Args, Debug)]
 pub(crate) struct CloneArgs {
-    /// The source: GROUP@SNAPSHOT/VOLUME, or GROUP@SNAPSHOT if the snapshot has only one volume
+    /// The source: a volume, GROUP@SNAPSHOT/VOLUME, or GROUP@SNAPSHOT if the snapshot has only one volume
     from: String,
     /// The new volume: GROUP/NAME with any new or existing group, or NAME in a group of its own
     name: String,
@@ -268,9 +268,7 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
     match command {
         VolumeCommand::Create(create) => {
             let volume = client.create_volume(&create.request()?)?;
-            output::show(global.output, &volume, |volume| {
-                format!("created {}{}", describe(volume), rounding_note(volume))
-            })
+            output::show(global.output, &volume, |volume| format!("created {}", describe_new(volume)))
         }
         VolumeCommand::Clone(arguments) => {
             let from = arguments.from.clone();
@@ -278,7 +276,7 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
             for warning in &clone.warnings {
                 output::print_stderr(&output::printable(format!("warning: {warning}")));
             }
-            output::show(global.output, &clone, |clone| format!("cloned {from} to {}", describe(clone)))
+            output::show(global.output, &clone, |clone| format!("cloned {from} to {}", describe_new(clone)))
         }
         VolumeCommand::Flatten { volume, watch } => flatten(&volume, watch, global),
         VolumeCommand::Import(import) => import.run(global),
@@ -480,6 +478,16 @@ fn describe(volume: &VolumeView) -> String {
     )
 }
 
+/// Formats the summary of a new volume, followed by its redundancy.
+fn describe_new(volume: &VolumeView) -> String {
+    let mut lines = vec![describe(volume) + &rounding_note(volume)];
+    if let Some(redundancy) = &volume.redundancy {
+        lines.push(format!("redundancy: {redundancy}"));
+        lines.extend(redundancy.notes.iter().map(|note| format!("warning: {note}")));
+    }
+    lines.join("\n")
+}
+
 /// Returns a clause that says the requested size was rounded up, or nothing.
 fn rounding_note(volume: &VolumeView) -> String {
     let size_bytes = volume.size_bytes;
@@ -561,6 +569,7 @@ fn show_table(volume: &VolumeView) -> String {
         ("UUID", volume.id.to_string()),
     ];
     rows.extend((!volume.labels.is_empty()).then(|| ("Labels", format_labels(&volume.labels, "\n"))));
+    rows.extend(volume.redundancy.as_ref().map(|redundancy| ("Redundancy", redundancy.to_string())));
     rows.extend(volume.protected.then(|| ("Protected", "yes".to_owned())));
     rows.extend(volume.operation.map(|id| ("Flatten", format!("operation {id}"))));
     if volume.backend.is_some() {

@@ -17,6 +17,7 @@ use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::paging::{TotalCount, list_params};
 use super::security::tenant::Tenant;
+use super::volumes::{has_default_redundancy, report_low_redundancy};
 use super::{optional, parse, report};
 use ashlar_api::{
     CloneVolumeRequest, CreateSnapshotRequest, DiffView, ErrorBody, RestoreSnapshotRequest, SnapshotList,
@@ -157,13 +158,28 @@ async fn create(
     ApiJson(request): ApiJson<CreateSnapshotRequest>,
 ) -> Result<(StatusCode, Json<SnapshotView>), HttpError> {
     let what = format!("create snapshot {}", request.name);
-    let name = parse(SnapshotName::parse(&request.name), &what)?;
+    let name = match Name::parse(&request.name) {
+        Ok(group) => default_name(&control.state(), group),
+        Err(_) => parse(SnapshotName::parse(&request.name), &what)?,
+    };
     if Schedule::is_reserved(&name.snapshot) {
         let cause = "names of this form are reserved for scheduled snapshots";
         return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint("choose another name").into());
     }
     let applied = control.submit(Action::CreateSnapshot { snapshot: name.clone(), id: None }).await?;
     Ok((StatusCode::CREATED, view(&control, &applied.state, &name, &what).await?))
+}
+
+/// Returns an unused name for a snapshot of `group`: the time in UTC, with a number for further ones in that second.
+fn default_name(state: &ashlar_state::State, group: Name) -> SnapshotName {
+    let time = ashlar_state::format_utc(super::healing::now_ms()).replace(['-', ':'], "");
+    let existing = state.catalog().groups().get(&group);
+    let snapshot = (1..=ashlar_state::SNAPSHOTS_PER_GROUP_MAX + 1)
+        .map(|number| if number == 1 { time.clone() } else { format!("{time}-{number}") })
+        .map(|text| Name::parse(&text).expect("the characters are valid"))
+        .find(|name| existing.is_none_or(|group| group.snapshot(name).is_none()))
+        .expect("there are more candidates than snapshots");
+    SnapshotName { group, snapshot }
 }
 
 /// Delete a snapshot
@@ -294,7 +310,12 @@ async fn diff(
     }))
 }
 
-/// Clone a volume from a snapshot into any group
+enum CloneSource {
+    Snapshot(SnapshotVolumeName),
+    Volume(VolumeName),
+}
+
+/// Clone a volume into any group, as it is now or in a snapshot
 #[utoipa::path(
     post, path = "/v1/clones", operation_id = "clone_volume",
     tag = "snapshots", request_body = CloneVolumeRequest,
@@ -310,7 +331,14 @@ async fn clone(
 ) -> Result<(StatusCode, Json<VolumeView>), HttpError> {
     let what = format!("clone {} to volume {}", request.from, request.name);
     tenant.check_clone_source(&control.state(), &request.from).map_err(|reason| reason.into_error(&what))?;
-    let from = parse(SnapshotVolumeName::parse(&request.from), &what)?;
+    let from = match request.from.contains('@') {
+        true => CloneSource::Snapshot(parse(SnapshotVolumeName::parse(&request.from), &what)?),
+        false => CloneSource::Volume(parse(VolumeName::parse(&request.from), &what)?),
+    };
+    let source_group = match &from {
+        CloneSource::Snapshot(from) => from.snapshot.group.clone(),
+        CloneSource::Volume(from) => from.group(),
+    };
     let name = parse(VolumeName::parse(&request.name), &what)?;
     let node = named_node(&control, request.node.as_deref(), &what)?;
     let id = VolumeId(Uuid::new_v4());
@@ -324,13 +352,13 @@ async fn clone(
         labels: parse(request.labels.try_into(), &what)?,
         ..plain.clone()
     };
-    if new.name.group() == from.snapshot.group && (node.is_some() || new != plain) {
+    if new.name.group() == source_group && (node.is_some() || new != plain) {
         let cause = "a clone in the snapshot's group has that group's node, storage policy and labels";
         return Err(ApiError::new(ApiErrorKind::Invalid, what, cause)
             .hint("clone it into another group")
             .into());
     }
-    let is_encrypted = control.state().catalog().groups().get(&from.snapshot.group).map(Group::is_encrypted);
+    let is_encrypted = control.state().catalog().groups().get(&source_group).map(Group::is_encrypted);
     if request.encrypt && is_encrypted == Some(false) {
         let cause = "its source is not encrypted, and a clone shares the blocks of its source";
         let hint = "copy the data with `ashlar volume import --encrypt` or `ashlar backup restore --encrypt`";
@@ -339,12 +367,20 @@ async fn clone(
     // A preferred node without the master key must be passed over.
     let new = NewVolume { encrypt: request.encrypt || is_encrypted == Some(true), ..new };
     let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);
-    let Applied { state, .. } = control.clone_volume(from, new, node).await?;
+    let is_default = has_default_redundancy(&control, &new);
+    let Applied { state, .. } = match from {
+        CloneSource::Snapshot(from) => control.clone_volume(from, new, node).await?,
+        CloneSource::Volume(from) => control.clone_current(&from, new, node).await?,
+    };
     await_short_chain(&control, id).await;
     let live = report(&control, &state, Scope::volume(id)).await;
     let volume =
         state.catalog().volumes().get(&id).expect("the command's resulting state contains the volume");
-    Ok((StatusCode::CREATED, Json(volume_view(&state, &live, volume))))
+    let mut view = volume_view(&state, &live, volume);
+    if is_default {
+        report_low_redundancy(&control, &state, &mut view, Some(&source_group)).await;
+    }
+    Ok((StatusCode::CREATED, Json(view)))
 }
 
 /// Waits a limited time for the flattening of a new clone at the end of a long chain. A script that takes its next snapshot

@@ -16,8 +16,8 @@ use super::paging::{self, TotalCount, list_params};
 use super::security::tenant::Tenant;
 use super::{optional, parse, report};
 use ashlar_api::{
-    CreateVolumeRequest, ErrorBody, LoadHistoryView, OperationView, ReopenVolumeRequest, UpdateVolumeRequest,
-    VolumeList, VolumeView,
+    CreateVolumeRequest, ErrorBody, LoadHistoryView, OperationView, RedundancyView, ReopenVolumeRequest,
+    UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
@@ -47,6 +47,32 @@ async fn view(
         .get(&id)
         .expect("the command's resulting state contains the volume");
     Ok(Json(volume_view(&applied.state, &live, volume)))
+}
+
+/// Returns true if `new` creates a group, and leaves it to the cluster on how many nodes that is stored.
+pub(super) fn has_default_redundancy(control: &ControlHandle, new: &NewVolume) -> bool {
+    new.replicas.is_none()
+        && new.erasure_code.is_none()
+        && new.failure_domain != Some(FailureDomain::Device)
+        && !control.state().catalog().groups().contains_key(&new.name.group())
+}
+
+/// Notes in the reply if the default redundancy of a new group is lower than usual, or than that of the `source` of a
+/// clone. The notes also go to the event log, because nobody reads the replies that a driver gets.
+pub(super) async fn report_low_redundancy(
+    control: &ControlHandle,
+    state: &ashlar_state::State,
+    view: &mut VolumeView,
+    source: Option<&Name>,
+) {
+    let Some(redundancy) = &mut view.redundancy else { return };
+    let groups = state.catalog().groups();
+    let group = &groups[&state.catalog().volumes()[&VolumeId(view.id)].group()];
+    redundancy.notes =
+        RedundancyView::notes_on_default(state, &view.group, group, source.and_then(|name| groups.get(name)));
+    for note in &redundancy.notes {
+        control.log_event(ashlar_state::Severity::Warning, "low_redundancy", note.clone()).await;
+    }
 }
 
 /// Notes in the reply that the volume is larger than requested, if it is.
@@ -183,9 +209,14 @@ async fn create(
         data_key: None,
     };
     let id = new.id;
+    let is_default = has_default_redundancy(&control, &new);
     let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);
     let applied = control.submit_on(Action::CreateVolume(new), node).await?;
-    Ok((StatusCode::CREATED, report_rounding(view(&control, &applied, id).await?, request.size_bytes)))
+    let mut reply = report_rounding(view(&control, &applied, id).await?, request.size_bytes);
+    if is_default {
+        report_low_redundancy(&control, &applied.state, &mut reply.0, None).await;
+    }
+    Ok((StatusCode::CREATED, reply))
 }
 
 /// Resize or rename a volume, or change its limits

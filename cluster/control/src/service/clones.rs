@@ -1,11 +1,15 @@
 //! The steps that create a clone, or attach a snapshot.
 
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Backing, Name, NewClone, NewVolume, NodeId, SnapshotVolumeName, VolumeId,
+    Action, ApiError, ApiErrorKind, Backing, Name, NewClone, NewVolume, NodeId, SnapshotName,
+    SnapshotVolumeName, Temporaries, TemporariesStep, VolumeId, VolumeName, name_in_group,
 };
 use uuid::Uuid;
 
 use super::{Applied, ControlHandle};
+
+/// The time after which the leader deletes the snapshot of a clone whose request was interrupted.
+const TEMPORARY_SNAPSHOT_SECONDS: u32 = 120;
 
 impl ControlHandle {
     /// Creates the volume `new` as a clone of `from`, in any group. Its backing store and geometry are those of the
@@ -22,6 +26,40 @@ impl ControlHandle {
         let request = format!("clone {from} to volume {}", new.name);
         let cloned = self.clone_in_steps(from, new, node, &request).await;
         cloned.map_err(|error| ApiError { request, ..error })
+    }
+
+    /// Creates the volume `new` as a clone of the current contents of `source`. It takes a temporary snapshot, and deletes
+    /// that whether or not the clone succeeds.
+    pub async fn clone_current(
+        &self,
+        source: &VolumeName,
+        new: NewVolume,
+        node: Option<NodeId>,
+    ) -> Result<Applied, ApiError> {
+        let request = format!("clone {source} to volume {}", new.name);
+        let as_request = |error| ApiError { request: request.clone(), ..error };
+        self.state().catalog().find_volume(source).map_err(|reason| reason.into_error(&request))?;
+        let group = source.group();
+        let tag = format!("{}clone-{:08x}", Temporaries::tag_prefix(&group), new.id.0.as_fields().0);
+        let tag = Name::parse(&tag)
+            .map_err(|error| ApiError::new(ApiErrorKind::Invalid, &request, error.to_string()))?;
+        let snapshot = SnapshotName { group: group.clone(), snapshot: tag.clone() };
+        let from = SnapshotVolumeName {
+            snapshot: snapshot.clone(),
+            volume: Name::parse(name_in_group(source)).ok(),
+        };
+        let temporaries = |step| Action::Temporaries { group: group.clone(), tag: tag.clone(), step };
+
+        let internal = self.without_actor();
+        let begin = TemporariesStep::Begin { lifetime_seconds: TEMPORARY_SNAPSHOT_SECONDS };
+        internal.submit(temporaries(begin)).await.map_err(as_request)?;
+        let cloned = match internal.submit(Action::CreateSnapshot { snapshot, id: None }).await {
+            Ok(_) => self.clone_volume(from, new, node).await,
+            Err(error) => Err(error),
+        };
+        // If this fails, the snapshot expires.
+        let _ = internal.submit(temporaries(TemporariesStep::End { keep_volume: true })).await;
+        cloned.map_err(as_request)
     }
 
     /// Exports `from` through `target`, read-only. `id` is a new UUID for the attachment.

@@ -37,6 +37,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         origin: state.catalog().source_of(volume),
         flattened_from: volume.flattened_from.as_deref().map(String::from),
         operation: state.flattening_of(volume.id).map(|operation| operation.id),
+        redundancy: ashlar_api::RedundancyView::of(group),
         protected: state.is_protected(volume),
         snapshots: group.snapshots_of(volume.id).count() as u64,
         space: live.storage.volumes.get(&volume.id).copied().unwrap_or_default(),

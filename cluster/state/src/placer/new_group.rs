@@ -14,7 +14,7 @@ use crate::{
 use crate::{Backing, ErrorCode};
 
 /// Replica count of a new group that spans nodes, if there are enough failure domains.
-const REPLICAS_DEFAULT: u8 = 3;
+pub const REPLICAS_DEFAULT: u8 = 3;
 
 /// A new group gets one lane for this many bytes of its first volume.
 const BYTES_PER_LANE: u64 = 256 << 30;
@@ -104,8 +104,12 @@ impl Placer<'_> {
         }
         let erasure_code = new.erasure_code;
         erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain))?;
-        let replicas = requested_replicas(new.replicas, erasure_code, &failure_domain)?
-            .unwrap_or_else(|| self.default_replicas(&failure_domain));
+        let replicas =
+            requested_replicas(new.replicas, erasure_code, &failure_domain)?.unwrap_or_else(|| {
+                // A request to spread over racks or sites must not silently get a single copy.
+                let fewest = if matches!(failure_domain, FailureDomain::Label(_)) { 2 } else { 1 };
+                self.default_replicas(&failure_domain).max(fewest)
+            });
         let policy @ Policy { min_replicas, .. } = policy_of(new, &failure_domain, replicas, self.devices)?;
 
         let is_up = |node: NodeId| {

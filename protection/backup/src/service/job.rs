@@ -187,7 +187,11 @@ impl Job {
                         self.number
                     )
                 });
-                let remarks: Vec<String> = lost.into_iter().chain(sink.remarks.take()).collect();
+                let redundancy =
+                    self.control.state().catalog().groups().get(to).and_then(ashlar_api::RedundancyView::of);
+                let redundancy = redundancy.map(|redundancy| format!("the group has {redundancy}"));
+                let remarks: Vec<String> =
+                    lost.into_iter().chain(sink.remarks.take()).chain(redundancy).collect();
                 Ok((!remarks.is_empty()).then(|| remarks.join("; ")))
             }
             BackupTask::Verify { backup, id } => {
