@@ -19,7 +19,7 @@ pub(crate) enum PlanCommand {
         /// A name for the node
         node: String,
         /// Total size of its devices; by default that of the largest node
-        #[arg(long, value_name = "SIZE")]
+        #[arg(long, value_name = "SIZE", value_parser = Bytes::parse_option)]
         capacity: Option<Bytes>,
         /// A label of the node (repeatable)
         #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]

@@ -57,3 +57,26 @@ fn a_new_group_gets_its_options_and_its_preferred_node_if_that_is_suitable() {
     third.stop();
     assert_eq!(create("down", &down), name_of(&first));
 }
+
+#[test]
+fn a_default_that_lacks_replicas_is_reported() {
+    let dirs = ["a", "b"].map(member);
+    let first = dirs[0].start();
+    let second = join(&dirs[1], &first);
+    let add_device = |node: &Node, dir: &NodeDir| {
+        run(node, &format!("device add {} --size 1GiB", dir.path("disk").display()))
+    };
+    add_device(&first, &dirs[0]);
+    let import = format!("volume import {} imported", dirs[0].image("image", 4096).display());
+    for line in ["volume create db --size 1MiB", "volume clone db copy", import.as_str()] {
+        let output = run(&first, line);
+        assert!(output.contains("has 1 instead of 2 replicas"), "{line}: {output}");
+    }
+    assert!(run(&first, "events").contains("Group db has 1 instead of 2 replicas"));
+    assert!(!run(&first, "volume create chosen --size 1MiB --replicas 1").contains("warning"));
+
+    add_device(&second, &dirs[1]);
+    let output = run(&second, "volume create full --size 1MiB");
+    assert!(output.contains("2 replicas spread by node") && !output.contains("warning"), "{output}");
+    assert!(run(&second, "group set db --replicas 2").contains("spread by node"));
+}

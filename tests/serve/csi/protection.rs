@@ -122,3 +122,23 @@ async fn deletion_leaves_only_volume_snapshots_and_backups() {
     let backups = fixture.run("backup list");
     assert!(backups.contains("acme.csi-plain@") && backups.contains("acme.csi-kept@"), "{backups}");
 }
+
+#[tokio::test]
+async fn a_protected_clone_of_a_template_survives_its_claim_unchanged() {
+    let fixture = Fixture::in_project(Some("acme"));
+    for line in ["volume create debian --size 1MiB", "snapshot create debian@v1", "template offer debian@v1"]
+    {
+        fixture.run(line);
+    }
+    let csi = fixture.driver("a");
+    let parameters = map(&[("snapshot", "debian@v1"), ("labels", "tier=gold")]);
+    let id = csi.create(CreateVolumeRequest { parameters, ..new_volume("v") }).await.unwrap().volume_id;
+    // With a snapshot, the driver would rename the volume and remove its labels.
+    fixture.run("snapshot create acme.csi-v@kept");
+    fixture.run("group protect acme.csi-v");
+    assert_eq!(csi.delete(&id).await, Err(Code::FailedPrecondition));
+    let volume = fixture.node.client.volume("acme.csi-v").unwrap();
+    assert_eq!((volume.origin.as_deref(), volume.labels["tier"].as_str()), (Some("debian@v1"), "gold"));
+    fixture.run("group unprotect acme.csi-v");
+    csi.delete(&id).await.unwrap();
+}

@@ -4,6 +4,7 @@ mod control_shares;
 mod quota;
 mod routes;
 mod shares;
+mod templates;
 mod tenants;
 mod walk;
 

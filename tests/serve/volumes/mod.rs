@@ -6,5 +6,6 @@ mod log_structured;
 mod orchestrators;
 mod qos;
 mod refusals;
+mod safeguards;
 mod striping;
 mod thin;

@@ -92,3 +92,26 @@ fn transfer_and_backup_continue_without_a_volume_that_is_deleted_meanwhile() {
     a.run("mirror sync vm");
     b.assert_replica_has(&contents);
 }
+
+#[test]
+fn a_protected_replica_follows_its_primary_but_loses_no_volume_or_protected_snapshot() {
+    let (a, b, mut contents) = Site::mirrored_pair();
+    let client = &b.node().client;
+    let log = client.volume("vm/log").unwrap().id;
+    b.run("group protect vm");
+    a.run("volume delete vm/log -y");
+    contents.remove("log");
+    a.run("mirror sync vm");
+    let point = client.snapshots(Some("vm")).unwrap().snapshots.pop().unwrap().name;
+    b.run(&format!("snapshot protect {point}"));
+    for tag in 3..7 {
+        a.write(&mut contents, "data", 0, 4096, tag);
+        a.run("mirror sync vm");
+    }
+    b.assert_replica_has(&contents);
+    a.run("mirror failover vm");
+    b.run("mirror disable vm -y");
+    assert!(client.snapshot(&point).unwrap().protected);
+    assert!(client.volumes_of("vm").unwrap().volumes.iter().any(|volume| volume.id == log));
+    b.refuses("group delete vm --force -y", "group vm is protected");
+}

@@ -1,0 +1,110 @@
+//! Defaults, prompts and refusals that guard against an operator's mistakes.
+
+use crate::harness::node::{NodeDir, cli_ok};
+use crate::protection::mirror::site::{Contents, MIB, Site};
+
+#[test]
+fn default_target_names_differ_between_clusters_unless_the_prefix_is_set() {
+    let [east, west, chosen] = ["", "", "[targets]\nprefix = \"2014-08.com.example:a\"\n"].map(|table| {
+        let dir = NodeDir::new();
+        dir.replace_prefix(table);
+        let node = dir.start();
+        cli_ok(&node, &["target", "create", "db"]);
+        ["nqn", "iqn"].map(|name| cli_ok(&node, &["target", "show", "db", "--print", name]))
+    });
+    assert!(east[0] != west[0] && east[1] != west[1], "{east:?} {west:?}");
+    assert_eq!(chosen, ["nqn.2014-08.com.example:a:db\n", "iqn.2014-08.com.example:a:db\n"]);
+
+    let dir = NodeDir::new();
+    dir.replace_prefix("[targets]\nprefix = \"east\"\n");
+    assert!(dir.expect_startup_error(2).contains("not a valid target prefix"));
+}
+
+#[test]
+fn prompts_say_what_would_be_lost() {
+    let site = Site::new();
+    let mut contents = Contents::new();
+    site.create(&mut contents, "data", MIB);
+    site.refuses("volume delete vm/data", "it holds no data");
+    site.refuses("group delete vm", "No data is lost");
+    site.write(&mut contents, "data", 0, 8192, 1);
+    site.refuses("volume delete vm/data", "its data is lost (8 KiB)");
+    site.refuses("group delete vm", "Their data is lost (8 KiB");
+    site.run("snapshot create vm@first");
+    site.refuses("volume delete vm/data", "these snapshots go with it: vm@first");
+    site.refuses("snapshot delete vm@first", "No data is lost");
+    site.write(&mut contents, "data", 0, 4096, 2);
+    site.refuses("snapshot delete vm@first", "This version of vm/data");
+    site.refuses("snapshot restore vm@first", "The writes to vm/data since snapshot vm@first");
+    site.run("snapshot create vm@second");
+    site.refuses("snapshot restore vm@first", "No data is lost, because snapshot vm@second");
+    site.run("snapshot restore vm@first -y");
+    site.refuses("snapshot delete vm@second", "This version of vm/data");
+
+    // The clone has no blocks of its own, but is the last user of those that it inherits.
+    site.run("volume clone vm@second heir");
+    site.refuses("group delete vm", "These clones keep their data: heir");
+    site.run("group delete vm -y");
+    site.refuses("volume delete heir", "its data is lost");
+}
+
+#[test]
+fn a_volume_is_cloned_and_snapshotted_without_a_snapshot_name() {
+    let site = Site::new();
+    let client = &site.node().client;
+    let mut contents = Contents::new();
+    site.create(&mut contents, "data", MIB);
+    site.write(&mut contents, "data", 0, 8192, 1);
+    site.run("group protect vm");
+    site.refuses("volume clone vm/data copy/data --replicas 3", "device");
+    site.refuses("volume clone vm/data vm/data", "already exists");
+    assert!(site.run("volume clone vm/data copy/data").contains("redundancy: 1 replica"));
+    site.write(&mut contents.clone(), "data", 0, 4096, 2);
+    site.assert_has("copy", &contents);
+    assert_eq!(client.snapshots(None).unwrap().snapshots, []);
+
+    let [first, second] = ["vm"; 2].map(|group| client.create_snapshot(group).unwrap().name);
+    assert!(first.starts_with("vm@2") && first != second, "{first} {second}");
+    for line in ["group unprotect vm", "group delete vm -y", "group delete copy -y"] {
+        site.run(line);
+    }
+    site.node().wait_until("no base is left", || client.groups().unwrap().groups.is_empty());
+}
+
+#[test]
+fn bad_input_is_refused() {
+    let site = Site::new();
+    for option in [
+        "volume create db --size",
+        "volume resize db --size",
+        "volume import file db --size",
+        "volume set db --bandwidth-max",
+        "device add file --size",
+        "plan add d --capacity",
+        "project create acme --quota",
+        "remote set b --quota",
+        "backup repository add r file:///r --bandwidth",
+    ] {
+        site.refuses(&format!("{option} 10"), "has no unit");
+    }
+
+    site.run("target create shared");
+    for host in ["one", "two"] {
+        site.run(&format!("host add {host} --nqn nqn.2014-08.com.example:{host}"));
+    }
+    let allowed = || site.node().client.target("shared").unwrap().hosts;
+    site.refuses("target allow shared one three two", "there is no host three");
+    assert!(allowed().is_empty());
+    site.run("target allow shared one two");
+    assert_eq!(allowed(), ["one", "two"]);
+
+    for line in ["volume create db --size 1MiB", "volume create db/db --size 1MiB", "snapshot create db@s"] {
+        site.run(line);
+    }
+    for line in ["volume clone db@s/db copy", "volume clone db copy", "snapshot restore db@s/db -y"] {
+        site.refuses(line, "matches two volumes");
+    }
+
+    site.run("node set test --label rack=1");
+    site.refuses("volume create spread --size 1MiB --failure-domain rack", "1 available");
+}
