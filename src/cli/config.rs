@@ -85,7 +85,9 @@ fn check(file: &Path, global: &Global) -> Result<(), CliError> {
         output::show(Format::Json, &report(file, &error), |_| String::new())?;
         return Err(invalid_config(&error, "nothing was changed"));
     }
-    let warnings = load(file, "nothing was changed")?.warnings();
+    let config = load(file, "nothing was changed")?;
+    crate::serve::target_prefix(&config).map_err(ashlar_client::ClientError::from)?;
+    let warnings = config.warnings();
     let report = Report { file: file.display().to_string(), valid: true, errors: Vec::new(), warnings };
     output::show(global.output, &report, |report| {
         let warnings = report.warnings.iter().map(|warning| format!("warning: {warning}\n"));
