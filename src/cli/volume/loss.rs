@@ -2,11 +2,11 @@
 //!
 //! An unknown figure never counts as zero: a prompt says that nothing is lost only if the cluster has confirmed that.
 
-use ashlar_api::{Backing, GroupView, SnapshotView, VolumeView};
-use ashlar_client::Client;
+use ashlar_api::{ApiError, Backing, ErrorCode, GroupView, SnapshotView, VolumeView};
+use ashlar_client::{Client, ClientError};
 use ashlar_config::Bytes;
 
-use crate::cli::error::{CliError, Exit};
+use crate::cli::error::CliError;
 use crate::cli::group::listed;
 use crate::cli::output::time_ago;
 
@@ -29,7 +29,9 @@ pub(crate) fn check_snapshot(snapshot: &SnapshotView) -> Result<(), CliError> {
 
 fn refusal(kind: &str, name: &str, property: &str, command: &str) -> CliError {
     let hint = format!("if the data is no longer needed, first run `ashlar {command} {name}`");
-    CliError::new(Exit::InUse, format!("{kind} {name} is {property}; nothing was changed"), hint)
+    let error =
+        ApiError::new(ErrorCode::Protected, "discard the data", format!("{kind} {name} is {property}"));
+    ClientError::from(error.hint(hint)).into()
 }
 
 /// Returns the amount of current data that is deleted with `volume`, in bytes, if that is known.

@@ -59,4 +59,10 @@ fn projects_can_only_list_and_clone_a_template() {
     rival.expect("volume clone vm@v1 rival.late", 4, "confined");
     site.run("group delete vm -y");
     site.assert_has("acme.vm", &contents);
+
+    // A flattened clone remembers its source, which is no template any more.
+    site.run("volume flatten acme.vm/data --watch");
+    site.node().wait_until("the former source is hidden", || {
+        acme.send("GET /v1/volumes/acme.vm%2Fdata").1.contains(r#""flattened_from":"(hidden)"#)
+    });
 }

@@ -56,7 +56,7 @@ fn a_volume_is_cloned_and_snapshotted_without_a_snapshot_name() {
     site.create(&mut contents, "data", MIB);
     site.write(&mut contents, "data", 0, 8192, 1);
     site.run("group protect vm");
-    site.refuses("volume clone vm/data copy/data --replicas 3", "device");
+    site.refuses("volume clone vm/data copy/data --replicas 3", "nothing was changed");
     site.refuses("volume clone vm/data vm/data", "already exists");
     assert!(site.run("volume clone vm/data copy/data").contains("redundancy: 1 replica"));
     site.write(&mut contents.clone(), "data", 0, 4096, 2);

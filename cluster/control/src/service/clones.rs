@@ -1,8 +1,8 @@
 //! The steps that create a clone, or attach a snapshot.
 
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Backing, Name, NewClone, NewVolume, NodeId, SnapshotName,
-    SnapshotVolumeName, Temporaries, TemporariesStep, VolumeId, VolumeName, name_in_group,
+    Action, ApiError, ApiErrorKind, Backing, Group, Name, NewClone, NewVolume, NodeId, SnapshotName,
+    SnapshotVolumeName, State, Temporaries, TemporariesStep, Volume, VolumeId, VolumeName, name_in_group,
 };
 use uuid::Uuid;
 
@@ -38,7 +38,8 @@ impl ControlHandle {
     ) -> Result<Applied, ApiError> {
         let request = format!("clone {source} to volume {}", new.name);
         let as_request = |error| ApiError { request: request.clone(), ..error };
-        self.state().catalog().find_volume(source).map_err(|reason| reason.into_error(&request))?;
+        let state = self.state();
+        let volume = state.catalog().find_volume(source).map_err(|reason| reason.into_error(&request))?;
         let group = source.group();
         let tag = format!("{}clone-{:08x}", Temporaries::tag_prefix(&group), new.id.0.as_fields().0);
         let tag = Name::parse(&tag)
@@ -50,15 +51,30 @@ impl ControlHandle {
         };
         let temporaries = |step| Action::Temporaries { group: group.clone(), tag: tag.clone(), step };
 
+        let take_snapshot = Action::CreateSnapshot { snapshot, id: None };
+        let mut steps = vec![take_snapshot.clone()];
+        if new.name.group() == group {
+            steps.push(clone_within_group(&from, &new));
+        } else {
+            let base = VolumeId(Uuid::new_v5(&new.id.0, b"base"));
+            let clone = inheriting(&state, &new, volume, volume.size_bytes, base);
+            steps.push(Action::CloneVolume(NewClone::base(base, from.clone())));
+            steps.push(trial_creation(clone, &state.catalog().groups()[&group]));
+        }
+        state.check_sequence(&steps, node).map_err(as_request)?;
+
         let internal = self.without_actor();
         let begin = TemporariesStep::Begin { lifetime_seconds: TEMPORARY_SNAPSHOT_SECONDS };
         internal.submit(temporaries(begin)).await.map_err(as_request)?;
-        let cloned = match internal.submit(Action::CreateSnapshot { snapshot, id: None }).await {
+        let cloned = match internal.submit(take_snapshot).await {
             Ok(_) => self.clone_volume(from, new, node).await,
             Err(error) => Err(error),
         };
         // If this fails, the snapshot expires.
-        let _ = internal.submit(temporaries(TemporariesStep::End { keep_volume: true })).await;
+        let ended = internal.submit(temporaries(TemporariesStep::End { keep_volume: true })).await;
+        if ended.is_ok() && cloned.is_err() {
+            self.forget_steps();
+        }
         cloned.map_err(as_request)
     }
 
@@ -94,43 +110,23 @@ impl ControlHandle {
             self.persist_snapshot(group.id, snapshot.id).await.map_err(|reason| reason.into_error(request))
         };
         if new.name.group() == from.snapshot.group {
-            let clone = NewClone {
-                id: new.id,
-                from: from.clone(),
-                name: new.name,
-                is_base: false,
-                read_only: new.read_only,
-            };
-            let action = Action::CloneVolume(clone);
+            let action = clone_within_group(&from, &new);
             self.confine(&action)?;
             state.check_limits(action.clone()).map_err(|reason| reason.into_error(request))?;
             persist().await?;
             return self.submit(action).await;
         }
-        let is_new_group = !state.catalog().groups().contains_key(&new.name.group());
-        let clone_of = |base| NewVolume {
-            backing: Backing::Log { thick: false },
-            size_bytes: Some(snapshot.volumes[&source.id]),
-            block_size_bytes: Some(source.block_size_bytes),
-            compression: new.compression.or(is_new_group.then_some(group.policy.compression)),
-            // All volumes of the source are large enough for these.
-            lanes: new.lanes.or(is_new_group.then_some(group.policy.lanes)),
-            parent: Some(base),
-            encrypt: new.encrypt || (is_new_group && group.is_encrypted()),
-            ..new.clone()
-        };
+        let clone_of = |base| inheriting(&state, &new, source, snapshot.volumes[&source.id], base);
         if let Some(base) = state.catalog().base_of(&from) {
             return self.submit_on(Action::CreateVolume(clone_of(base.id)), node).await;
         }
 
         let base = VolumeId(Uuid::new_v5(&new.id.0, b"base"));
         let create_base = Action::CloneVolume(NewClone::base(base, from.clone()));
-        // A refused clone must leave no base behind. The key of the source stands in for the one that is generated later.
-        let mut trial = clone_of(base);
-        trial.data_key = group.data_key.clone().filter(|_| trial.encrypt);
+        // A refused clone must leave no base behind.
         self.confine(&create_base)?;
         self.confine(&Action::CreateVolume(NewVolume { parent: None, ..clone_of(base) }))?;
-        state.check_sequence(&[create_base.clone(), Action::CreateVolume(trial)], node)?;
+        state.check_sequence(&[create_base.clone(), trial_creation(clone_of(base), group)], node)?;
         persist().await?;
         // An entry in a project's event log would reveal that no other project has cloned the template.
         let submitter =
@@ -144,4 +140,36 @@ impl ControlHandle {
             error.partial("the snapshot has a hidden base for clones now, which is deleted with the snapshot")
         })
     }
+}
+
+fn clone_within_group(from: &SnapshotVolumeName, new: &NewVolume) -> Action {
+    Action::CloneVolume(NewClone {
+        id: new.id,
+        from: from.clone(),
+        name: new.name.clone(),
+        is_base: false,
+        read_only: new.read_only,
+    })
+}
+
+/// Returns `new` as a volume that inherits `size_bytes` from `base`, which is a version of `source` in another group.
+fn inheriting(state: &State, new: &NewVolume, source: &Volume, size_bytes: u64, base: VolumeId) -> NewVolume {
+    let group = &state.catalog().groups()[&source.group()];
+    let is_new_group = !state.catalog().groups().contains_key(&new.name.group());
+    NewVolume {
+        backing: Backing::Log { thick: false },
+        size_bytes: Some(size_bytes),
+        block_size_bytes: Some(source.block_size_bytes),
+        compression: new.compression.or(is_new_group.then_some(group.policy.compression)),
+        // All volumes of the source are large enough for these.
+        lanes: new.lanes.or(is_new_group.then_some(group.policy.lanes)),
+        parent: Some(base),
+        encrypt: new.encrypt || (is_new_group && group.is_encrypted()),
+        ..new.clone()
+    }
+}
+
+/// Returns the creation of `clone` for a check. The key of `source` stands in for the one that is generated later.
+fn trial_creation(clone: NewVolume, source: &Group) -> Action {
+    Action::CreateVolume(NewVolume { data_key: source.data_key.clone().filter(|_| clone.encrypt), ..clone })
 }

@@ -125,6 +125,10 @@ error_codes! {
     "Too few devices, or nodes with a device, are usable for the requested replicas or shards. Restore or \
      add devices, or request less redundancy. `ashlar device list` shows their states.";
 
+    Protected = "protected", InUse,
+    "The request would destroy data of a protected group, a protected snapshot or a template. If that is \
+     intended, first run `ashlar group unprotect`, `ashlar snapshot unprotect` or `ashlar template withdraw`.";
+
     QuorumUnreachable = "quorum_unreachable", Unavailable,
     "The node cannot reach a majority of the voting nodes. Use another node, or restore the nodes that \
      `ashlar status` lists. If the effect is unknown, check the current state before you retry.";

@@ -3,7 +3,7 @@
 use super::State;
 use crate::error::conflict;
 use crate::model::event::Outcome;
-use crate::{Action, ApiErrorKind, Event, ImportPurpose, Name, Reason, Snapshot, SnapshotName, Volume};
+use crate::{Action, ErrorCode, Event, ImportPurpose, Name, Reason, Snapshot, SnapshotName, Volume};
 
 /// Checks that `snapshot` of `group` may be deleted, or lose a volume.
 pub(super) fn check_deletable(group: &Name, snapshot: &Snapshot) -> Result<(), Reason> {
@@ -13,7 +13,7 @@ pub(super) fn check_deletable(group: &Name, snapshot: &Snapshot) -> Result<(), R
         (false, false) => return Ok(()),
     };
     let name = format!("{group}@{}", snapshot.name);
-    Err(Reason::new(ApiErrorKind::InUse, format!("snapshot {name} is {property}"))
+    Err(Reason::new(ErrorCode::Protected, format!("snapshot {name} is {property}"))
         .hint(format!("if its data is no longer needed, first run `ashlar {command} {name}`")))
 }
 
@@ -58,7 +58,7 @@ impl State {
         if !self.catalog.groups().get(&group).is_some_and(|it| it.is_protected) {
             return Ok(());
         }
-        Err(Reason::new(ApiErrorKind::InUse, format!("group {group} is protected"))
+        Err(Reason::new(ErrorCode::Protected, format!("group {group} is protected"))
             .hint(format!("if the data is no longer needed, first run `ashlar group unprotect {group}`")))
     }
 
@@ -162,7 +162,8 @@ mod tests {
                 let stored = State::decode(&state.encode()).unwrap();
                 let result = submit(&mut state, N2, action.clone());
                 assert_eq!(result.is_err(), destroys[column], "{set:?}, {action:?}: {result:?}");
-                if result.is_err() {
+                if let Err(error) = result {
+                    assert_eq!(error.code, ErrorCode::Protected);
                     assert_eq!(state, stored);
                     perform(&mut state, N2, lift.clone());
                     perform(&mut state, N2, action.clone());

@@ -279,6 +279,13 @@ impl Tenancy<'_> {
             };
             catalog.dependencies(name).into_keys().filter(is_foreign).for_each(|other| link(other.as_str()));
             for volume in catalog.volumes_of(name) {
+                let former_source =
+                    volume.flattened_from.as_deref().and_then(|source| source.split_once('@'));
+                let former_source = former_source.and_then(|(group, _)| Name::parse(group).ok());
+                former_source
+                    .iter()
+                    .filter(|other| self.templates_of(other).next().is_none())
+                    .for_each(|other| link(other.as_str()));
                 catalog.children_of(volume.id).map(Volume::group).for_each(|other| link(other.as_str()));
                 exports.attachments(volume.id).iter().for_each(|(target, _)| link(target.as_str()));
             }

@@ -97,7 +97,7 @@ impl<'a> Requests<'a> {
             Action::CreateVolume(NewVolume { backing: Backing::Null, ..self.volume("null") }),
             Action::CreateHost(new_host("h")),
             Action::CreateTarget(new_target("t")),
-            Action::AllowHost { target: name("t"), host: name("h") },
+            Action::AllowHosts { target: name("t"), hosts: [name("h")].into() },
             project(ProjectAction::Create { limits, adopt: false }),
             Action::CreateTarget(new_target("acme.t")),
         ]
@@ -194,7 +194,7 @@ impl<'a> Requests<'a> {
             Action::AttachVolume { target: name("g"), volume: volume_name("null"), nsid: Some(1) },
             Action::DetachVolume { target: name("g"), volume: volume_name("absent") },
             Action::DetachSnapshot { target: name("absent"), from: source() },
-            Action::AllowHost { target: name("t"), host: name("absent") },
+            Action::AllowHosts { target: name("t"), hosts: [name("absent")].into() },
             Action::DenyHost { target: name("absent"), host: name("h") },
             Action::SetAnaState { target: name("t"), group: name("absent"), state: AnaState::Inaccessible },
             Action::CreateHost(NewHost { nqn: new_host("h").nqn, ..new_host("twin") }),
