@@ -151,6 +151,7 @@ fn requests() -> Seeds {
             force: false,
             identity: Default::default(),
             secret_hash: None,
+            replaces: None,
         })
     };
     let commands = [

@@ -3,26 +3,36 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use ashlar_api::{AddDeviceRequest, DeviceBackend, DeviceList, DeviceState, DeviceView};
+use ashlar_api::{
+    AddDeviceRequest, DeviceBackend, DeviceList, DeviceState, DeviceView, LossVerdict, RemovalMethod,
+    ReopenDeviceRequest, ReplaceDeviceRequest, ReplacementView,
+};
 use ashlar_client::Client;
 use ashlar_config::Bytes;
 use clap::{Args, Subcommand};
 use uuid::Uuid;
 
 use super::bind::Bind;
-use super::error::{CliError, Exit};
+use super::error::CliError;
 use super::output::{bytes_or_dash, fields, or_dash, time_ago};
 use super::{Global, operation, output, volume};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DeviceCommand {
-    /// Add a disk for log-structured volumes, or bring a missing or failed device back online
+    /// Add a disk for log-structured volumes
     Add(Add),
     /// List all devices
     #[command(visible_alias = "ls")]
     List,
     /// Show one device
     Show(Selector),
+    /// Replace a dead, failing or healthy disk, in the same bay or another
+    ///
+    /// Adds the new disk, and copies the data from the old one, or rebuilds it from other replicas. Loses no data
+    /// without --accept-loss. If the command is interrupted, repeat it.
+    Replace(Replace),
+    /// Bring a missing or failed device back online with its data; never formats a disk
+    Reopen(Reopen),
     /// Drain a device to the other devices and close it, or remove a closed device from the list
     #[command(visible_alias = "rm")]
     Remove(Remove),
@@ -51,16 +61,51 @@ pub(crate) struct Add {
 pub(crate) struct Selector {
     /// The device: its path on the node, or its UUID
     device: String,
-    /// The node that has the device; by default a path refers to the node that --api names
+    /// The node that has the device, if several nodes have a device at that path
     #[arg(long)]
     node: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Replace {
+    /// The old device: its path on the node, or its UUID
+    old: String,
+    /// The new disk, on the same node; it may have the path of the old one
+    new: PathBuf,
+    /// The node that has the old device, if several nodes have a device at that path
+    #[arg(long)]
+    node: Option<String>,
+    /// Create a sparse file of this size, such as 100GiB, unless the file exists
+    #[arg(long, value_parser = Bytes::parse_option)]
+    size: Option<Bytes>,
+    /// Erase a new disk that contains data. An active device of the node is never erased; it is used as it is
+    #[arg(long)]
+    force: bool,
+    /// Give up the data that only the missing old disk has; the prompt names that data
+    #[arg(long)]
+    accept_loss: bool,
+    /// Show what would happen and which data would be lost, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Show progress until the old disk can be unplugged
+    #[arg(long)]
+    watch: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Reopen {
+    #[command(flatten)]
+    device: Selector,
+    /// Where the disk is now; by default the recorded path. A copy of the disk is accepted too
+    #[arg(long)]
+    path: Option<PathBuf>,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Remove {
     #[command(flatten)]
     device: Selector,
-    /// Remove a failed or missing device, accepting the loss of data that has no other replica
+    /// Abandon a failed or missing device without a drain; the prompt says which data would be lost
     #[arg(long)]
     force: bool,
     /// Show progress until the operation ends
@@ -74,39 +119,34 @@ pub(crate) fn run(command: DeviceCommand, global: &Global) -> Result<(), CliErro
         DeviceCommand::Add(add) => add.run(global),
         DeviceCommand::List => output::show(global.output, &client.devices()?, list_table),
         DeviceCommand::Show(device) => output::show(global.output, &device.find(&client)?, show_table),
+        DeviceCommand::Replace(replace) => replace.run(global),
+        DeviceCommand::Reopen(reopen) => reopen.run(global),
         DeviceCommand::Remove(remove) => remove.run(global),
         DeviceCommand::Bind(bind) => bind.bind(),
         DeviceCommand::Unbind(bind) => bind.unbind(),
     }
 }
 
+/// Returns the name of a device in the API: a UUID, or an absolute path.
+fn api_name(device: &str) -> Result<String, CliError> {
+    match device.parse::<Uuid>() {
+        Ok(id) => Ok(id.to_string()),
+        Err(_) => volume::absolute_path(Path::new(device), "device"),
+    }
+}
+
 impl Selector {
     fn find(&self, client: &Client) -> Result<DeviceView, CliError> {
-        let key = match self.device.parse::<Uuid>() {
-            Ok(id) => id.to_string(),
-            Err(_) => volume::absolute_path(Path::new(&self.device), "device")?,
-        };
-        let Some(node) = &self.node else { return Ok(client.device(&key)?) };
-        let matches = |device: &DeviceView| {
-            device.node == *node && (device.path == key || device.id.to_string() == key)
-        };
-        // A drained device may still be listed under the path of its successor.
-        let found = client.devices()?.devices.into_iter().filter(matches);
-        found.min_by_key(|device| device.state == DeviceState::Removed).ok_or_else(|| {
-            let help = "run `ashlar device list` to see the existing devices";
-            CliError::new(Exit::NotFound, format_args!("node {node} has no device {key}"), help)
-        })
+        Ok(client.device_on(&api_name(&self.device)?, self.node.as_deref())?)
     }
 }
 
 impl Add {
     fn run(self, global: &Global) -> Result<(), CliError> {
         let path = volume::absolute_path(&self.path, "device")?;
-        if self.force {
-            output::confirm(
-                global.yes,
-                &format!("All data on {path} will be erased, unless it is a device of this node."),
-            )?;
+        if self.force && !global.yes {
+            let loss = global.client().disk_loss(&path, self.node.as_deref())?;
+            output::confirm(false, &output::printable(loss.summary))?;
         }
         let request = AddDeviceRequest {
             path,
@@ -121,23 +161,103 @@ impl Add {
     }
 }
 
-/// Message for a device that is removed by force.
-const FORCED_REMOVAL: &str = "will be removed; data that has no other replica will be lost";
+impl Replace {
+    fn run(self, global: &Global) -> Result<(), CliError> {
+        let client = global.client();
+        let mut request = ReplaceDeviceRequest {
+            path: volume::absolute_path(&self.new, "device")?,
+            size_bytes: self.size.map(Bytes::get),
+            force: self.force,
+            node: self.node,
+            accept_loss: None,
+            dry_run: true,
+        };
+        let plan = client.replace_device(&api_name(&self.old)?, &request)?;
+        client.forget_changes();
+        if self.dry_run {
+            return output::show(global.output, &plan, |plan| {
+                output::printable(format!("{} {}", describe_replacement(plan), plan.loss.summary))
+            });
+        }
+        // Otherwise the node refuses the request, and explains why.
+        if self.accept_loss || plan.loss.verdict == LossVerdict::None {
+            output::confirm_loss(global.yes, &describe_replacement(&plan), &plan.loss)?;
+            request.accept_loss = self.accept_loss.then_some(plan.loss.token);
+        } else {
+            // The risk may pass before the request arrives, and nobody has confirmed an erasure.
+            request.force &= global.yes || plan.erasure.is_none();
+        }
+        request.dry_run = false;
+        let replaced = client.replace_device(&plan.old_id.to_string(), &request)?;
+        if let Some(drain) = replaced.operation.filter(|_| self.watch) {
+            return operation::wait_or_show(client.operation(drain)?, true, global);
+        }
+        output::show(
+            global.output,
+            &replaced,
+            |ReplacementView { node, old_path, new_path, operation, .. }| {
+                let disks = format!("{old_path} of node {node} by {new_path}");
+                output::printable(match operation {
+                    Some(id) => format!(
+                        "replacing {disks}; leave the old disk connected until this ends: ashlar operation wait {id}"
+                    ),
+                    None => format!("replaced {disks}; wait for full redundancy with: ashlar status --watch"),
+                })
+            },
+        )
+    }
+}
+
+fn describe_replacement(plan: &ReplacementView) -> String {
+    let ReplacementView { node, old_path, new_path, .. } = plan;
+    let erasure = plan.erasure.as_ref().map(|it| format!("{} ", it.summary)).unwrap_or_default();
+    format!(
+        "{erasure}{new_path} replaces device {old_path} of node {node}, which {}.",
+        describe_removal(plan.method)
+    )
+}
+
+fn describe_removal(method: RemovalMethod) -> &'static str {
+    match method {
+        RemovalMethod::None => "holds no data, and will no longer be listed",
+        RemovalMethod::Drain => "will be drained and closed; volumes stay online",
+        RemovalMethod::Abandon => "will be abandoned for good",
+    }
+}
+
+impl Reopen {
+    fn run(self, global: &Global) -> Result<(), CliError> {
+        let client = global.client();
+        let path = self.path.map(|path| volume::absolute_path(&path, "device")).transpose()?;
+        let id = self.device.find(&client)?.id;
+        let device = client.reopen_device(&id.to_string(), &ReopenDeviceRequest { path })?;
+        output::show(global.output, &device, |device| {
+            format!("{} of node {} is {}", device.path, device.node, state(device))
+        })
+    }
+}
 
 impl Remove {
     fn run(self, global: &Global) -> Result<(), CliError> {
         let client = global.client();
         let device = self.device.find(&client)?;
-        let path = &device.path;
-        let effect = match device.state {
-            DeviceState::Active if self.force && device.fault.is_some() => FORCED_REMOVAL,
-            DeviceState::Active | DeviceState::Draining => "will be drained and closed; volumes stay online",
-            DeviceState::Failed if self.force => FORCED_REMOVAL,
-            DeviceState::Failed => "will be drained of all readable data and closed; volumes stay online",
-            DeviceState::Removed => "will be removed from the list; it holds no data",
+        let id = device.id.to_string();
+        let action =
+            |method| format!("Device {} of node {} {}.", device.path, device.node, describe_removal(method));
+        // A device that fails during the prompt is not abandoned, because the prompt has promised a drain.
+        let may_abandon = if self.force {
+            let plan = client.device_loss(&id)?;
+            output::confirm_loss(global.yes, &action(plan.method), &plan.loss)?;
+            plan.method == RemovalMethod::Abandon
+        } else {
+            let is_drained = device.state == DeviceState::Removed;
+            output::confirm(
+                global.yes,
+                &action(if is_drained { RemovalMethod::None } else { RemovalMethod::Drain }),
+            )?;
+            false
         };
-        output::confirm(global.yes, &format!("Device {path} {effect}."))?;
-        let Some(started) = client.remove_device(&device.id.to_string(), self.force)? else {
+        let Some(started) = client.remove_device(&id, may_abandon)? else {
             return output::show(global.output, &device, |device| format!("removed {}", device.path));
         };
         operation::wait_or_show(started, self.watch, global)

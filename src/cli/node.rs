@@ -238,11 +238,11 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
     // A node cannot remove itself.
     let client = client.without(&node.api_address.map(|it| it.to_string()).unwrap_or_default());
     warn_of_paths(name, global)?;
-    let loss = match force {
-        true => "; its replicas will be abandoned, and volumes that have no other will be unavailable",
-        false => "",
-    };
-    output::confirm(global.yes, &format!("Node {name} will be removed from the cluster for good{loss}."))?;
+    let action = format!("Node {name} will be removed from the cluster for good.");
+    match force {
+        true => output::confirm_loss(global.yes, &action, &client.node_loss(name)?)?,
+        false => output::confirm(global.yes, &action)?,
+    }
     let revokes = client.join_tokens().is_ok_and(|list| list.tokens.iter().any(|token| token.reusable));
     let removal = match client.remove_node(name, force) {
         // All other refusals come first, so that a node is not drained in vain.

@@ -76,6 +76,14 @@ pub(crate) fn confirm(yes: bool, action: &str) -> Result<(), CliError> {
     Err(CliError::new(Exit::Failed, "not confirmed; nothing was changed", ""))
 }
 
+/// Asks for the confirmation of `action`, and states its `loss`. With `yes`, a possible loss is printed as a warning.
+pub(crate) fn confirm_loss(yes: bool, action: &str, loss: &ashlar_api::DataLossView) -> Result<(), CliError> {
+    if yes && loss.verdict != ashlar_api::LossVerdict::None {
+        print_stderr(&printable(format!("warning: {}", loss.summary)));
+    }
+    confirm(yes, &printable(format!("{action} {}", loss.summary)))
+}
+
 /// Formats a table with a header. Columns are left-aligned, except for those in `right`.
 pub(crate) fn table<const N: usize>(header: [&str; N], right: &[usize], rows: Vec<[String; N]>) -> String {
     let mut table = Table::new();

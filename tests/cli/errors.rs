@@ -136,7 +136,6 @@ fn usage_errors() {
         "volume set db --iops-max 5k",
         "volume set db --bandwidth-max fast",
         "snapshot diff vm",
-        "device add disk0 --force",
         "device bind 3b",
         "target allow vm",
         "target create vm --listen somewhere",

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::harness::{ashlar, run, run_with};
+use super::harness::run_with;
 
 const UUID: &str = "00000000-0000-0000-0000-000000000009";
 
@@ -208,8 +208,9 @@ fn devices_are_added_and_removed() {
     let make = ["device", "add", "/srv/disk0", "--size", "64GiB"];
     let (_, _, requests) = run_with(&make, vec![(201, device("active"))], 0);
     assert_eq!(requests[0].1["size_bytes"], 64_u64 << 30);
-    let (_, stderr) = run(ashlar(&["device", "add", "/dev/x", "--force"]), 2);
-    assert!(stderr.contains("All data on /dev/x will be erased") && stderr.contains("--yes"), "{stderr}");
+    let loss = json!({ "verdict": "unknown", "summary": "Data may be lost.", "groups": [], "token": UUID });
+    let (_, stderr, _) = run_with(&["device", "add", "/dev/x", "--force"], vec![(200, loss.clone())], 2);
+    assert!(stderr.contains("Data may be lost.") && stderr.contains("--yes"), "{stderr}");
 
     let list = json!({ "devices": [device("active"), device("failed")] });
     let (stdout, _, _) = run_with(&["device", "list"], vec![(200, list)], 0);
@@ -246,8 +247,10 @@ PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE   NODE
     let (stdout, _, _) = run_with(&confirmed, vec![(200, device("removed")), (204, Value::Null)], 0);
     assert_eq!(stdout, "removed /dev/nvme1n1\n");
     let force = [&confirmed[..], &["--force"]].concat();
-    let (_, _, requests) = run_with(&force, vec![(200, device("failed")), (204, Value::Null)], 0);
-    assert!(requests[1].0.ends_with("?force=true"), "{requests:?}");
+    let plan = json!({ "method": "abandon", "loss": loss });
+    let (_, stderr, requests) =
+        run_with(&force, vec![(200, device("failed")), (200, plan), (204, Value::Null)], 0);
+    assert!(requests[2].0.ends_with("?force=true") && stderr.contains("Data may be lost."), "{requests:?}");
     // A device may be named by its UUID.
     let (_, _, requests) = run_with(&["device", "show", UUID], vec![(200, device("active"))], 0);
     assert_eq!(requests[0].0, format!("GET /v1/devices/{UUID}"));

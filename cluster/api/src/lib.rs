@@ -5,6 +5,7 @@
 
 mod check;
 mod cluster;
+mod devices;
 mod findings;
 mod healing;
 mod health;
@@ -25,6 +26,10 @@ pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
 pub use cluster::{
     CreateJoinTokenRequest, JoinTokenList, JoinTokenSummary, JoinTokenView, MemberList, MemberState,
     MemberView, RemovalView, UpdateNodeRequest,
+};
+pub use devices::{
+    DataLossView, DeviceRemovalView, GroupLossView, LossVerdict, RemovalMethod, ReopenDeviceRequest,
+    ReplaceDeviceRequest, ReplacementView,
 };
 pub use findings::{Definition, Finding, Remedy, RemedyTemplate, Severity, Subject, SubjectKind, codes};
 pub use healing::{

@@ -299,7 +299,7 @@ mod tests {
             node: None,
         };
         assert_eq!(client(&nodes).add_device(&request).unwrap_err().exit_code, EXIT_NO_NODE);
-        assert_eq!(client(&nodes).device("/dev/sda").unwrap_err().exit_code, EXIT_NO_NODE);
+        assert_eq!(client(&nodes).disk_loss("/dev/sda", None).unwrap_err().exit_code, EXIT_NO_NODE);
         assert_eq!(counts(&nodes), [0]);
     }
 }

@@ -7,10 +7,11 @@ use ashlar_api::{
     AddDeviceRequest, AllowHostRequest, AnaState, AnaStateRequest, AttachVolumeRequest, ChapRequest,
     CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateJoinTokenRequest,
     CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest, CreatedTokenView,
-    DeviceList, DeviceView, DiffView, EventList, EventQuery, ExplanationView, GroupList, GroupView, HostList,
-    HostView, JoinTokenList, JoinTokenSummary, JoinTokenView, LoadHistoryView, LoadView, MaintenanceRequest,
-    MemberList, MemberView, MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView,
-    PlannedChange, RemovalView, RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest,
+    DataLossView, DeviceList, DeviceRemovalView, DeviceView, DiffView, EventList, EventQuery,
+    ExplanationView, GroupList, GroupView, HostList, HostView, JoinTokenList, JoinTokenSummary,
+    JoinTokenView, LoadHistoryView, LoadView, MaintenanceRequest, MemberList, MemberView, MoveGroupRequest,
+    OperationList, OperationView, PinGroupRequest, PlanView, PlannedChange, RemovalView, RenameGroupRequest,
+    ReopenDeviceRequest, ReopenVolumeRequest, ReplaceDeviceRequest, ReplacementView, RestoreSnapshotRequest,
     SalvageRequest, SalvageView, Selector, SnapshotList, SnapshotView, StatusView, TargetList, TargetView,
     TokenList, TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
     UpdateVolumeRequest, VolumeList, VolumeView,
@@ -19,6 +20,11 @@ use ashlar_api::{
 /// Appends the query for `selector` to `path`.
 pub(crate) fn with_selector(path: &str, selector: Option<&Selector>) -> String {
     selector.map_or_else(|| path.to_owned(), |it| format!("{path}?selector={}", segment(&it.to_string())))
+}
+
+/// Returns the query string that selects `node`, if there is one.
+fn node_query(node: Option<&str>) -> String {
+    node.map(|node| format!("?node={}", segment(node))).unwrap_or_default()
 }
 
 impl Client {
@@ -342,7 +348,37 @@ impl Client {
 
     /// `GET /v1/devices/{device}`: by UUID or path
     pub fn device(&self, device: &str) -> Reply<DeviceView> {
-        self.for_path(device.contains(['/', ':'])).get(&format!("/v1/devices/{}", segment(device)))
+        self.device_on(device, None)
+    }
+
+    /// `GET /v1/devices/{device}`: among the devices of `node`, or of all nodes
+    pub fn device_on(&self, device: &str, node: Option<&str>) -> Reply<DeviceView> {
+        self.get(&format!("/v1/devices/{}{}", segment(device), node_query(node)))
+    }
+
+    /// `POST /v1/devices/{device}/replace`
+    pub fn replace_device(&self, device: &str, request: &ReplaceDeviceRequest) -> Reply<ReplacementView> {
+        self.send(Method::POST, &format!("/v1/devices/{}/replace", segment(device)), request)
+    }
+
+    /// `POST /v1/devices/{device}/reopen`
+    pub fn reopen_device(&self, device: &str, request: &ReopenDeviceRequest) -> Reply<DeviceView> {
+        self.send(Method::POST, &format!("/v1/devices/{}/reopen", segment(device)), request)
+    }
+
+    /// `GET /v1/devices/{device}/loss`
+    pub fn device_loss(&self, device: &str) -> Reply<DeviceRemovalView> {
+        self.get(&format!("/v1/devices/{}/loss", segment(device)))
+    }
+
+    /// `GET /v1/disks/{path}/loss`
+    pub fn disk_loss(&self, path: &str, node: Option<&str>) -> Reply<DataLossView> {
+        self.for_path(node.is_none()).get(&format!("/v1/disks/{}/loss{}", segment(path), node_query(node)))
+    }
+
+    /// `GET /v1/nodes/{name}/loss`
+    pub fn node_loss(&self, name: &str) -> Reply<DataLossView> {
+        self.get(&format!("/v1/nodes/{}/loss", segment(name)))
     }
 
     /// `POST /v1/devices`
@@ -354,7 +390,7 @@ impl Client {
     /// removed.
     pub fn remove_device(&self, device: &str, force: bool) -> Reply<Option<OperationView>> {
         let path = format!("/v1/devices/{}?force={force}", segment(device));
-        let body = self.for_path(device.contains(['/', ':'])).request(Method::DELETE, &path, Vec::new())?;
+        let body = self.request(Method::DELETE, &path, Vec::new())?;
         if body.is_empty() { Ok(None) } else { self.parse(&path, &body).map(Some) }
     }
 

@@ -15,7 +15,7 @@ use crate::model::storage::location::Location;
 use crate::tombstones::Tombstones;
 use crate::{
     ApiErrorKind, DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, ErasureCode, ErrorCode, Event,
-    IMAGE_PATH_BYTES_MAX, Map, NewDevice, Node, NodeId, Reason, is_same_disk,
+    IMAGE_PATH_BYTES_MAX, Map, NewDevice, Node, NodeId, Reason, ReplacedDevice, is_same_disk,
 };
 
 /// Maximum number of former paths recorded per device.
@@ -139,7 +139,12 @@ impl Devices {
                 .hint("specify the size of the file to create, e.g. --size 100GiB"));
         };
         check_device(&new.path, size_bytes)?;
-        if self.at(node, &new.path).is_some_and(Device::claims_path) {
+        if let Some(old) = new.replaces
+            && self.find(old)?.node != node
+        {
+            return Err(Reason::new(ApiErrorKind::Conflict, format!("device {old} belongs to another node")));
+        }
+        if self.at(node, &new.path).is_some_and(|it| it.claims_path() && new.replaces != Some(it.id)) {
             return Err(Reason::new(
                 ApiErrorKind::Exists,
                 format!("{} is already a device of this node", new.path),
@@ -150,6 +155,10 @@ impl Devices {
 
     /// Adds a device that [`Self::check_new`] has accepted. It replaces the record of a removed one at its path.
     pub(crate) fn add(&mut self, node: NodeId, new: &NewDevice, size_bytes: u64, time_ms: u64) -> Event {
+        let replaces = new.replaces.map(|id| ReplacedDevice { id, path: self.devices[&id].path.clone() });
+        if let Some(old) = replaces.as_ref().filter(|old| is_same_disk(&old.path, &new.path)) {
+            self.mark(old.id, |old| old.displaced |= old.is_open());
+        }
         if let Some(before) = self.at(node, &new.path).filter(|device| !device.displaced) {
             assert!(!before.is_open(), "two open devices would claim one path");
             self.remove(before.id);
@@ -168,6 +177,7 @@ impl Devices {
             former_paths: Vec::new(),
             is_abandoned: false,
             is_ahead: false,
+            replaces,
         };
         self.insert(device);
         Event::DeviceAdded { device: new.id }
@@ -182,15 +192,23 @@ impl Devices {
     }
 
     /// Completes a drain. The device becomes removed, or returns to its previous state if the drain `failed`.
-    pub(crate) fn finish_drain(&mut self, id: Uuid, failed: bool) -> Option<Event> {
-        let device = self.devices.get(&id).filter(|device| device.state == DeviceState::Draining)?;
+    /// A drained device that has a replacement loses its record too.
+    pub(crate) fn finish_drain(&mut self, id: Uuid, failed: bool) -> Vec<Event> {
+        let Some(device) = self.devices.get(&id).filter(|device| device.state == DeviceState::Draining)
+        else {
+            return Vec::new();
+        };
+        if !failed && self.of_node(device.node).any(|new| new.is_replacement_of(id)) {
+            self.remove(id);
+            return vec![Event::DeviceClosed { device: id }, Event::DeviceRemoved { device: id }];
+        }
         let state = match (failed, &device.failure) {
             (false, _) => DeviceState::Removed,
             (true, None) => DeviceState::Active,
             (true, Some(_)) => DeviceState::Failed,
         };
         self.update(id, |device| device.state = state);
-        (!failed).then_some(Event::DeviceClosed { device: id })
+        Vec::from_iter((!failed).then_some(Event::DeviceClosed { device: id }))
     }
 
     /// Records the first failure of an open device. A drain continues.
@@ -346,17 +364,23 @@ impl Devices {
     }
 }
 
+/// Validates a device's path without accessing the device.
+pub fn check_device_path(path: &str) -> Result<(), Reason> {
+    if !is_absolute(path) || path.len() > IMAGE_PATH_BYTES_MAX || path.contains('\0') {
+        return Err(Reason::new(
+            ApiErrorKind::Invalid,
+            "the device path must be absolute or a PCI address, and have at most 4096 bytes and no NUL byte",
+        ));
+    }
+    Ok(())
+}
+
 /// Validates a device's path and size without accessing the device.
 fn check_device(path: &str, size_bytes: u64) -> Result<(), Reason> {
-    let invalid = |cause: String| Err(Reason::new(ApiErrorKind::Invalid, cause));
-    if !is_absolute(path) || path.len() > IMAGE_PATH_BYTES_MAX || path.contains('\0') {
-        return invalid(
-            "the device path must be absolute or a PCI address, and have at most 4096 bytes and no NUL byte"
-                .into(),
-        );
-    }
+    check_device_path(path)?;
     if size_bytes < DEVICE_BYTES_MIN {
-        return invalid(format!("the device has {size_bytes} bytes; the minimum is {DEVICE_BYTES_MIN}"));
+        let cause = format!("the device has {size_bytes} bytes; the minimum is {DEVICE_BYTES_MIN}");
+        return Err(Reason::new(ApiErrorKind::Invalid, cause));
     }
     Ok(())
 }

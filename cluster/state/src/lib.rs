@@ -45,7 +45,7 @@ pub use ashlar_crypto::wrap::MasterKey;
 pub use backups::Backups;
 pub use catalog::Catalog;
 pub use catalog::index::Usage;
-pub use devices::Devices;
+pub use devices::{Devices, check_device_path};
 pub use error::{ApiError, ApiErrorKind, ErrorCode, ErrorEffect, FAILURE_BYTES_MAX, Reason};
 pub use event_log::EventLog;
 pub use exports::Exports;
@@ -131,7 +131,7 @@ pub use model::security::nvme::{Dhchap, DhchapPair, NvmeKeyChange, NvmeSecurityA
 pub use model::storage::clone::ANCESTORS_MAX;
 pub use model::storage::dedup::{BLOCK_STORE_BYTES, DedupRole};
 pub use model::storage::device::{
-    DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, is_same_disk, state_area_bytes,
+    DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, ReplacedDevice, is_same_disk, state_area_bytes,
 };
 pub use model::storage::erasure::{ErasureCode, PARITY_SHARDS_MAX, SHARDS_MAX};
 pub use model::storage::group::{

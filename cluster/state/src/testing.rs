@@ -65,6 +65,7 @@ pub fn new_device(path: &str) -> NewDevice {
         force: false,
         identity: Default::default(),
         secret_hash: None,
+        replaces: None,
     }
 }
 

@@ -306,7 +306,7 @@ fn restore_in_a_rolled_back_state_spares_the_writes_of_hosts() {
     std::fs::copy(&old_state, &state).unwrap();
 
     let node = dir.start();
-    assert!(run(&node, "status").contains("has a newer control state"));
+    assert!(run(&node, "status").contains("device_ahead"));
     node.stop();
     let node = dir.start_with(serve(&dir, &["--drop-newer"]));
     node.await_remedy(&codes::backups::RESTORE_SUSPENDED, 1).follow(&node, &[]);

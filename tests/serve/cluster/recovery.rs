@@ -225,7 +225,7 @@ fn rival_recoveries_open_no_group_and_can_be_merged() {
     let mut former = serve(&dirs[2], &[]).stderr(std::process::Stdio::null()).spawn().unwrap();
     rival.stop();
     let rival = dirs[1].start_with(serve(&dirs[1], &["--join", &join_token(&first)]));
-    assert!(run(&rival, "status").contains("has a newer control state"));
+    assert!(run(&rival, "status").contains("device_ahead"));
     assert_eq!(first.client.group("db").unwrap().health, Health::Unavailable);
     former.kill().and_then(|()| former.wait()).unwrap();
 

@@ -76,6 +76,7 @@ fn a_new_node_takes_the_place_of_a_lost_one() {
     assert_fails(&second, &format!("node remove {name} --yes"), 4, "--force");
     let dir = member("d");
     let new = join(&dir, &second);
+    assert_fails(&second, &format!("node remove {name} --force"), 2, "No data will be lost");
     run_eventually(&second, &format!("node remove {name} --force --yes"));
     assert!(run(&third, "status").contains("Add a storage node"));
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use ashlar_api::{Backing, Phase};
+use ashlar_api::{Backing, Phase, codes};
 use ashlar_client::Client;
 use ashlar_client::credentials::Credentials;
 use ashlar_engine::format::store::{DeviceSecret, Superblock};
@@ -19,7 +19,7 @@ use crate::harness::slots::superblock_of;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-fn text(path: &Path) -> &str {
+pub(super) fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
@@ -35,7 +35,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Writes a configuration with a `[[device]]` file of 1 GiB for each of `files`.
-fn configure(dir: &NodeDir, files: &[&Path]) {
+pub(super) fn configure(dir: &NodeDir, files: &[&Path]) {
     dir.configure(&["127.0.0.1:0"], "127.0.0.1:0");
     let entries = files.iter().map(|file| format!("[[device]]\nfile = {file:?}\nsize = \"1GiB\"\n"));
     let text = fs::read_to_string(dir.config()).unwrap() + &entries.collect::<String>();
@@ -43,7 +43,7 @@ fn configure(dir: &NodeDir, files: &[&Path]) {
 }
 
 /// Attaches `volumes` to target `t`, and fills the first block of each with its namespace id.
-fn fill(node: &Node, volumes: &[&str]) {
+pub(super) fn fill(node: &Node, volumes: &[&str]) {
     node.target("t", volumes);
     let mut host = node.connect("t");
     for nsid in 1..=volumes.len() as u32 {
@@ -52,14 +52,14 @@ fn fill(node: &Node, volumes: &[&str]) {
     }
 }
 
-fn create_and_fill(node: &Node) {
+pub(super) fn create_and_fill(node: &Node) {
     node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(MIB))).unwrap();
     fill(node, &["db"]);
 }
 
 /// Waits until the first `count` namespaces are served, and checks what [`fill`] wrote.
 #[track_caller]
-fn assert_filled(node: &Node, count: u32) {
+pub(super) fn assert_filled(node: &Node, count: u32) {
     for nsid in 1..=count {
         node.wait_until("the volume is online", || node.connect("t").flush(nsid) == Status::SUCCESS);
         let mut host = node.connect("t");
@@ -69,7 +69,7 @@ fn assert_filled(node: &Node, count: u32) {
 }
 
 fn warnings(node: &Node) -> String {
-    node.client.status().unwrap().warnings.join("\n")
+    node.findings().iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
 #[track_caller]
@@ -185,7 +185,7 @@ fn a_copy_of_a_device_is_neither_formatted_nor_preferred() {
     copy(&dir.path("original"), &b);
     let node = dir.start();
     assert!(warnings(&node).contains("cannot be distinguished"), "{}", warnings(&node));
-    cli_ok(&node, &["device", "add", text(&b)]);
+    node.await_remedy(&codes::devices::DEVICE_UNCONFIRMED, 2).follow(&node, &[("PATH", text(&b))]);
     assert_filled(&node, 1);
 }
 
@@ -204,8 +204,9 @@ fn an_outdated_copy_at_a_former_path_does_not_replace_a_late_device() {
     fs::rename(&moved, &old).unwrap();
     fs::rename(&new, &moved).unwrap();
     let node = dir.start();
-    assert!(warnings(&node).contains("outdated copy"), "{}", warnings(&node));
+    let remedy = node.await_remedy(&codes::devices::DEVICE_UNCONFIRMED, 1);
     fs::rename(&moved, &new).unwrap();
+    remedy.follow(&node, &[]);
     assert_filled(&node, 1);
 }
 
@@ -220,10 +221,9 @@ fn missing_device_rejoins_despite_a_replacement_at_its_path() {
     fs::rename(&path, &moved).unwrap();
     dir.image("disk", GIB);
     let node = dir.start();
-    let output = warnings(&node);
-    assert!(output.contains("a different disk") && !output.contains("--force"), "{output}");
+    let remedy = node.await_remedy(&codes::devices::DEVICE_MISSING, 1);
     cli_ok(&node, &["device", "add", text(&path)]);
-    cli_ok(&node, &["device", "add", text(&moved)]);
+    remedy.follow(&node, &[("PATH", text(&moved))]);
     assert_filled(&node, 1);
     assert_eq!(node.client.devices().unwrap().devices.len(), 2);
 }
@@ -277,11 +277,12 @@ fn configured_devices_that_are_late_are_reported_and_then_added() {
     let config = fs::read_to_string(dir.config()).unwrap();
     fs::write(dir.config(), format!("{config}[[device]]\npath = {disk:?}\n")).unwrap();
     let node = dir.start();
-    assert_eq!(warnings(&node).matches("was not added").count(), 2, "{}", warnings(&node));
+    let remedy = node.await_remedy(&codes::devices::DEVICE_NOT_ADDED, 1);
+    assert_eq!(node.findings().iter().filter(|it| it.code == remedy.finding.code).count(), 2);
     create_and_fill(&node);
     fs::create_dir(dir.path("mount")).unwrap();
     fs::rename(dir.image("arriving", GIB), &disk).unwrap();
-    node.wait_until("the warnings clear", || warnings(&node).is_empty());
+    remedy.follow(&node, &[]);
     assert_eq!(node.client.devices().unwrap().devices.len(), 3);
 }
 

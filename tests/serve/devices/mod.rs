@@ -4,3 +4,4 @@ mod faults;
 mod identity;
 mod older_formats;
 mod prerequisites;
+mod replacement;

@@ -48,15 +48,8 @@ fn unusable_configured_device_raises_a_warning() {
     let gone = dir.path("none/disk");
     fs::write(dir.config(), format!("{text}[[device]]\npath = {gone:?}\n")).unwrap();
     let mut node = dir.start();
-    let deadline = std::time::Instant::now() + crate::harness::node::TIMEOUT;
-    let warnings = loop {
-        let warnings = node.client.status().unwrap().warnings;
-        if !warnings.is_empty() || std::time::Instant::now() > deadline {
-            break warnings;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    };
-    assert!(warnings.len() == 1 && warnings[0].contains("none/disk was not added"), "{warnings:?}");
+    let finding = node.await_finding(&ashlar_api::codes::devices::DEVICE_NOT_ADDED);
+    assert!(finding.cause.contains("none/disk"), "{finding}");
     assert!(node.client.devices().unwrap().devices.is_empty());
     node.assert_running();
     node.stop();

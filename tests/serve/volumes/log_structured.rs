@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_api::{
     ApiErrorKind, AttachVolumeRequest, Backing, DeviceState, OperationState, UpdateVolumeRequest, VolumeView,
+    codes,
 };
 use ashlar_load::client::{Data, io};
 use ashlar_nvmeof::wire::Status;
@@ -286,8 +287,7 @@ fn configured_devices_are_added_once() {
     let mut node = dir.start();
     let fault = node.client.volume("db").unwrap().fault;
     assert!(fault.is_some(), "{fault:?}");
-    let warnings = node.client.status().unwrap().warnings;
-    assert!(warnings.iter().any(|line| line.contains("disk0")), "{warnings:?}");
+    node.await_finding(&codes::devices::DEVICE_MISSING);
     node.assert_running();
     // The device is used again as soon as it reappears.
     fs::rename(&moved, &path).unwrap();
@@ -363,8 +363,10 @@ fn lost_device_can_be_removed_by_force() {
     let (code, output) = node.cli(&["device", "remove", gone, "--yes"]);
     assert!(code == 3 && output.contains("missing") && output.contains("--force"), "{code} {output}");
     let (code, output) = node.cli(&["device", "remove", gone, "--force"]);
-    assert!(code == 2 && output.contains("data that has no other replica will be lost"), "{code} {output}");
-    assert_eq!(cli_ok(&node, &["device", "remove", gone, "--force", "--yes"]), format!("removed {gone}\n"));
+    assert!(code == 2 && output.contains("Data of groups kept, lost may be lost"), "{code} {output}");
+    assert!(
+        cli_ok(&node, &["device", "remove", gone, "--force", "--yes"]).contains(&format!("removed {gone}\n"))
+    );
     wait_until("the remaining volume is offline", || fault("kept").is_none());
     node.connect("t").assert_has(1, 7, 0xA7);
     assert!(fault("lost/a").is_some());
@@ -380,7 +382,7 @@ fn copy_state(dir: &NodeDir, from: &str, to: &str) {
 }
 
 fn is_older(node: &Node) -> bool {
-    cli_ok(node, &["status"]).contains("has a newer control state")
+    cli_ok(node, &["status"]).contains("device_ahead")
 }
 
 #[test]
@@ -407,16 +409,21 @@ fn shards_unknown_to_an_older_control_state_are_retained() {
     cli_ok(&node, &["group", "set", "db", "--ec", "2+1"]);
     cli_ok(&node, &["group", "optimize", "db", "--watch"]);
     node.stop();
-    copy_state(&dir, "control.redb", "newest");
 
     copy_state(&dir, "backup", "control.redb");
     let node = dir.start();
-    assert!(is_older(&node), "{}", node.log());
+    let remedy = node.await_remedy(&codes::devices::DEVICE_AHEAD, 1);
     node.stop();
 
-    copy_state(&dir, "newest", "control.redb");
-    let node = dir.start();
-    assert!(!is_older(&node));
+    fs::rename(dir.data(), dir.path("older data")).unwrap();
+    let entries =
+        ["disk0", "disk1", "disk2"].map(|name| format!("[[device]]\npath = {:?}\n", dir.path(name)));
+    fs::write(dir.config(), fs::read_to_string(dir.config()).unwrap() + &entries.concat()).unwrap();
+    let mut command = dir.command();
+    command.args(["--recover", "--yes"]);
+    let node = dir.start_with(command);
+    remedy.follow(&node, &[]);
+    wait_until("the group is not served", || node.client.volume("db").unwrap().fault.is_none());
     node.connect("t").assert_has(1, 0, 0xA0);
 }
 
@@ -450,7 +457,8 @@ fn data_unknown_to_an_older_control_state_is_retained() {
 
     copy_state(&dir, "backup", "control.redb");
     let node = dir.start();
-    assert!(is_older(&node) && node.client.volume("large").unwrap().fault.is_some());
+    let remedy = node.await_remedy(&codes::devices::DEVICE_AHEAD, 2);
+    assert!(node.client.volume("large").unwrap().fault.is_some());
     node.stop();
 
     // With the newest control state restored, nothing has been lost.
@@ -470,7 +478,7 @@ fn data_unknown_to_an_older_control_state_is_retained() {
     let mut command = dir.command();
     command.arg("--drop-newer");
     let node = dir.start_with(command);
-    assert!(!is_older(&node));
+    remedy.follow(&node, &[]);
     node.connect("t").assert_has(1, 0, 0xA0);
     let volumes = cli_ok(&node, &["volume", "list"]);
     assert!(
@@ -556,7 +564,7 @@ fn a_deleted_device_file_fails_and_its_data_can_be_moved() {
     let path = dir.path("disk0");
     let path = path.to_str().unwrap();
     fs::remove_file(path).unwrap();
-    wait_until("the deletion is not reported", || cli_ok(&node, &["status"]).contains("file was deleted"));
+    node.await_finding(&codes::devices::DEVICE_FAILED);
     assert_rejected(&node, &["device", "add", path], "stays open");
     add(&dir, &node, "disk1");
     cli_ok(&node, &["device", "remove", path, "--yes", "--watch"]);
@@ -583,13 +591,10 @@ fn a_copy_that_replaced_the_file_of_a_running_node_is_used_only_when_accepted() 
     node.crash();
 
     let node = dir.start();
-    wait_until("the status does not name the loss and its remedy", || {
-        let status = node.client.status().unwrap().warnings.join("\n");
-        status.contains("lacks the later writes") && status.contains("`ashlar device add PATH`")
-    });
+    let remedy = node.await_remedy(&codes::devices::DEVICE_UNCONFIRMED, 2);
     assert_eq!(state(&node), DeviceState::Failed);
     assert!(node.client.volume("db").unwrap().fault.is_some());
-    cli_ok(&node, &["device", "add", path]);
+    remedy.follow(&node, &[("PATH", path)]);
     assert_eq!(state(&node), DeviceState::Active);
     wait_until("the copy is not used", || node.client.device(path).unwrap().fault.is_none());
 }

@@ -149,6 +149,11 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("POST", "/v1/devices", ADMIN, Refused),
     ("GET", "/v1/devices/{device}", VIEWER, Refused),
     ("DELETE", "/v1/devices/{device}", ADMIN, Refused),
+    ("GET", "/v1/devices/{device}/loss", VIEWER, Refused),
+    ("POST", "/v1/devices/{device}/replace", ADMIN, Refused),
+    ("POST", "/v1/devices/{device}/reopen", ADMIN, Refused),
+    ("GET", "/v1/disks/{path}/loss", ADMIN, Refused),
+    ("GET", "/v1/nodes/{name}/loss", VIEWER, Refused),
     ("GET", "/v1/operations", VIEWER, Own),
     ("GET", "/v1/operations/{number}", VIEWER, OwnOperation),
     ("DELETE", "/v1/operations/{number}", OPERATOR, OwnOperation),
@@ -297,6 +302,26 @@ naming! {
     api::UpdateGroupRequest { dedup; compression, replicas, erasure_code, min_replicas, failure_domain, labels }
     api::UpdateHostRequest { ; limits, nqn, iqn, node }
     api::UpdateVolumeRequest { name; size_bytes, allow_shrink, limits }
+}
+
+impl RequestBody for api::ReplaceDeviceRequest {
+    fn reach(&self) -> Reach<'_> {
+        CLUSTER_WIDE
+    }
+
+    fn names_node_path(&self) -> bool {
+        true
+    }
+}
+
+impl RequestBody for api::ReopenDeviceRequest {
+    fn reach(&self) -> Reach<'_> {
+        CLUSTER_WIDE
+    }
+
+    fn names_node_path(&self) -> bool {
+        true
+    }
 }
 
 impl RequestBody for api::AddDeviceRequest {

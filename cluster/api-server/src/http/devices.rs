@@ -1,4 +1,4 @@
-//! `/v1/devices`
+//! `/v1/devices`, and the data that would be lost with a device, a disk or a node
 
 use axum::Json;
 use axum::extract::State;
@@ -9,28 +9,46 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use super::cluster::named_node;
+use super::cluster::{self, named_node};
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::{operations, report};
-use ashlar_api::{AddDeviceRequest, DeviceList, DeviceView, ErrorBody, OperationView};
-use ashlar_control::service::{ControlHandle, Scope, device_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Device, DeviceState};
+use ashlar_api::{
+    AddDeviceRequest, DataLossView, DeviceList, DeviceRemovalView, DeviceView, ErrorBody, OperationView,
+    ReopenDeviceRequest, ReplaceDeviceRequest, ReplacementView,
+};
+use ashlar_control::service::{ControlHandle, Scope, device_view, find_device, node_loss};
+use ashlar_state::{ApiError, Device};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
-    OpenApiRouter::new().routes(routes!(list, add)).routes(routes!(show, remove))
+    OpenApiRouter::new()
+        .routes(routes!(list, add))
+        .routes(routes!(show, remove))
+        .routes(routes!(replace))
+        .routes(routes!(reopen))
+        .routes(routes!(show_device_loss))
+        .routes(routes!(show_disk_loss))
+        .routes(routes!(show_node_loss))
 }
 
-/// Looks up a device by UUID, or by its path on this node.
-fn find<'a>(state: &'a ashlar_state::State, text: &str, what: &str) -> Result<&'a Device, ApiError> {
-    let found = match Uuid::parse_str(text) {
-        Ok(id) => state.devices().find(id).map_err(|reason| reason.into_error(what))?,
-        Err(_) => state.device_at(text).ok_or_else(|| {
-            ApiError::new(ApiErrorKind::NotFound, what, format!("this node has no device {text}"))
-                .hint("run `ashlar device list` to see the existing devices")
-        })?,
-    };
-    Ok(found)
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct NodeParams {
+    /// Name of the node on which to look up the path.
+    node: Option<String>,
+}
+
+/// Looks up a device by UUID, or by a path that only one device of `node`, or of the cluster, has.
+fn find(control: &ControlHandle, name: &str, node: Option<&str>, what: &str) -> Result<Device, ApiError> {
+    let node = named_node(control, node, what)?;
+    find_device(&control.state(), name, node).cloned().map_err(|reason| reason.into_error(what))
+}
+
+async fn view(control: &ControlHandle, device: &Device) -> Json<DeviceView> {
+    let state = control.state();
+    let live = report(control, &state, Scope::NONE).await;
+    Json(device_view(&state, &live, state.devices().all().get(&device.id).unwrap_or(device)))
 }
 
 /// List devices
@@ -50,17 +68,19 @@ async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
 #[utoipa::path(
     get, path = "/v1/devices/{device}", operation_id = "show_device",
     tag = "devices",
-    params(("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`")),
-    responses((status = 200, body = DeviceView), (status = 404, body = ErrorBody))
+    params(
+        ("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`"),
+        NodeParams
+    ),
+    responses((status = 200, body = DeviceView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn show(
     State(control): State<ControlHandle>,
     ApiPath(device): ApiPath<String>,
+    ApiQuery(params): ApiQuery<NodeParams>,
 ) -> Result<Json<DeviceView>, HttpError> {
-    let state = control.state();
-    let found = find(&state, &device, &format!("show device {device}"))?;
-    let live = report(&control, &state, Scope::NONE).await;
-    Ok(Json(device_view(&state, &live, found)))
+    let found = find(&control, &device, params.node.as_deref(), &format!("show device {device}"))?;
+    Ok(view(&control, &found).await)
 }
 
 /// Add a disk, or bring a known device that was missing or failed back online
@@ -115,21 +135,100 @@ async fn remove(
     ApiPath(device): ApiPath<String>,
     ApiQuery(params): ApiQuery<RemoveParams>,
 ) -> Result<Response, HttpError> {
-    let state = control.state();
-    let found = find(&state, &device, &format!("remove device {device}"))?;
-    let id = found.id;
-    let may_abandon = params.force || state.catalog().usage_of(found.node).log_volumes == 0;
-    let mut has_failed = found.state == DeviceState::Failed;
-    if found.state == DeviceState::Active && may_abandon {
-        // A missing device may never return, so mark it as failed.
-        has_failed = control.fail_missing_device(id).await?;
-    }
-    if found.state == DeviceState::Removed || has_failed && may_abandon {
-        control.submit(Action::RemoveDevice { device: id, force: params.force }).await?;
+    let found = find(&control, &device, None, &format!("remove device {device}"))?;
+    let Some(state) = control.remove_device(&found, params.force).await? else {
         return Ok(StatusCode::NO_CONTENT.into_response());
-    }
-    let applied = control.submit(Action::DrainDevice { device: id }).await?;
-    Ok(operations::started(&control, &applied.state, |kind| kind.drained_device() == Some(id))
+    };
+    Ok(operations::started(&control, &state, |kind| kind.drained_device() == Some(found.id))
         .await
         .into_response())
+}
+
+/// Replace a dead, failing or healthy device by another disk
+///
+/// Adds the new disk, and then drains the old device, or abandons it if its disk is missing. The request may be repeated
+/// after any interruption. It is refused if data may be lost, unless it has the token of that loss from a dry run.
+#[utoipa::path(
+    post, path = "/v1/devices/{device}/replace", operation_id = "replace_device",
+    tag = "devices", request_body = ReplaceDeviceRequest,
+    params(("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`")),
+    responses(
+        (status = 200, body = ReplacementView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)
+    )
+)]
+async fn replace(
+    Caller(control): Caller,
+    ApiPath(device): ApiPath<String>,
+    ApiJson(request): ApiJson<ReplaceDeviceRequest>,
+) -> Result<Json<ReplacementView>, HttpError> {
+    Ok(Json(control.replace_device(&device, Uuid::new_v4(), &request).await?))
+}
+
+/// Bring a missing or failed device back online with its data; never formats a disk
+#[utoipa::path(
+    post, path = "/v1/devices/{device}/reopen", operation_id = "reopen_device",
+    tag = "devices", request_body = ReopenDeviceRequest,
+    params(("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`")),
+    responses((status = 200, body = DeviceView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn reopen(
+    Caller(control): Caller,
+    ApiPath(device): ApiPath<String>,
+    ApiJson(request): ApiJson<ReopenDeviceRequest>,
+) -> Result<Json<DeviceView>, HttpError> {
+    let found = find(&control, &device, None, &format!("reopen device {device}"))?;
+    control.reopen_device(&found, request.path.as_deref()).await?;
+    Ok(view(&control, &found).await)
+}
+
+/// Get the data that the forced removal of a device would lose; changes nothing
+#[utoipa::path(
+    get, path = "/v1/devices/{device}/loss", tag = "devices",
+    params(("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`")),
+    responses(
+        (status = 200, body = DeviceRemovalView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)
+    )
+)]
+async fn show_device_loss(
+    State(control): State<ControlHandle>,
+    ApiPath(device): ApiPath<String>,
+) -> Result<Json<DeviceRemovalView>, HttpError> {
+    let what = format!("examine device {device}");
+    let found = find(&control, &device, None, &what)?;
+    Ok(Json(control.plan_forced_removal(&found).await.map_err(|reason| reason.into_error(what))?))
+}
+
+/// Get the data that adding a disk by force would erase; changes nothing
+///
+/// Without `node`, the disk is one of the responding node.
+#[utoipa::path(
+    get, path = "/v1/disks/{path}/loss", tag = "devices",
+    params(("path" = String, Path, description = "Path of the disk, with `/` encoded as `%2F`"), NodeParams),
+    responses((status = 200, body = DataLossView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
+)]
+async fn show_disk_loss(
+    State(control): State<ControlHandle>,
+    ApiPath(path): ApiPath<String>,
+    ApiQuery(params): ApiQuery<NodeParams>,
+) -> Result<Json<DataLossView>, HttpError> {
+    let what = format!("examine disk {path}");
+    let node = named_node(&control, params.node.as_deref(), &what)?.unwrap_or(control.state().local_node());
+    Ok(Json(control.plan_erasure(node, &path).await.map_err(|reason| reason.into_error(what))?))
+}
+
+/// Get the data that the forced removal of a node would lose; changes nothing
+#[utoipa::path(
+    get, path = "/v1/nodes/{name}/loss", tag = "cluster",
+    params(("name" = String, Path, description = "Name of the node")),
+    responses((status = 200, body = DataLossView), (status = 404, body = ErrorBody))
+)]
+async fn show_node_loss(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<DataLossView>, HttpError> {
+    let state = control.state();
+    let node = cluster::find(&state, &name, &format!("examine node {name}"))?.node_id;
+    let live = control.live(&state, Scope::Summary).await;
+    Ok(Json(node_loss(&state, &live, node)))
 }

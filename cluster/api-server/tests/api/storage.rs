@@ -134,11 +134,8 @@ fn failed_device_raises_a_warning() {
     block_on(server.control.submit(fail)).unwrap();
     let device = client.device(DISK).unwrap();
     assert_eq!((device.state, device.fault.as_deref()), (DeviceState::Failed, Some("a write failed")));
-    let warnings = client.status().unwrap().warnings;
-    assert!(
-        warnings.iter().any(|line| line.contains(DISK) && line.contains("a write failed")),
-        "{warnings:?}"
-    );
+    let findings = client.status().unwrap().findings;
+    assert!(findings.iter().any(|it| it.is(&codes::devices::DEVICE_FAILED)), "{findings:?}");
     expect_error(client.remove_device(DISK, false), 4, "only replica of data of these groups: db");
     assert_eq!(client.remove_device(DISK, true).unwrap(), None);
     assert!(client.devices().unwrap().devices.is_empty() && server.engine().devices.is_empty());

@@ -79,6 +79,7 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
     storage.groups.retain(|id, _| owns_group(id));
     storage.degraded.retain(|id, _| owns_group(id));
     storage.unavailable.retain(|id, _| owns_group(id));
+    storage.redundancy.retain(|id, _| owns_group(id));
     storage.scrubs.retain(|id, _| owns_group(id));
     storage.corruptions.retain(|id, _| owns_group(id));
     storage.moving.retain(|id, _| owns_group(id));
@@ -135,6 +136,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         faults,
         operations,
         degraded,
+        redundancy,
         unavailable,
         is_incomplete: _,
         scrubs,
@@ -157,6 +159,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.backends.extend(backends);
     total.faults.extend(faults);
     total.degraded.extend(degraded);
+    total.redundancy.extend(redundancy);
     total.unavailable.extend(unavailable);
     total.scrubs.extend(scrubs);
     total.low_space_nodes.extend(low_space_nodes);

@@ -56,9 +56,11 @@ pub use data_plane::{
     DataPlane, HealingReport, IoReport, IoSymptom, LastKnown, Live, LiveController, LiveSession, LiveTarget,
     LiveVhostDevice, Scope, SpaceHistory, Unanswered,
 };
+pub use devices::find_device;
 pub use erasure::check_conversion_space;
 pub use handle::{Applied, ClusterStatus, CommittedSteps, ControlHandle, MemberStatus};
 pub use healing_views::{add_loss_to_plan, explanation_view, healing_warnings, plan_view, rebuild_view};
+pub use health::node_loss;
 pub use health::{
     CUT_OFF_WARNING, NO_LEASE_WARNING, omit_effects_of_lost_quorum, single_points_of_failure, sole_paths,
     sole_relays,
@@ -73,6 +75,9 @@ pub use replica::AUDIT_TARGET;
 pub use salvage::plan_salvage;
 pub use space::last_known_usable_bytes;
 pub use startup::{NodeConfig, Startup};
+pub use storage::devices::{
+    DeviceFault, DeviceFaultKind, DeviceSurvey, DiskSurvey, LiveRedundancy, Presence,
+};
 pub use storage::transfer::{ChangesQuery, ImportWrite, SnapshotRead};
 pub use storage::{
     Diff, DiffQuery, DiskContents, FoundCopy, LiveStorage, LocalBoxFuture, LogClone, LogVolume, PoolSpace,

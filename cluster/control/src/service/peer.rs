@@ -52,6 +52,7 @@ impl Request {
                 | Self::Live(_)
                 | Self::PoolSpace { .. }
                 | Self::AwaitGroup { .. }
+                | Self::SurveyDevice { .. }
                 | Self::Diff(_)
                 | Self::SnapshotSpace { .. }
         )
@@ -360,6 +361,10 @@ impl<'a, E: Env> Peers<'a, E> {
             Request::AddDevice { path, size_bytes, force } => {
                 let id = random_uuid(self.replica.env());
                 Response::Device(devices::add(control, storage, id, path, size_bytes, force).await.map(Some))
+            }
+            Request::SurveyDevice { device } => Response::DeviceSurvey(storage.survey_device(device).await?),
+            Request::SurveyDisk { path } => {
+                Response::DiskSurvey(storage.survey_disk(&path).await, storage.inspect(&path).await)
             }
             Request::FailMissingDevice { device } => {
                 Response::Device(devices::fail_if_missing(control, storage, device).await)

@@ -188,10 +188,10 @@ impl<P: Platform> Node<P> {
     /// A target cannot listen at a configured address.
     pub async fn start(&self) -> Result<Addresses, CannotListen> {
         let (state, rejected) = self.monitor.locate_all(&self.control.state()).await;
-        for (id, cause) in &rejected {
+        for (id, fault) in &rejected {
             if let Some(device) = state.devices().all().get(id) {
-                tracing::error!(path = device.path, "cannot open device: {cause}");
-                self.storage.skip_device(*id, cause.clone());
+                tracing::error!(path = device.path, "cannot open device: {}", fault.cause);
+                self.storage.skip_device(*id, fault.clone());
             }
         }
         self.storage.start(&state, self.settings.drop_newer).await;
@@ -202,7 +202,7 @@ impl<P: Platform> Node<P> {
         self.groups.await_first_attempts().await;
         self.storage.resume_operations(&state);
         for volume in state.local_volumes().filter(|volume| is_resident(&state, volume)) {
-            match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()) {
+            match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()).map(|fault| &fault.cause) {
                 Some(cause) => {
                     tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
                     self.volumes.mark_offline(volume, cause.clone());
@@ -414,11 +414,11 @@ impl<P: Platform> Node<P> {
             faults: self.volumes.faults(),
             bad_links: crate::control::links::bad_links(&self.routes, state),
             findings: crate::control::links::findings(&self.routes, state),
-            warnings: self.monitor.warnings(),
             ..Live::default()
         };
         let node = state.membership().node_name(state.local_node());
         live.findings.extend(self.exports.findings(&node));
+        live.findings.extend(self.monitor.findings(state));
         let reports = match reports {
             Ok(reports) => reports,
             Err(finding) => {

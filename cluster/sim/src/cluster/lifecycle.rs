@@ -273,6 +273,7 @@ pub fn busy_successors(test: &str, seed: u64) -> Measured {
                 force: false,
                 identity: DiskIdentity::default(),
                 secret_hash: None,
+                replaces: None,
             };
             machine.call(async |control| control.submit(Action::AddDevice(new)).await.map(drop)).await
         }));

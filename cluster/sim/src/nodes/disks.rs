@@ -148,6 +148,7 @@ impl DiskAdmin {
             force: false,
             identity: DiskIdentity::default(),
             secret_hash: None,
+            replaces: None,
         };
         self.operator.create(Object::Device(id), Action::AddDevice(new)).await;
         self.devices.insert(id, disk);
@@ -230,7 +231,7 @@ impl DiskAdmin {
 
     /// Marks `device` as failed if the node reports it as missing, as `ashlar device remove --force` does.
     async fn fail_if_missing(&self, device: Uuid) -> Option<()> {
-        let cause = self.status().await?.1.storage.faults.remove(&device)?;
+        let cause = self.status().await?.1.storage.faults.remove(&device)?.cause;
         let fail = Action::Report(NodeReport::FailDevice { device, cause });
         self.machine.call(async |control| control.submit(fail).await.map(drop)).await?.ok()
     }

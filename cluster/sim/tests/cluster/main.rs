@@ -18,6 +18,7 @@ mod nodes;
 mod partial;
 mod recovery;
 mod refusals;
+mod remedies;
 mod sites;
 mod transfer;
 mod vhost;

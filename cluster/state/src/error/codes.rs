@@ -88,6 +88,10 @@ error_codes! {
     "A node has yet to delete an earlier object with the same UUID. Retry later. The deletion needs that \
      node to be up.";
 
+    DeviceAmbiguous = "device_ambiguous", Conflict,
+    "Several devices have the path, on one node or on several. The message lists them. Name the device by \
+     its UUID, or add `--node`.";
+
     DiskIoError = "disk_io_error", Failed,
     "A disk reported an I/O error, or did not respond in time. Find the disk with `ashlar device list` and \
      the kernel log, and replace the disk if the errors continue.";
@@ -104,6 +108,10 @@ error_codes! {
     GatewayReportMissing = "gateway_report_missing", InUse,
     "A gateway did not report which keys its hosts use, so a previous key may still be in use. Retry when \
      `ashlar node list` shows that all gateways are up.";
+
+    LossNotAccepted = "loss_not_accepted", InUse,
+    "Replacing the device would lose the data that the message names, or might. Reconnect the old disk, or \
+     restore the other replicas. Specify `--accept-loss` only if that is impossible.";
 
     MasterKeyRequired = "master_key_required", Conflict,
     "The request concerns an encrypted group, but the cluster or the chosen node lacks the master key. \

@@ -159,6 +159,9 @@ pub struct NewDevice {
     /// The hash of the secret in its superblock. Filled in by the node that formats it; a moved disk keeps its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_hash: Option<SecretHash>,
+    /// The device of the same node that it replaces, and whose path it may take.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<Uuid>,
 }
 
 /// A target to be created.

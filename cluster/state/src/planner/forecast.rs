@@ -232,6 +232,7 @@ impl State {
             force: false,
             identity: Default::default(),
             secret_hash: None,
+            replaces: None,
         };
         self.set_local_node(node_id);
         self.add_device(&device, 0)?;

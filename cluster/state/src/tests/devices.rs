@@ -40,6 +40,7 @@ fn add_sets_every_field() {
     let expected = Device {
         id: id_of("/dev/x"),
         secret_hash: None,
+        replaces: None,
         node: N1,
         path: "/dev/x".into(),
         size_bytes: 1 << 40,

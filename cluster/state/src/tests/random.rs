@@ -100,6 +100,7 @@ fn new_devices() -> impl Strategy<Value = Action> {
             force: false,
             identity: Default::default(),
             secret_hash: None,
+            replaces: None,
         })
     })
 }

@@ -20,7 +20,7 @@ use crate::format::store::{FencePage, PAGE_BYTES, Superblock};
 const CHUNKS_PER_PATROL: usize = 2;
 
 const OVERWRITTEN: &str = "another program has overwritten the start or the end of the disk, and may have overwritten \
-     data too. Stop that program, and replace the device before the node restarts";
+     data too";
 
 /// What the location of a superblock holds.
 #[derive(Clone, Copy, PartialEq, Eq)]

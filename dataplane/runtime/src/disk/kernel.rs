@@ -31,8 +31,7 @@ use crate::uring::{InFlight, OpBuffer, Ring, RingFuture};
 const BOUNCE: PoolPlan = PoolPlan { limits: [16, 8, 4, 4, 4] };
 
 /// The failure of a file that has no name any more.
-const DELETED: &str = "its file was deleted, and its data is lost when the node stops. Do not restart the node; add \
-     another device, and move the data there with `ashlar device remove`";
+const DELETED: &str = "its file was deleted, and its data is lost when the node stops";
 
 /// The state of an open file or device, shared by all reactors.
 #[derive(Debug)]
@@ -96,9 +95,12 @@ impl Shared {
         self.is_block && !self.volatile_cache
     }
 
-    /// Returns true for a block device that has been hot-removed since it was opened.
+    /// Returns true for a block device that has been hot-removed since it was opened, or has no capacity any more.
+    /// Linux does that to the disks of a dead NVMe controller, whose writes then fail with `ENOSPC`.
     pub(crate) fn is_gone(&self) -> bool {
-        self.is_block && identity::is_gone(&self.file)
+        self.is_block
+            && (identity::is_gone(&self.file)
+                || super::block::size_bytes(&self.file).is_ok_and(|bytes| bytes == 0))
     }
 
     /// Permanently fails all further writes, because the device's contents are unknown.

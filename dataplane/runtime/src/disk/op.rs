@@ -193,6 +193,9 @@ impl RingOp for Op {
         if result > 0 && self.done.is_multiple_of(self.target.block_bytes as usize) {
             return Step::Resubmit;
         }
+        if self.target.is_gone() {
+            return Step::Done(Err(DiskError::Gone));
+        }
         let at = self.start + self.done as u64;
         let cause = format!("unexpected end of {} at byte {at}: it was truncated", self.target.name);
         Step::Done(Err(match self.kind {

@@ -231,7 +231,7 @@ fn restored_control_state_does_not_overwrite_a_promoted_group() {
     std::fs::write(&file, as_replica).unwrap();
     a.proxy.break_after(None);
     b.start(&[]);
-    assert!(b.run("status").contains("has a newer control state"));
+    assert!(b.run("status").contains("device_ahead"));
     b.crash();
     for arguments in [&["--drop-newer"][..], &[]] {
         b.start(arguments);

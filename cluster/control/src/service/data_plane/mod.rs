@@ -328,7 +328,7 @@ impl Live {
     /// Returns the reason why `device` is not usable, or is not known to be.
     pub(super) fn device_fault<'a>(&'a self, device: &'a Device) -> Option<&'a String> {
         let unknown = self.unknown.get(&device.node).filter(|_| device.is_open());
-        self.storage.faults.get(&device.id).or(device.failure.as_ref()).or(unknown)
+        self.storage.faults.get(&device.id).map(|fault| &fault.cause).or(device.failure.as_ref()).or(unknown)
     }
 }
 

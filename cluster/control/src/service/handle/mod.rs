@@ -701,7 +701,7 @@ impl ControlHandle {
     }
 
     /// Marks `device` as failed if its node reports it as missing. Returns true in that case.
-    pub async fn fail_missing_device(&self, device: Uuid) -> Result<bool, ApiError> {
+    pub(super) async fn fail_missing_device(&self, device: Uuid) -> Result<bool, ApiError> {
         let request = format!("mark device {device} as failed");
         let node = self.state().devices().find(device).map_err(|reason| reason.into_error(&request))?.node;
         Ok(self.change_device(node, Request::FailMissingDevice { device }, &request).await?.is_some())

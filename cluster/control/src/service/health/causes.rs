@@ -257,7 +257,9 @@ impl<'a> Faults<'a> {
         let (state, live, mut seen) = (self.state, self.live, BTreeSet::new());
         for device in state.devices().all().values().filter(|device| device.is_open()) {
             // If a failed device has gone missing since, the current fault has the remedy that still applies.
-            let Some(fault) = live.storage.faults.get(&device.id).or(device.failure.as_ref()) else {
+            let Some(fault) =
+                live.storage.faults.get(&device.id).map(|it| &it.cause).or(device.failure.as_ref())
+            else {
                 continue;
             };
             let node = match state.membership().nodes().len() {

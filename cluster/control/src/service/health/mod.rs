@@ -5,6 +5,8 @@
 
 mod causes;
 mod dependencies;
+mod devices;
+mod loss;
 mod paths;
 mod redundancy;
 mod single_points;
@@ -19,6 +21,8 @@ use std::fmt::Display;
 pub(super) use self::causes::fault_warnings;
 pub use self::causes::omit_effects_of_lost_quorum;
 pub(super) use self::dependencies::{dependency_warnings, weak_base_warning};
+pub use self::loss::node_loss;
+pub(super) use self::loss::{device_loss, erasure_loss, no_loss};
 pub use self::paths::sole_paths;
 pub(super) use self::redundancy::Redundancy;
 pub(super) use self::single_points::consequences_of_loss;

@@ -10,8 +10,8 @@ use uuid::Uuid;
 pub use self::certificate::{Lifetime, Subject};
 use super::outages::Outage;
 use super::{
-    ChangesQuery, CheckedGroup, Diff, DiffQuery, ImportWrite, Live, PoolSpace, Scope, SnapshotRead,
-    SnapshotSpace,
+    ChangesQuery, CheckedGroup, DeviceSurvey, Diff, DiffQuery, DiskContents, DiskSurvey, ImportWrite, Live,
+    PoolSpace, Scope, SnapshotRead, SnapshotSpace,
 };
 use crate::load_history::{LoadQuery, LoadSeries};
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, NodeId, Reason};
@@ -80,6 +80,12 @@ pub(super) enum Request {
         size_bytes: Option<u64>,
         force: bool,
     },
+    SurveyDevice {
+        device: Uuid,
+    },
+    SurveyDisk {
+        path: String,
+    },
     FailMissingDevice {
         device: Uuid,
     },
@@ -114,6 +120,8 @@ pub(super) enum Response {
     Data(Vec<u8>),
     SnapshotSpace(BTreeMap<u64, SnapshotSpace>),
     CheckResult(Option<Vec<CheckedGroup>>),
+    DeviceSurvey(DeviceSurvey),
+    DiskSurvey(DiskSurvey, DiskContents),
     /// The device that was added or failed, if any.
     Device(Result<Option<Uuid>, ApiError>),
 }

@@ -23,6 +23,7 @@
 //! the state was recovered and may lack them. A restore cannot be undone, so the error of its
 //! failed commit says that it took effect.
 
+pub(super) mod devices;
 pub(super) mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +33,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use self::devices::{DeviceFault, DeviceSurvey, DiskSurvey, LiveRedundancy};
 use self::transfer::{ChangesQuery, ImportWrite, SnapshotRead};
 use super::CheckedGroup;
 use ashlar_api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
@@ -110,7 +112,8 @@ pub struct Diff {
 }
 
 /// Whether a disk is a pool device, according to its superblock.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum DiskContents {
     /// The disk is absent or unreadable, or its superblocks are corrupt.
     Unknown,
@@ -155,11 +158,13 @@ pub struct LiveStorage {
     /// The I/O backend of each open device and image, by device or volume id.
     pub backends: BTreeMap<Uuid, SelectedBackend>,
     /// Why a device cannot be used, by device.
-    pub faults: BTreeMap<Uuid, String>,
+    pub faults: BTreeMap<Uuid, DeviceFault>,
     /// Progress by operation.
     pub operations: BTreeMap<u64, Progress>,
     /// Bytes with too few replicas, by group.
     pub degraded: BTreeMap<GroupId, u64>,
+    /// The redundancy of each group that is open and has been written.
+    pub redundancy: BTreeMap<GroupId, LiveRedundancy>,
     /// Why a group cannot be read or written, by group.
     pub unavailable: BTreeMap<GroupId, String>,
     /// True if a reactor did not answer, so that groups may be missing from this report.
@@ -288,6 +293,16 @@ pub trait Storage {
     fn inspect<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, DiskContents> {
         let _ = path;
         Box::pin(async { DiskContents::Unknown })
+    }
+
+    /// Examines `path` without reading a disk, within a bounded time. May be called at any time.
+    fn survey_disk<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, DiskSurvey> {
+        Box::pin(async move { DiskSurvey { path: path.to_owned(), is_absent: false, size_bytes: None } })
+    }
+
+    /// Returns whether the node has the disk of a device, and which groups use it. May be called at any time.
+    fn survey_device(&self, _device: Uuid) -> LocalBoxFuture<'_, Result<DeviceSurvey, Reason>> {
+        Box::pin(async { Ok(DeviceSurvey::default()) })
     }
 
     /// Starts storing data on an added device.

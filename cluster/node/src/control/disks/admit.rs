@@ -23,7 +23,10 @@ pub(crate) async fn admit<P: Platform>(
     let admission = Admission { disks, storage, state };
     match action {
         Action::AddDevice(new) => {
-            let Some(probe) = admission.check_free(&new.path, new.id).await? else { return Ok(()) };
+            // A replacement may take the path of the old device, whose lock and superblock still protect the old disk.
+            let Some(probe) = admission.check_free(&new.path, new.replaces.unwrap_or(new.id)).await? else {
+                return Ok(());
+            };
             let Some(cause) = disks.certain_exposure(state, &probe).await else { return Ok(()) };
             Err(Reason::new(ApiErrorKind::InUse, cause)
                 .hint("choose another disk; this one was not modified"))

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 
+use ashlar_api::{Finding, codes};
 use ashlar_config::{Bytes, Device};
 use ashlar_control::service::ControlHandle;
 use ashlar_env::Clock;
@@ -41,7 +42,7 @@ struct Entry {
     /// True until the entry is known to be a device.
     is_pending: Cell<bool>,
     /// Why the last attempt to add it failed.
-    warning: RefCell<Option<String>>,
+    failure: RefCell<Option<String>>,
     /// The disk that was last rejected as unsuitable. It is not opened again, since it may belong to another
     /// program.
     unsuitable: RefCell<Option<DiskMetadata>>,
@@ -58,7 +59,7 @@ impl<P: Platform> ConfiguredDevices<P> {
                     Device::Path { .. } => None,
                 },
                 is_pending: Cell::new(true),
-                warning: RefCell::default(),
+                failure: RefCell::default(),
                 unsuitable: RefCell::default(),
             }
         };
@@ -75,9 +76,16 @@ impl<P: Platform> ConfiguredDevices<P> {
         self.entries.iter().map(|entry| entry.path.clone()).collect()
     }
 
-    /// Returns a sentence for each entry that could not be added.
-    pub fn warnings(&self) -> Vec<String> {
-        self.pending().filter_map(|entry| entry.warning.borrow().clone()).collect()
+    /// Returns a finding for each entry that could not be added.
+    pub fn findings(&self, state: &State) -> Vec<Finding> {
+        let finding = |entry: &Entry| {
+            let failure = entry.failure.borrow().clone()?;
+            let node = state.membership().node_name(state.local_node());
+            let cause =
+                format!("The configured device {} was not added to node {node}: {failure}.", entry.path);
+            Some(Finding::new(&codes::devices::DEVICE_NOT_ADDED, node, cause))
+        };
+        self.pending().filter_map(finding).collect()
     }
 
     /// Returns the size in bytes to which the device file at `path` should be extended; 0 if there is none.
@@ -107,10 +115,9 @@ impl<P: Platform> ConfiguredDevices<P> {
                 entry.is_pending.set(false);
                 continue;
             };
-            let separator = if hint.is_empty() { "" } else { "; " };
-            let warning = format!("device {} was not added: {cause}{separator}{hint}", entry.path);
-            if entry.warning.replace(Some(warning.clone())).as_ref() != Some(&warning) {
-                tracing::error!("{warning}");
+            if entry.failure.replace(Some(cause.clone())).as_ref() != Some(&cause) {
+                let separator = if hint.is_empty() { "" } else { "; " };
+                tracing::error!("device {} was not added: {cause}{separator}{hint}", entry.path);
             }
         }
     }
@@ -177,6 +184,13 @@ impl<P: Platform> ConfiguredDevices<P> {
                 return Ok(false);
             }
         }
+        // A drained disk is empty, so it would otherwise join the pool again.
+        if let Some(new) = devices().find(|new| new.replaces.as_ref().is_some_and(|old| old.path == *path)) {
+            return conflict(
+                format!("it was replaced by {}", new.path),
+                "correct the configuration".to_owned(),
+            );
+        }
         if let Some(device) = devices().find(|device| device.former_paths.contains(path)) {
             if is_pci_path(path) && missing.contains(&device.id) {
                 return Ok(true);
@@ -217,7 +231,7 @@ impl<P: Platform> ConfiguredDevices<P> {
             None => !is_pci_path(&entry.path) || platform.is_controller_bound(&entry.path).await,
         };
         self.backoff.borrow_mut().is_due_if_present(entry.path.clone(), is_present, platform.env().now())
-            || entry.warning.borrow().is_none()
+            || entry.failure.borrow().is_none()
     }
 
     async fn add(

@@ -10,6 +10,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use ashlar_control::service::{DeviceFault, DeviceFaultKind};
 use ashlar_engine::format::store::PAGE_BYTES;
 use ashlar_state::{Backing, Device, DiskIdentity, State, Volume};
 use uuid::Uuid;
@@ -32,7 +33,7 @@ pub(super) enum Location {
     /// Nothing is at the recorded path, and the disk is nowhere else.
     Absent,
     /// No disk may be used, for the reason given. `displaced`: another disk is at the recorded path.
-    Rejected { cause: String, displaced: bool },
+    Rejected { fault: DeviceFault, displaced: bool },
 }
 
 /// A disk that the control state records.
@@ -117,12 +118,14 @@ impl<'a> RecordedDisk<'a> {
         prefer(&mut candidates, |probe| self.is_original(probe));
         prefer(&mut candidates, |probe| self.identity().is_same_attachment(&probe.disk.identity));
 
-        let rejected = |cause| {
+        let rejected = |cause: String| {
             let is_candidate = |probe: &Probe| candidates.iter().any(|it| it.path == probe.path);
             let is_another = |probe: &Probe| !is_candidate(probe) && self.mismatch(probe).is_some();
             let displaced = at_recorded_path
                 .is_some_and(|at_recorded_path| at_recorded_path.as_ref().is_some_and(is_another));
-            Location::Rejected { cause: format!("{cause}. Nothing was changed; {}", self.hint()), displaced }
+            let kind =
+                if candidates.is_empty() { DeviceFaultKind::Missing } else { DeviceFaultKind::Unconfirmed };
+            Location::Rejected { fault: self.fault(kind, cause), displaced }
         };
         match (&candidates[..], at_recorded_path) {
             ([only], _) => {
@@ -178,8 +181,8 @@ impl<'a> RecordedDisk<'a> {
         if !self.is_displaced() {
             return Location::Unverified;
         }
-        let cause = format!("its path, {}, now belongs to another disk; {}", self.path(), self.hint());
-        Location::Rejected { cause, displaced: true }
+        let cause = format!("its path, {}, now belongs to another disk", self.path());
+        Location::Rejected { fault: self.fault(DeviceFaultKind::Missing, cause), displaced: true }
     }
 
     /// Returns why `probe`, at the recorded path, is not the disk; `None` if that is not known.
@@ -205,20 +208,15 @@ impl<'a> RecordedDisk<'a> {
             (_, Contents::HostData) => "it is or may be a disk to which hosts can write".to_owned(),
             (_, Contents::Container(_) | Contents::Other) => "it has no Ashlar superblock".to_owned(),
         };
-        Some(format!(
-            "a different disk is now at its path ({found}), and device {} was not found elsewhere",
-            self.id()
-        ))
+        Some(format!("a different disk is now at its path ({found})"))
     }
 
-    fn hint(self) -> String {
+    fn fault(self, kind: DeviceFaultKind, cause: String) -> DeviceFault {
         match self {
-            Self::Device(_) => {
-                "reconnect the disk, or run `ashlar device add PATH`, which brings it back online with its \
-                 data"
-                    .to_owned()
+            Self::Device(_) => DeviceFault::new(kind, cause),
+            Self::Image(volume, _) => {
+                DeviceFault::new(kind, format!("{cause}. Nothing was changed; {}", image_hint(volume)))
             }
-            Self::Image(volume, _) => image_hint(volume),
         }
     }
 }
@@ -235,7 +233,7 @@ pub(super) fn possible_copy(device: &Device, probe: &Probe, configured: &[String
         (Some(false), false) if device.failure.is_some() => {
             return Some(format!(
                 "the device has failed, and {} is a copy of its file. A copy that was made while the node was running \
-                 lacks the later writes; if you accept it, those without another replica are lost",
+                 lacks the later writes",
                 probe.path
             ));
         }
@@ -437,6 +435,7 @@ pub(super) mod tests {
             former_paths: Vec::new(),
             is_abandoned: false,
             is_ahead: false,
+            replaces: None,
         }
     }
 
@@ -482,8 +481,8 @@ pub(super) mod tests {
     }
 
     #[track_caller]
-    fn assert_needs_device_add(outcome: &str) {
-        assert!(outcome.contains("outdated copy") && outcome.contains("device add PATH"), "{outcome}");
+    fn assert_unconfirmed(outcome: &str) {
+        assert!(outcome.contains("kind: Unconfirmed"), "{outcome}");
     }
 
     #[test]
@@ -567,10 +566,10 @@ pub(super) mod tests {
             });
             decide(&[RecordedDisk::Device(&device)], &files, configured)
         };
-        assert_needs_device_add(&locate("/old", "B", &[]));
-        assert_needs_device_add(&locate("/old", "B", &["/old"]));
-        assert_needs_device_add(&locate("/third", "B", &[]));
-        assert_needs_device_add(&locate("/third", "B", &["/new", "/third"]));
+        assert_unconfirmed(&locate("/old", "B", &[]));
+        assert_unconfirmed(&locate("/old", "B", &["/old"]));
+        assert_unconfirmed(&locate("/third", "B", &[]));
+        assert_unconfirmed(&locate("/third", "B", &["/new", "/third"]));
         assert_eq!(locate("/third", "B", &["/third"]), "at /third");
         assert_eq!(locate("/new", "B", &[]), "at /new");
         assert_eq!(locate("/old", "A", &[]), "at /old");
@@ -585,8 +584,8 @@ pub(super) mod tests {
         let plain = device("/dev/sdb", "");
         assert_eq!(locate(&plain, "/dev/sdc", "", 1), "at /dev/sdc");
         assert_eq!(locate(&plain, "/dev/sdb", "", 1 << 20), "at /dev/sdb");
-        assert_needs_device_add(&locate(&plain, "/dev/sdc", "", 1 << 20));
-        assert_needs_device_add(&locate(&plain, "/dev/sdc", "A", 1));
+        assert_unconfirmed(&locate(&plain, "/dev/sdc", "", 1 << 20));
+        assert_unconfirmed(&locate(&plain, "/dev/sdc", "A", 1));
         for (recorded, found) in [
             ("/dev/drbd0", "/dev/sdc"),
             ("/dev/sdb", "/dev/nbd0"),
@@ -594,7 +593,7 @@ pub(super) mod tests {
             ("/dev/zvol/tank/a", "/dev/zd16"),
             ("/dev/disk/by-path/pci-1", "/dev/sdc"),
         ] {
-            assert_needs_device_add(&locate(&device(recorded, ""), found, "", 1));
+            assert_unconfirmed(&locate(&device(recorded, ""), found, "", 1));
             assert_eq!(locate(&device(recorded, ""), recorded, "", 1), format!("at {recorded}"));
         }
         // A disk that could not be examined has no recorded identity.

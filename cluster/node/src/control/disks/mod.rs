@@ -29,7 +29,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_api::{DeviceBackend, SelectedBackend};
-use ashlar_control::service::DiskContents;
+use ashlar_control::service::{DiskContents, DiskSurvey};
 use ashlar_env::{Clock, Instant};
 use ashlar_state::{ApiErrorKind, Device, NewDevice, Reason, State, Volume, is_same_disk};
 use uuid::Uuid;
@@ -306,6 +306,33 @@ impl<P: Platform> Disks<P> {
         }
         let found = self.with_timeout(self.platform.metadata(&device.path)).await.and_then(Result::ok);
         found.is_none_or(|found| device.identity.matches(&found.identity) == Some(false))
+    }
+
+    /// Returns true if the open `device` is a block device that is no longer at its path. A file stays readable without
+    /// its path, and a controller reports its own removal.
+    pub async fn is_unplugged(&self, device: &Device) -> bool {
+        if !self.is_block_device(device.id) || is_pci_path(&device.path) {
+            return false;
+        }
+        match self.with_timeout(Probe::at(&*self.platform, &device.path)).await {
+            Some(Ok(found)) => {
+                device.identity.attachment.is_some()
+                    && !device.identity.is_same_attachment(&found.disk.identity)
+            }
+            Some(Err(error)) => error.kind() == io::ErrorKind::NotFound,
+            None => false,
+        }
+    }
+
+    /// Implements [`Storage::survey_disk`](ashlar_control::service::Storage::survey_disk).
+    pub async fn survey(&self, path: &str) -> DiskSurvey {
+        let path = self.normalize_path(path).unwrap_or_else(|_| path.to_owned());
+        let found = match is_pci_path(&path) {
+            true => None,
+            false => self.with_timeout(self.platform.metadata(&path)).await,
+        };
+        let is_absent = matches!(&found, Some(Err(error)) if error.kind() == io::ErrorKind::NotFound);
+        DiskSurvey { path, is_absent, size_bytes: found.and_then(Result::ok).map(|disk| disk.size_bytes) }
     }
 
     /// Returns the backend of each open disk, by the id of its device or volume.

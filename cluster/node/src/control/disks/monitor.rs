@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_api::Phase;
-use ashlar_control::service::ControlHandle;
+use ashlar_api::{Finding, Phase};
+use ashlar_control::service::{ControlHandle, DeviceFault};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Instant};
 use ashlar_state::{Action, Command, NodeReport, State};
@@ -21,7 +21,7 @@ use crate::platform::{OpenDisk, Platform};
 use crate::settings::Settings;
 
 /// The fault that is reported for a disk that is absent.
-const ABSENT: &str = "the disk is missing; it comes back online when it is reconnected";
+const ABSENT: &str = "the disk is not connected";
 
 /// Tracks the disks that the node should have open and does not.
 pub(crate) struct Monitor<P: Platform> {
@@ -64,7 +64,7 @@ impl<P: Platform> Monitor<P> {
     /// Finds the disks of `state` at startup, before any is opened, and records their locations.
     ///
     /// Returns the state to open them by, and the disks that must not be opened, each with the reason.
-    pub async fn locate_all(&self, state: &State) -> (State, BTreeMap<Uuid, String>) {
+    pub async fn locate_all(&self, state: &State) -> (State, BTreeMap<Uuid, DeviceFault>) {
         let wanted: Vec<_> = RecordedDisk::all(state).collect();
         let (mut located, mut rejected) = (state.clone(), BTreeMap::new());
         for (&disk, location) in wanted.iter().zip(self.locator.locate(state, &wanted).await) {
@@ -73,8 +73,8 @@ impl<P: Platform> Monitor<P> {
                 let _ = located.apply(&Command { time_ms: 0, action: action.clone() });
                 let _ = self.control.submit(action).await;
             }
-            if let Location::Rejected { cause, .. } = location {
-                rejected.insert(disk.id(), cause);
+            if let Location::Rejected { fault, .. } = location {
+                rejected.insert(disk.id(), fault);
             }
         }
         self.rejected.replace(rejected.keys().copied().collect());
@@ -112,9 +112,9 @@ impl<P: Platform> Monitor<P> {
         }
     }
 
-    /// Returns a sentence for each configured device that could not be added.
-    pub fn warnings(&self) -> Vec<String> {
-        self.configured().warnings()
+    /// Returns a finding for each configured device that could not be added.
+    pub fn findings(&self, state: &State) -> Vec<Finding> {
+        self.configured().findings(state)
     }
 
     fn now(&self) -> Instant {
@@ -154,12 +154,12 @@ impl<P: Platform> Monitor<P> {
                 None => true,
             };
             match location {
-                Location::Rejected { cause, .. } => {
+                Location::Rejected { fault, .. } => {
                     self.rejected.borrow_mut().insert(disk.id());
-                    self.explain_fault(disk, cause);
+                    self.explain_fault(disk, fault);
                 }
                 Location::Absent if self.rejected.borrow_mut().remove(&disk.id()) => {
-                    self.explain_fault(disk, ABSENT.to_owned());
+                    self.explain_fault(disk, ABSENT.into());
                 }
                 _ if is_due && is_recorded => self.reopen(disk).await,
                 _ => {}
@@ -182,11 +182,13 @@ impl<P: Platform> Monitor<P> {
     }
 
     /// Replaces the reported fault of `disk`, if it still has one.
-    fn explain_fault(&self, disk: RecordedDisk<'_>, cause: String) {
+    fn explain_fault(&self, disk: RecordedDisk<'_>, fault: DeviceFault) {
         let id = VolumeId(disk.id());
         match disk {
-            RecordedDisk::Device(device) => self.storage.explain_fault(device.id, cause),
-            RecordedDisk::Image(..) if self.volumes.is_awaited(id) => self.volumes.explain_fault(id, cause),
+            RecordedDisk::Device(device) => self.storage.explain_fault(device.id, fault),
+            RecordedDisk::Image(..) if self.volumes.is_awaited(id) => {
+                self.volumes.explain_fault(id, fault.cause)
+            }
             RecordedDisk::Image(..) => {}
         }
     }

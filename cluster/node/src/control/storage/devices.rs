@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::{ControlHandle, DiskContents, FoundCopy};
+use ashlar_api::{Finding, codes};
+use ashlar_control::service::{
+    ControlHandle, DeviceFault, DeviceFaultKind, DeviceSurvey, DiskContents, FoundCopy, Presence,
+};
 use ashlar_engine::format::store::Geometry;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
@@ -32,18 +35,21 @@ use crate::ownership;
 use crate::ownership::lane_keys;
 use crate::platform::{OpenDisk, Platform, is_pci_path};
 
+/// The number of polls, one per second, after which a device without progress is reported.
+const STALL_POLLS: u64 = 3;
+
 /// The fault of a device that was abandoned because it hung.
-const HUNG: &str = "the disk stopped completing I/O; it comes back online by itself once it responds again. \
-     Check the kernel log, and replace the disk if it stays offline";
+const HUNG: &str = "the disk stopped completing I/O";
+
+/// The fault of a device whose disk has left while it was open.
+pub(super) const GONE: &str = "the disk was hot-removed, or has died";
 
 /// The fault of a device whose copy of the control state is not included in the current one.
-const AHEAD: &str = "it has a newer control state than this cluster, which was therefore rolled back or recovered \
-     without it. Nothing was changed. To continue from its state, stop all nodes, move this node's data directory away, \
-     and start it with `ashlar serve --recover`. To give up what only that state lists, start it once with --drop-newer";
+const AHEAD: &str = "it has a newer control state than this cluster";
 
 /// The devices that could not be opened or were hot-removed, each with the cause. Clones share state.
 #[derive(Clone, Default)]
-pub(super) struct MissingDevices(Rc<RefCell<BTreeMap<Uuid, String>>>);
+pub(super) struct MissingDevices(Rc<RefCell<BTreeMap<Uuid, DeviceFault>>>);
 
 impl MissingDevices {
     pub fn is_empty(&self) -> bool {
@@ -58,16 +64,16 @@ impl MissingDevices {
         self.0.borrow().keys().copied().collect()
     }
 
-    pub fn causes(&self) -> BTreeMap<Uuid, String> {
+    pub fn causes(&self) -> BTreeMap<Uuid, DeviceFault> {
         self.0.borrow().clone()
     }
 
-    pub fn insert(&self, device: Uuid, cause: String) {
+    pub fn insert(&self, device: Uuid, cause: DeviceFault) {
         self.0.borrow_mut().insert(device, cause);
     }
 
     /// Replaces the cause of a device that is still missing.
-    pub fn update_cause(&self, device: Uuid, cause: String) {
+    pub fn update_cause(&self, device: Uuid, cause: DeviceFault) {
         if let Some(current) = self.0.borrow_mut().get_mut(&device) {
             *current = cause;
         }
@@ -90,6 +96,8 @@ pub(super) struct Devices<P: Platform> {
     placement: RefCell<DevicePlacement>,
     /// The abandoned devices that have I/O outstanding, by driver.
     hung: RefCell<BTreeMap<ReactorId, BTreeSet<Uuid>>>,
+    /// The groups that each missing device had chunks of when it left the pool.
+    last_groups: RefCell<BTreeMap<Uuid, BTreeSet<GroupId>>>,
 }
 
 impl<P: Platform> Devices<P> {
@@ -113,6 +121,7 @@ impl<P: Platform> Devices<P> {
             missing,
             placement,
             hung: RefCell::default(),
+            last_groups: RefCell::default(),
         }
     }
 
@@ -155,6 +164,23 @@ impl<P: Platform> Devices<P> {
         }
     }
 
+    /// Returns a finding for each device that is still in use, but makes no progress.
+    pub async fn stall_findings(&self, state: &State) -> Vec<Finding> {
+        let stalled = self.dispatcher.on_all(async |engine| engine.devices().stalled_devices()).await;
+        let finding = |(id, polls): (Uuid, u64)| {
+            let device = state
+                .devices()
+                .all()
+                .get(&id)
+                .filter(|_| polls >= STALL_POLLS && !self.missing.contains(id))?;
+            let node = state.membership().node_name(device.node);
+            let cause =
+                format!("Device {} of node {node} has had I/O pending for at least {polls} s.", device.path);
+            Some(Finding::new(&codes::devices::DEVICE_STALLED, id, cause))
+        };
+        stalled.unwrap_or_default().into_iter().flatten().filter_map(finding).collect()
+    }
+
     /// Returns true if a device has data of a group that has no replica on another node, or is still being opened.
     async fn may_have_local_data(&self, id: Uuid) -> Result<bool, Stopped> {
         let lanes = self.dispatcher.on_pool(async move |pool| {
@@ -184,22 +210,23 @@ impl<P: Platform> Devices<P> {
             }
             Some(match self.disks.open_device(&device.path, Wait::ForPredecessor).await {
                 Ok(disk) => self.attach(device, &disk, Some(drop_newer)).await.map(|store| (disk, store)),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(error.to_string().into()),
             })
         };
         // Reading the slot headers takes long. The devices join in order, because the first sets the pool's geometry.
         for (device, attached) in devices.iter().zip(join(devices.iter().map(attach)).await) {
             let added = match attached {
                 // A failed device that is being drained is not in the state `Failed`.
-                Some(Ok((disk, (store, position)))) => {
-                    self.join_pool(device.id, disk, store, device.failure.is_some(), position).await
-                }
+                Some(Ok((disk, (store, position)))) => self
+                    .join_pool(device.id, disk, store, device.failure.is_some(), position)
+                    .await
+                    .map_err(DeviceFault::from),
                 Some(Err(cause)) => Err(cause),
                 None => Ok(()),
             };
-            if let Err(cause) = added {
-                tracing::error!(path = device.path, "cannot open device: {cause}");
-                self.missing.insert(device.id, cause);
+            if let Err(fault) = added {
+                tracing::error!(path = device.path, "cannot open device: {}", fault.cause);
+                self.missing.insert(device.id, fault);
             }
             if device.is_abandoned {
                 let is_absent = self.missing.contains(device.id);
@@ -221,9 +248,14 @@ impl<P: Platform> Devices<P> {
     }
 
     /// Opens `disk` as `device`, which has returned, and adds it to the pool.
-    async fn open_disk(&self, device: &Device, disk: P::OpenDisk, is_closed: bool) -> Result<(), String> {
+    async fn open_disk(
+        &self,
+        device: &Device,
+        disk: P::OpenDisk,
+        is_closed: bool,
+    ) -> Result<(), DeviceFault> {
         let (attachment, position) = self.attach(device, &disk, None).await?;
-        self.join_pool(device.id, disk, attachment, is_closed, position).await
+        Ok(self.join_pool(device.id, disk, attachment, is_closed, position).await?)
     }
 
     /// Opens `disk` as `device` on its driver. At startup, `drop_newer` is present.
@@ -232,7 +264,7 @@ impl<P: Platform> Devices<P> {
         device: &Device,
         disk: &P::OpenDisk,
         drop_newer: Option<bool>,
-    ) -> Result<(Attachment, Option<Position>), String> {
+    ) -> Result<(Attachment, Option<Position>), DeviceFault> {
         let (id, is_returning) = (device.id, drop_newer.is_none());
         let is_resized = is_resized(device, disk);
         self.disks.register(id, disk);
@@ -254,7 +286,7 @@ impl<P: Platform> Devices<P> {
                 opened = open(None).await?;
             }
         }
-        Ok(opened.ok_or(AHEAD)?)
+        opened.ok_or_else(|| DeviceFault::new(DeviceFaultKind::Ahead, AHEAD))
     }
 
     /// Commits a `finding` about a device. The control plane logs a failure, and the next startup tries again.
@@ -301,7 +333,7 @@ impl<P: Platform> Devices<P> {
     pub async fn adopt(&self, device: &Device, new: &mut NewDevice) -> Result<(), Reason> {
         new.size_bytes = None;
         let (disk, _) = self.disks.open_new_device(new).await?;
-        self.open_disk(device, disk, true).await.map_err(|cause| {
+        self.open_disk(device, disk, true).await.map_err(|DeviceFault { cause, .. }| {
             self.placement.borrow_mut().remove(device.id);
             self.disks.unregister(device.id);
             Reason::new(ApiErrorKind::Conflict, cause)
@@ -339,6 +371,7 @@ impl<P: Platform> Devices<P> {
     pub async fn close(&self, id: Uuid) {
         let _ = self.detach(id).await;
         self.missing.remove(id);
+        self.last_groups.borrow_mut().remove(&id);
         self.placement.borrow_mut().remove(id);
         self.disks.unregister(id);
         self.inventory.update(&self.control.state()).await;
@@ -346,13 +379,19 @@ impl<P: Platform> Devices<P> {
 
     /// Continues without a hot-removed device. Replicated groups stay online if their other replicas suffice.
     pub async fn lose(&self, state: &State, id: Uuid) -> Result<(), Reason> {
-        let cause = match self.is_hung(id) {
-            true => HUNG,
-            false => "the disk was hot-removed; its data becomes available again when it returns",
+        // Both the monitor and a command may report the removal.
+        if self.missing.contains(id) {
+            return Ok(());
+        }
+        let fault = match self.is_hung(id) {
+            true => DeviceFault::new(DeviceFaultKind::Hung, HUNG),
+            false => DeviceFault::new(DeviceFaultKind::Missing, GONE),
         };
         self.inventory.invalidate();
         self.lanes.wait_for_recoveries().await;
-        for group in self.groups_on(state, id).await? {
+        let groups = self.groups_on(state, id).await?;
+        self.last_groups.borrow_mut().insert(id, groups.iter().map(|group| group.id).collect());
+        for group in groups {
             if group.policy.replicas == 1 && group.owner == state.local_node() {
                 self.dispatcher.abandon(group.id).await;
             }
@@ -360,8 +399,8 @@ impl<P: Platform> Devices<P> {
         self.detach(id).await?;
         self.disks.unregister(id);
         let _ = self.close_unreachable().await;
-        tracing::error!(device = %id, "device is offline: {cause}");
-        self.missing.insert(id, cause.to_owned());
+        tracing::error!(device = %id, "device is offline: {}", fault.cause);
+        self.missing.insert(id, fault);
         Ok(())
     }
 
@@ -382,7 +421,7 @@ impl<P: Platform> Devices<P> {
                     ApiErrorKind::Conflict,
                     "its file was deleted, moved or replaced, so it stays open",
                 )
-                .hint("add another device, and move the data there with `ashlar device remove`"));
+                .hint("move its data to another disk with `ashlar device replace`"));
             }
             self.lose(state, id).await?;
             self.rejoin(device).await?;
@@ -424,12 +463,13 @@ impl<P: Platform> Devices<P> {
             return Err(Reason::new(ApiErrorKind::Unavailable, HUNG));
         }
         let disk = self.disks.open_device(&device.path, Wait::ForClose).await?;
-        if let Err(cause) = self.open_disk(device, disk, has_failed).await {
-            self.missing.insert(id, cause.clone());
-            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+        if let Err(fault) = self.open_disk(device, disk, has_failed).await {
+            self.missing.insert(id, fault.clone());
+            return Err(Reason::new(ApiErrorKind::Conflict, fault.cause)
                 .hint("check that this is the right disk, and see `ashlar status`"));
         }
         self.missing.remove(id);
+        self.last_groups.borrow_mut().remove(&id);
         Ok(())
     }
 
@@ -472,6 +512,27 @@ impl<P: Platform> Devices<P> {
             Err(OpenError::NotFormatted | OpenError::Foreign) => Some(DiskContents::Other),
             Err(_) => None,
         }
+    }
+
+    /// Implements [`Storage::survey_device`](ashlar_control::service::Storage::survey_device).
+    pub async fn survey(&self, id: Uuid) -> Result<DeviceSurvey, Reason> {
+        let state = self.control.state();
+        let device = state.devices().find(id)?;
+        let groups = self.groups_on(&state, id).await?.iter().map(|group| group.id).collect();
+        // After the listing, which is incomplete if the device has left the pool meanwhile.
+        let is_gone = self.dispatcher.on_pool(async move |pool| {
+            pool.devices().iter().find(|store| store.device() == id).map(|store| store.status().is_gone)
+        });
+        let (presence, groups) = match is_gone.await? {
+            Some(false) if !self.disks.is_unplugged(device).await => (Presence::Present, Some(groups)),
+            Some(_) => (Presence::Unplugged, Some(groups)),
+            None => {
+                let presence =
+                    if self.missing.contains(id) { Presence::Missing } else { Presence::Unplugged };
+                (presence, self.last_groups.borrow().get(&id).cloned())
+            }
+        };
+        Ok(DeviceSurvey { presence, groups })
     }
 
     /// Returns the groups that have chunks on a device.

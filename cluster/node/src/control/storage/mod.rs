@@ -48,7 +48,6 @@ mod report;
 mod snapshots;
 mod transfer;
 mod volumes;
-mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -56,8 +55,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::service::{
-    CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, FoundCopy, Live, LiveStorage, LocalBoxFuture,
-    LogClone, LogVolume, PoolSpace, Scope, SnapshotSpace, Storage, Transfers,
+    CheckedGroup, ControlHandle, DeviceFault, DeviceSurvey, Diff, DiffQuery, DiskContents, DiskSurvey,
+    FoundCopy, Live, LiveStorage, LocalBoxFuture, LogClone, LogVolume, PoolSpace, Scope, SnapshotSpace,
+    Storage, Transfers,
 };
 use ashlar_engine::ids::LaneKey;
 use ashlar_env::units::VolumeId as EngineVolumeId;
@@ -335,12 +335,12 @@ impl<P: Platform> NodeStorage<P> {
     }
 
     /// Marks a device as missing before [`Self::start`], which then does not open its path.
-    pub fn skip_device(&self, device: Uuid, cause: String) {
+    pub fn skip_device(&self, device: Uuid, cause: DeviceFault) {
         self.missing_devices.insert(device, cause);
     }
 
     /// Replaces the reported fault of `device`, if it is still missing.
-    pub fn explain_fault(&self, device: Uuid, cause: String) {
+    pub fn explain_fault(&self, device: Uuid, cause: DeviceFault) {
         self.missing_devices.update_cause(device, cause);
     }
 
@@ -383,7 +383,7 @@ impl<P: Platform> NodeStorage<P> {
     pub async fn add_findings(&self, state: &State, live: &mut Live) {
         live.findings.extend(self.recorder.findings(state));
         live.findings.extend(findings::collect(&self.dispatcher, state).await);
-        warnings::collect(&self.dispatcher, state, live).await;
+        live.findings.extend(self.devices.stall_findings(state).await);
     }
 
     /// Returns the status of the devices, the operations, and the volumes and groups in `scope`.
@@ -457,6 +457,14 @@ impl<P: Platform> Storage for NodeStorage<P> {
 
     fn inspect<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, DiskContents> {
         Box::pin(async move { self.devices.inspect(path).await.unwrap_or(DiskContents::Unknown) })
+    }
+
+    fn survey_disk<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, DiskSurvey> {
+        Box::pin(self.disks.survey(path))
+    }
+
+    fn survey_device(&self, device: Uuid) -> LocalBoxFuture<'_, Result<DeviceSurvey, Reason>> {
+        Box::pin(self.devices.survey(device))
     }
 
     fn use_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {

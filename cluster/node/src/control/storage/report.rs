@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_api::{DeviceSpaceView, ScrubView, SpaceView};
-use ashlar_control::service::{LiveStorage, Progress};
+use ashlar_control::service::{DeviceFault, DeviceFaultKind, LiveRedundancy, LiveStorage, Progress};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneReport, ReplicationStatus, ScrubProgress, VolumeReport};
 use ashlar_engine::store::StoreStatus;
 use ashlar_state::{GroupId, VolumeId};
 use uuid::Uuid;
 
+use super::devices::GONE;
 use super::dispatch::Dispatcher;
 use crate::control::slices;
 use crate::data::interface::{DynEngine, DynLane};
@@ -60,7 +61,7 @@ struct EngineStatus {
 struct DeviceStatus {
     id: Uuid,
     space: DeviceSpaceView,
-    failure: Option<String>,
+    failure: Option<DeviceFault>,
 }
 
 impl EngineStatus {
@@ -80,7 +81,11 @@ impl EngineStatus {
         }
         let stores = engine.local_pool().map(|pool| pool.devices()).unwrap_or_default();
         let devices = stores.iter().map(|store| {
-            let StoreStatus { info, used_slots: used, failure, .. } = store.status();
+            let StoreStatus { info, used_slots: used, failure, is_gone, .. } = store.status();
+            let failure = failure.map(|cause| match is_gone {
+                true => DeviceFault::new(DeviceFaultKind::Missing, GONE),
+                false => DeviceFault::new(DeviceFaultKind::Failed, cause),
+            });
             let bytes = |slots: u32| Some(u64::from(slots) * u64::from(info.chunk_bytes));
             // The reserve for checkpoints and compaction is neither used nor free for hosts.
             let space = DeviceSpaceView {
@@ -105,6 +110,7 @@ struct LaneStatus {
     degraded_bytes: Option<u64>,
     /// The bytes that have all replicas, but one of them on a draining holder.
     moving_bytes: u64,
+    redundancy: Option<LiveRedundancy>,
     outdated_stripes: u64,
     undersized_stripes: u64,
     outage: Option<String>,
@@ -141,6 +147,13 @@ impl LaneStatus {
             scrub: scrub.map(|scrub| scrub_view(scrub, engine.wall_ms())),
             degraded_bytes: replication.filter(is_degraded).map(|it| it.degraded_bytes),
             moving_bytes: replication.map_or(0, |it| it.moving_bytes),
+            redundancy: replication.filter(|it| !it.is_unknown).map(|it| LiveRedundancy {
+                lanes: 1,
+                replicas_min: it.replicas_min,
+                incomplete: it.incomplete.0,
+                incomplete_shards: it.shards.incomplete,
+                has_stripes: it.shards.stripes > 0,
+            }),
             outdated_stripes: replication.map_or(0, |it| it.shards.outdated_stripes),
             undersized_stripes: replication.map_or(0, |it| it.shards.undersized_stripes),
             outage: lane.and_then(outage).or(too_few).or(unreadable).or(unreachable),
@@ -187,6 +200,9 @@ impl LaneStatus {
         }
         if let Some(bytes) = self.degraded_bytes {
             *live.degraded.entry(group).or_default() += bytes;
+        }
+        if let Some(lane) = self.redundancy {
+            live.redundancy.entry(group).and_modify(|total| *total = total.with(lane)).or_insert(lane);
         }
         if self.moving_bytes > 0 {
             *live.moving.entry(group).or_default() += self.moving_bytes;

@@ -233,19 +233,15 @@ impl<P: Platform> DrivenDevices<P> {
         };
         let store = ChunkStore::open_with(self.env.clone(), disk, options).await;
         let store = store.map_err(|error| match error {
-            OpenError::OtherDevice { found, wanted } => format!(
-                "a different disk is now at its path (device {found}, not {wanted}). Nothing was changed; `ashlar \
-                 device add PATH` brings each disk back online with its data"
-            ),
+            OpenError::OtherDevice { found, .. } => {
+                format!("a different disk is now at its path (device {found})")
+            }
             error => error.to_string(),
         })?;
         // The search for the disk held no lock and cannot read a controller, so this check is the authoritative one.
         let claim = DeviceClaim::of(&store.superblock());
         if !claim.proves(device) {
-            return Err(format!(
-                "{}. Nothing was changed; reconnect the real disk",
-                claim.describe_imitation()
-            ));
+            return Err(claim.describe_imitation());
         }
         let (area, position) = self.open_area(&store).await?;
         let is_ahead = position.zip(history).is_some_and(|(position, history)| !history.includes(&position));
@@ -344,7 +340,7 @@ pub(crate) fn check_not_member(device: Option<&Device>) -> Result<(), Reason> {
     let Some(Device { id, path, .. }) = device.filter(|device| device.is_open()) else { return Ok(()) };
     let cause = format!("it is device {id} of this cluster, recorded at {path}, or a copy of it");
     Err(Reason::new(ApiErrorKind::InUse, cause).hint(
-        "Ashlar never overwrites such a disk; `ashlar device add PATH` brings a missing device back online \
+        "Ashlar never overwrites such a disk; `ashlar device reopen` brings a missing device back online \
          with its data, and `ashlar device list` shows the devices in use",
     ))
 }

@@ -200,7 +200,7 @@ async fn return_with_other_index(script: &Script) {
 }
 
 /// Lets the first replica node miss a recovery from one replica, and starts it without one of its `disks`. Waits until
-/// the status says that this node takes no writes.
+/// the status reports the missing device, without which this node takes no writes.
 async fn return_without_disk(script: &Script, disks: &mut DiskAdmin) {
     let (bed, owner, replicas) = (&script.bed, script.owner(), script.replicas());
     let (absent, stale, node) = (&replicas[0], &replicas[1], script.id_of(&replicas[0]));
@@ -213,11 +213,7 @@ async fn return_without_disk(script: &Script, disks: &mut DiskAdmin) {
     stale.start();
     bed.wait_until(|| owner.state().is_some_and(|it| !it.groups_with_unchecked_cuts(node).is_empty())).await;
     absent.start();
-    let has_advice =
-        |status: String| status.contains("takes no writes for group") && status.contains("--force");
-    while !bed.problem().await.is_some_and(has_advice) {
-        bed.sleep(Duration::from_millis(500)).await;
-    }
+    bed.await_finding(&owner, &ashlar_api::codes::devices::DEVICE_MISSING).await;
 }
 
 async fn interrupt_creation(script: &Script) {

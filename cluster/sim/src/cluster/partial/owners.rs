@@ -274,7 +274,7 @@ pub fn hung_mirror(test: &str, seed: u64) -> Measured {
         let disk = bed.choose(machine.bays.disks()).expect("there are disks");
         let hang = async {
             bed.control.set_disk_hung(disk, true);
-            script.await_warning(&["stopped completing I/O"]).await;
+            bed.await_finding(&machine, &codes::devices::DEVICE_HUNG).await;
             script.snapshot_everywhere("hung").await;
             bed.control.set_disk_hung(disk, false);
             bed.await_health().await;
@@ -307,7 +307,7 @@ pub fn hung_device_beside_a_hung_driver(test: &str, seed: u64) -> Measured {
         // The status needs every reactor.
         bed.control.set_reactor_hung(machine.id, 1, false);
         let began = bed.now();
-        script.await_warning(&["stopped completing I/O"]).await;
+        bed.await_finding(&machine, &codes::devices::DEVICE_HUNG).await;
         let took = bed.now().since(began);
         script.hang_disk(&machine, false);
         bed.await_health().await;
@@ -374,7 +374,7 @@ pub fn hung_only_device(test: &str, seed: u64) -> Measured {
         let (answers, _) = bed.in_time("the failure of the commands", zip(reads, link.write(0))).await;
         script.ensure("liveness", !answers.contains(&Answer::Lost), "a read was never answered").await;
         drop(link);
-        script.await_warning(&["stopped completing I/O"]).await;
+        bed.await_finding(&machine, &codes::devices::DEVICE_HUNG).await;
         bed.sleep(Duration::from_secs(5)).await;
         script.hang_disk(&machine, false);
         let began = bed.now();
@@ -494,6 +494,7 @@ pub fn blocked_handover(test: &str, seed: u64) -> Measured {
             force: false,
             identity: DiskIdentity::default(),
             secret_hash: None,
+            replaces: None,
         };
         let add = owner.call(async |control| control.submit(Action::AddDevice(new)).await.map(drop));
         let (disruption, began) = (bed.disrupt(), bed.now());

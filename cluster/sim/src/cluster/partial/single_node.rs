@@ -31,6 +31,7 @@ async fn add_device(script: &Script, path: &str) {
         force: false,
         identity: DiskIdentity::default(),
         secret_hash: None,
+        replaces: None,
     };
     script.submit(Action::AddDevice(new)).await;
 }

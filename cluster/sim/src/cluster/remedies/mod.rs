@@ -4,6 +4,7 @@
 //! of every code.
 
 mod commands;
+pub mod devices;
 
 use std::time::Duration;
 

@@ -83,12 +83,30 @@ pub struct Device {
     /// True if its copy of the control state has changes that this state lacks. It is not used then.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_ahead: bool,
+    /// The device that this one was added to replace. The replacement is complete once that device has no record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<ReplacedDevice>,
+}
+
+/// The names of a device that another one replaces.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplacedDevice {
+    /// UUID.
+    pub id: Uuid,
+    /// The path when the replacement began.
+    pub path: String,
 }
 
 impl Device {
     /// Returns true unless the device has been drained and closed.
     pub fn is_open(&self) -> bool {
         self.state != DeviceState::Removed
+    }
+
+    /// Returns true if this device was added to replace the device `old`.
+    pub fn is_replacement_of(&self, old: Uuid) -> bool {
+        self.replaces.as_ref().is_some_and(|replaced| replaced.id == old)
     }
 
     /// Returns true if no other device or volume may use its path.

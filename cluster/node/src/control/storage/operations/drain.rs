@@ -245,8 +245,8 @@ fn check_capacity(
     if !pool.devices().iter().any(|store| store.device() == device) {
         let cause = "the device is missing, so its data cannot be moved";
         return Err(Reason::new(ApiErrorKind::NotFound, cause).hint(
-            "reconnect it at any path; `ashlar device add PATH` brings it back online with its data. If it \
-             is permanently lost, --force abandons the data that has no other replica",
+            "reconnect the disk. If it is dead, use `ashlar device replace`, or abandon it with --force; both first say \
+             which data would be lost",
         ));
     }
     let remaining = pool.writable_devices() - usize::from(pool.accepts_chunks(device));

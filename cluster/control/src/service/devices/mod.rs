@@ -1,21 +1,34 @@
-//! Requests about a device that depend on whether it is missing, which only its node knows.
+//! Requests about devices. This file has the steps that run on the device's node, which alone knows whether the device
+//! is missing. `commands` runs on any node.
+
+mod commands;
+mod names;
 
 use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::{ControlHandle, DiskContents, Scope, Storage};
+pub use self::names::find_device;
+use super::{ControlHandle, DiskContents, Presence, Scope, Storage};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Device, DeviceState, DiskIdentity, NewDevice, NodeReport, State,
 };
 
-/// Marks `device` as failed if it is missing, and returns it in that case.
+/// Marks `device` as failed if its disk is missing, and returns it in that case. Closes the device first if necessary.
 pub(super) async fn fail_if_missing(
     control: &ControlHandle,
     storage: &dyn Storage,
     device: Uuid,
 ) -> Result<Option<Uuid>, ApiError> {
-    let Some(cause) = storage.report().await.faults.remove(&device) else { return Ok(None) };
+    let survey = storage.survey_device(device).await;
+    match survey.map_err(|reason| reason.into_error(format!("examine device {device}")))?.presence {
+        Presence::Present => return Ok(None),
+        Presence::Unplugged => drop(control.submit(Action::Report(NodeReport::LoseDevice { device })).await?),
+        Presence::Missing => {}
+    }
+    let Some(cause) = storage.report().await.faults.remove(&device).map(|fault| fault.cause) else {
+        return Ok(None);
+    };
     control.submit(Action::Report(NodeReport::FailDevice { device, cause })).await.map(|_| Some(device))
 }
 
@@ -69,7 +82,18 @@ pub(super) async fn add(
         Some(device) => (device.id, Action::ReopenDevice { device: device.id, clear_failure: true }),
         None => {
             let (id, identity) = (moved.map_or(new_id, |device| device.id), DiskIdentity::default());
-            (id, Action::AddDevice(NewDevice { id, path, size_bytes, force, identity, secret_hash: None }))
+            (
+                id,
+                Action::AddDevice(NewDevice {
+                    id,
+                    path,
+                    size_bytes,
+                    force,
+                    identity,
+                    secret_hash: None,
+                    replaces: None,
+                }),
+            )
         }
     };
     control.submit(action).await.map(|_| id)

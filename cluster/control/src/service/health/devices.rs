@@ -1,0 +1,36 @@
+//! The finding about a device that cannot be used.
+
+use super::listing;
+use crate::service::{DeviceFaultKind, Live};
+use ashlar_api::{Finding, codes};
+use ashlar_state::{Device, State};
+
+/// Returns the finding about `device`, if it has a fault of its own. The caller adds the consequences for groups.
+pub(in crate::service) fn device_finding(state: &State, live: &Live, device: &Device) -> Option<Finding> {
+    if !device.is_open() || live.is_replaced(device.node) {
+        return None;
+    }
+    // If a failed device has gone missing since, the current fault has the remedy that still applies.
+    let (kind, cause) = match live.storage.faults.get(&device.id) {
+        Some(fault) => (fault.kind, &fault.cause),
+        None => (DeviceFaultKind::Failed, device.failure.as_ref()?),
+    };
+    let (definition, condition) = match kind {
+        DeviceFaultKind::Missing => (&codes::devices::DEVICE_MISSING, "is missing"),
+        DeviceFaultKind::Failed => (&codes::devices::DEVICE_FAILED, "has failed"),
+        DeviceFaultKind::Hung => (&codes::devices::DEVICE_HUNG, "is offline"),
+        DeviceFaultKind::Unconfirmed => (&codes::devices::DEVICE_UNCONFIRMED, "is not in use"),
+        DeviceFaultKind::Ahead => (&codes::devices::DEVICE_AHEAD, "is not in use"),
+    };
+    let node = state.membership().node_name(device.node);
+    let cause = format!("Device {} of node {node} {condition}: {cause}.", device.path);
+    let finding = Finding::new(definition, device.id, cause);
+    let unchecked = state.groups_with_unchecked_cuts(device.node);
+    if unchecked.is_empty() || kind == DeviceFaultKind::Failed {
+        return Some(finding);
+    }
+    Some(finding.impact(format!(
+        "Node {node} takes no writes for {}, because the device may have writes that the other replicas lack.",
+        listing("group", &unchecked)
+    )))
+}

@@ -1,0 +1,307 @@
+//! The data that would be lost with a device or a node, or by erasing a disk.
+//!
+//! A group counts as safe only on evidence that all its data is elsewhere. `docs/design/devices.md` lists the evidence.
+
+use std::collections::BTreeMap;
+
+use uuid::Uuid;
+
+use super::{has_usable_replicas, listing};
+use crate::service::{DeviceSurvey, DiskContents, DiskSurvey, Live, LiveRedundancy};
+use ashlar_api::{DataLossView, GroupLossView, LossVerdict};
+use ashlar_state::{Device, Group, Name, NodeId, State};
+
+/// Why a group would lose data, or might. The certain causes come first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Risk {
+    OnlyCopy,
+    LocalVolume,
+    Unreplicated,
+    NoCompleteCopy,
+    Unreported,
+    UncomparedWrites,
+    SharedBlocks,
+}
+
+impl Risk {
+    fn verdict(self) -> LossVerdict {
+        if self <= Self::LocalVolume { LossVerdict::Certain } else { LossVerdict::Unknown }
+    }
+
+    fn cause(self) -> &'static str {
+        match self {
+            Self::OnlyCopy => "there is no other replica",
+            Self::LocalVolume => "only this node can serve its pass-through and memory volumes",
+            Self::Unreplicated => {
+                "there is only 1 replica, and the node cannot tell what the missing device holds"
+            }
+            Self::NoCompleteCopy => "the other replicas or shards are incomplete, or cannot be reached",
+            Self::Unreported => "no owner has the data open, so the other replicas cannot be verified",
+            Self::UncomparedWrites => "this replica may have writes that a recovery of the others has missed",
+            Self::SharedBlocks => "cloned or deduplicated blocks are stored in an affected group",
+        }
+    }
+}
+
+const UNLISTED_GROUPS: &str = "Groups that the control state does not list may be lost, because that state was recovered or rolled back.";
+
+/// Returns the view of a command that loses nothing.
+pub(in crate::service) fn no_loss() -> DataLossView {
+    without_groups(LossVerdict::None, "No data will be lost.".to_owned())
+}
+
+fn without_groups(verdict: LossVerdict, summary: String) -> DataLossView {
+    DataLossView { verdict, summary, groups: Vec::new(), token: Uuid::nil() }
+}
+
+/// Returns the data that abandoning `device` would lose. `live` must cover all groups.
+pub(in crate::service) fn device_loss(
+    state: &State,
+    live: &Live,
+    device: &Device,
+    survey: &DeviceSurvey,
+) -> DataLossView {
+    let node = device.node;
+    let is_only_device = state.devices().of_node(node).all(|it| it.id == device.id || !it.is_open());
+    let risk = |group: &Group| {
+        let risk = risk_without(state, live, group, node)?;
+        let is_confined = group.nodes().all(|it| it == node);
+        if group.policy.replicas == 1 && is_confined {
+            return Some(if is_only_device || survey.groups.is_some() {
+                Risk::OnlyCopy
+            } else {
+                Risk::Unreplicated
+            });
+        }
+        // The node's other devices remain. An owner on another node may still count the chunks on this one.
+        let is_counted = group.owner != node || !live.storage.faults.contains_key(&device.id);
+        let counted =
+            usize::from(is_counted) * (1 + group.holders.iter().filter(|it| it.node == node).count());
+        match reported_redundancy(live, group) {
+            Some(it) if group.policy.replicas > 1 && it.replicas_min > counted => None,
+            _ if is_only_device || !is_confined => Some(risk),
+            Some(_) => Some(Risk::NoCompleteCopy),
+            None => Some(Risk::Unreported),
+        }
+    };
+    let may_hold = |group: &Group| survey.groups.as_ref().is_none_or(|groups| groups.contains(&group.id));
+    let stored = state.catalog().stored_groups_of(node).filter(|(_, group)| may_hold(group));
+    summarize(state, risks_of(state, node, stored, risk), device.id, device.is_ahead)
+}
+
+/// Returns the data that the forced removal of `node` would lose. `live` must cover all groups.
+pub fn node_loss(state: &State, live: &Live, node: NodeId) -> DataLossView {
+    let catalog = state.catalog();
+    let risk = |group: &Group| risk_without(state, live, group, node);
+    let mut risks = risks_of(state, node, catalog.stored_groups_of(node), risk);
+    for (name, _) in catalog.groups_of(node) {
+        if catalog.volumes_of(name).any(|volume| !volume.backing.is_log()) {
+            risks.entry(name).or_insert(Risk::LocalVolume);
+        }
+    }
+    summarize(state, risks, Uuid::nil(), state.devices().of_node(node).any(|device| device.is_ahead))
+}
+
+/// Returns the data that adding `disk` of `node` by force would erase.
+pub(in crate::service) fn erasure_loss(
+    state: &State,
+    node: NodeId,
+    disk: &DiskSurvey,
+    contents: &DiskContents,
+) -> DataLossView {
+    let (verdict, finding) = match contents {
+        _ if disk.is_absent => (LossVerdict::None, "does not exist yet"),
+        DiskContents::Device { device, .. } => match state.devices().all().get(device) {
+            Some(device) if device.is_open() => {
+                (LossVerdict::None, "is a device of this cluster, and is never erased")
+            }
+            Some(_) => (LossVerdict::None, "was drained"),
+            None => (
+                LossVerdict::Unknown,
+                "is an Ashlar device that this cluster does not list, so its volumes are unknown",
+            ),
+        },
+        DiskContents::Other => (
+            LossVerdict::Unknown,
+            "is not an Ashlar device, so its contents are unknown; `lsblk -f` may show them. A blank disk needs no --force",
+        ),
+        DiskContents::Unknown => {
+            (LossVerdict::Unknown, "has no readable superblock, so its contents are unknown")
+        }
+    };
+    let effect = if verdict == LossVerdict::None { "No data on it" } else { "All data on the disk" };
+    let node = state.membership().node_name(node);
+    without_groups(verdict, format!("{} on node {node} {finding}. {effect} will be lost.", disk.path))
+}
+
+/// Applies `risk` to `groups`, and adds the risk that only `node` has some acknowledged writes.
+fn risks_of<'a>(
+    state: &State,
+    node: NodeId,
+    groups: impl Iterator<Item = (&'a Name, &'a Group)>,
+    risk: impl Fn(&Group) -> Option<Risk>,
+) -> BTreeMap<&'a Name, Risk> {
+    let unchecked = state.groups_with_unchecked_cuts(node);
+    let risks = groups.filter_map(|(name, group)| {
+        let may_differ = unchecked.contains(name) || state.divergence(group).is_some();
+        Some((name, risk(group).or(may_differ.then_some(Risk::UncomparedWrites))?))
+    });
+    risks.collect()
+}
+
+fn written_lanes(group: &Group) -> usize {
+    usize::from(group.policy.lanes).saturating_sub(group.unwritten_lanes.len())
+}
+
+/// Returns the owner's report on `group`, if that covers every lane with data.
+fn reported_redundancy(live: &Live, group: &Group) -> Option<LiveRedundancy> {
+    live.storage.redundancy.get(&group.id).copied().filter(|it| usize::from(it.lanes) >= written_lanes(group))
+}
+
+/// Returns the risk for `group` if all chunks on `node` are lost.
+fn risk_without(state: &State, live: &Live, group: &Group, node: NodeId) -> Option<Risk> {
+    // A recovered state may predate the first write.
+    if written_lanes(group) == 0 && !group.is_unconfirmed {
+        return None;
+    }
+    if group.nodes().all(|it| it == node) {
+        return Some(Risk::OnlyCopy);
+    }
+    let reported = reported_redundancy(live, group);
+    let (mut lacking, mut lacking_shards, has_stripes) = match reported {
+        Some(it) => (it.incomplete, it.incomplete_shards, it.has_stripes),
+        // The recorded usage lags, but nothing has been written to a single replica since.
+        None if group.policy.min_replicas > 1 && !group.is_unconfirmed => (
+            group.usage.incomplete | state.lanes().stale_replicas(group),
+            group.usage.incomplete_shards,
+            !group.shard_nodes.is_empty() || !group.draining_shards.is_empty(),
+        ),
+        None => return Some(Risk::Unreported),
+    };
+    for holder in group.nodes() {
+        // Only an owner can tell whether a faulty device has any of its chunks.
+        let is_in_doubt = reported.is_none()
+            && state.devices().of_node(holder).any(|it| it.is_open() && live.device_fault(it).is_some());
+        if holder == node || is_in_doubt || !has_usable_replicas(state, live, holder) {
+            lacking |= group.replica_indexes(holder);
+            lacking_shards |= group.shard_indexes(holder);
+        }
+    }
+    // The stripes of an earlier code may have a single parity shard.
+    let code = group.policy.erasure_code.filter(|_| !live.storage.outdated_stripes.contains_key(&group.id));
+    let has_shards =
+        !has_stripes || lacking_shards.count_ones() <= code.map_or(1, |code| u32::from(code.parity()));
+    let has_replica = (0..group.replica_nodes.len()).any(|index| lacking >> index & 1 == 0);
+    (!has_replica || !has_shards).then_some(Risk::NoCompleteCopy)
+}
+
+/// Adds the groups that depend on those with `risks`, and describes all of them. The token is valid only for `subject`.
+fn summarize<'a>(
+    state: &'a State,
+    mut risks: BTreeMap<&'a Name, Risk>,
+    subject: Uuid,
+    is_ahead: bool,
+) -> DataLossView {
+    let may_lack_groups = is_ahead || !state.lists_all_groups();
+    if risks.is_empty() && !may_lack_groups {
+        return no_loss();
+    }
+    let catalog = state.catalog();
+    let is_dependent = |name: &&Name| catalog.dependencies(name).keys().any(|it| risks.contains_key(it));
+    for name in catalog.groups().keys().filter(is_dependent).collect::<Vec<_>>() {
+        risks.entry(name).or_insert(Risk::SharedBlocks);
+    }
+    let mut by_risk = BTreeMap::<Risk, Vec<&Name>>::new();
+    for (name, risk) in &risks {
+        by_risk.entry(*risk).or_default().push(*name);
+    }
+    let sentences = by_risk.iter().map(|(risk, names)| {
+        let verb = if risk.verdict() == LossVerdict::Certain { "will" } else { "may" };
+        format!("Data of {} {verb} be lost: {}.", listing("group", names), risk.cause())
+    });
+    let sentences: Vec<_> = sentences.chain(may_lack_groups.then(|| UNLISTED_GROUPS.to_owned())).collect();
+    let names: Vec<_> = risks.keys().map(|name| name.as_str()).collect();
+    let groups = risks.iter().map(|(name, risk)| GroupLossView {
+        group: name.to_string(),
+        verdict: risk.verdict(),
+        cause: risk.cause().to_owned(),
+    });
+    DataLossView {
+        verdict: by_risk.keys().next().map_or(LossVerdict::Unknown, |risk| risk.verdict()),
+        summary: sentences.join(" "),
+        groups: groups.collect(),
+        token: Uuid::new_v5(&subject, format!("{may_lack_groups} {}", names.join(" ")).as_bytes()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_state::testing::*;
+    use ashlar_state::{Action, Change, NewVolume, Placement};
+
+    use super::*;
+
+    /// Returns a cluster of 3 in which the first node owns the thick volume `db`, whose lanes exist from the start.
+    fn cluster(replicas: u8, erasure_code: Option<&str>) -> (State, Group) {
+        let mut state = storage_cluster_of(3);
+        let new = NewVolume {
+            replicas: Some(replicas),
+            erasure_code: erasure_code.map(|code| code.parse().unwrap()),
+            backing: ashlar_state::Backing::Log { thick: true },
+            ..volume_in_domain("db", "node")
+        };
+        let placement = Placement { node: Some(N1), reachable: [N2, N3].into(), spread: false };
+        let change = Change::submit(&state, Action::CreateVolume(new), placement);
+        propose(&mut state, N1, change).unwrap();
+        finish_all(&mut state);
+        let group = state.catalog().groups()[&name("db")].clone();
+        (state, group)
+    }
+
+    fn report(group: &Group, incomplete: u8, incomplete_shards: u32) -> Live {
+        let replicas_min = group.replica_nodes.len() - incomplete.count_ones() as usize;
+        let has_stripes = group.policy.erasure_code.is_some();
+        let mut live = Live::default();
+        let redundancy =
+            LiveRedundancy { lanes: 1, replicas_min, incomplete, incomplete_shards, has_stripes };
+        live.storage.redundancy.insert(group.id, redundancy);
+        live
+    }
+
+    #[test]
+    fn only_a_complete_replica_on_a_node_that_answers_rules_a_loss_out() {
+        let (state, group) = cluster(3, None);
+        let verdict = |live: &Live| node_loss(&state, live, N3).verdict;
+        let mut live = report(&group, group.replica_indexes(N1), 0);
+        assert_eq!(verdict(&live), LossVerdict::None);
+        live.unknown.insert(N2, "it is unreachable".into());
+        assert_eq!(verdict(&live), LossVerdict::Unknown);
+
+        // The owner has not noticed yet that the device with the last complete replica is missing.
+        let device = state.devices().of_node(N3).next().unwrap();
+        let mut live = report(&group, 7 & !group.replica_indexes(N3), 0);
+        live.storage.faults.insert(device.id, "it is missing".into());
+        assert_eq!(
+            device_loss(&state, &live, device, &DeviceSurvey::default()).verdict,
+            LossVerdict::Unknown
+        );
+        let empty = DeviceSurvey { groups: Some([].into()), ..DeviceSurvey::default() };
+        assert_eq!(device_loss(&state, &live, device, &empty).verdict, LossVerdict::None);
+    }
+
+    #[test]
+    fn a_single_replica_is_lost_with_its_node() {
+        let (state, group) = cluster(1, None);
+        let loss = |node| node_loss(&state, &report(&group, 0, 0), node);
+        assert_eq!((loss(N1).verdict, loss(N2).verdict), (LossVerdict::Certain, LossVerdict::None));
+        assert_eq!(loss(N1).groups[0].group, "db");
+    }
+
+    #[test]
+    fn stripes_need_enough_other_shards() {
+        let (state, group) = cluster(2, Some("2+1"));
+        let verdict =
+            |lacking| node_loss(&state, &report(&group, 0, group.shard_indexes(lacking)), N3).verdict;
+        assert_eq!((verdict(N3), verdict(N2)), (LossVerdict::None, LossVerdict::Unknown));
+    }
+}

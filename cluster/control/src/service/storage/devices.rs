@@ -1,0 +1,115 @@
+//! What a node reports about its disks, and about the redundancy of the groups that it owns.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use ashlar_state::GroupId;
+
+/// The ways in which a device can be unusable. Each has its own remedy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeviceFaultKind {
+    /// The disk is absent, or cannot be opened.
+    Missing,
+    /// The device is open, but takes no writes. With any other fault it is closed, or about to be.
+    Failed,
+    /// The disk has stopped completing I/O.
+    Hung,
+    /// The only disks with the device's superblock may be copies.
+    Unconfirmed,
+    /// The device's copy of the control state has changes that the cluster's state lacks.
+    Ahead,
+}
+
+/// Why a device cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceFault {
+    /// Selects the finding.
+    pub kind: DeviceFaultKind,
+    /// A clause for the operator, without advice.
+    pub cause: String,
+}
+
+impl DeviceFault {
+    /// Creates a fault of the given kind.
+    pub fn new(kind: DeviceFaultKind, cause: impl Into<String>) -> Self {
+        Self { kind, cause: cause.into() }
+    }
+}
+
+/// An error while a device is opened leaves the device missing.
+impl From<String> for DeviceFault {
+    fn from(cause: String) -> Self {
+        Self::new(DeviceFaultKind::Missing, cause)
+    }
+}
+
+impl From<&str> for DeviceFault {
+    fn from(cause: &str) -> Self {
+        cause.to_owned().into()
+    }
+}
+
+/// Whether a node still has the disk of a device.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Presence {
+    /// The device is in the pool, and can be drained.
+    #[default]
+    Present,
+    /// The device is in the pool, but its disk has left. A device that is idle or has failed does not notice that.
+    Unplugged,
+    /// The device is not in the pool.
+    Missing,
+}
+
+/// What a node knows about one of its devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceSurvey {
+    /// Whether the node has the disk.
+    pub presence: Presence,
+    /// The groups with chunks on the device. Unknown if the device has been missing since the node started.
+    pub groups: Option<BTreeSet<GroupId>>,
+}
+
+/// What a node finds at a path, apart from the contents.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskSurvey {
+    /// The path in the form that the control state records.
+    pub path: String,
+    /// True if nothing is at the path.
+    pub is_absent: bool,
+    /// The size of the disk, if that is known without opening it.
+    pub size_bytes: Option<u64>,
+}
+
+/// The redundancy that the open lanes of a group have now, as their owner sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiveRedundancy {
+    /// The number of lanes that the other fields cover.
+    pub lanes: u8,
+    /// The lowest number of healthy replicas of any segment. A degraded stripe counts as 1 more than its spare shards.
+    /// Always 1 for a group with 1 replica.
+    pub replicas_min: usize,
+    /// Bit mask of the replica indexes that lack data.
+    pub incomplete: u8,
+    /// Bit mask of the shard indexes that lack data.
+    pub incomplete_shards: u32,
+    /// Whether any data is erasure-coded.
+    pub has_stripes: bool,
+}
+
+impl LiveRedundancy {
+    /// Combines the redundancy of different lanes.
+    #[must_use]
+    pub fn with(self, other: Self) -> Self {
+        Self {
+            lanes: self.lanes + other.lanes,
+            replicas_min: self.replicas_min.min(other.replicas_min),
+            incomplete: self.incomplete | other.incomplete,
+            incomplete_shards: self.incomplete_shards | other.incomplete_shards,
+            has_stripes: self.has_stripes || other.has_stripes,
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! The replacement of disks, and the remedies of the findings about devices.
+
+use ashlar_cluster_sim::cluster::remedies::devices::{self, Bay, Condition, Place};
+
+use crate::run_seeds;
+
+fn replace_everywhere(test: &str, condition: Condition) {
+    for place in [Place::SingleNode, Place::Replica, Place::Owner] {
+        for bay in [Bay::Same, Bay::Other] {
+            println!("{place:?}, {bay:?} bay");
+            run_seeds(1, &[], |seed| Ok(devices::replacement(test, seed, condition, bay, place)?.0));
+        }
+    }
+}
+
+#[test]
+fn a_dead_disk_is_replaced() {
+    replace_everywhere("a_dead_disk_is_replaced", Condition::Dead);
+}
+
+#[test]
+fn a_failing_disk_is_replaced() {
+    replace_everywhere("a_failing_disk_is_replaced", Condition::Failing);
+}
+
+#[test]
+fn a_healthy_disk_is_replaced() {
+    replace_everywhere("a_healthy_disk_is_replaced", Condition::Healthy);
+}
+
+#[test]
+fn an_interrupted_replacement_can_be_repeated() {
+    for bay in [Bay::Same, Bay::Other] {
+        run_seeds(2, &[], |seed| {
+            Ok(devices::interrupted_replacement("an_interrupted_replacement", seed, bay)?.0)
+        });
+    }
+}
+
+#[test]
+fn the_last_current_replica_is_not_abandoned() {
+    run_seeds(1, &[], |seed| Ok(devices::last_current_replica("the_last_current_replica", seed)?.0));
+}
+
+#[test]
+fn an_unreliable_disk_returns_until_it_is_replaced() {
+    run_seeds(1, &[], |seed| Ok(devices::unreliable_disk("an_unreliable_disk", seed)?.0));
+}

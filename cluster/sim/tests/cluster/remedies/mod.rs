@@ -1,0 +1,3 @@
+//! Findings that clear when the operator follows their remedies.
+
+mod devices;
