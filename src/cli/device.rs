@@ -310,9 +310,11 @@ fn list_table(list: &DeviceList) -> String {
             backend(device.backend),
             state(device),
             device.node.clone(),
+            or_dash(device.hardware.serial.clone().unwrap_or_default()),
+            or_dash(wear(device).unwrap_or_default()),
         ]
     });
-    let header = ["PATH", "SIZE", "USED", "RESERVED", "FREE", "BACKEND", "STATE", "NODE"];
+    let header = ["PATH", "SIZE", "USED", "RESERVED", "FREE", "BACKEND", "STATE", "NODE", "SERIAL", "WEAR"];
     output::table(header, &[1, 2, 3, 4], rows.collect())
         + &output::last_known_note(list.devices.iter().filter_map(|it| Some(Some(it.last_known?.age_ms))))
         + &fallback_reasons(&list.devices)
@@ -336,7 +338,7 @@ fn show_table(device: &DeviceView) -> String {
     let space = device.last_known.map_or(device.space, |last| last.space);
     let note = device.last_known.map(|last| format!(" ({})", output::last_known(Some(last.age_ms))));
     let size = |bytes| bytes_or_dash(bytes) + note.as_deref().unwrap_or_default();
-    fields(vec![
+    let mut rows = vec![
         ("Path", device.path.clone()),
         ("Node", device.node.clone()),
         ("Size", format!("{} ({} bytes)", Bytes::new(device.size_bytes).rounded(), device.size_bytes)),
@@ -348,5 +350,30 @@ fn show_table(device: &DeviceView) -> String {
         ("Fault", or_dash(device.fault.clone().unwrap_or_default())),
         ("Added", time_ago(device.added_ms)),
         ("UUID", device.id.to_string()),
-    ])
+    ];
+    rows.extend(hardware_rows(device));
+    fields(rows)
+}
+
+fn wear(device: &DeviceView) -> Option<String> {
+    device.hardware.wear_percent.map(|percent| format!("{percent} %"))
+}
+
+fn hardware_rows(device: &DeviceView) -> impl Iterator<Item = (&'static str, String)> {
+    let hardware = &device.hardware;
+    let size = |bytes| Bytes::new(bytes).rounded();
+    let latency = |it: ashlar_api::DeviceLatencyView| (it.operations > 0).then(|| format!("{} us", it.recent_ns / 1000));
+    let rows = [
+        ("Model", hardware.model.clone()),
+        ("Serial", hardware.serial.clone()),
+        ("Wear", wear(device).map(|wear| format!("{wear} of the rated endurance"))),
+        ("Temperature", hardware.temperature_celsius.map(|degrees| format!("{degrees} C"))),
+        ("Media errors", hardware.media_errors.map(|errors| errors.to_string())),
+        ("Lifetime writes", hardware.lifetime_written_bytes.map(size)),
+        ("Written", device.io.map(|io| format!("{} since the device was opened", size(io.written_bytes)))),
+        ("I/O errors", device.io.map(|io| format!("{} since the device was opened", io.errors))),
+        ("Read latency", device.io.and_then(|io| latency(io.reads))),
+        ("Write latency", device.io.and_then(|io| latency(io.writes))),
+    ];
+    rows.into_iter().map(|(name, value)| (name, value.unwrap_or_else(|| "unknown".into())))
 }

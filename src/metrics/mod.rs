@@ -2,6 +2,7 @@
 
 mod backup;
 mod cluster;
+mod hardware;
 mod space;
 mod volumes;
 

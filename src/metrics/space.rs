@@ -253,6 +253,7 @@ impl Collector for SpaceMetrics {
             low.encode(encoder.encode_descriptor("ashlar_space_low", help, None, low.metric_type())?)?;
             node.encode(&mut encoder)?;
         }
+        super::hardware::encode(&mut encoder, devices)?;
         let devices = devices.iter().map(|view| (view.path.as_str(), view.id.to_string(), view));
         let devices: Vec<_> = devices.collect();
         encode(&mut encoder, "device", &DEVICES, Some(&Unit::Bytes), &devices)?;

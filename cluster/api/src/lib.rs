@@ -7,6 +7,7 @@ mod check;
 mod cluster;
 mod devices;
 mod findings;
+mod hardware;
 mod healing;
 mod health;
 mod load;
@@ -32,6 +33,7 @@ pub use devices::{
     ReplaceDeviceRequest, ReplacementView,
 };
 pub use findings::{Definition, Finding, Remedy, RemedyTemplate, Severity, Subject, SubjectKind, codes};
+pub use hardware::{DeviceIoView, DeviceLatencyView, HardwareView};
 pub use healing::{
     ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,
     RebuildView, ReplicaRole, ReplicaView, RiskView, SolePathList, SolePathView,

@@ -92,6 +92,12 @@ pub struct DeviceView {
     pub path: String,
     /// Size in bytes.
     pub size_bytes: u64,
+    /// What the disk last reported about itself.
+    #[serde(default)]
+    pub hardware: crate::HardwareView,
+    /// The I/O that the node has measured; absent while the device is not open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub io: Option<crate::DeviceIoView>,
     /// Lifecycle state.
     pub state: DeviceState,
     /// When it was added, in milliseconds since 1970 UTC.

@@ -1,6 +1,6 @@
 //! The disks below a node: prerequisites, identification and faults.
 
-mod faults;
+pub mod faults;
 mod identity;
 mod older_formats;
 mod prerequisites;

@@ -4,6 +4,7 @@
 mod access;
 mod backups;
 mod device_contents;
+mod hardware;
 mod mirrors;
 mod space;
 mod upkeep;

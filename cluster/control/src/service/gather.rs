@@ -133,6 +133,8 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         groups,
         devices,
         backends,
+        hardware,
+        device_io,
         faults,
         operations,
         degraded,
@@ -157,6 +159,8 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.groups.extend(groups);
     total.devices.extend(devices);
     total.backends.extend(backends);
+    total.hardware.extend(hardware);
+    total.device_io.extend(device_io);
     total.faults.extend(faults);
     total.degraded.extend(degraded);
     total.redundancy.extend(redundancy);

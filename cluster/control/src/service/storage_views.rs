@@ -14,6 +14,8 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
         node: state.membership().node_name(device.node),
         path: device.path.clone(),
         size_bytes: device.size_bytes,
+        hardware: live.storage.hardware.get(&device.id).cloned().unwrap_or_default(),
+        io: live.storage.device_io.get(&device.id).copied(),
         state: device.state,
         added_ms: device.added_ms,
         space: live.storage.devices.get(&device.id).copied().unwrap_or_default(),

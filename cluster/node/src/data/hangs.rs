@@ -13,11 +13,12 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use ashlar_api::DeviceIoView;
 use ashlar_control::service::LocalBoxFuture;
 use ashlar_env::disk::{DiskError, DiskExtent, DiskProbe, Durability, VectoredWrite};
 use ashlar_env::sync::{PooledDetacher, PooledOperation};
 use ashlar_env::units::ByteRange;
-use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Env, Spawn};
+use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Env, Instant, Spawn};
 
 use super::either::Either;
 use crate::counters::StorageCounters;
@@ -67,6 +68,27 @@ impl Spawn for Spawner {
     }
 }
 
+/// Measures the I/O of a device. The kernel's statistics would miss NVMe passthrough and the userspace driver.
+struct Meter {
+    /// Reads the reactor's cached clock.
+    now: Box<dyn Fn() -> Instant>,
+    io: RefCell<DeviceIoView>,
+    reactor_counters: Arc<StorageCounters>,
+}
+
+impl Meter {
+    fn complete(&self, class: Class, started: Instant, error: Option<&DiskError>) {
+        let duration_ns = (self.now)().0.saturating_sub(started.0);
+        let io = &mut *self.io.borrow_mut();
+        match class {
+            Class::Read => io.reads = io.reads.plus(duration_ns),
+            Class::Change => io.writes = io.writes.plus(duration_ns),
+            Class::Probe => {}
+        }
+        io.errors += u64::from(matches!(error, Some(DiskError::Medium(_))));
+    }
+}
+
 /// The progress of one attachment of a device.
 pub(crate) struct HangWatch {
     spawner: Spawner,
@@ -84,7 +106,7 @@ pub(crate) struct HangWatch {
     reads: PooledDetacher,
     writes: PooledDetacher,
     /// Set for a device of the pool.
-    counters: OnceCell<Arc<StorageCounters>>,
+    meter: OnceCell<Meter>,
 }
 
 impl HangWatch {
@@ -103,13 +125,19 @@ impl HangWatch {
             free,
             reads,
             writes,
-            counters: OnceCell::new(),
+            meter: OnceCell::new(),
         })
     }
 
-    /// Counts the device's writes in `counters`.
-    pub fn count_writes(&self, counters: &Arc<StorageCounters>) {
-        self.counters.get_or_init(|| Arc::clone(counters));
+    /// Starts to measure the device's I/O. Its writes also count in `counters`.
+    pub fn measure(&self, env: impl Env, counters: &Arc<StorageCounters>) {
+        let now = Box::new(move || env.now());
+        self.meter.get_or_init(|| Meter { now, io: RefCell::default(), reactor_counters: Arc::clone(counters) });
+    }
+
+    /// Returns the I/O since [`Self::measure`].
+    pub fn measured_io(&self) -> Option<DeviceIoView> {
+        self.meter.get().map(|meter| *meter.io.borrow())
     }
 
     /// Advances the time, and updates [`Self::stalled_ticks`].
@@ -165,6 +193,7 @@ impl HangWatch {
 struct Watched<F> {
     watch: Rc<HangWatch>,
     class: Class,
+    started: Instant,
     /// `None` if the operation was refused or has ended.
     operation: Option<F>,
     /// The tick at which it was first found pending, and the index of its waker.
@@ -175,7 +204,8 @@ impl<F> Watched<F> {
     fn start(watch: &Rc<HangWatch>, class: Class, start: impl FnOnce() -> F) -> Self {
         let operation = watch.admits(class).then(start);
         watch.unfinished.update(|count| count + usize::from(operation.is_some()));
-        Self { watch: Rc::clone(watch), class, operation, pending: None }
+        let started = watch.meter.get().map_or(Instant(0), |meter| (meter.now)());
+        Self { watch: Rc::clone(watch), class, started, operation, pending: None }
     }
 
     fn report_pending(&mut self, waker: &Waker) {
@@ -203,6 +233,9 @@ impl<T, F: Future<Output = Result<T, DiskError>> + Unpin + 'static> Future for W
         if let Poll::Ready(result) = Pin::new(&mut operation).poll(cx) {
             this.watch.unfinished.update(|count| count - 1);
             this.watch.progress[this.class as usize].completed_at.set(this.watch.ticks.get());
+            if let Some(meter) = this.watch.meter.get() {
+                meter.complete(this.class, this.started, result.as_ref().err());
+            }
             return Poll::Ready(result);
         }
         if this.watch.admits(this.class) {
@@ -273,6 +306,13 @@ impl<D> WatchedDisk<D> {
     pub(crate) fn unwatched(disk: D) -> Self {
         Self { disk, watch: None }
     }
+
+    fn count_write(&self, length_bytes: usize) {
+        if let Some(meter) = self.watch.as_ref().and_then(|watch| watch.meter.get()) {
+            meter.reactor_counters.device_writes.fetch_add(1, Ordering::Relaxed);
+            meter.io.borrow_mut().written_bytes += length_bytes as u64;
+        }
+    }
 }
 
 /// Runs `$operation`, which `$on_heap` moves to the heap if the disk is watched.
@@ -292,13 +332,10 @@ fn pooled_read<F: Future + 'static>(watch: &HangWatch, read: impl FnOnce() -> F)
 }
 
 fn pooled_write<F: Future + 'static>(watch: &HangWatch, write: impl FnOnce() -> F) -> PooledOperation<F> {
-    counted_write(watch, || watch.writes.start(&watch.spawner, write, false))
+    watch.writes.start(&watch.spawner, write, false)
 }
 
-fn counted_write<F>(watch: &HangWatch, write: impl FnOnce() -> F) -> F {
-    if let Some(counters) = watch.counters.get() {
-        counters.device_writes.fetch_add(1, Ordering::Relaxed);
-    }
+fn already_boxed<F>(_: &HangWatch, write: impl FnOnce() -> F) -> F {
     write()
 }
 
@@ -329,6 +366,7 @@ impl<D: Disk> Disk for WatchedDisk<D> {
         data: Buf,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        self.count_write(data.len());
         watched!(self, Class::Change, self.disk.write(start, data, durability), pooled_write)
     }
 
@@ -337,11 +375,12 @@ impl<D: Disk> Disk for WatchedDisk<D> {
     }
 
     fn write_vectored(&self, start: u64, pieces: Vec<Buf>, durability: Durability) -> VectoredWrite {
+        self.count_write(pieces.iter().map(|piece| piece.len()).sum());
         Box::pin(watched!(
             self,
             Class::Change,
             self.disk.write_vectored(start, pieces, durability),
-            counted_write
+            already_boxed
         ))
     }
 

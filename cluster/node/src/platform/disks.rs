@@ -82,6 +82,11 @@ pub trait DiskAccess {
         async { Vec::new() }
     }
 
+    /// Returns what the disk at the path reports about itself, or `None` if the path is no disk.
+    fn hardware(&self, _path: &str) -> impl Future<Output = Option<ashlar_api::HardwareView>> {
+        async { None }
+    }
+
     /// Returns true if the NVMe controller at the PCI path is present and bound to the userspace driver.
     fn is_controller_bound(&self, _path: &str) -> impl Future<Output = bool> {
         async { false }

@@ -113,6 +113,12 @@ impl DiskAccess for Linux {
         devices.into_iter().filter_map(|path| path.into_os_string().into_string().ok()).collect()
     }
 
+    async fn hardware(&self, path: &str) -> Option<ashlar_api::HardwareView> {
+        let path = PathBuf::from(path);
+        // Unlike `run_blocking`, this gives up without a thread: the figures are not worth a delay.
+        spawn_blocking(move || super::hardware::read(&path)).await.ok()?
+    }
+
     async fn is_controller_bound(&self, path: &str) -> bool {
         let Ok(PciPath { address, .. }) = path.parse() else { return false };
         run_blocking(move || Sysfs::default().driver(address).as_deref() == Some("vfio-pci")).await

@@ -23,6 +23,7 @@ use crate::placement;
 use crate::watchdog::Watchdog;
 
 mod disks;
+mod hardware;
 
 /// The message type of the reactors' mesh.
 pub type Message = MeshMessage<Linux>;

@@ -40,6 +40,10 @@ static OPENING: Mutex<()> = Mutex::new(());
 pub struct ControllerReport {
     /// Its PCI address.
     pub address: String,
+    /// Its model number.
+    pub model: String,
+    /// Its serial number.
+    pub serial: String,
     /// Its SMART log, at most a few minutes old.
     pub health: Option<Health>,
     /// The driver's counters.
@@ -336,7 +340,7 @@ impl Controller {
         let published = self.counters.lock().expect("lock is not poisoned");
         let counters = published.iter().fold(Counters::default(), |sum, (_, counters)| sum.plus(counters));
         let failed = self.in_use.has_failed();
-        ControllerReport { address: self.address.to_string(), health, counters, failed }
+        ControllerReport { address: self.address.to_string(), model: self.info.model.clone(), serial: self.info.serial.clone(), health, counters, failed }
     }
 
     /// Takes the driver for the reactor that will own it. Returns `None` if it is already taken.

@@ -35,6 +35,7 @@ pub mod backups;
 pub mod cluster;
 pub mod data;
 pub mod devices;
+pub mod hardware;
 pub mod integrity;
 pub mod node;
 pub mod protection;
@@ -46,6 +47,7 @@ pub static TOPICS: &[(&str, &[&Definition])] = &[
     ("Cluster", cluster::ALL),
     ("Nodes", node::ALL),
     ("Devices", devices::ALL),
+    ("The condition of disks", hardware::ALL),
     ("Space", space::ALL),
     ("Groups and volumes", data::ALL),
     ("Integrity", integrity::ALL),

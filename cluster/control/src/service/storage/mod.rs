@@ -157,6 +157,10 @@ pub struct LiveStorage {
     pub devices: BTreeMap<Uuid, DeviceSpaceView>,
     /// The I/O backend of each open device and image, by device or volume id.
     pub backends: BTreeMap<Uuid, SelectedBackend>,
+    /// What the disk of each device last reported about itself.
+    pub hardware: BTreeMap<Uuid, ashlar_api::HardwareView>,
+    /// The I/O of each open device.
+    pub device_io: BTreeMap<Uuid, ashlar_api::DeviceIoView>,
     /// Why a device cannot be used, by device.
     pub faults: BTreeMap<Uuid, DeviceFault>,
     /// Progress by operation.

@@ -11,11 +11,13 @@
 //! | `admit` | checks on a disk that an operator names |
 //! | `configured` | the `[[device]]` entries of the configuration |
 //! | `monitor` | the task that brings missing disks online when they appear |
+//! | `hardware` | the model, the wear and the alarms of a disk |
 //! | `backoff` | retry intervals |
 
 mod admit;
 mod backoff;
 mod configured;
+mod hardware;
 mod host_disks;
 mod locate;
 pub(super) mod monitor;
@@ -81,12 +83,13 @@ pub(crate) struct Disks<P> {
     started: Instant,
     /// The backend of each open disk, by the id of its device or volume.
     open: RefCell<BTreeMap<Uuid, SelectedBackend>>,
+    samples: hardware::Samples,
 }
 
 impl<P: Platform> Disks<P> {
     pub fn new(platform: Rc<P>) -> Rc<Self> {
         let started = platform.env().now();
-        Rc::new(Self { platform, started, open: RefCell::default() })
+        Rc::new(Self { platform, started, open: RefCell::default(), samples: hardware::Samples::default() })
     }
 
     /// Opens the disk of a pool device.

@@ -228,6 +228,7 @@ impl<P: Platform> NodeStorage<P> {
             self.rebuilder.clone(),
         );
         env.spawn(monitor.run());
+        env.spawn(self.disks.clone().sample_hardware(self.control.clone()));
         let (devices, clock, timeout) = (self.devices.clone(), env.clone(), self.device_timeout);
         env.spawn(async move { devices.watch_hangs(&clock, timeout).await });
         let (lanes, rebuilder) = (self.lanes.clone(), self.rebuilder.clone());
@@ -384,6 +385,7 @@ impl<P: Platform> NodeStorage<P> {
         live.findings.extend(self.recorder.findings(state));
         live.findings.extend(findings::collect(&self.dispatcher, state).await);
         live.findings.extend(self.devices.stall_findings(state).await);
+        live.findings.extend(self.disks.hardware_findings(state));
     }
 
     /// Returns the status of the devices, the operations, and the volumes and groups in `scope`.
@@ -409,6 +411,7 @@ impl<P: Platform> NodeStorage<P> {
         self.rebuilder.report(&mut live);
         live.faults.extend(self.missing_devices.causes());
         live.backends = self.disks.backends();
+        live.hardware = self.disks.hardware();
         live.low_space_percent = self.free_space.low_percent();
         let node = self.control.state().local_node();
         live.low_space_nodes.extend(live.low_space_percent.map(|_| node));

@@ -41,6 +41,7 @@ pub(super) async fn collect(dispatcher: &Dispatcher, only: Option<&BTreeSet<Grou
             live.devices.insert(device.id, device.space);
             live.faults.extend(device.failure.map(|failure| (device.id, failure)));
         }
+        live.device_io.extend(status.device_io);
         for (operation, progress) in status.operations {
             let sum = live.operations.entry(operation).or_default();
             sum.done_bytes += progress.done_bytes;
@@ -55,6 +56,7 @@ pub(super) async fn collect(dispatcher: &Dispatcher, only: Option<&BTreeSet<Grou
 struct EngineStatus {
     lanes: Vec<LaneStatus>,
     devices: Vec<DeviceStatus>,
+    device_io: Vec<(Uuid, ashlar_api::DeviceIoView)>,
     operations: BTreeMap<u64, Progress>,
 }
 
@@ -95,7 +97,7 @@ impl EngineStatus {
             };
             DeviceStatus { id: info.device, space, failure }
         });
-        Self { lanes, devices: devices.collect(), operations: engine.progress().all() }
+        Self { lanes, devices: devices.collect(), device_io: engine.devices().measured_io(), operations: engine.progress().all() }
     }
 }
 

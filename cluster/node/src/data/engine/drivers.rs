@@ -79,9 +79,14 @@ impl<P: Platform> DrivenDevices<P> {
     /// [`Self::hung_devices`] of any reactor.
     pub fn attach(&self, disk: P::OpenDisk, id: Uuid) -> std::io::Result<DeviceDisk<P>> {
         let (disk, watch) = (disk.attach(&self.env)?, HangWatch::new(self.env.clone()));
-        watch.count_writes(&self.counters);
+        watch.measure(self.env.clone(), &self.counters);
         self.watches.borrow_mut().insert(id, Rc::clone(&watch));
         Ok(WatchedDisk::new(disk, &watch))
+    }
+
+    /// Returns the I/O of each device since it was attached.
+    pub fn measured_io(&self) -> Vec<(Uuid, ashlar_api::DeviceIoView)> {
+        self.watches.borrow().iter().filter_map(|(id, watch)| Some((*id, watch.measured_io()?))).collect()
     }
 
     /// Counts one tick for [`Self::stalled_devices`].

@@ -52,6 +52,7 @@ interface! {
         async fn write_state(&self, id: Uuid, payload: &'a [u8], is_first: bool)
             -> Option<Result<(), StateError>>;
 
+        fn measured_io(&self) -> Vec<(Uuid, ashlar_api::DeviceIoView)>;
         fn tick(&self);
         fn stalled_devices(&self) -> Vec<(Uuid, u64)>;
         fn abandon(&self, device: Uuid);
