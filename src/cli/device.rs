@@ -362,7 +362,9 @@ fn wear(device: &DeviceView) -> Option<String> {
 fn hardware_rows(device: &DeviceView) -> impl Iterator<Item = (&'static str, String)> {
     let hardware = &device.hardware;
     let size = |bytes| Bytes::new(bytes).rounded();
-    let latency = |it: ashlar_api::DeviceLatencyView| (it.operations > 0).then(|| format!("{} us", it.recent_ns / 1000));
+    let latency = |it: ashlar_api::DeviceLatencyView| {
+        (it.operations > 0).then(|| format!("{} us", it.recent_ns / 1000))
+    };
     let rows = [
         ("Model", hardware.model.clone()),
         ("Serial", hardware.serial.clone()),

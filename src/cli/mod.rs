@@ -17,9 +17,9 @@ mod output;
 mod placement;
 mod protection;
 mod qos;
+mod reference;
 mod security;
 mod selector;
-mod shell;
 mod snapshot;
 mod startup;
 mod status;
@@ -41,6 +41,7 @@ use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand}
 
 use error::CliError;
 use output::Format;
+use reference::{explain, shell};
 
 /// Where `ashlar serve` keeps its state when neither a file nor a directory is given.
 const DEFAULT_DATA_DIR: &str = "ashlar-data";
@@ -128,6 +129,11 @@ enum Command {
     },
     /// Show live reactor and volume statistics
     Top(top::Top),
+    /// Describe the code of a finding or of an error, with its remedies
+    Explain {
+        /// The code, as `ashlar status` or an error prints it. Without it, all codes are listed
+        code: Option<String>,
+    },
     /// Show who changed what, and what failed when
     Events(protection::events::Events),
     /// Create join tokens, and back up the control state
@@ -254,6 +260,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Serve(_)
         | Command::Context(_)
         | Command::Config(_)
+        | Command::Explain { .. }
         | Command::Completions(_)
         | Command::Man(_) => {}
         // A service must not change its cluster because its user has switched contexts.
@@ -274,6 +281,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
             return Ok(crate::serve::run(&config, startup, &options));
         }
         Command::Status { watch, exit_code } => return status::run(watch, exit_code, &global),
+        Command::Explain { code } => explain::run(code.as_deref(), &global),
         Command::Top(top) => top::run(&top, &global),
         Command::Events(events) => protection::events::run(&events, &global),
         Command::Schedule(command) => protection::schedule::run(command, &global),

@@ -12,18 +12,22 @@ use prometheus_client::metrics::gauge::ConstGauge;
 type Row = (&'static str, &'static str, fn(&DeviceView) -> Option<f64>);
 
 const GAUGES: [Row; 2] = [
-    ("ashlar_device_wear_ratio", "Share of the disk's rated endurance that is used; may exceed 1", |device| {
-        Some(device.hardware.wear_percent? as f64 / 100.0)
-    }),
+    (
+        "ashlar_device_wear_ratio",
+        "Share of the disk's rated endurance that is used; may exceed 1",
+        |device| Some(device.hardware.wear_percent? as f64 / 100.0),
+    ),
     ("ashlar_device_temperature_celsius", "Temperature of the disk", |device| {
         Some(device.hardware.temperature_celsius? as f64)
     }),
 ];
 
 const COUNTERS: [Row; 8] = [
-    ("ashlar_device_media_errors", "Uncorrectable errors that the disk has counted during its life", |device| {
-        Some(device.hardware.media_errors? as f64)
-    }),
+    (
+        "ashlar_device_media_errors",
+        "Uncorrectable errors that the disk has counted during its life",
+        |device| Some(device.hardware.media_errors? as f64),
+    ),
     ("ashlar_device_lifetime_written_bytes", "Bytes written to the disk during its life", |device| {
         Some(device.hardware.lifetime_written_bytes? as f64)
     }),
@@ -33,18 +37,22 @@ const COUNTERS: [Row; 8] = [
     ("ashlar_device_io_errors", "Measured reads and writes of the device that have failed", |device| {
         Some(device.io?.errors as f64)
     }),
-    ("ashlar_device_reads", "Reads by the reactor that drives the device; others are not measured", |device| {
-        Some(device.io?.reads.operations as f64)
-    }),
+    (
+        "ashlar_device_reads",
+        "Reads by the reactor that drives the device; others are not measured",
+        |device| Some(device.io?.reads.operations as f64),
+    ),
     ("ashlar_device_read_seconds", "Total duration of the measured reads of the device", |device| {
         Some(device.io?.reads.total_us as f64 / 1e6)
     }),
     ("ashlar_device_writes", "Writes, flushes and discards of the device", |device| {
         Some(device.io?.writes.operations as f64)
     }),
-    ("ashlar_device_write_seconds", "Total duration of the device's writes, flushes and discards", |device| {
-        Some(device.io?.writes.total_us as f64 / 1e6)
-    }),
+    (
+        "ashlar_device_write_seconds",
+        "Total duration of the device's writes, flushes and discards",
+        |device| Some(device.io?.writes.total_us as f64 / 1e6),
+    ),
 ];
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, devices: &[DeviceView]) -> Result<(), Error> {

@@ -15,6 +15,7 @@ mod messages;
 mod modules;
 mod profiles;
 mod release;
+mod remedies;
 mod scan;
 mod text;
 mod workspace;
@@ -139,6 +140,14 @@ fn source_folders_have_at_most_25_files() {
 fn every_source_file_is_reached_from_a_target() {
     let workspace = Workspace::load();
     assert_no_violations(modules::check(&workspace.targets, &workspace.rust_texts()));
+}
+
+#[test]
+fn every_remedy_has_a_test() {
+    let workspace = Workspace::load();
+    let sources = workspace.files.iter().filter(|file| file.is_rust() && file.text.contains("await_remedy"));
+    let followed: Vec<_> = sources.flat_map(|file| remedies::followed(&file.text)).collect();
+    assert_no_violations(remedies::check(ashlar_api::codes::all(), &followed));
 }
 
 #[test]

@@ -89,6 +89,41 @@ fn the_configuration_reference_is_current() {
     check_page("configuration.md", &page);
 }
 
+#[test]
+fn the_reference_of_findings_and_errors_is_current() {
+    let catalogue: serde_json::Value =
+        serde_json::from_str(&stdout(&["explain", "--output", "json"])).unwrap();
+    let mut page = "# Findings and errors\n\nA *finding* is a problem that `ashlar status` lists. An *error* is the answer to a \
+         request that has failed. Both have a stable code, which\n`ashlar explain CODE` describes as this page does. Scripts \
+         should use the code, because the wording may change.\n\nThe most severe finding decides the health, and a `warning` \
+         leaves the health `ok`. Where a finding has several remedies, each\nalone clears it. Replace the words in capitals; \
+         `ashlar status` fills in those that it knows.\n"
+        .to_owned();
+    let mut topic = "";
+    for entry in catalogue["codes"].as_array().unwrap() {
+        let text = |field: &str| entry[field].as_str().unwrap();
+        if std::mem::replace(&mut topic, text("topic")) != topic {
+            page += &format!("\n## {topic}\n");
+        }
+        page += &format!("\n### {}\n\n{}\n", text("code"), text("description"));
+        page.extend(entry["severity"].as_str().map(|severity| format!("\nLowest severity: `{severity}`.\n")));
+        let remedies: Vec<ashlar_api::Remedy> = serde_json::from_value(entry["remedies"].clone()).unwrap();
+        for (index, remedy) in remedies.iter().enumerate() {
+            page += &format!("\n**{}:** {}\n", if index == 0 { "Remedy" } else { "Or" }, remedy.text);
+            if !remedy.commands.is_empty() {
+                page +=
+                    &format!("\n```text\n{}\n```\n", remedy.command_lines().collect::<Vec<_>>().join("\n"));
+            }
+        }
+    }
+    check_page("findings.md", &page);
+
+    assert!(
+        stdout(&["explain", "[target_without_hosts]"]).ends_with("\n  ashlar target allow TARGET HOST\n")
+    );
+    assert_eq!(ashlar(&["explain", "no_such_code"]).status.code(), Some(3));
+}
+
 /// Returns one table row per metric family of an OpenMetrics text, sorted by name.
 fn metric_rows(text: &str) -> String {
     let fields = |prefix: &str| -> BTreeMap<&str, &str> {

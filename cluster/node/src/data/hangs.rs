@@ -132,7 +132,11 @@ impl HangWatch {
     /// Starts to measure the device's I/O. Its writes also count in `counters`.
     pub fn measure(&self, env: impl Env, counters: &Arc<StorageCounters>) {
         let now = Box::new(move || env.now());
-        self.meter.get_or_init(|| Meter { now, io: RefCell::default(), reactor_counters: Arc::clone(counters) });
+        self.meter.get_or_init(|| Meter {
+            now,
+            io: RefCell::default(),
+            reactor_counters: Arc::clone(counters),
+        });
     }
 
     /// Returns the I/O since [`Self::measure`].

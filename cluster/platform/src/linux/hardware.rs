@@ -72,7 +72,8 @@ fn of_block_device(directory: PathBuf, reports: &Path) -> HardwareView {
     let layers = std::iter::successors(Some(directory), |upper| lower_layer(upper));
     let disk = layers.take(LAYERS_MAX).last().expect("the first layer exists");
     let text = |path: PathBuf| name(&fs::read_to_string(path).ok()?);
-    let report = text(disk.join("diskseq")).and_then(|number| read_report(&reports.join(format!("{number}.json"))));
+    let report =
+        text(disk.join("diskseq")).and_then(|number| read_report(&reports.join(format!("{number}.json"))));
     let smart = report.as_ref().map(of_report).unwrap_or_default();
     // The Unit Serial Number page of a SCSI disk has a header of 4 bytes (SPC-5, 7.7.19).
     let scsi_serial = || name(str::from_utf8(fs::read(disk.join("device/vpd_pg80")).ok()?.get(4..)?).ok()?);
@@ -82,7 +83,8 @@ fn of_block_device(directory: PathBuf, reports: &Path) -> HardwareView {
     let grandchildren: Vec<_> = controllers.flat_map(|it| entries(it)).collect();
     let mut sensors = children.iter().chain(&grandchildren).filter(|it| has_prefix(it, "hwmon"));
     let millidegrees = sensors.find_map(|sensor| text(sensor.join("temp1_input"))?.parse::<i64>().ok());
-    let serial = smart.serial.or_else(|| text(disk.join("device/serial"))).or_else(|| text(disk.join("serial")));
+    let serial =
+        smart.serial.or_else(|| text(disk.join("device/serial"))).or_else(|| text(disk.join("serial")));
     HardwareView {
         model: smart.model.or_else(|| text(disk.join("device/model"))),
         serial: serial.or_else(scsi_serial),
@@ -131,12 +133,14 @@ fn of_report(report: &Value) -> HardwareView {
     let nvme = &report["nvme_smart_health_information_log"];
     let scsi = &report["scsi_error_counter_log"];
     let ata = |(page, offset): (u64, u64)| {
-        let page = report["ata_device_statistics"]["pages"].as_array()?.iter().find(|it| it["number"] == page)?;
+        let page =
+            report["ata_device_statistics"]["pages"].as_array()?.iter().find(|it| it["number"] == page)?;
         page["table"].as_array()?.iter().find(|it| it["offset"] == offset)?["value"].as_u64()
     };
     let nvme_written = || nvme["data_units_written"].as_u64()?.checked_mul(NVME_DATA_UNIT_BYTES);
     let ata_written = || ata(ATA_SECTORS_WRITTEN)?.checked_mul(report["logical_block_size"].as_u64()?);
-    let scsi_written = || Some((scsi["write"]["gigabytes_processed"].as_str()?.parse::<f64>().ok()? * 1e9) as u64);
+    let scsi_written =
+        || Some((scsi["write"]["gigabytes_processed"].as_str()?.parse::<f64>().ok()? * 1e9) as u64);
     let scsi_errors = ["read", "write", "verify"].map(|kind| scsi[kind]["total_uncorrected_errors"].as_u64());
     let scsi_errors = scsi_errors.into_iter().flatten().reduce(u64::saturating_add);
     let scsi_wear = report["scsi_percentage_used_endurance_indicator"].as_u64();
@@ -167,7 +171,8 @@ mod tests {
 
     #[test]
     fn each_protocol_yields_wear_errors_and_written_bytes() {
-        let page = |number, offset, value| json!({"number": number, "table": [{"offset": offset, "value": value}]});
+        let page =
+            |number, offset, value| json!({"number": number, "table": [{"offset": offset, "value": value}]});
         let reports = [
             json!({"nvme_smart_health_information_log":
                 {"critical_warning": 16, "percentage_used": 7, "media_errors": 3, "data_units_written": 1_000_000}}),
@@ -188,7 +193,9 @@ mod tests {
     #[test]
     fn a_report_of_the_wrong_shape_leaves_everything_unknown() {
         let overflow = json!({"nvme_smart_health_information_log": {"data_units_written": u64::MAX}});
-        for report in [json!([]), json!({"ata_device_statistics": {"pages": [1]}, "model_name": "\n\""}), overflow] {
+        for report in
+            [json!([]), json!({"ata_device_statistics": {"pages": [1]}, "model_name": "\n\""}), overflow]
+        {
             assert_eq!(of_report(&report), HardwareView::default(), "{report}");
         }
     }

@@ -340,7 +340,14 @@ impl Controller {
         let published = self.counters.lock().expect("lock is not poisoned");
         let counters = published.iter().fold(Counters::default(), |sum, (_, counters)| sum.plus(counters));
         let failed = self.in_use.has_failed();
-        ControllerReport { address: self.address.to_string(), model: self.info.model.clone(), serial: self.info.serial.clone(), health, counters, failed }
+        ControllerReport {
+            address: self.address.to_string(),
+            model: self.info.model.clone(),
+            serial: self.info.serial.clone(),
+            health,
+            counters,
+            failed,
+        }
     }
 
     /// Takes the driver for the reactor that will own it. Returns `None` if it is already taken.

@@ -54,7 +54,8 @@ impl<P: Platform> Disks<P> {
         // After a swap, the path leads to the new disk although the node still has the old disk open.
         if view.is_some() && !is_pci_path(&device.path) {
             let found = self.platform.metadata(&device.path).await;
-            view = view.filter(|_| found.is_ok_and(|found| device.identity.matches(&found.identity) != Some(false)));
+            view = view
+                .filter(|_| found.is_ok_and(|found| device.identity.matches(&found.identity) != Some(false)));
         }
         if let Some(sample) = self.samples.0.borrow_mut().get_mut(&device.id) {
             sample.view = view.or(sample.view.take());
@@ -75,7 +76,8 @@ impl<P: Platform> Disks<P> {
         let mut findings = Vec::new();
         for device in state.local_devices().filter(is_in_use) {
             let Some(view) = views.get(&device.id) else { continue };
-            let serial = view.serial.as_ref().map(|it| format!(" Its serial number is {it}.")).unwrap_or_default();
+            let serial =
+                view.serial.as_ref().map(|it| format!(" Its serial number is {it}.")).unwrap_or_default();
             let mut add = |definition, problem: &str| {
                 let cause = format!("Disk {} of node {node} {problem}.{serial}", device.path);
                 findings.push(Finding::new(definition, device.id, cause));
@@ -83,7 +85,10 @@ impl<P: Platform> Disks<P> {
             if view.predicts_failure == Some(true) {
                 add(&codes::hardware::DISK_PREDICTS_FAILURE, "reports that it is no longer reliable");
             } else if let Some(percent @ WEAR_PERCENT_WARNING..) = view.wear_percent {
-                add(&codes::hardware::DISK_WEARING_OUT, &format!("has used {percent} % of its rated endurance"));
+                add(
+                    &codes::hardware::DISK_WEARING_OUT,
+                    &format!("has used {percent} % of its rated endurance"),
+                );
             }
             if view.temperature_alarm == Some(true) {
                 add(&codes::hardware::DISK_TEMPERATURE_ALARM, "reports a temperature outside its limits");

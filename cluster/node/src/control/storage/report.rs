@@ -97,7 +97,12 @@ impl EngineStatus {
             };
             DeviceStatus { id: info.device, space, failure }
         });
-        Self { lanes, devices: devices.collect(), device_io: engine.devices().measured_io(), operations: engine.progress().all() }
+        Self {
+            lanes,
+            devices: devices.collect(),
+            device_io: engine.devices().measured_io(),
+            operations: engine.progress().all(),
+        }
     }
 }
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
-use super::error::{CliError, Exit};
-use super::{Cli, output};
+use crate::cli::error::{CliError, Exit};
+use crate::cli::{Cli, output};
 
 #[derive(Args, Debug)]
 pub(crate) struct Completions {
