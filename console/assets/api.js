@@ -71,8 +71,9 @@ export async function exchange(method, path, body, token = session?.token) {
     cause = `status ${response.status}`,
     impact,
     hint,
+    code,
   } = reply?.error ?? {};
-  throw Object.assign(new Error(`Cannot ${what}: ${cause}.`), { status: response.status, impact, hint });
+  throw Object.assign(new Error(`Cannot ${what}: ${cause}.`), { status: response.status, impact, hint, code });
 }
 
 /** The last reply to a GET request, which is repeated while the page shows it. */

@@ -6,6 +6,7 @@ import * as format from "./format.js";
 import { card, chooser, loaded, note } from "./widgets.js";
 
 const HEIGHT_PX = 150;
+const GAP_BAR_PX = 4;
 const REFRESH_MS = 5000;
 const RANGES = [
   ["hour", "Last hour"],
@@ -42,11 +43,9 @@ function valueOf(point, field, unit) {
   return (point.is_partial && unit !== format.latency ? "\u2265 " : "") + unit(point.rates[field]);
 }
 
-function gapNote({ gaps, points }) {
+function gapNote({ gaps }) {
   const nodes = [...new Set(gaps.map((gap) => gap.node))];
-  const text =
-    nodes.length > 0 ? `Shaded: the I/O through ${format.names(nodes)} is unknown.` : "Shaded: no data.";
-  return points.some((point) => point.is_partial || !point.rates) && note(text);
+  return nodes.length > 0 && note(`Below the grey bar, the I/O through ${format.names(nodes)} is unknown.`);
 }
 
 /** Returns the frames of the charts of the history at `path`, which `drawCharts` fills once they are in the document. */
@@ -70,16 +69,16 @@ export function charts(path) {
   ]);
 }
 
-/** Shades the intervals that are unknown or incomplete. */
-function shadeGaps(plot, color) {
+/** Draws a bar above the intervals that lack a gateway. The I/O through the other gateways stays easy to read. */
+function markGaps(plot, color) {
   const { ctx, bbox } = plot;
   const x = (ms) => Math.round(plot.valToPos(ms / 1000, "x", true));
   ctx.save();
   ctx.fillStyle = color;
-  for (const { start_ms, rates, is_partial } of history?.points ?? []) {
+  for (const { start_ms, is_partial } of history?.points ?? []) {
     const [left, right] = [-0.5, 0.5].map((side) => x(start_ms + side * history.interval_ms));
     const [from, to] = [Math.max(left, bbox.left), Math.min(right, bbox.left + bbox.width)];
-    if (is_partial || !rates) ctx.fillRect(from, bbox.top, to - from, bbox.height);
+    if (is_partial) ctx.fillRect(from, bbox.top, to - from, GAP_BAR_PX * devicePixelRatio);
   }
   ctx.restore();
 }
@@ -113,7 +112,7 @@ function createPlot(element, { fields, unit, scaleMin }) {
     padding: [8, 16, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false } },
-    hooks: { setCursor: [showTip], drawClear: [(plot) => shadeGaps(plot, `${color("muted")}1c`)] },
+    hooks: { setCursor: [showTip], drawClear: [(plot) => markGaps(plot, `${color("muted")}80`)] },
     scales: { y: { range: (_, __, max) => [0, Math.max(max * 1.15, scaleMin)] } },
     axes: [
       {

@@ -2,21 +2,14 @@
 
 import { refresh, request, role, url } from "./api.js";
 import { h, patch } from "./dom.js";
-import { count } from "./format.js";
-import { actions, empty, errorNotice, note, progress, select } from "./widgets.js";
+import { count, duration } from "./format.js";
+import { actions, copyable, empty, errorNotice, note, progress, select, toast } from "./widgets.js";
 
 const FOLLOW_MS = 500;
 const SUGGESTIONS_MAX = 20;
-const TOAST_MS = 6000;
 const UNITS = { MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 };
-let toastTimer;
-
-export function toast(text) {
-  const element = document.getElementById("toast");
-  patch(element, text);
-  clearTimeout(toastTimer);
-  toastTimer = setTimeout(() => patch(element, null), TOAST_MS);
-}
+const INTERVALS_SECONDS = [60, 300, 900, 3600, 4 * 3600, 12 * 3600, 86400, 7 * 86400];
+const ERASURE_CODES = [[2, 1], [2, 2], [3, 2], [4, 2], [6, 2], [8, 3]];
 
 /**
  * Opens a dialog with the result of `body`, which may be asynchronous. The form cannot be submitted before that
@@ -70,6 +63,18 @@ export async function openDialog({ title, body, confirm, submit, wide, danger })
   } catch (error) {
     patch(content, errorNotice(error));
   }
+}
+
+/** Shows `secrets`, by their labels. The API never returns them again. */
+export function showSecrets(title, usage, secrets) {
+  const entries = Object.entries(secrets).filter(([, text]) => text);
+  const body = () => [
+    h("p.notice.warn", {}, "Copy this now. It is not shown again."),
+    entries.map(([label, text]) => h("div", {}, note(label), copyable(text, label))),
+    note(usage),
+  ];
+  // The reply may arrive after the user has signed out.
+  if (role()) openDialog({ title, body });
 }
 
 /**
@@ -129,6 +134,17 @@ export function textField(label, name, { help, ...attributes } = {}) {
 export const selectField = (label, name, options, help, attributes) =>
   field(label, select({ name, ...attributes }, options), help);
 
+/** Returns an optional field for a number. It is empty unless `value` is positive. */
+export const numberField = (label, name, value, attributes) =>
+  textField(label, name, { type: "number", min: 0, required: false, value: value || null, ...attributes });
+
+/** Returns a list of intervals in seconds, with `seconds` selected. `ifNone` labels a choice without an interval. */
+export function intervalField(label, name, seconds, ifNone) {
+  const all = [...new Set([...INTERVALS_SECONDS, seconds])].filter(Boolean).sort((a, b) => a - b);
+  const options = all.map((it) => [it, `Every ${duration(it * 1000)}`]);
+  return field(label, select({ name }, ifNone ? [["", ifNone], ...options] : options, seconds));
+}
+
 /** Returns a field that accepts only `name`, so that data is not destroyed by a stray click or key. */
 export function confirmField(name) {
   const oninput = ({ target }) => target.setCustomValidity(target.value === name ? "" : `Type ${name}`);
@@ -179,11 +195,25 @@ export function sizeField(label, help, required = true) {
 
 export const sizeBytes = ({ size, unit }) => Math.ceil(Number(size) * UNITS[unit]);
 
-/** Returns a list of replica counts and erasure codes, which `redundancyOf` reads. */
-export function redundancyField(ifDefault, help) {
-  const replicas = [1, 2, 3, 4].map((n) => [n, count(n, "replica")]);
-  const codes = ["2+1", "4+2", "8+3"].map((code) => [code, `Erasure code ${code}`]);
-  return selectField("Redundancy", "redundancy", [["", ifDefault], ...replicas, ...codes], help);
+/** Returns the number of failure domains over which `group`, or else a new group, can be spread. */
+async function failureDomainCount(group) {
+  const { nodes } = await request("GET", "/v1/nodes");
+  const usable = nodes.filter((node) => node.state !== "removed" && !node.draining && node.devices > 0);
+  const domain = group?.failure_domain ?? "node";
+  if (usable.length === 1) return usable[0].devices;
+  // A group with one replica spreads over the nodes when it gets more.
+  if (domain === "device" && group.replicas > 1) return usable.find((it) => it.name === group.owner)?.devices ?? 0;
+  if (["node", "device"].includes(domain)) return usable.length;
+  return new Set(usable.map((node) => node.labels[domain]).filter(Boolean)).size;
+}
+
+/** Returns a list of the replica counts and erasure codes that fit the cluster, which `redundancyOf` reads. */
+export async function redundancyField(ifDefault, help, { group, ...attributes } = {}) {
+  const domains = await failureDomainCount(group);
+  const replicas = [1, 2, 3, 4].filter((n) => n <= domains).map((n) => [n, count(n, "replica")]);
+  const fitting = ERASURE_CODES.filter(([data, parity]) => data + parity <= domains).map((it) => it.join("+"));
+  const codes = fitting.map((code) => [code, `Erasure code ${code}`]);
+  return selectField("Redundancy", "redundancy", [["", ifDefault], ...replicas, ...codes], help, attributes);
 }
 
 export const redundancyOf = (value) =>

@@ -47,3 +47,14 @@ export function names(all, max = 10) {
 
 export const count = (n, noun) => `${n.toLocaleString("en")} ${noun}${n === 1 ? "" : "s"}`;
 export const words = (identifier) => identifier.replaceAll("_", " ");
+
+export const policy = (group) =>
+  group.erasure_code ? `erasure code ${group.erasure_code}` : count(group.replicas, "replica");
+
+export function limits({ iops_max: iops, bandwidth_max_bytes: bandwidth } = {}) {
+  return [iops && `${number(iops)} IOPS`, bandwidth && `${bytes(bandwidth)}/s`].filter(Boolean).join(", ") || "none";
+}
+
+/** Joins the words of a command so that it is safe to paste into a POSIX shell. */
+export const commandLine = (command) =>
+  command.map((word) => (/^[\w./:@=,+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");

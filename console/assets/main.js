@@ -1,6 +1,6 @@
 // The frame of the console: sign-in, navigation, the theme and the rendering loop.
 
-import { poll, project, role, signIn, signOut, useStatus } from "./api.js";
+import { may, poll, project, role, signIn, signOut, useStatus } from "./api.js";
 import { drawCharts } from "./charts.js";
 import { textField } from "./dialog.js";
 import { h, patch, redraw } from "./dom.js";
@@ -10,6 +10,7 @@ import { overviewPage } from "./views/overview.js";
 import { protectionPage, repositoryPage } from "./views/protection.js";
 import { sitesPage } from "./views/sites.js";
 import { targetPage, targetsPage } from "./views/targets.js";
+import { tokensPage } from "./views/tokens.js";
 import { groupPage, groupsPage, volumePage, volumesPage } from "./views/volumes.js";
 import { action, actions, badge, chooser, code, errorNotice, link, note } from "./widgets.js";
 
@@ -49,9 +50,10 @@ const PAGES = [
   { title: "Sites", list: sitesPage, icon: "M3 6h14l-3-3m3 11H3l3 3" },
   { title: "Operations", list: operationsPage, icon: "M2 10a8 8 0 0 1 16 0 8 8 0 0 1-16 0m8-4v4l3 2" },
   { title: "Events", list: eventsPage, icon: "M3 5h1m3 0h10M3 10h1m3 0h10M3 15h1m3 0h10" },
+  { title: "Tokens", list: tokensPage, role: "admin", icon: "M2 10a3.5 3.5 0 0 1 7 0 3.5 3.5 0 0 1-7 0m7 0h9v4m-4-4v3" },
 ].map((page) => ({ ...page, id: page.title.toLowerCase() }));
 
-const pages = () => PAGES.filter((page) => !(page.isClusterWide && project()));
+const pages = () => PAGES.filter((page) => may(page.role ?? "viewer") && !(page.isClusterWide && project()));
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 const theme = () => localStorage.getItem("theme") ?? "system";
 const brand = () => h("div.brand", {}, h("img", { src: "/console/icon.svg", alt: "" }), "Ashlar");

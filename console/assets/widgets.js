@@ -1,16 +1,26 @@
 // The components that several pages share.
 
 import { may, url } from "./api.js";
-import { h, redraw } from "./dom.js";
+import { h, patch, redraw } from "./dom.js";
 import * as format from "./format.js";
 
 const ROWS_MAX = 200;
+const TOAST_MS = 6000;
 const TONES = {
   good: ["ok", "up", "active", "done"],
   busy: ["running", "waiting", "cancelling", "draining", "maintenance", "initializing", "switching"],
   warn: ["degraded", "warning", "lagging", "overdue", "paused", "both_primary", "partial"],
   bad: ["unavailable", "unreachable", "failed", "error", "split_brain", "damaged"],
 };
+
+let toastTimer;
+
+export function toast(text) {
+  const element = document.getElementById("toast");
+  patch(element, text);
+  clearTimeout(toastTimer);
+  toastTimer = setTimeout(() => patch(element, null), TOAST_MS);
+}
 
 /** Shows a state as a word with a colour. */
 export function badge(state) {
@@ -41,6 +51,34 @@ export function action(label, onclick, { role = "operator", subject, primary, da
 }
 
 export const actions = (...buttons) => h("div.actions", {}, buttons);
+
+/** Shows commands or a secret, with a button that copies the text. */
+export function copyable(text, subject) {
+  async function copy() {
+    try {
+      await navigator.clipboard.writeText(text);
+      toast("Copied");
+    } catch {
+      toast("The browser refused to copy");
+    }
+  }
+  return h("div.commands", {}, h("pre", {}, text), action("Copy", copy, { role: "viewer", subject }));
+}
+
+/** Shows each finding with its code, its consequences and its remedies. */
+export function findingList(findings = []) {
+  const remedy = ({ text, commands }, index) => [
+    h("p", {}, h("strong", {}, index === 0 ? "Remedy: " : "Or: "), text),
+    commands.length > 0 && copyable(commands.map(format.commandLine).join("\n"), `commands: ${text}`),
+  ];
+  return findings.map((finding) =>
+    h(`article.finding.notice.${finding.severity === "unavailable" ? "bad" : "warn"}`, {}, [
+      h("header", {}, h("strong", {}, finding.cause), wrap(code(finding.code), badge(finding.severity))),
+      finding.impact.length > 0 && h("p", {}, finding.impact.join(" ")),
+      finding.remedies.map(remedy),
+    ]),
+  );
+}
 
 /** Describes an entry of `menu`. It is omitted unless the user has `role`. */
 export const item = (label, run, { role = "operator", danger } = {}) => may(role) && { label, run, danger };
@@ -98,7 +136,7 @@ export function card(title, body, ...controls) {
 }
 
 /** Shows an error, which may list `problems`. */
-export function errorNotice({ message, problems = [], impact, hint }) {
+export function errorNotice({ message, problems = [], impact, hint, code: errorCode }) {
   const details = [impact && `Impact: ${impact}.`, hint && `Hint: ${hint}.`].filter(Boolean);
   return h("div.notice.bad", { role: "alert" }, [
     h("p", {}, message),
@@ -109,6 +147,7 @@ export function errorNotice({ message, problems = [], impact, hint }) {
         problems.slice(0, ROWS_MAX).map((text) => h("li", {}, text)),
       ),
     details.map((text) => h("p", {}, text)),
+    typeof errorCode === "string" && note("Details: ", code(`ashlar explain ${errorCode}`)),
   ]);
 }
 

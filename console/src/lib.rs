@@ -11,6 +11,10 @@ pub static ASSETS: &[(&str, &str)] = embed![
     "actions/backups.js",
     "actions/mirrors.js",
     "actions/nodes.js",
+    "actions/pairing.js",
+    "actions/repositories.js",
+    "actions/schedules.js",
+    "actions/settings.js",
     "actions/snapshots.js",
     "actions/targets.js",
     "actions/volumes.js",
@@ -32,6 +36,7 @@ pub static ASSETS: &[(&str, &str)] = embed![
     "views/protection.js",
     "views/sites.js",
     "views/targets.js",
+    "views/tokens.js",
     "views/volumes.js",
     "widgets.js",
 ];

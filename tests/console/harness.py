@@ -75,9 +75,6 @@ class Cluster:
         wait("the voters", lambda: all(node["voter"] for node in self.query("status")["nodes"]))
         self.control("wait")
 
-    def address_options(self):
-        return [f"--address={address}" for address in self.control("address", "api").split()]
-
 
 @contextlib.contextmanager
 def running_cluster(directory, nodes, *options):
@@ -146,6 +143,15 @@ class User:
     def perform(self, action, says=(), **fields):
         self.submit(action, says, **fields)
         self.await_success()
+
+    def obtain_secrets(self, action, says=(), **fields):
+        """Performs an action that shows secrets once, and returns them."""
+        self.submit(action, says, **fields)
+        self.page.see("dialog:only-of-type", "not shown again")
+        secrets = self.page.texts("dialog pre")
+        self.picture(f"secrets {self.page.texts('dialog h2')[0]}")
+        self.dismiss()
+        return secrets
 
     def await_success(self):
         self.page.see_no("dialog:not(:has([role=alert]))")

@@ -11,6 +11,7 @@ import os
 import random
 import re
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -97,7 +98,9 @@ class Cases(User):
         self.page.see("h1:focus")
         self.page.press(TAB * 4 + ENTER)
         self.page.see("dialog [name=name]:focus")
-        self.page.press(f"vm/boot{TAB}1{TAB}{TAB}2{TAB}l{TAB * 3}{ENTER}")
+        choices = ["Default", "1 replica", "2 replicas", "3 replicas", "Erasure code 2+1"]
+        assert self.page.texts("[name=redundancy] option") == choices, "only what 3 nodes can hold"
+        self.page.press(f"vm/boot{TAB}1{TAB}{TAB}2{TAB}l{TAB * 4}{ENTER}")
         self.await_success()
         self.page.see("tr", "vm/boot", "1 GiB", "2 replicas")
         self.page.see("button:focus", "Create volume")
@@ -129,12 +132,56 @@ class Cases(User):
         self.perform("Add host", name="h1", nqn=f"nqn.2014-08.org.example:{HOSTILE}")
         self.go("volumes")
         self.perform(("vm/boot", "Attach"), target="t1")
+        self.go("overview")
+        self.page.see(".finding", "target_without_hosts", "Remedy", "ashlar target allow t1 HOST")
+        self.picture("page overview finding")
         self.go("targets", "t1")
         self.perform("Allow host", host="h1")
         self.page.see(named("Allowed hosts"), "h1")
         for address in self.cluster.control("address", "nvme").split():
             host, port = address.split(":")
             self.page.see("pre", f"nvme connect -t tcp -a {host} -s {port} -n nqn.2026-11.io.ashlar:t1")
+
+    def case_chap(self):
+        def logs_in(credentials=""):
+            disk = f"iscsi://{credentials}{self.cluster.address('iscsi')}/{target}/1"
+            command = ["iscsi-inq", "--initiator-name", initiator, disk]
+            return subprocess.run(command, capture_output=True, timeout=TIMEOUT_SECONDS).returncode == 0
+
+        initiator = "iqn.2026-01.org.example:h2"
+        target = self.cluster.api("GET", "targets/t1")["iqn"]
+        self.cluster.api("POST", "hosts", {"name": "h2", "iqn": initiator})
+        self.cluster.cli("target allow t1 h2")
+        self.go("targets")
+        user, secret = self.obtain_secrets(("host h2", "Set CHAP secret"))
+        assert logs_in(f"{user}%{secret}@") and not logs_in()
+        assert len({secret, *self.obtain_secrets(("host h2", "Set CHAP secret"), mutual=True)}) == 4
+        self.page.see("tr", "h2", "mutual")
+        self.perform(("host h2", "Disable CHAP"), ["Any machine"])
+        assert logs_in()
+        self.cluster.api("DELETE", "targets/t1/hosts/h2")
+        self.cluster.api("DELETE", "hosts/h2")
+
+    def case_limits_redundancy_and_protection_of_a_thick_volume(self):
+        self.perform(("host h1", "QoS limits"), iops="500")
+        self.page.see("tr", "h1", "500 IOPS")
+        self.go("volumes")
+        self.perform("Create volume", name="fat", size="16", unit="MiB", thick=True)
+        self.page.see("#toast", "3 replicas")
+        self.go("volumes", "fat")
+        settings = "settings of fat"
+        self.perform((settings, "QoS limits"), iops="2000", bandwidth="1.5")
+        self.page.see(named("Volume"), "thick", "2k IOPS, 1.5 MiB/s")
+        self.perform((settings, "QoS limits"), iops="")
+        assert self.volume("fat")["limits"] == {"bandwidth_max_bytes": 3 << 19}
+        self.perform((settings, "Change redundancy"), ["1 failure instead of 2"], redundancy="2", confirmation="fat")
+        assert self.cluster.api("GET", "groups/fat")["replicas"] == 2
+        self.go("groups", "fat")
+        self.perform((settings, "Protect from deletion"))
+        self.page.see(named("Group"), "protected")
+        assert not self.page.texts(named("Delete fat"))
+        self.perform((settings, "Allow deletion"))
+        self.perform("Delete fat", confirmation="fat")
 
     def case_charts_show_io_through_another_node(self):
         self.cluster.cli("target allow t1 --any-host")
@@ -146,6 +193,8 @@ class Cases(User):
                     wait(
                         title, lambda: re.search("[1-9]", "".join(self.page.texts(f"{named(title)} .write")))
                     )
+            self.page.see(named("Connected hosts"), "t1", "iSCSI")
+            self.picture("page volume with a host")
         self.go("volumes", "vm/copy")
         self.page.see(named("IOPS") + " .write", "write 0")
         assert self.page.run(WRITE_PIXELS, named("Mean latency")) == 0
@@ -248,6 +297,54 @@ class Cases(User):
         assert "ashlar_" not in self.page.run("return JSON.stringify(sessionStorage)")
         self.become("admin")
 
+    def case_tokens(self):
+        self.go("tokens")
+        [token] = self.obtain_secrets("Create token", name="ci", role="viewer", days="30")
+        self.page.see("tr", "ci", "viewer")
+        self.picture("page tokens")
+        [listed] = [it for it in self.cluster.api("GET", "tokens")["tokens"] if it["name"] == "ci"]
+        assert round((listed["expires_at_ms"] - listed["created_ms"]) / 86_400_000) == 30
+        assert self.http("GET", "/v1/volumes", authorization=f"Bearer {token}")[0] == 200
+        self.perform("Revoke ci")
+        assert self.http("GET", "/v1/volumes", authorization=f"Bearer {token}")[0] == 401
+
+    def case_repositories_and_schedules(self):
+        self.go("protection")
+        s3 = {"endpoint": "no URL", "access_key_id": "id", "secret_access_key": "secret"}
+        self.submit("Add repository", name="s3", location="s3://bucket/prefix", **s3)
+        self.see_error("endpoint", "ashlar explain")
+        location = self.directory.joinpath("sealed").as_uri()
+        self.open("Add repository")
+        for name, value in {"name": "sealed", "location": location, "encryption": "new"}.items():
+            self.page.fill(f"dialog [name={name}]", value)
+        self.page.click("dialog [name=key]")
+        self.page.click("dialog [name=create]")
+        [key] = self.page.texts("dialog pre")
+        self.picture("dialog new repository key")
+        self.page.click("dialog .primary")
+        self.await_success()
+        self.perform("Remove sealed", ["forgets the encryption key"], confirmation="sealed")
+        self.perform("Add repository", name="sealed", location=location, encryption="existing", key=key)
+
+        exposed = named("Without a backup or a mirror") + " td[data-label=Group]"
+        wait("both groups", lambda: self.page.texts(exposed) == ["db", "vm"])
+        self.perform(("db", "Schedule snapshots"))
+        self.perform("Schedule backups", group="db", daily="3")
+        self.perform(("backups of db in sealed", "Edit schedule"), weekly="2")
+        self.page.see(named("Backups") + " tr", "db", "1 d", "3 daily, 2 weekly")
+        self.submit("Schedule snapshots", group="db", last="1")
+        self.see_error("has such a schedule already")
+        self.perform(("snapshots of db", "Edit schedule"), interval="900")
+        self.page.see(named("Snapshot schedules") + " tr", "db", "15 min", "24 hourly, 7 daily")
+        wait("the scheduled backup", lambda: self.page.texts(exposed) == ["vm"])
+        self.picture("page protection scheduled")
+        self.perform(("snapshots of db", "Remove schedule"))
+        assert self.cluster.api("GET", "schedules")["schedules"] == []
+        self.perform(("backups of db in sealed", "Remove schedule"))
+        self.page.see(named("Backups") + " tr", "db", "not scheduled")
+        wait("the jobs", lambda: all(it.get("ended_ms") for it in self.cluster.api("GET", "operations")["operations"]))
+        self.perform("Remove sealed", confirmation="sealed")
+
     def case_events(self):
         self.go("events")
         self.page.see("tr", "delete group many", "web-operator")
@@ -316,11 +413,18 @@ class Cases(User):
             self.page.open(cluster.console_url() + "#sites")
 
         with running_cluster(self.directory / "west", 1) as west:
-            token = self.cluster.cli("remote token west", *self.cluster.address_options())
-            west.cli("remote add east", token, *west.address_options())
-            for group in ["db", "vm"]:
-                self.cluster.cli(f"mirror enable {group} --to west --interval 1h")
             self.go("sites")
+            addresses = ", ".join(self.cluster.control("address", "api").split())
+            [token] = self.obtain_secrets("Create pairing token", name="west", addresses=addresses)
+            visit(west)
+            self.sign_in(west.cli("token create pairing --role admin"), "admin")
+            self.perform("Pair with a token", name="east", addresses=west.address(), token=token)
+            visit(self.cluster)
+            self.perform("Mirror a group", group="db")
+            self.perform("Mirror a group", group="vm", interval="3600")
+            self.perform(("db", "Change interval"), interval="3600")
+            assert self.cluster.api("GET", "mirrors/db")["interval_ms"] == 3_600_000
+            assert self.cluster.names("groups", "without_copy=true") == []
             self.page.see(named("Paired clusters") + " tr:has(.good)", "west")
             wait(
                 "the lags",
@@ -362,9 +466,11 @@ class Cases(User):
             assert roles(west) == ["replica", "replica"]
             visit(self.cluster)
             self.tour("page", 1360)
+        self.go("sites")
         for group in ["db", "vm"]:
-            self.cluster.cli(f"mirror disable {group} --yes")
-        self.cluster.cli("remote remove west --yes")
+            self.perform((group, "Stop mirroring"), confirmation=group)
+        self.perform(("cluster west", "Unpair"))
+        assert self.cluster.names("remotes") == []
 
     def tour(self, prefix, width, check=lambda: None):
         self.page.resize(width, 900)
@@ -405,6 +511,26 @@ class Cases(User):
         self.picture("page overview project")
         self.cluster.api("DELETE", "groups/acme.data")
         self.become("admin")
+
+    def case_a_project_clones_a_template(self):
+        self.go("groups", "vm")
+        self.perform(("vm@first", "Protect from deletion"))
+        self.perform(("vm@first", "Offer as template"), ["read all its data"])
+        self.page.see("tr", "vm@first", "protected", "template")
+        self.picture("page group with a template")
+        self.cluster.api("POST", "projects", {"name": "lab"})
+        self.sign_in(self.cluster.cli("token create lab --role operator --project lab"), "operator")
+        self.go("volumes")
+        self.perform("Clone vm@first", name="lab.boot")
+        self.page.see("tr", "lab.boot", "1.5 GiB")
+        self.picture("page volumes with a template")
+        self.cluster.api("DELETE", "groups/lab.boot")
+        self.become("admin")
+        self.go("groups", "vm")
+        self.perform(("vm@first", "Withdraw template"))
+        self.perform(("vm@first", "Allow deletion"))
+        snapshot = self.cluster.api("GET", "snapshots/vm@first")
+        assert not snapshot.get("template") and not snapshot.get("protected")
 
     def case_themes(self):
         for theme in ["light", "dark"]:
@@ -481,7 +607,7 @@ class Cases(User):
         self.picture("page nodes one down")
         self.go("overview")
         self.page.see(named("Health"), "Degraded", "2 of 3 nodes up")
-        self.page.see(named("Warnings"), "node c")
+        self.page.see(".finding", "Node c", "Remedy")
         self.page.see(named("Usable free space"), "with all nodes, as of")
         self.page.see(named("Raw capacity used"), "iB of", "as of")
         self.page.see(named("Host I/O"), "c is unknown")
@@ -489,7 +615,7 @@ class Cases(User):
 
     def case_sign_in_without_a_quorum(self):
         self.cluster.control("kill", "b")
-        self.page.see(named("Warnings"), "quorum")
+        self.page.see(".finding code", "quorum")
         self.become("operator")
         self.page.see(named("Health"), "Unavailable")
 

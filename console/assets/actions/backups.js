@@ -21,16 +21,20 @@ async function runJob(repository, job, show) {
   return followOperation(await request("POST", url`/v1/backup/repositories/${repository}/jobs`, job), show);
 }
 
+/** Returns the repositories. Throws if there is none. */
+export async function listRepositories() {
+  const { repositories } = await request("GET", "/v1/backup/repositories");
+  if (repositories.length > 0) return repositories;
+  const hint = "an admin adds one on the Protection page";
+  throw Object.assign(new Error("There is no backup repository."), { hint });
+}
+
 /** Backs up `source`, which is a group or a snapshot. Without it, asks for a group. */
 export function backUp(source) {
   openDialog({
     title: source ? `Back up ${source.includes("@") ? "snapshot" : "group"} ${source}` : "Back up a group",
     async body() {
-      const { repositories } = await request("GET", "/v1/backup/repositories");
-      if (repositories.length === 0) {
-        const hint = "an admin adds one with `ashlar backup repository add`";
-        throw Object.assign(new Error("There is no backup repository."), { hint });
-      }
+      const repositories = await listRepositories();
       return [
         !source && lookupField("Group", "group", "groups"),
         selectField(
@@ -67,12 +71,12 @@ function restore(repository, { name, created_ms, size_bytes, corrupt }) {
   const help = "By default that of the original group, like its other settings.";
   openDialog({
     title: `Restore backup ${name}`,
-    body: () => [
+    body: async () => [
       note(
         `Creates a new group with the data of ${time(created_ms)} (${bytes(size_bytes)}). Nothing is overwritten.`,
       ),
       textField("Name of the new group", "to", { value: `${group}-restored` }),
-      redundancyField("As backed up", help),
+      await redundancyField("As backed up", help),
       corrupt && [
         caution("This backup needs a damaged object, so a complete restore will fail."),
         checkField("Restore damaged data as zeros", "skip", {

@@ -5,6 +5,7 @@ import { caution, checkField, confirmField, follow, openDialog, selectField, tex
 import { h, patch } from "../dom.js";
 import { count, duration, names } from "../format.js";
 import { bar, item, menu, note, notices } from "../widgets.js";
+import { disableMirror, enableMirror, unpair } from "./pairing.js";
 
 // The number of commands in flight.
 const CONCURRENCY = 4;
@@ -223,6 +224,7 @@ export function remoteActions({ name }, mirrors) {
       " groups",
       name,
     ),
+    item("Unpair", () => unpair(name), { role: "admin", danger: true }),
   );
 }
 
@@ -237,6 +239,8 @@ export function mirrorActions(mirror) {
       (state === "paused"
         ? simple("Resume", "resume", "Transfers continue, unless the other side is paused.")
         : simple("Pause", "pause", "The lag grows until you resume it.")),
+    role === "primary" && item("Change interval", () => enableMirror(group, mirror), { role: "admin" }),
     changeItems([mirror], "", remote, group),
+    item("Stop mirroring", () => disableMirror(mirror), { danger: true }),
   );
 }

@@ -1,4 +1,4 @@
-// The dialogs that create, restore, clone and delete snapshots, and their schedules.
+// The dialogs that create, restore, clone and delete snapshots.
 
 import { prefix, request, url } from "../api.js";
 import {
@@ -11,9 +11,10 @@ import {
   selectField,
   textField,
 } from "../dialog.js";
-import { bytes, names, time } from "../format.js";
-import { item, menu, note } from "../widgets.js";
+import { bytes, names, policy, time } from "../format.js";
+import { item, menu, note, notices } from "../widgets.js";
 import { backUp } from "./backups.js";
+import { protectionItem, templateItem } from "./settings.js";
 
 export function takeSnapshot(group) {
   const help = "The snapshot is crash-consistent across all volumes of the group.";
@@ -37,6 +38,23 @@ const volumeField = (volumes) =>
     volumes.map((it) => [it]),
   );
 
+/** Returns the message about a new volume. Doubts about its redundancy get a dialog, which does not fade. */
+export function announceVolume({ name, redundancy }) {
+  const title = `Created ${name} with ${policy(redundancy)}`;
+  if (!redundancy.notes?.length) return title;
+  openDialog({ title, body: () => notices(redundancy.notes) });
+}
+
+export function cloneTemplate({ name, volumes }) {
+  openDialog({
+    title: `Clone template ${name}`,
+    body: () => [volumeField(volumes.map((it) => it.name)), textField("Name of the clone", "name", { value: prefix() })],
+    confirm: "Clone",
+    submit: async ({ name, volume = volumes[0].name }) =>
+      announceVolume(await request("POST", "/v1/clones", { from: volume, name })),
+  });
+}
+
 function clone(snapshot, volumes) {
   const help = `${snapshot.group}/NAME, or any other name for a clone in a new group.`;
   openDialog({
@@ -44,7 +62,7 @@ function clone(snapshot, volumes) {
     body: () => [volumeField(volumes), textField("Name of the clone", "name", { help, value: prefix() })],
     confirm: "Clone",
     submit: async ({ name, volume = volumes[0] }) =>
-      `Created ${(await request("POST", "/v1/clones", { from: versionOf(snapshot, volume), name })).name}`,
+      announceVolume(await request("POST", "/v1/clones", { from: versionOf(snapshot, volume), name })),
   });
 }
 
@@ -124,9 +142,11 @@ export function snapshotActions(snapshot, volume) {
     item("Clone", () => clone(snapshot, volumes)),
     item("Attach read-only", () => attach(snapshot, volumes)),
     item("Back up", () => backUp(snapshot.name)),
+    protectionItem("snapshots", snapshot),
+    templateItem(snapshot),
     item(volume ? "Restore this volume" : "Restore the group", () => restore(snapshot, volume), {
       danger: true,
     }),
-    item("Delete", () => deleteSnapshot(snapshot), { danger: true }),
+    !snapshot.protected && item("Delete", () => deleteSnapshot(snapshot), { danger: true }),
   );
 }

@@ -3,11 +3,13 @@
 import { prefix, request, url } from "../api.js";
 import {
   caution,
+  checkField,
   confirmField,
   destroys,
   lookupField,
   openDialog,
   selectField,
+  showSecrets,
   textField,
 } from "../dialog.js";
 import { count, names } from "../format.js";
@@ -132,6 +134,42 @@ export function deleteTarget({ name }) {
       location.hash = "targets";
       return `Deleted target ${name}`;
     },
+  });
+}
+
+/** Returns 96 random bits as 16 characters, which is the longest secret that Windows accepts. */
+function newChapSecret() {
+  const text = btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(12))));
+  return text.replaceAll("+", ".").replaceAll("/", "_");
+}
+
+export function setChap({ name, chap }) {
+  openDialog({
+    title: `Set the CHAP secret of ${name}`,
+    body: () => [
+      caution("The host stays connected, but cannot log in again until you give it the new secret."),
+      chap !== "mutual" && checkField("Mutual: the host also authenticates the target", "mutual"),
+    ],
+    confirm: "Generate secret",
+    async submit({ mutual = chap === "mutual" }) {
+      const body = { chap_secret: newChapSecret(), mutual_chap_secret: mutual ? newChapSecret() : null };
+      const { chap_user } = await request("PUT", url`/v1/hosts/${name}/chap`, body);
+      showSecrets(`CHAP credentials of ${name}`, "The page of a target has the commands for the host.", {
+        "User name": chap_user,
+        "Secret of the host": body.chap_secret,
+        "Secret of the target": body.mutual_chap_secret,
+      });
+    },
+  });
+}
+
+export function disableChap({ name, iqn }) {
+  openDialog({
+    title: `Disable CHAP for ${name}`,
+    body: () => caution(`Any machine that claims the name ${iqn} can then use the volumes of this host.`),
+    confirm: "Disable CHAP",
+    danger: true,
+    submit: () => request("DELETE", url`/v1/hosts/${name}/chap`).then(() => `Disabled CHAP for ${name}`),
   });
 }
 

@@ -2,6 +2,7 @@
 
 import { prefix, request, url } from "../api.js";
 import {
+  checkField,
   confirmField,
   destroys,
   lookupField,
@@ -16,7 +17,10 @@ import {
 import { bytes, count, names } from "../format.js";
 import { action, item, menu, note } from "../widgets.js";
 import { backUp } from "./backups.js";
-import { takeSnapshot } from "./snapshots.js";
+import { enableMirror } from "./pairing.js";
+import { scheduleBackups, scheduleSnapshots } from "./schedules.js";
+import { protectionItem, setLimits, setRedundancy } from "./settings.js";
+import { announceVolume, takeSnapshot } from "./snapshots.js";
 import { connectedHosts, detach } from "./targets.js";
 
 export const isLogStructured = (volume) => volume.backing.type === "log";
@@ -24,13 +28,13 @@ export const isLogStructured = (volume) => volume.backing.type === "log";
 export function createVolume() {
   openDialog({
     title: "Create volume",
-    body: () => [
+    body: async () => [
       textField("Name", "name", {
         value: prefix(),
         help: "NAME, or GROUP/NAME. The volumes of a group are snapshotted together.",
       }),
       sizeField("Size"),
-      redundancyField("Default", "By default that of the group, or up to 3 replicas."),
+      await redundancyField("Default", "By default that of the group, or up to 3 replicas."),
       selectField(
         "Compression",
         "compression",
@@ -43,17 +47,19 @@ export function createVolume() {
         [["", "Default"], ["encrypted"]],
         "By default that of the group, or none. Needs a master key, and cannot be changed later.",
       ),
+      checkField("Thick: reserve the full size", "thick", { help: "Other volumes then cannot use up its space." }),
     ],
     confirm: "Create",
-    async submit({ name, redundancy, compression, encryption, ...size }) {
+    async submit({ name, redundancy, compression, encryption, thick, ...size }) {
       const body = {
         name,
         size_bytes: sizeBytes(size),
+        backing: { type: "log", thick: Boolean(thick) },
         compression: compression || null,
         ...redundancyOf(redundancy),
       };
       if (encryption) body.encrypt = true;
-      return `Created ${(await request("POST", "/v1/volumes", body)).name}`;
+      return announceVolume(await request("POST", "/v1/volumes", body));
     },
   });
 }
@@ -203,9 +209,10 @@ export function volumeActions(volume, asButtons) {
     item("Resize", () => resize(volume)),
     isLogStructured(volume) && item("Snapshot", () => takeSnapshot(group)),
     isLogStructured(volume) && item("Back up", () => backUp(group)),
-    item("Delete", () => deleteVolume(volume), { danger: true }),
   ];
-  return controls(name, entries, asButtons);
+  const settings = [item("QoS limits", () => setLimits("volumes", volume)), isLogStructured(volume) && groupSettings(group)];
+  const deletion = !volume.protected && item("Delete", () => deleteVolume(volume), { danger: true });
+  return controls(name, entries, settings.flat(), deletion, asButtons);
 }
 
 /** Like `volumeActions`, for a group. */
@@ -214,12 +221,22 @@ export function groupActions(group, asButtons) {
     item("Snapshot", () => takeSnapshot(group.name)),
     item("Back up", () => backUp(group.name)),
     item("Edit labels", () => editLabels(group)),
-    item("Delete", () => deleteGroup(group), { danger: true }),
   ];
-  return !group.is_block_store && controls(group.name, entries, asButtons);
+  const settings = [...groupSettings(group.name), protectionItem("groups", group)];
+  const deletion = !group.protected && item("Delete", () => deleteGroup(group), { danger: true });
+  return !group.is_block_store && controls(group.name, entries, settings, deletion, asButtons);
 }
 
-function controls(subject, entries, asButtons) {
+const groupSettings = (group) => [
+  item("Change redundancy", () => setRedundancy(group)),
+  item("Schedule snapshots", () => scheduleSnapshots(group)),
+  item("Schedule backups", () => scheduleBackups({ group }), { role: "admin" }),
+  item("Mirror", () => enableMirror(group), { role: "admin" }),
+];
+
+/** Returns one menu, or buttons with a menu for the `settings`. */
+function controls(subject, entries, settings, deletion, asButtons) {
+  if (!asButtons) return menu(subject, entries, settings, deletion);
   const button = ({ label, run, danger }) => action(label, run, { subject, danger });
-  return asButtons ? entries.filter(Boolean).map(button) : menu(subject, entries);
+  return [[...entries, deletion].filter(Boolean).map(button), menu(`settings of ${subject}`, settings)];
 }

@@ -3,7 +3,7 @@
 import * as dialogs from "../actions/nodes.js";
 import { use, useStatus } from "../api.js";
 import { h } from "../dom.js";
-import { bytes, count, time } from "../format.js";
+import { bytes, count, latency, time } from "../format.js";
 import { List } from "../lists.js";
 import {
   actions,
@@ -35,6 +35,7 @@ function deviceMenu(device) {
   return menu(
     device.path,
     isInService && [
+      device.fault && adminItem("Reopen", dialogs.reopenDevice, device),
       adminItem("Replace", dialogs.replaceDevice, device),
       adminItem("Drain", dialogs.drainDevice, device),
     ],
@@ -62,6 +63,20 @@ function drainProgress({ operation }) {
   return progress(isStale ? {} : data);
 }
 
+function hardwareNotes({ hardware, io }) {
+  const known = (value, describe) => value != null && describe(value);
+  const lines = [
+    [hardware.model, known(hardware.serial, (it) => `serial ${it}`)],
+    [
+      known(hardware.wear_percent, (it) => `${it} % worn`),
+      known(hardware.temperature_celsius, (it) => `${it} \u00b0C`),
+      known(hardware.media_errors, (it) => count(it, "media error")),
+    ],
+    io ? [`${bytes(io.written_bytes)} written`, `${latency(io.writes.recent_ns / 1000)} per write`, count(io.errors, "I/O error")] : [],
+  ];
+  return lines.map((parts) => parts.some(Boolean) && note(parts.filter(Boolean).join(", ")));
+}
+
 function deviceRow(device, node) {
   // The recorded state of a device remains "active" while it or its node is missing.
   const observed = node.state !== "up" ? "unknown" : device.fault ? "unavailable" : device.state;
@@ -83,6 +98,7 @@ function deviceRow(device, node) {
       : device.operation
         ? drainProgress(device)
         : usage,
+    hardwareNotes(device),
     node.state === "up" && device.fault && note(device.fault),
   ]);
 }

@@ -1,4 +1,4 @@
-// The overview of the cluster or of a project: free space, health, warnings and host I/O.
+// The overview of the cluster or of a project: free space, health, findings and host I/O.
 
 import { project, url, use, useStatus } from "../api.js";
 import { charts } from "../charts.js";
@@ -10,17 +10,17 @@ import {
   bar,
   card,
   facts,
+  findingList,
   link,
   loaded,
   note,
-  notices,
   problemsFirst,
   table,
 } from "../widgets.js";
 import { backgroundWork, eventTable } from "./activity.js";
 import { remoteTable } from "./sites.js";
 
-const WARNINGS_MAX = 20;
+const FINDINGS_MAX = 20;
 const NODES_MAX = 6;
 const HEALTH = {
   ok: ["good", "Healthy"],
@@ -46,10 +46,10 @@ function healthTile({ health, nodes, leader }, isStale) {
   return card("Health", [figure(word, tone), note(detail)]);
 }
 
-function warningCard({ warnings }) {
+function findingCard({ findings }) {
   const rest =
-    warnings.length > WARNINGS_MAX && note(`${warnings.length - WARNINGS_MAX} more; see "ashlar status".`);
-  return warnings.length > 0 && card("Warnings", [notices(warnings.slice(0, WARNINGS_MAX)), rest]);
+    findings.length > FINDINGS_MAX && note(`${findings.length - FINDINGS_MAX} more; see "ashlar status".`);
+  return findings.length > 0 && card("Findings", [findingList(findings.slice(0, FINDINGS_MAX)), rest]);
 }
 
 const share = (used, total) => figure([bytes(used), " ", h("small", {}, `of ${bytes(total)}`)]);
@@ -83,7 +83,7 @@ function summary(status, isStale) {
   ];
   return [
     h("div.tiles", {}, tiles),
-    warningCard(status),
+    findingCard(status),
     singlePoints.length > 0 && card("Single points of failure", singlePoints),
   ];
 }
@@ -137,7 +137,7 @@ function projectSummary(status, own) {
   const health = healthTile(status.data ?? { nodes: [] }, status.isStale);
   return [
     h("div.tiles", {}, left, health, charge, volumes),
-    status.data && warningCard(status.data),
+    status.data && findingCard(status.data),
     card("Objects", limits),
   ];
 }

@@ -1,8 +1,11 @@
 // Snapshot schedules and backups.
 
 import { backUp, backupActions } from "../actions/backups.js";
+import { addRepository, removeRepository } from "../actions/repositories.js";
+import { scheduleBackups, scheduleSnapshots, unscheduleBackups, unscheduleSnapshots } from "../actions/schedules.js";
+import { groupActions } from "../actions/volumes.js";
 import { may, url, use } from "../api.js";
-import { bytes, count, duration } from "../format.js";
+import { bytes, count, duration, names, policy } from "../format.js";
 import { List } from "../lists.js";
 import {
   action,
@@ -11,7 +14,9 @@ import {
   card,
   code,
   explained,
+  item,
   loaded,
+  menu,
   notices,
   objectLink,
   problemsFirst,
@@ -20,6 +25,7 @@ import {
 } from "../widgets.js";
 
 const [schedules, backedUp, backups] = ["schedules", "groups", "backups"].map((it) => new List(it));
+const withoutCopy = new List("groups");
 const timeOrNever = (ms) => (ms == null ? "never" : time(ms));
 
 function retention(rules) {
@@ -39,9 +45,36 @@ function scheduleTable() {
     Snapshots: (it) => it.snapshots,
     Last: (it) => timeOrNever(it.last_snapshot_ms),
     Next: (it) => (it.paused ? "-" : time(it.next_ms)),
+    Actions: may("operator") && ((it) => actions(scheduleMenu(it))),
   };
-  const ifEmpty = ["No schedules yet. See ", code("ashlar schedule set"), "."];
-  return schedules.fetched("/v1/schedules", () => columns, { ifEmpty });
+  return schedules.fetched("/v1/schedules", () => columns);
+}
+
+const scheduleMenu = ({ group }) =>
+  menu(
+    `snapshots of ${group}`,
+    item("Edit schedule", () => scheduleSnapshots(group)),
+    item("Remove schedule", () => unscheduleSnapshots(group)),
+  );
+
+const backedUpMenu = (row) =>
+  menu(
+    `backups of ${row.group} in ${row.repository}`,
+    item(row.own_schedule ? "Edit schedule" : "Add schedule", () => scheduleBackups(row), { role: "admin" }),
+    row.own_schedule && item("Remove schedule", () => unscheduleBackups(row)),
+  );
+
+function withoutCopyTable() {
+  const columns = () => ({
+    Group: (it) => objectLink("groups", it.name),
+    Volumes: (it) => names(it.volumes, 3),
+    Size: (it) => bytes(it.size_bytes),
+    Redundancy: policy,
+    Snapshots: (it) => it.snapshots,
+    Actions: may("operator") && ((it) => actions(groupActions(it))),
+  });
+  const ifEmpty = "Every group has a backup or a mirror.";
+  return withoutCopy.fetched("/v1/groups?without_copy=true", columns, { ifEmpty, hasLabels: true });
 }
 
 function backedUpTable({ repositories }) {
@@ -70,6 +103,7 @@ function backedUpTable({ repositories }) {
     Retention: (it) => (it.schedule ? retention(it.schedule.retention) : "-"),
     "Last backup": (it) => timeOrNever(it.last_success_ms),
     Uploaded: (it) => bytes(it.last_uploaded_bytes),
+    Actions: may("operator") && ((it) => actions(backedUpMenu(it))),
   };
   const rows = problemsFirst(groups, (it) => state(it) === "ok");
   return backedUp.local(rows, "group", columns, "No group is backed up yet.");
@@ -81,21 +115,29 @@ function repositoryTable({ repositories }) {
     Location: (it) => code(it.url),
     Encrypted: (it) => (it.encrypted ? "yes" : "no"),
     Groups: (it) => it.groups.length,
+    Actions:
+      may("admin") && ((it) => actions(action("Remove", () => removeRepository(it), { subject: it.name, danger: true }))),
   };
-  return table(repositories, columns, "No repositories. See ", code("ashlar backup repository add"), ".");
+  return table(repositories, columns, "No repositories yet.");
 }
 
 export function protectionPage() {
   const repositories = use("/v1/backup/repositories", 10_000);
   return [
-    card("Backup repositories", loaded(repositories, repositoryTable)),
+    card(
+      "Backup repositories",
+      loaded(repositories, repositoryTable),
+      action("Add repository", addRepository, { role: "admin" }),
+    ),
     card(
       "Backups",
       loaded(repositories, backedUpTable),
       backedUp.searchBox(),
+      action("Schedule backups", () => scheduleBackups(), { role: "admin" }),
       action("Back up", () => backUp(), { primary: true }),
     ),
-    card("Snapshot schedules", scheduleTable(), schedules.searchBox()),
+    card("Snapshot schedules", scheduleTable(), schedules.searchBox(), action("Schedule snapshots", () => scheduleSnapshots())),
+    card("Without a backup or a mirror", withoutCopyTable(), withoutCopy.searchBox()),
   ];
 }
 

@@ -1,15 +1,17 @@
 // Paired clusters and mirrored groups. This node asks the other clusters; the browser never does.
 
 import { awaitsActivation, mirrorActions, remoteActions } from "../actions/mirrors.js";
+import { createPairingToken, enableMirror, pair } from "../actions/pairing.js";
 import { may, project, use } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, duration, words } from "../format.js";
 import { List } from "../lists.js";
 import {
+  action,
   actions,
   card,
-  code,
   explained,
+  findingList,
   labelTags,
   loaded,
   note,
@@ -18,6 +20,7 @@ import {
   table,
 } from "../widgets.js";
 
+const FINDINGS_MAX = 3;
 const list = new List("groups");
 
 /** Links to the console at an address that another cluster has supplied, if it is just a host and a port. */
@@ -36,7 +39,7 @@ export function remoteTable({ remotes }, mirrors) {
     Console: (remote) => h("div.wrap", {}, remote.addresses.slice(0, 3).map(consoleLink)),
     Actions: mirrors && may("operator") && ((remote) => actions(remoteActions(remote, mirrors))),
   };
-  return table(remotes, columns, "No cluster is paired. Start with ", code("ashlar remote token"), ".");
+  return table(remotes, columns, "No cluster is paired. An admin creates a token in one cluster, and enters it in the other.");
 }
 
 function mirrorTable({ mirrors }) {
@@ -55,7 +58,8 @@ function mirrorTable({ mirrors }) {
     Actions: may("operator") && ((it) => actions(mirrorActions(it))),
   };
   const rows = problemsFirst(mirrors, (it) => it.state === "ok");
-  return list.local(rows, "group", columns, "No group is mirrored. See ", code("ashlar mirror enable"), ".");
+  const findings = list.filter(rows, "group").flatMap((it) => it.finding ?? []);
+  return [list.local(rows, "group", columns, "No group is mirrored."), findingList(findings.slice(0, FINDINGS_MAX))];
 }
 
 export function sitesPage() {
@@ -65,7 +69,14 @@ export function sitesPage() {
       card(
         "Paired clusters",
         loaded(use("/v1/remotes"), (data) => remoteTable(data, mirrors.data?.mirrors ?? [])),
+        action("Create pairing token", createPairingToken, { role: "admin" }),
+        action("Pair with a token", pair, { role: "admin" }),
       ),
-    card("Mirrored groups", loaded(mirrors, mirrorTable), list.searchBox()),
+    card(
+      "Mirrored groups",
+      loaded(mirrors, mirrorTable),
+      list.searchBox(),
+      action("Mirror a group", () => enableMirror(), { role: "admin", primary: true }),
+    ),
   ];
 }

@@ -1,5 +1,6 @@
 // Targets, hosts and connection instructions.
 
+import { setLimits } from "../actions/settings.js";
 import {
   addHost,
   allowHost,
@@ -7,12 +8,13 @@ import {
   deleteTarget,
   denyHost,
   detach,
+  disableChap,
   removeHost,
+  setChap,
 } from "../actions/targets.js";
 import { may, url, use } from "../api.js";
-import { toast } from "../dialog.js";
 import { h } from "../dom.js";
-import { bytes, duration, names } from "../format.js";
+import { bytes, duration, limits, names } from "../format.js";
 import { List } from "../lists.js";
 import {
   action,
@@ -20,6 +22,7 @@ import {
   card,
   chooser,
   code,
+  copyable,
   facts,
   item,
   loaded,
@@ -65,6 +68,7 @@ export function targetsPage() {
     IQN: (host) => code(host.iqn ?? "-"),
     CHAP: (host) => host.chap,
     "NVMe keys": nvmeKeys,
+    Limits: (host) => limits(host.limits),
     Targets: (host) => names(host.targets) || "-",
     Actions:
       may("operator") &&
@@ -72,6 +76,9 @@ export function targetsPage() {
         actions(
           menu(
             `host ${host.name}`,
+            host.iqn && item("Set CHAP secret", () => setChap(host)),
+            host.chap !== "none" && item("Disable CHAP", () => disableChap(host), { danger: true }),
+            item("QoS limits", () => setLimits("hosts", host)),
             item("Remove", () => removeHost(host), { danger: true }),
           ),
         )),
@@ -92,24 +99,8 @@ export function targetsPage() {
   ];
 }
 
-function step({ description, commands }) {
-  const text = commands.join("\n");
-  const copy = () =>
-    navigator.clipboard
-      .writeText(text)
-      .then(
-        () => "Copied",
-        () => "The browser refused to copy",
-      )
-      .then(toast);
-  const button = action("Copy", copy, { role: "viewer", subject: `commands: ${description}` });
-  return h(
-    "div",
-    {},
-    note(description),
-    commands.length > 0 && h("div.commands", {}, h("pre", {}, text), button),
-  );
-}
+const step = ({ description, commands }) =>
+  h("div", {}, note(description), commands.length > 0 && copyable(commands.join("\n"), `commands: ${description}`));
 
 function instructions({ nvme, iscsi, vhost, notes }) {
   const title = (it) => (it.name.endsWith("-rdma") ? it.heading : `NVMe/TCP: ${it.heading}`);
@@ -128,7 +119,8 @@ function instructions({ nvme, iscsi, vhost, notes }) {
   ];
 }
 
-function connectedHosts({ controllers, sessions, vhost_devices = [], unreported_nodes = [] }) {
+/** Lists the hosts that are connected to a target. */
+export function connectedHosts({ controllers, sessions, vhost_devices = [], unreported_nodes = [] }) {
   const columns = {
     Host: (it) => it.host ?? code(it.host_nqn ?? it.initiator),
     Protocol: (it) => ("queues" in it ? "vhost-user-blk" : "tsih" in it ? "iSCSI" : it.rdma ? "NVMe/RDMA" : "NVMe/TCP"),

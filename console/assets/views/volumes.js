@@ -1,11 +1,11 @@
 // Volumes and groups, with their snapshots.
 
-import { snapshotActions } from "../actions/snapshots.js";
+import { cloneTemplate, snapshotActions } from "../actions/snapshots.js";
 import { createVolume, groupActions, isLogStructured, volumeActions } from "../actions/volumes.js";
 import { may, project, url, use } from "../api.js";
 import { charts } from "../charts.js";
 import { h } from "../dom.js";
-import { bytes, count, names } from "../format.js";
+import { bytes, limits, names, policy } from "../format.js";
 import { List } from "../lists.js";
 import {
   action,
@@ -14,29 +14,29 @@ import {
   card,
   explained,
   facts,
+  findingList,
   labelTags,
   loaded,
   note,
-  notices,
   objectLink,
   spaceOf,
   table,
+  tags,
   time,
   wrap,
 } from "../widgets.js";
+import { connectedHosts } from "./targets.js";
 
 const SEARCH_HELP = "Name, or KEY=VALUE";
 // The exclusive space of snapshots is expensive to compute.
 const SNAPSHOTS_MS = 20_000;
+const TARGETS_MAX = 8;
 const [volumes, groupVolumes, groups, snapshots] = ["volumes", "volumes", "groups", "snapshots"].map(
   (it) => new List(it),
 );
 
 const attachments = ({ attached }) =>
   attached.length > 0 ? wrap(attached.map(({ target }) => objectLink("targets", target))) : "-";
-
-const policy = (group) =>
-  group.erasure_code ? `erasure code ${group.erasure_code}` : count(group.replicas, "replica");
 
 /** Returns a function that renders a property of the group `name` from `resource`, which `find` looks up. */
 function fromGroup(resource, find) {
@@ -68,19 +68,31 @@ function volumeColumns(rows) {
   };
 }
 
+function templateCard() {
+  const templates = use("/v1/templates", 10_000).data?.templates ?? [];
+  const columns = {
+    Template: (it) => it.name,
+    Created: (it) => time(it.created_ms),
+    Size: (it) => bytes(it.volumes.reduce((sum, volume) => sum + volume.size_bytes, 0)),
+    Actions: may("operator") && ((it) => actions(action("Clone", () => cloneTemplate(it), { subject: it.name }))),
+  };
+  return templates.length > 0 && card("Templates", table(templates, columns));
+}
+
 export function volumesPage() {
-  return card(
+  const all = card(
     "All volumes",
     volumes.fetched("/v1/volumes", volumeColumns, { hasLabels: true }),
     volumes.searchBox(SEARCH_HELP),
     action("Create volume", createVolume, { primary: true }),
   );
+  return [all, templateCard()];
 }
 
 /** Lists the snapshots of `group`, or those that contain its `volume`. */
 function snapshotCard(group, volume) {
   const columns = () => ({
-    Name: (it) => it.name,
+    Name: (it) => wrap(it.name, tags(["protected", "template"].filter((flag) => it[flag]))),
     Created: (it) => time(it.created_ms),
     Volumes: !volume && ((it) => it.volumes.length),
     "Exclusive space": (it) => bytes(it.exclusive_bytes),
@@ -115,6 +127,18 @@ function placement({ replicas, reasons }) {
 
 const labels = (it) => (Object.keys(it.labels).length > 0 ? labelTags(it.labels) : "-");
 
+function hostCard({ attached }) {
+  const ofTarget = ({ target }) => [
+    note("Through target ", objectLink("targets", target)),
+    loaded(use(url`/v1/targets/${target}`), connectedHosts),
+  ];
+  return card("Connected hosts", [
+    attached.length === 0 && note("None. The volume is attached to no target."),
+    attached.slice(0, TARGETS_MAX).map(ofTarget),
+    attached.length > TARGETS_MAX && note(`Showing the first ${TARGETS_MAX} of ${attached.length} targets.`),
+  ]);
+}
+
 export function volumePage(name) {
   return loaded(use(url`/v1/volumes/${name}`), (volume) => {
     const ofGroup = fromGroup(use(url`/v1/groups/${volume.group}`), (group) => group);
@@ -129,14 +153,18 @@ export function volumePage(name) {
       Encrypted: volume.encrypted ? "yes" : "no",
       "Block size": bytes(volume.block_size_bytes),
       Access: volume.read_only ? "read-only" : "read and write",
+      Provisioning: isLogStructured(volume) && (volume.backing.thick ? "thick" : "thin"),
+      "QoS limits": limits(volume.limits),
+      Deletion: volume.protected ? "protected" : "allowed",
       Targets: attachments(volume),
       "Cloned from": volume.origin ?? false,
       Created: time(volume.created_ms),
       Labels: labels(volume),
     });
     return [
-      card("Volume", [details, notices(volume.warnings ?? [])], volumeActions(volume, true)),
+      card("Volume", [details, findingList(volume.findings)], volumeActions(volume, true)),
       charts(url`/v1/volumes/${name}/load`),
+      hostCard(volume),
       isLogStructured(volume) && snapshotCard(volume.group, name),
       !project() && card("Placement", loaded(use(url`/v1/volumes/${name}/explanation`, 10_000), placement)),
     ];
@@ -175,11 +203,12 @@ export function groupPage(name) {
       Node: group.owner,
       Compression: group.compression,
       Encrypted: group.encrypted ? "yes" : "no",
+      Deletion: group.protected ? "protected" : "allowed",
       "Dedup domain": group.dedup ?? false,
       Labels: labels(group),
     });
     return [
-      card("Group", [details, notices(group.warnings ?? [])], groupActions(group, true)),
+      card("Group", [details, findingList(group.findings)], groupActions(group, true)),
       card(
         "Volumes",
         groupVolumes.fetched(url`/v1/volumes?group=${name}`, volumeColumns),

@@ -40,6 +40,8 @@ list_params! {
         selector: Option<String>,
         /// Lists only these groups, separated by commas. Names that do not exist are ignored.
         names: Option<String>,
+        /// Lists only the groups that have neither a completed backup nor a mirror.
+        without_copy: Option<bool>,
     }
 }
 
@@ -61,6 +63,8 @@ async fn list(
     let groups = groups.filter(|(name, _)| names.as_ref().is_none_or(|it| it.contains(name.as_str())));
     let groups = groups.filter(|(_, group)| selector.as_ref().is_none_or(|it| it.matches(&group.labels)));
     let groups = groups.filter(|(name, _)| tenant.sees(name.as_str()));
+    let groups =
+        groups.filter(|(name, group)| params.without_copy != Some(true) || lacks_copy(&state, name, group));
     // A group has no volume while it is being created.
     let groups = groups.filter(|(name, _)| state.catalog().volumes_of(name).next().is_some());
     let (total, page) = params.page("list groups")?.select(groups, |(name, _)| name.to_string());
@@ -70,6 +74,18 @@ async fn list(
     let live = report(&control, &state, scope).await;
     let groups = page.into_iter().map(|(name, group)| group_view(&state, &live, name, group)).collect();
     Ok((total, Json(GroupList { groups })))
+}
+
+/// Returns true if the loss of this cluster would destroy the only copy of a group.
+fn lacks_copy(state: &ashlar_state::State, name: &Name, group: &ashlar_state::Group) -> bool {
+    let mut series =
+        state.backups().repositories().values().filter_map(|repository| repository.series.get(&group.id));
+    // The data of a block store or of a base is in the backups of the groups that use it.
+    let has_own_data =
+        !group.is_block_store() && state.catalog().volumes_of(name).any(|it| state.catalog().is_listed(it));
+    has_own_data
+        && !state.mirrors().all().contains_key(name)
+        && !series.any(|it| it.last_success_ms.is_some())
 }
 
 pub(super) async fn view(
