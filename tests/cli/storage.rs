@@ -215,9 +215,9 @@ fn devices_are_added_and_removed() {
     let list = json!({ "devices": [device("active"), device("failed")] });
     let (stdout, _, _) = run_with(&["device", "list"], vec![(200, list)], 0);
     let expected = "\
-PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE   NODE
-/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        active  a
-/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        failed  a
+PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE   NODE  SERIAL  WEAR
+/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        active  a     -       -
+/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        failed  a     -       -
 ";
     assert_eq!(stdout, expected);
     let on = |path: &str, backend: &str, fallback_reason: Value| {
