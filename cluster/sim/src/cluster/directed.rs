@@ -312,6 +312,34 @@ pub fn node_loss(test: &str, seed: u64, victim: Victim, loss: Loss) -> Measured 
     })
 }
 
+/// Cuts the power of each of two storage nodes and their witness in turn, while hosts write through the other gateways.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn two_nodes_and_a_witness(test: &str, seed: u64) -> Measured {
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        nodes[2].roles = &[NodeRole::Control];
+        nodes[2].devices = 0;
+        group.replicas = 2;
+        group.min_replicas = crate::nodes::plan::DEFAULT_MINIMUM;
+    };
+    run_adjusted(test, seed, 3, Planted::default(), adjust, async |script| {
+        let mut gap = Duration::ZERO;
+        for victim in &script.bed.machines {
+            let mut gateways = script.bed.with_role(NodeRole::Gateway);
+            gateways.retain(|gateway| gateway.id != victim.id);
+            let probes = script.probes(&gateways).await;
+            let outage = async {
+                script.lose(victim, Loss::Power).await;
+                script.bed.await_health().await;
+            };
+            gap = gap.max(probes.during(outage).await);
+        }
+        script.audit().await;
+        gap
+    })
+}
+
 /// Resets all connections of a replica node that is not the Raft leader, three times.
 ///
 /// # Errors
