@@ -4,7 +4,6 @@ import { request, url } from "../api.js";
 import {
   checkField,
   confirmField,
-  destroys,
   follow,
   followOperation,
   openDialog,
@@ -13,7 +12,7 @@ import {
   sizeField,
   textField,
 } from "../dialog.js";
-import { h, patch } from "../dom.js";
+import { h } from "../dom.js";
 import { bytes, count, duration, names } from "../format.js";
 import { code, facts, note, notices, table } from "../widgets.js";
 
@@ -141,22 +140,36 @@ export function endMaintenance({ name }) {
 }
 
 function diskFields(node) {
-  const warning = h("div.stack", {});
-  const loss =
-    "All partitions, file systems and other data on the new disk, unless it is a device of this node";
-  const onchange = ({ target }) => patch(warning, target.checked && [destroys(loss), confirmField(node)]);
   const help = `On node ${node}: a block device such as /dev/disk/by-id/NAME, a file, or pci:ADDRESS.`;
   return [
     textField("Path of the new disk", "path", { help }),
     sizeField("Size", "Only to create a file that does not exist.", false),
-    checkField("Erase the disk if it contains data", "erase", { onchange }),
-    warning,
+    checkField("Erase the disk if it contains data", "erase", { help: "You are shown what it contains first." }),
   ];
 }
 
-function add(node, { path, erase, ...size }) {
-  const body = { node, path: path.trim(), force: Boolean(erase), size_bytes: sizeBytes(size) || null };
-  return request("POST", "/v1/devices", body);
+const diskOf = (node, { path, erase, ...size }) => ({
+  node,
+  path: path.trim(),
+  force: Boolean(erase),
+  size_bytes: sizeBytes(size) || null,
+});
+
+const mayLose = (loss) => Boolean(loss) && loss.verdict !== "none";
+
+/** Shows the cluster's own statement of the data that an action loses. */
+const lossNotice = (loss) => loss && h(`p.notice.${mayLose(loss) ? "bad" : "good"}`, {}, loss.summary);
+
+/** Calls `run` at once if no data is lost, and otherwise from a second dialog that states the `losses`. */
+function confirmLosses(title, node, losses, run, show) {
+  if (!losses.some(mayLose)) return run(show);
+  openDialog({
+    title,
+    body: () => [losses.filter(mayLose).map(lossNotice), confirmField(node)],
+    confirm: "Accept the loss",
+    danger: true,
+    submit: (_, showThere) => run(showThere),
+  });
 }
 
 export function addDevice({ name }) {
@@ -164,7 +177,21 @@ export function addDevice({ name }) {
     title: `Add a disk to node ${name}`,
     body: () => diskFields(name),
     confirm: "Add disk",
-    submit: (values) => add(name, values).then((it) => `Added ${it.path}: ${bytes(it.size_bytes)}`),
+    async submit(values) {
+      const disk = diskOf(name, values);
+      const erasure = disk.force && (await request("GET", url`/v1/disks/${disk.path}/loss?node=${name}`));
+      const add = () => request("POST", "/v1/devices", disk).then((it) => `Added ${it.path}: ${bytes(it.size_bytes)}`);
+      return confirmLosses(`Erase ${disk.path}`, name, [erasure], add);
+    },
+  });
+}
+
+export function reopenDevice({ id, path }) {
+  openDialog({
+    title: `Reopen ${path}`,
+    body: () => note("The node uses the disk again, with its data. Another disk at that path is refused, and not changed."),
+    confirm: "Reopen",
+    submit: () => request("POST", url`/v1/devices/${id}/reopen`, {}).then(() => `${path} is in service`),
   });
 }
 
@@ -182,19 +209,28 @@ const drainNote = ({ path, space, fault }) =>
     " moves to the node's other devices while the volumes stay online. The disk is then closed, and not erased.",
   );
 
-export function replaceDevice(device) {
-  // A retry after a failed drain must not add the disk again.
-  let added = null;
+export function replaceDevice({ id, node, path }) {
+  const title = `Replace ${path}`;
+  const send = (body) => request("POST", url`/v1/devices/${id}/replace`, body);
   openDialog({
-    title: `Replace ${device.path}`,
-    body: () => [drainNote(device), diskFields(device.node)],
-    confirm: "Add and drain",
+    title,
+    body: () => [
+      note(
+        "The data is copied from the old disk, or else rebuilt from other replicas, while the volumes stay online. ",
+        "If any data would be lost, you are asked first.",
+      ),
+      diskFields(node),
+    ],
+    confirm: "Replace",
     async submit(values, show) {
-      if (added?.path !== values.path.trim()) added = await add(device.node, values);
-      if (added.id === device.id) return `${device.path} is in service`;
-      return remove(device, show).catch((error) => {
-        throw Object.assign(error, { impact: `${added.path} was added, but ${device.path} is not drained` });
-      });
+      const disk = diskOf(node, values);
+      const { loss, erasure } = await send({ ...disk, dry_run: true });
+      async function replace(showProgress) {
+        const { operation } = await send({ ...disk, accept_loss: mayLose(loss) ? loss.token : null });
+        if (operation != null) await followOperation({ id: operation }, showProgress);
+        return `Replaced ${path} by ${disk.path}`;
+      }
+      return confirmLosses(title, node, [loss, erasure], replace, show);
     },
   });
 }
@@ -220,8 +256,8 @@ export function forgetDevice(device) {
 export function abandonDevice(device) {
   openDialog({
     title: `Abandon ${device.path}`,
-    body: () => [
-      destroys(`All data on ${device.path} of node ${device.node} that has no replica on another device`),
+    body: async () => [
+      lossNotice((await request("GET", url`/v1/devices/${device.id}/loss`)).loss),
       note("Use this only for a disk that can be neither drained nor reconnected."),
       confirmField(device.node),
     ],

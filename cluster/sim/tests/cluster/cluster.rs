@@ -117,10 +117,7 @@ fn directed_loss_of_a_replica() {
 #[test]
 fn directed_two_nodes_and_a_witness() {
     crate::run_seeds(1, &[], |seed| {
-        let (report, gap) = ashlar_cluster_sim::cluster::directed::two_nodes_and_a_witness(
-            "directed_two_nodes_and_a_witness",
-            seed,
-        )?;
+        let (report, gap) = directed::two_nodes_and_a_witness("directed_two_nodes_and_a_witness", seed)?;
         // The victim returns after 4 s, so a shorter pause shows that I/O has resumed without it.
         assert!(gap < Duration::from_secs(4), "seed {seed}: I/O paused for {gap:?}");
         Ok(report)
