@@ -69,6 +69,7 @@ fn export_encrypted(node: &Node) {
 
 /// Waits until the finding about a missing key explains the problem with `text`.
 fn wait_for_cause(node: &Node, text: &str) {
+    // architecture: allows wording, because the wait is the assertion
     node.wait_until(text, || node.await_finding(&codes::security::MASTER_KEY_MISSING).cause.contains(text));
 }
 

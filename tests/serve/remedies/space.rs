@@ -104,6 +104,7 @@ fn a_mirror_that_does_not_fit_frees_its_data_and_waits() {
     a.run("mirror enable vm --to b --interval 1h");
     // The first transfer is admitted, because the group compresses.
     b.node().wait_until("the second transfer is refused", || {
+        // architecture: allows wording, because the wait is the assertion
         b.view().finding.is_some_and(|it| it.cause.contains(REFUSED))
     });
     assert_eq!(b.view().state, MirrorState::Failed);

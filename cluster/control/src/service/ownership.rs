@@ -75,6 +75,7 @@ impl Fitness {
 
 /// Turns the cause of a finding into a clause of an error message.
 pub(super) fn as_clause(sentence: &str) -> String {
+    // architecture: allows wording, because this only removes punctuation
     let mut clause = sentence.trim_end_matches('.').to_owned();
     if let Some(initial) = clause.get_mut(..1) {
         initial.make_ascii_lowercase();

@@ -21,7 +21,7 @@ use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
 use super::security::certificates;
 use super::security::master_keys::wrap;
 use super::startup::random_uuid;
-use super::{ControlHandle, DataPlane, devices};
+use super::{CommittedSteps, ControlHandle, DataPlane, devices};
 use crate::machine::{member_id, node_id};
 use ashlar_api::Phase;
 use ashlar_env::Env;
@@ -360,14 +360,22 @@ impl<'a, E: Env> Peers<'a, E> {
             }
             Request::AddDevice { path, size_bytes, force } => {
                 let id = random_uuid(self.replica.env());
-                Response::Device(devices::add(control, storage, id, path, size_bytes, force).await.map(Some))
+                // The record of the caller's request may be on another node.
+                let steps = CommittedSteps::default();
+                let added =
+                    devices::add(&control.recording(steps.clone()), storage, id, path, size_bytes, force)
+                        .await;
+                Response::Device(added.map(Some).map_err(|error| steps.amend(error)))
             }
             Request::SurveyDevice { device } => Response::DeviceSurvey(storage.survey_device(device).await?),
             Request::SurveyDisk { path } => {
                 Response::DiskSurvey(storage.survey_disk(&path).await, storage.inspect(&path).await)
             }
             Request::FailMissingDevice { device } => {
-                Response::Device(devices::fail_if_missing(control, storage, device).await)
+                let steps = CommittedSteps::default();
+                let failed =
+                    devices::fail_if_missing(&control.recording(steps.clone()), storage, device).await;
+                Response::Device(failed.map_err(|error| steps.amend(error)))
             }
         })
     }

@@ -325,19 +325,22 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
         drop(link);
         bed.pause(&new, Duration::ZERO);
         old.crash(Crash::Power);
-        let outage = async || {
+        let is_unavailable = async || {
             let live =
                 new.call(async |control| control.live_without_timeout(&control.state(), Scope::All).await);
-            live.await.flatten().expect("the node is up").storage.unavailable.remove(&lane)
+            let live = live.await.flatten().expect("the node is up");
+            let corruption =
+                live.findings.iter().find(|it| it.is(&ashlar_api::codes::integrity::GROUP_METADATA_CORRUPT));
+            script.ensure("integrity", corruption.is_none(), format!("{corruption:?}")).await;
+            live.storage.unavailable.contains_key(&lane)
         };
         bed.in_time("the takeover", async {
-            while let Some(cause) = outage().await {
-                script.ensure("integrity", !cause.contains("corrupt"), cause).await;
+            while is_unavailable().await {
                 bed.sleep(Duration::from_millis(5)).await;
             }
         })
         .await;
-        // The engine repeats a recovery that cannot prove the end of the log, and each attempt takes an epoch.
+        // A recovery is repeated if it finds corruption or cannot prove the end of the log. Each attempt takes an epoch.
         let after = epochs();
         let is_first_attempt = before.iter().zip(&after).all(|(before, after)| *after <= before + 1);
         let message =

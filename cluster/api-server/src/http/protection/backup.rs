@@ -117,7 +117,11 @@ async fn add_repository(
         location.append_only || ask_store(&what, repository.check_may_delete()).await.is_err();
     let id = repository.id();
     let action = BackupAction::SetRepository { repository: name.clone(), id, location: Box::new(location) };
-    let Json(view) = show_repository(&control.submit(Action::Backup(action)).await?.state, &name, &what)?;
+    let applied = control.submit(Action::Backup(action)).await.map_err(|error| match created {
+        true => error.partial("an empty repository was created in the store"),
+        false => error,
+    })?;
+    let Json(view) = show_repository(&applied.state, &name, &what)?;
     Ok(Json(RepositoryView { created, unchecked_nodes, ..view }))
 }
 

@@ -718,8 +718,7 @@ impl ControlHandle {
             return Err(unknown(unexpected_response()));
         };
         let device = result?;
-        if device.is_some() && node != self.state().local_node() {
-            // On this node, the actions have recorded themselves.
+        if device.is_some() {
             self.record_step(request);
         }
         self.read_barrier().await.map_err(unknown)?;

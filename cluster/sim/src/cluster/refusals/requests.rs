@@ -1,5 +1,6 @@
 //! The objects of the refusals scenario, and the requests that the cluster must refuse.
 
+use ashlar_api::ReplaceDeviceRequest;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::testing::{
     log_volume, name, new_host, new_target, set_compression, snapshot_name, volume_name,
@@ -10,6 +11,7 @@ use ashlar_state::{
     ProjectLimits, ProjectName, QosChange, Retention, RotationAction, ScheduleAction, SnapshotVolumeName,
     TemporariesStep, VolumeId,
 };
+use uuid::Uuid;
 
 use crate::cluster::admin::set_replicas;
 use crate::cluster::directed::Script;
@@ -31,8 +33,11 @@ pub(super) enum Request {
     AddDevice { node: NodeId, path: &'static str, force: bool },
     AttachSnapshot { target: &'static str, id: VolumeId, nsid: Option<u32> },
     Clone(Box<NewVolume>),
+    CloneCurrent(Box<NewVolume>),
     MoveGroup(NodeId),
     RemoveNode(NodeId),
+    ReopenDevice { device: Uuid, path: &'static str },
+    ReplaceDevice { old: Uuid, new: Uuid, path: &'static str },
     RotateMasterKey,
 }
 
@@ -56,8 +61,19 @@ impl Request {
                 control.attach_snapshot(name(target), source(), id, nsid).await.map(drop)
             }
             Self::Clone(new) => control.clone_volume(source(), *new, None).await.map(drop),
+            Self::CloneCurrent(new) => {
+                control.clone_current(&volume_name("g/v1"), *new, None).await.map(drop)
+            }
             Self::MoveGroup(to) => control.move_group(&name("g"), to).await.map(drop),
             Self::RemoveNode(node) => control.remove_node(node, false).await,
+            Self::ReopenDevice { device, path } => {
+                let state = control.state();
+                control.reopen_device(&state.devices().all()[&device], Some(path)).await
+            }
+            Self::ReplaceDevice { old, new, path } => {
+                let request = ReplaceDeviceRequest { path: path.into(), ..Default::default() };
+                control.replace_device(&old.to_string(), new, &request).await.map(drop)
+            }
             Self::RotateMasterKey => control.rotate_master_key(None, false).await.map(drop),
         }
     }
@@ -110,7 +126,9 @@ impl<'a> Requests<'a> {
             actions.into_iter().flatten().map(|it| Request::Actions(vec![it])).collect();
         requests.extend(Self::sequences().into_iter().map(Request::Actions));
         requests.extend(self.invalid_volumes().into_iter().map(|new| Request::Clone(new.into())));
+        requests.extend(self.invalid_volumes().into_iter().map(|new| Request::CloneCurrent(new.into())));
         for path in ["/dev/absent", "/dev/copy", "/dev/tiny"] {
+            requests.push(Request::ReplaceDevice { old: self.device(), new: self.new_id().0, path });
             requests.extend([false, true].map(|force| Request::AddDevice { node: self.node, path, force }));
         }
         requests.extend([
@@ -118,6 +136,7 @@ impl<'a> Requests<'a> {
             Request::AttachSnapshot { target: "g", id: self.new_id(), nsid: Some(1) },
             Request::MoveGroup(NodeId(99)),
             Request::RemoveNode(self.node),
+            Request::ReopenDevice { device: self.device(), path: "/dev/blank" },
             Request::RotateMasterKey,
         ]);
         requests
@@ -205,10 +224,14 @@ impl<'a> Requests<'a> {
         ]
     }
 
-    fn of_the_cluster(&self) -> Vec<Action> {
+    /// Returns the only device of the owner of group `g`.
+    fn device(&self) -> Uuid {
         let state = self.script.bed.state().expect("the nodes are up");
-        let device =
-            state.devices().of_node(self.script.group().owner).next().expect("the owner has a device").id;
+        state.devices().of_node(self.script.group().owner).next().expect("the owner has a device").id
+    }
+
+    fn of_the_cluster(&self) -> Vec<Action> {
+        let device = self.device();
         let change = NodeChange { roles: Some([NodeRole::Control].into()), ..NodeChange::default() };
         vec![
             Action::DrainDevice { device },
