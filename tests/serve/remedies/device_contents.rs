@@ -1,4 +1,4 @@
-//! The remedies of findings about the slot headers and the state area of a device.
+//! The remedies of findings about the slot headers and the state area of a device, and about pass-through disks.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -11,6 +11,7 @@ use ashlar_state::{Backing, LABELS_MAX};
 use uuid::Uuid;
 
 use crate::harness::node::{Node, NodeDir, cli_ok, volume};
+use crate::harness::scratch_fs::{ScratchFs, set_failing};
 use crate::harness::slots::chunks_on;
 
 const BLOCK: [u8; 512] = [7; 512];
@@ -66,4 +67,27 @@ fn state_copy_too_large() {
         .follow(&node, &[("NEW_DISK", new.to_str().unwrap())]);
     assert!(!node.findings().iter().any(|it| it.is(&codes::node::STATE_COPY_TOO_LARGE)));
     assert_eq!(node.connect("vm").read(1, 0, 512), BLOCK);
+}
+
+#[test]
+fn pass_through_disk_failed() {
+    let dir = NodeDir::new();
+    let Some(_scratch) = ScratchFs::ext4(dir.path("small"), 64) else { return };
+    let image = dir.image("small/image", 1 << 20);
+    let node = dir.start();
+    let block_bytes = node.image("lab", &image).block_size_bytes;
+    let block = vec![7; block_bytes as usize];
+    node.target("vm", &["lab"]);
+    let mut host = node.connect("vm");
+    assert_eq!([host.write(1, 0, &block), host.flush(1)], [Status::SUCCESS; 2]);
+    set_failing(&image, true);
+    assert_eq!(host.write(1, 1, &block), Status::WRITE_FAULT);
+
+    let remedy = node.await_remedy(&codes::integrity::PASS_THROUGH_DISK_FAILED, 1);
+    set_failing(&image, false);
+    drop(host);
+    remedy.follow(&node, &[]);
+    let mut host = node.connect("vm");
+    assert_eq!(host.write(1, 1, &block), Status::SUCCESS);
+    assert_eq!(host.read(1, 0, block_bytes), block);
 }

@@ -428,6 +428,7 @@ impl<P: Platform> Node<P> {
             }
         };
         live.findings.extend(report::socket_finding(&node, &reports));
+        report::add_failed_images(&mut live, state, &reports);
         for id in self.exports.inaccessible_volumes(state) {
             live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
         }

@@ -106,6 +106,23 @@ pub(crate) fn socket_finding(node: &str, reports: &[(ReactorId, ReactorReport)])
     Some(Finding::new(&codes::node::VHOST_SOCKET_FAILED, node, cause))
 }
 
+/// Adds a finding for each pass-through volume that waits for an operator, because its disk has failed.
+pub(crate) fn add_failed_images(live: &mut Live, state: &State, reports: &[(ReactorId, ReactorReport)]) {
+    let volumes = state.catalog().volumes();
+    // A volume that failed before a restart is on no reactor.
+    let mut failures: BTreeMap<VolumeId, &String> =
+        live.faults.keys().filter_map(|id| Some((*id, volumes.get(id)?.failure.as_ref()?))).collect();
+    for (_, report) in reports {
+        failures.extend(report.image_failures.iter().map(|(id, failure)| (VolumeId(id.0), failure)));
+    }
+    let node = state.membership().node_name(state.local_node());
+    for (id, failure) in failures {
+        let Some(volume) = volumes.get(&id) else { continue };
+        let cause = format!("The disk of volume {} on node {node} has failed: {failure}.", volume.name);
+        live.findings.push(Finding::new(&codes::integrity::PASS_THROUGH_DISK_FAILED, &volume.name, cause));
+    }
+}
+
 /// Adds the controllers, sessions and vhost-user-blk devices of one reactor to their targets in `live`.
 pub(crate) async fn add_hosts(live: &mut Live, state: &State, report: &ReactorReport) {
     let targets_if = |is_needed: bool| state.exports().targets().values().take_while(move |_| is_needed);

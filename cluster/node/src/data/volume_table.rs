@@ -537,6 +537,11 @@ impl<P: Platform> VolumeTable<P> {
         self.image(id)?.failure()
     }
 
+    /// Returns the pass-through volumes that have an [`Self::image_failure`], each with its cause.
+    pub fn image_failures(&self) -> Vec<(VolumeId, String)> {
+        self.images.borrow().iter().filter_map(|(id, disk)| Some((*id, disk.failure()?))).collect()
+    }
+
     /// Releases the disk of a pass-through volume. Returns the result of [`Self::image_failure`].
     pub fn remove_image(&self, id: VolumeId) -> Option<String> {
         self.image(id)?.hot_remove()

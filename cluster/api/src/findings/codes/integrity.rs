@@ -1,4 +1,4 @@
-//! Findings about corrupt data.
+//! Findings about corrupt data and failed pass-through disks.
 
 definitions! {
     REPLICA_CORRUPT = "replica_corrupt", Warning, Group,
@@ -25,4 +25,10 @@ definitions! {
     "Both headers of some slots of a device are corrupt, so the contents of those slots are unknown. Groups \
      use their other replicas or shards. Data that had no other copy cannot be read.",
     remedy "Replace the device. Keep the old disk until the check has passed." ["ashlar device replace {device} NEW_DISK", "ashlar debug check"];
+
+    PASS_THROUGH_DISK_FAILED = "pass_through_disk_failed", Unavailable, Volume,
+    "The disk of a pass-through volume has failed a write, or was removed with unflushed writes. The volume \
+     rejects writes until you accept that unflushed writes may be lost.",
+    remedy "Repair or reconnect the disk. Unmount the volume on its hosts, because they assume that all their \
+     writes are present. Then reopen the volume with its current contents." ["ashlar volume reopen {volume}"];
 }
