@@ -19,7 +19,9 @@ const CURSOR_INTERVAL_MS: u64 = 2000;
 impl Worker<'_> {
     /// Checks that the changes of `incoming` fit. Lists the changes only if the whole volumes would not fit.
     pub(super) async fn admit(&self, incoming: &IncomingPoint) -> Result<(), Reason> {
-        let volumes = &incoming.layout.volumes;
+        // The changes of an incremental copy may be discards, which take no space, so such a copy gets one try.
+        let is_counted = |volume: &&MirroredVolume| !volume.is_incremental || self.space_failures > 0;
+        let volumes: Vec<_> = incoming.layout.volumes.iter().filter(is_counted).collect();
         if self.admit_bytes(volumes.iter().map(|it| it.size_bytes).fold(0, u64::saturating_add)).await.is_ok()
         {
             return Ok(());

@@ -49,7 +49,9 @@ impl Worker<'_> {
             self.admit(&incoming).await?;
         }
         let copied = self.copy(&incoming).await;
-        if copied.as_ref().is_err_and(|reason| reason.kind == ApiErrorKind::NoSpace) {
+        let cursor = self.own.progress.incoming.as_ref().and_then(|it| it.cursor);
+        let has_data = cursor.is_some_and(|it| it.received_bytes > 0);
+        if has_data && copied.as_ref().is_err_and(|reason| reason.kind == ApiErrorKind::NoSpace) {
             // The next attempt begins a new transfer, which frees the data of this one before it asks for space.
             self.space_failures += 1;
             self.record(|progress| progress.incoming = None).await?;
