@@ -358,6 +358,6 @@ fn show_table(group: &GroupView) -> String {
     }
     rows.extend(space_rows(&group.space, group.last_known));
     rows.extend(group.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));
-    rows.extend((!group.warnings.is_empty()).then(|| ("Warnings", group.warnings.join("\n"))));
+    rows.extend((!group.findings.is_empty()).then(|| ("Findings", output::findings(&group.findings))));
     fields(rows)
 }

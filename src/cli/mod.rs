@@ -120,7 +120,7 @@ enum Command {
     Serve(Serve),
     /// Show a health summary; succeeds only if a node responds and is ready
     Status {
-        /// First show the progress of rebuilds and moves until none is left
+        /// First wait until the health is ok, all redundancy is restored and no data moves
         #[arg(long)]
         watch: bool,
         /// Exit with 10 if the health is degraded, and with 11 if it is unavailable
@@ -145,10 +145,10 @@ enum Command {
     /// Predict what adding, draining or losing a node would move; changes nothing
     #[command(subcommand)]
     Plan(placement::PlanCommand),
-    /// Explain the placement and health of a volume
+    /// Explain the placement and health of a volume or group
     Why {
-        /// The volume
-        volume: String,
+        /// The volume or group
+        name: String,
     },
     /// Manage volumes (virtual disks)
     #[command(subcommand)]
@@ -290,7 +290,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Cluster(command) => cluster::run(command, &global),
         Command::Node(command) => node::run(command, &global),
         Command::Plan(command) => placement::plan(command, &global),
-        Command::Why { volume } => placement::why(&volume, &global),
+        Command::Why { name } => placement::why(&name, &global),
         Command::Volume(command) => volume::run(command, &global),
         Command::Group(command) => group::run(command, &global),
         Command::Snapshot(command) => snapshot::run(command, &global),

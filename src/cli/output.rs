@@ -129,6 +129,20 @@ pub(crate) fn printable(text: String) -> String {
     if text.contains(char::is_control) { text.replace(char::is_control, " ") } else { text }
 }
 
+/// Formats findings, each on several lines.
+pub(crate) fn findings(findings: &[ashlar_api::Finding]) -> String {
+    let format = |finding: &ashlar_api::Finding| {
+        // A line break in a quoted path must not pass for the start of a remedy.
+        let mut finding = finding.clone();
+        let words = finding.remedies.iter_mut().flat_map(|remedy| &mut remedy.commands).flatten();
+        for text in words.chain(&mut finding.impact).chain([&mut finding.cause]) {
+            *text = printable(std::mem::take(text));
+        }
+        finding.to_string().lines().map(|line| printable(line.to_owned())).collect::<Vec<_>>()
+    };
+    findings.iter().flat_map(format).collect::<Vec<_>>().join("\n")
+}
+
 /// Returns `-` for empty text, so that every row has the same number of columns.
 pub(crate) fn or_dash(text: String) -> String {
     if text.is_empty() { "-".to_owned() } else { text }

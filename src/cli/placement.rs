@@ -82,18 +82,20 @@ fn plan_table(plan: &PlanView) -> String {
     format!("{}\n{nodes}", fields(rows))
 }
 
-pub(crate) fn why(volume: &str, global: &Global) -> Result<(), CliError> {
-    output::show(global.output, &global.client().explain_volume(volume)?, explanation_table)
+pub(crate) fn why(name: &str, global: &Global) -> Result<(), CliError> {
+    output::show(global.output, &global.client().explain_volume(name)?, explanation_table)
 }
 
 fn explanation_table(view: &ExplanationView) -> String {
-    let summary = fields(vec![
-        ("Volume", view.volume.clone()),
+    let mut rows = Vec::from_iter(view.volume.clone().map(|volume| ("Volume", volume)));
+    rows.extend([
         ("Group", view.group.clone()),
         ("Health", view.health.as_str().to_owned()),
         ("Owner", view.owner.clone()),
         ("Reasons", view.reasons.join("\n")),
     ]);
+    rows.extend((!view.findings.is_empty()).then(|| ("Findings", output::findings(&view.findings))));
+    let summary = fields(rows);
     if view.replicas.is_empty() {
         return summary;
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
-use ashlar_api::{Health, MemberState, Phase, RebuildView, StatusView};
+use ashlar_api::{Health, MemberState, Phase, RebuildView, Severity, StatusView, SubjectKind};
 use ashlar_config::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -20,7 +20,7 @@ const EXIT_UNAVAILABLE: u8 = 11;
 /// Succeeds only when the node accepts commands, so that scripts can wait for it. With `by_health`, the cluster must
 /// also be healthy.
 pub(crate) fn run(watch: bool, by_health: bool, global: &Global) -> Result<ExitCode, CliError> {
-    let status = poll_until(global, watch, |status| !watch || status.rebuild.is_none())?;
+    let status = poll_until(global, watch, |status| !watch || status.is_settled())?;
     output::show(global.output, &status, table)?;
     Ok(match status.health {
         _ if !matches!(status.node.phase, Phase::Ready | Phase::Recovering) => ExitCode::FAILURE,
@@ -30,7 +30,7 @@ pub(crate) fn run(watch: bool, by_health: bool, global: &Global) -> Result<ExitC
     })
 }
 
-/// Polls the status until `is_done` accepts it. With `watch`, shows the progress of rebuilds and new warnings on
+/// Polls the status until `is_done` accepts it. With `watch`, shows the progress of rebuilds and new findings on
 /// standard error meanwhile.
 pub(crate) fn poll_until(
     global: &Global,
@@ -41,27 +41,43 @@ pub(crate) fn poll_until(
     // It is hidden unless standard error is a terminal.
     let line = if watch { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     line.set_style(ProgressStyle::with_template("{wide_msg}").expect("the template is valid"));
-    let (mut last_percent, mut warned) = (None, BTreeSet::new());
+    let mut shown_findings = BTreeSet::new();
+    let mut shown_stage = None;
     loop {
         let status = client.status()?;
         if is_done(&status) {
             line.finish_and_clear();
             return Ok(status);
         }
-        for warning in status.warnings.iter().filter(|_| watch) {
-            // A warning is not new just because a count in it has changed.
-            if warned.insert(warning.replace(|c: char| c.is_ascii_digit(), "")) {
-                line.suspend(|| output::print_stderr(&format!("warning: {}", printable(warning.clone()))));
+        for finding in status.findings.iter().filter(|_| watch) {
+            // The subject of a finding about many groups changes as they recover one by one.
+            let subject = Some(finding.subject.clone()).filter(|it| it.kind != SubjectKind::Group);
+            if shown_findings.insert((finding.code.clone(), finding.severity, subject)) {
+                line.suspend(|| output::print_stderr(&output::findings(std::slice::from_ref(finding))));
             }
         }
-        if let Some(rebuild) = status.rebuild.as_ref().filter(|_| watch) {
-            line.set_message(progress(rebuild));
-            if line.is_hidden() && last_percent.replace(percent(rebuild)) != Some(percent(rebuild)) {
-                output::print_stderr(&progress(rebuild));
+        if let Some(message) = obstacle(&status).filter(|_| watch) {
+            let stage = (status.rebuild.as_ref().map(percent), status.health);
+            if line.is_hidden() && shown_stage.replace(stage) != Some(stage) {
+                output::print_stderr(&message);
             }
+            line.set_message(message);
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Says why the cluster has not settled, if that is so.
+fn obstacle(status: &StatusView) -> Option<String> {
+    if let Some(rebuild) = &status.rebuild {
+        return Some(progress(rebuild));
+    }
+    if status.health != Health::Ok {
+        let faults = status.findings.iter().filter(|it| it.severity > Severity::Warning);
+        let codes = Vec::from_iter(faults.map(|it| it.code.as_str()).collect::<BTreeSet<_>>()).join(", ");
+        return Some(printable(format!("waiting: the cluster is {} ({codes})", status.health.as_str())));
+    }
+    (!status.has_full_redundancy).then(|| "waiting for all groups to confirm their redundancy".to_owned())
 }
 
 fn percent(rebuild: &RebuildView) -> usize {
@@ -85,10 +101,6 @@ fn table(status: &StatusView) -> String {
     let provisioned = Bytes::new(status.capacity.provisioned_bytes).rounded();
     let listen = |addresses: &[SocketAddr]| {
         or_dash(addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
-    };
-    let warnings = match status.warnings.as_slice() {
-        [] => "none".to_owned(),
-        sentences => sentences.join("\n"),
     };
     let (uptime, reactors) = match node.reactors {
         0 => ("uptime unknown".to_owned(), "reactors unknown".to_owned()),
@@ -148,7 +160,12 @@ fn table(status: &StatusView) -> String {
     if !status.single_points_of_failure.is_empty() {
         rows.push(("Relies on", status.single_points_of_failure.join("\n")));
     }
-    rows.push(("Warnings", warnings));
+    let mut findings =
+        if status.findings.is_empty() { "none".to_owned() } else { output::findings(&status.findings) };
+    for omitted in &status.omitted_findings {
+        findings += &format!("\n{} [{}]: {} more", omitted.severity.as_str(), omitted.code, omitted.count);
+    }
+    rows.push(("Findings", findings));
     fields(rows)
 }
 

@@ -95,7 +95,7 @@ impl Space {
             .local_groups()
             .map(|(name, group)| (format!("{:016x}", group.id.0), group_view(state, live, name, group)));
         Self {
-            is_low: live.storage.low_space_percent.is_some(),
+            is_low: live.storage.pools.values().any(|pool| pool.is_low),
             node: NodeSpace::of(state, live),
             devices: state.local_devices().map(|device| device_view(state, live, device)).collect(),
             groups: groups.collect(),

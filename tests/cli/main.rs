@@ -54,7 +54,12 @@ fn status(phase: &str) -> Value {
             "changes": 1,
         },
         "counts": { "volumes": 1, "targets": 1, "hosts": 0, "connections": 3, "controllers": 1, "sessions": 2 },
-        "capacity": { "provisioned_bytes": 1u64 << 30 }, "warnings": ["one", "two"], "health": "ok",
+        "capacity": { "provisioned_bytes": 1u64 << 30 }, "health": "ok",
+        "findings": [{
+            "code": "newer", "severity": "warning", "subject": { "kind": "node", "name": "a" },
+            "cause": "One\nline\u{1b}.", "impact": [], "remedies": [{ "text": "Do.", "commands": [["ashlar", "a b"]] }],
+        }],
+        "omitted_findings": [{ "code": "newer", "severity": "warning", "count": 7 }],
         "cluster_version": 12,
     })
 }
@@ -316,8 +321,10 @@ Capacity  0 B
 Space     unknown
 Targets   1
 Hosts     0; 1 controller, 2 sessions, 3 connections
-Warnings  one
-          two
+Findings  warning [newer]: One line .
+            Remedy: Do.
+              ashlar 'a b'
+          warning [newer]: 7 more
 ";
     assert_eq!(stdout, expected);
     let mut hung = status("ready");
@@ -339,6 +346,20 @@ Warnings  one
     for phase in ["starting", "draining"] {
         let (stdout, _, _) = run_with(&["status"], vec![(200, status(phase))], 1);
         assert!(stdout.contains(phase), "{stdout}");
+    }
+}
+
+#[test]
+fn watch_waits_for_health_and_redundancy_and_says_why() {
+    let mut degraded = status("ready");
+    degraded["health"] = json!("degraded");
+    degraded["findings"][0]["severity"] = json!("degraded");
+    let mut settled = status("ready");
+    settled["has_full_redundancy"] = json!(true);
+    let replies = vec![(200, degraded), (200, status("ready")), (200, settled)];
+    let (_, stderr, _) = run_with(&["status", "--watch"], replies, 0);
+    for text in ["degraded [newer]", "waiting: the cluster is degraded (newer)", "confirm their redundancy"] {
+        assert!(stderr.contains(text), "{stderr}");
     }
 }
 

@@ -156,15 +156,17 @@ pub struct RiskView {
     pub reason: String,
 }
 
-/// The placement and health of a volume, with the reasons.
+/// The placement and health of a group, with the reasons.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExplanationView {
-    /// The volume.
-    pub volume: String,
-    /// Its group, which is the unit of placement.
+    /// The volume; null if the request has named a group.
+    pub volume: Option<String>,
+    /// The group, which is the unit of placement.
     pub group: String,
     /// The group's health.
     pub health: Health,
+    /// The findings about the group and its volumes. `health` follows from them.
+    pub findings: Vec<crate::Finding>,
     /// Name of the node that serves the group.
     pub owner: String,
     /// The nodes that store its data, by replica index. Empty if all data is on the owner.

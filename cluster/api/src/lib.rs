@@ -32,7 +32,10 @@ pub use devices::{
     DataLossView, DeviceRemovalView, GroupLossView, LossVerdict, RemovalMethod, ReopenDeviceRequest,
     ReplaceDeviceRequest, ReplacementView,
 };
-pub use findings::{Definition, Finding, Remedy, RemedyTemplate, Severity, Subject, SubjectKind, codes};
+pub use findings::{
+    Definition, Finding, OmittedFindings, Remedy, RemedyTemplate, Severity, Subject, SubjectKind,
+    bound_findings, codes,
+};
 pub use hardware::{DeviceIoView, DeviceLatencyView, HardwareView};
 pub use healing::{
     ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,

@@ -264,10 +264,10 @@ pub struct GroupView {
     pub encrypted: bool,
     /// Whether its data is accessible and fully replicated.
     pub health: super::Health,
-    /// Missing replicas, shards or keys that make it unavailable, I/O that is stuck or fails, groups that it needs
-    /// and that are not ok, and clones whose bases are less redundant. One sentence each; absent if there are none.
+    /// The findings about it and its volumes, at most 20 of each code; absent if there are none. `health` follows
+    /// from them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
+    pub findings: Vec<crate::Finding>,
     /// Names of its volumes.
     pub volumes: Vec<String>,
     /// Sum of its volumes' sizes, in bytes.

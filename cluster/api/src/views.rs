@@ -53,9 +53,11 @@ pub struct StatusView {
     /// All nodes, in the order of their names.
     #[serde(default)]
     pub nodes: Vec<MemberView>,
-    /// Health of the worst group. At best `degraded` while a device is unusable or a node does not answer and
-    /// has not been replaced, and `unavailable` without a quorum.
+    /// The health that follows from the most severe of `findings`.
     pub health: Health,
+    /// Whether the owner of every group has confirmed that all its replicas and shards are complete.
+    #[serde(default)]
+    pub has_full_redundancy: bool,
     /// Object counts.
     pub counts: CountsView,
     /// Sum over all volumes.
@@ -82,8 +84,24 @@ pub struct StatusView {
     pub single_points_of_failure: Vec<String>,
     /// The problems that need attention, the most severe first. `health` follows from them.
     pub findings: Vec<crate::Finding>,
-    /// Warnings, one sentence each; empty if there are none.
-    pub warnings: Vec<String>,
+    /// The findings beyond the first 20 of each code; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted_findings: Vec<crate::OmittedFindings>,
+}
+
+impl StatusView {
+    /// Adds `findings`, restores the order and the bound of the list, and derives the health from it.
+    pub fn add_findings(&mut self, findings: impl IntoIterator<Item = crate::Finding>) {
+        self.findings.extend(findings);
+        crate::bound_findings(&mut self.findings, &mut self.omitted_findings);
+        self.health = Health::of(&self.findings);
+    }
+
+    /// Returns true if the cluster is healthy, every group has its full redundancy, and no data is left to move.
+    /// `ashlar status --watch` waits for this, after which an operator may stop the next node.
+    pub fn is_settled(&self) -> bool {
+        self.health == Health::Ok && self.has_full_redundancy && self.rebuild.is_none()
+    }
 }
 
 /// A node.
@@ -259,10 +277,9 @@ pub struct VolumeView {
     /// Why the node cannot serve the volume; absent if there is no fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
-    /// I/O that is stuck or fails, and a base that is less redundant than its clone. One sentence each; absent if
-    /// there are none.
+    /// The findings about its I/O and its origin; absent if there are none. Its group has those about redundancy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
+    pub findings: Vec<crate::Finding>,
 }
 
 impl VolumeView {

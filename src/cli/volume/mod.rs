@@ -273,8 +273,8 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
         VolumeCommand::Clone(arguments) => {
             let from = arguments.from.clone();
             let clone = client.create_clone(&arguments.request())?;
-            for warning in &clone.warnings {
-                output::print_stderr(&output::printable(format!("warning: {warning}")));
+            if !clone.findings.is_empty() {
+                output::print_stderr(&output::findings(&clone.findings));
             }
             output::show(global.output, &clone, |clone| format!("cloned {from} to {}", describe_new(clone)))
         }
@@ -579,7 +579,7 @@ fn show_table(volume: &VolumeView) -> String {
     if let Some(fault) = &volume.fault {
         rows.push(("Fault", fault.clone()));
     }
-    rows.extend((!volume.warnings.is_empty()).then(|| ("Warnings", volume.warnings.join("\n"))));
+    rows.extend((!volume.findings.is_empty()).then(|| ("Findings", output::findings(&volume.findings))));
     if let Some(io) = &volume.io {
         let size = |bytes| Bytes::new(bytes).rounded();
         rows.push(("Reads", format!("{} ({})", io.reads, size(io.read_bytes))));

@@ -146,7 +146,7 @@ fn an_operator_moves_pins_and_retires_and_the_cluster_heals() {
     bed.remove("c");
     bed.wait_until_settled("b is replaced", |bed| has_no_replicas(bed, "b"));
     let a = bed.api();
-    assert!(run(a, "status --watch").contains("Node b is lost"));
+    assert!(run(a, "status --watch").contains("[node_replaced]"));
 
     run_eventually(a, "node maintenance d --for 10min");
     assert_ne!(a.client.group("v0").unwrap().owner, "d");

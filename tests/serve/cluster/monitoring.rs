@@ -50,8 +50,13 @@ fn loss_of_an_owner_is_reported_and_its_schedule_continues() {
     let is_degraded = |line: &str| line.starts_with("ashlar_group_health{") && line.ends_with(" 1");
     survivor
         .wait_until("the group is degraded", || nodes.iter().any(|it| it.metrics().lines().any(is_degraded)));
+    let sample = "ashlar_findings{code=\"node_down\",severity=\"degraded\"} 1";
+    survivor.wait_until("one node exports the finding", || {
+        nodes.iter().filter(|it| it.metrics().contains(sample)).count() == 1
+    });
 
     nodes.remove(1).crash();
+    wait_for_metric(&nodes[0], "ashlar_findings{code=\"no_quorum\"", " 1");
     wait_for_metric(&nodes[0], "ashlar_cluster_quorum", " 0");
     assert!(run(&nodes[0], "events --severity warning").contains(&format!("node {lost} is down")));
 }

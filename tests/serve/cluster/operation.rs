@@ -65,10 +65,7 @@ fn the_cluster_survives_its_leader_and_a_minority_refuses_requests() {
     run(&second, "volume create ram --memory --size 1MiB");
     let status = third.client.status().unwrap();
     assert_eq!((status.health, status.counts.volumes), (Health::Unavailable, 2));
-    assert!(
-        status.warnings.iter().any(|warning| warning.contains(&format!("node {name} is unreachable"))),
-        "{status:?}"
-    );
+    assert!(status.findings[0].subject.name == name, "{status:?}");
     assert!(run(&third, "target show db").contains(&address));
     assert_fails(&second, "snapshot create db@refused", 1, "unreachable");
 
@@ -83,7 +80,8 @@ fn the_cluster_survives_its_leader_and_a_minority_refuses_requests() {
         scope.spawn(|| assert_fails(&returned, "volume create lost --null --size 1MiB", 1, "no quorum"));
         let status = returned.client.status().unwrap();
         assert!(
-            status.health == Health::Unavailable && status.warnings[0].contains("no quorum"),
+            status.health == Health::Unavailable
+                && status.findings[0].is(&ashlar_api::codes::cluster::NO_QUORUM),
             "{status:?}"
         );
     });
@@ -101,6 +99,6 @@ fn a_reload_enables_the_replacement_of_a_node_that_is_down() {
         node.signal("HUP");
     }
     first.wait_until("the leader counts down the grace period", || {
-        first.client.status().unwrap().warnings.iter().any(|it| it.contains("unless it returns within"))
+        first.findings().iter().any(|it| it.impact.concat().contains("counts as lost in 5 h"))
     });
 }

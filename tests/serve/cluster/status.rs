@@ -42,10 +42,10 @@ fn a_context_outlives_a_hung_node_and_shows_its_last_known_figures() {
     wait_until_healthy(&b);
     wait_until_healthy(&c);
     a.signal("STOP");
-    b.wait_until("one warning remains", || {
+    b.wait_until("one finding remains", || {
         let (code, text) = cli("status --exit-code --output json");
         let status = serde_json::from_str::<ashlar_api::StatusView>(&text);
-        code == 11 && status.is_ok_and(|it| it.warnings.len() == 1 && it.nodes[0].down_since_ms.is_some())
+        code == 11 && status.is_ok_and(|it| it.findings.len() == 1 && it.nodes[0].down_since_ms.is_some())
     });
     for line in ["status", "volume list", "volume show solo", "group list", "device list", "node list"] {
         let (code, text) = cli(line);

@@ -205,7 +205,7 @@ impl Testbed {
                 (done_bytes, last_progress) = (now_done, Instant::now());
             }
             if last_print.elapsed() > Duration::from_secs(10) {
-                println!("{what}: {:?}, {:?}, {:?}", status.rebuild, self.utilization(), status.warnings);
+                println!("{what}: {:?}, {:?}, {:?}", status.rebuild, self.utilization(), status.findings);
                 last_print = Instant::now();
             }
             assert!(last_progress.elapsed() < STALL_TIMEOUT, "no progress towards: {what}");

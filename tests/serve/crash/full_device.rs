@@ -164,8 +164,7 @@ fn full_device_rejects_writes_until_space_is_freed() {
     assert_initiator_is_notified(&mut initiator, &writer.data, (written + 10) * SECTORS);
     drop(initiator);
     // Status, metrics and the log also report it.
-    let warnings = node.client.status().unwrap().warnings;
-    assert!(warnings.iter().any(|line| line.contains("space is low")), "{warnings:?}");
+    assert!(node.is_space_low(), "{}", node.diagnosis());
     assert!(node.metrics().contains("ashlar_space_low 1\n"), "{}", node.metrics());
     assert_eq!(node.log().matches("space is low").count(), 1, "{}", node.log());
     for mib in (0..written).step_by(37) {

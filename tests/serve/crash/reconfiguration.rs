@@ -61,7 +61,7 @@ fn volume_is_faulted_until_its_missing_device_returns() {
     std::fs::rename(&disk, &moved).unwrap();
 
     let mut node = fixture.start();
-    let output = node.client.status().unwrap().warnings.join("\n");
+    let output = node.diagnosis();
     assert!(output.contains("db") && output.contains("disk0"), "{output}");
     let (code, shown) = node.cli(&["status"]);
     assert!(code == 0 && shown.contains("disk0"), "{shown}");

@@ -46,16 +46,14 @@ fn create(fixture: &Fixture) -> Node {
 }
 
 fn is_degraded(node: &Node) -> bool {
-    let warnings = node.client.status().unwrap().warnings;
-    let output = warnings.iter().any(|line| line.contains("db is degraded"));
-    output || node.client.group("db").unwrap().health != Health::Ok
+    node.client.group("db").unwrap().health != Health::Ok
 }
 
 fn until(node: &Node, what: &str, is_so: impl Fn() -> bool) {
     let end = Instant::now() + REBUILD_MAX;
     while !is_so() {
-        let warnings = node.client.status().map(|status| status.warnings);
-        assert!(Instant::now() < end, "{what}: {warnings:?}\n{}", node.log());
+        let findings = node.client.status().map(|status| status.findings);
+        assert!(Instant::now() < end, "{what}: {findings:?}\n{}", node.log());
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -144,7 +142,7 @@ fn missing_replica_is_tolerated_and_its_stale_data_is_ignored() {
     assert_eq!(node.client.group("db").unwrap().health, Health::Unavailable);
     let status = node.client.status().unwrap();
     assert_eq!(status.health, Health::Unavailable);
-    assert!(status.warnings.iter().any(|line| line.contains("Group db is unavailable")), "{status:?}");
+    assert!(node.diagnosis().contains("Group db is unavailable"), "{status:?}");
     node.stop();
     let (code, output) = offline_check(&fixture, &[&first]);
     // The first device lacks the newest checkpoint, or only a log segment if no checkpoint was written without it. The

@@ -36,8 +36,13 @@ fn shrunk_or_missing_image_faults_only_its_own_volume() {
     assert!(code == 0 && output.contains(&bytes(MIB / 2)) && output.contains(&bytes(MIB)), "{output}");
     let (code, output) = node.cli(&["volume", "show", "gone"]);
     assert!(code == 0 && output.contains("no such file"), "{output}");
-    let warnings = node.client.status().unwrap().warnings;
-    assert!(warnings.iter().any(|line| line.contains("shrunk")), "{warnings:?}");
+    let findings = node.findings();
+    assert!(
+        findings
+            .iter()
+            .any(|it| it.is(&ashlar_api::codes::data::VOLUME_UNAVAILABLE) && it.subject.name == "shrunk"),
+        "{findings:?}"
+    );
     let mut host = node.connect("vm");
     let block = host.controller.namespace(3).unwrap().block_bytes;
     assert_eq!(host.write(3, 0, &vec![3; block as usize]), Status::SUCCESS);
@@ -180,7 +185,7 @@ fn hung_image_fails_its_io_and_commands_until_it_responds() {
     assert!(node.client.update_volume("legacy", &larger).is_err());
     node.client.create_volume(&volume("another", Backing::Null, Some(MIB))).unwrap();
     node.wait_until("a warning names the volume", || {
-        node.client.status().unwrap().warnings.iter().any(|line| line.contains("legacy"))
+        node.findings().iter().any(|it| it.subject.name == "legacy")
     });
 
     disk.thaw();

@@ -22,6 +22,18 @@ impl Node {
         self.client.status().unwrap().findings
     }
 
+    /// Returns the causes and the impact of all findings, one sentence per line.
+    pub fn diagnosis(&self) -> String {
+        let sentences = self.findings().into_iter().flat_map(|it| [it.cause].into_iter().chain(it.impact));
+        sentences.collect::<Vec<_>>().join("\n")
+    }
+
+    /// Returns true if the status says that a pool is low on space.
+    pub fn is_space_low(&self) -> bool {
+        use ashlar_api::codes::space::{POOL_TOO_SMALL, SPACE_LOW};
+        self.findings().iter().any(|it| it.is(&SPACE_LOW) || it.is(&POOL_TOO_SMALL))
+    }
+
     /// Waits until the status has a finding of `definition`, and returns the first.
     #[track_caller]
     pub fn await_finding(&self, definition: &Definition) -> Finding {

@@ -112,7 +112,9 @@ fn buffers_and_memory_volumes_fit_a_memory_limit() {
     let status = node.client.status().unwrap();
     assert!(status.node.reduced_limits.iter().any(|line| line.contains("memory.buffers is")), "{status:?}");
     assert!(
-        status.warnings.iter().any(|line| line.contains("old") && line.contains("does not fit")),
+        status.findings.iter().any(|it| it.is(&codes::data::VOLUME_UNAVAILABLE)
+            && it.subject.name == "old"
+            && it.cause.contains("does not fit")),
         "{status:?}"
     );
     serve_memory_volume(&node);
@@ -154,7 +156,7 @@ fn a_stalled_log_reader_blocks_neither_reactors_nor_changes_nor_shutdown() {
     let iscsi = client.status().unwrap().node.iscsi_listen[0].to_string();
     assert!(Initiator::login(&iscsi, "iqn.2020-01.test:a", Some("iqn.2020-01.test:none")).is_err());
     client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
-    assert_eq!(client.status().unwrap().warnings, [""; 0]);
+    assert_eq!(client.status().unwrap().findings, []);
 
     kill_process(pid(child.0.id()), Signal::TERM).unwrap();
     let deadline = Instant::now() + TIMEOUT;

@@ -7,4 +7,5 @@ mod device_contents;
 mod hardware;
 mod mirrors;
 mod space;
+mod symptoms;
 mod upkeep;

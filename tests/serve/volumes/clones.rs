@@ -80,7 +80,7 @@ fn clones_outlive_their_template_and_its_space_returns() {
     assert_clone(&mut host, 2, 0xA1);
     assert_clone(&mut host, 3, 0xB2);
     run(&node, "debug check");
-    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
+    assert_eq!(node.findings(), []);
     run(&node, "target delete t --force -y");
     for volume in ["db/boot", "db/log", "debian/boot"] {
         run(&node, &format!("volume delete {volume} -y"));

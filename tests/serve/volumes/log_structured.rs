@@ -142,7 +142,7 @@ fn snapshots_clones_and_restores_have_the_expected_data() {
     });
     node.stop();
     let node = dir.start();
-    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
+    assert_eq!(node.findings(), []);
     create(&node, "vm/boot");
 }
 
@@ -228,7 +228,7 @@ fn device_is_drained_and_removed_while_in_use() {
     // The disk is not needed any more.
     fs::remove_file(first).unwrap();
     let node = dir.start();
-    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
+    assert_eq!(node.findings(), []);
     let mut host = node.connect("t");
     host.assert_has(1, 7, 0x77);
     host.assert_has(1, 255, 255);
@@ -292,7 +292,7 @@ fn configured_devices_are_added_once() {
     // The device is used again as soon as it reappears.
     fs::rename(&moved, &path).unwrap();
     wait_until("the device did not rejoin", || node.client.volume("db").unwrap().fault.is_none());
-    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
+    assert_eq!(node.findings(), []);
     node.stop();
 
     // It can also be brought back with `device add`.
@@ -464,7 +464,7 @@ fn data_unknown_to_an_older_control_state_is_retained() {
     // With the newest control state restored, nothing has been lost.
     copy_state(&dir, "newest", "control.redb");
     let node = dir.start();
-    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
+    assert_eq!(node.findings(), []);
     let mut host = node.connect("t");
     for (nsid, lba, fill) in [(1, 0, 0xA0), (2, 1, 0xB1), (3, 80 * MIB / BLOCK as u64, 0xC2), (4, 2, 0xD3)] {
         host.assert_has(nsid, lba, fill);

@@ -26,10 +26,6 @@ fn used_bytes(node: &Node) -> u64 {
     node.client.status().unwrap().capacity.used_bytes.unwrap()
 }
 
-fn warnings(node: &Node) -> String {
-    node.client.status().unwrap().warnings.join("\n")
-}
-
 #[test]
 fn everything_works_on_a_group_that_was_never_written() {
     let dir = NodeDir::new();
@@ -53,7 +49,7 @@ fn everything_works_on_a_group_that_was_never_written() {
     node.crash();
 
     let node = dir.start();
-    assert_eq!((used_bytes(&node), warnings(&node).as_str()), (0, ""));
+    assert_eq!((used_bytes(&node), node.diagnosis().as_str()), (0, ""));
     let mut host = node.connect("t");
     // Block 512 is in the second lane; the first one stays unwritten.
     for (nsid, lba) in [(1, 30_000), (3, 512)] {
@@ -67,7 +63,7 @@ fn everything_works_on_a_group_that_was_never_written() {
     node.crash();
 
     let node = dir.start();
-    assert_eq!(warnings(&node), "");
+    assert_eq!(node.diagnosis(), "");
     let mut host = node.connect("t");
     for (nsid, lba, fill) in [(1, 30_000, 7), (2, 0, 0), (3, 512, 7), (3, 0, 0)] {
         assert_eq!(host.read(nsid, lba, BLOCK as u32), [fill; BLOCK]);
@@ -99,8 +95,8 @@ fn written_group_on_a_missing_device_is_not_treated_as_empty() {
             fs::copy(&backup, &state).unwrap();
         }
         let node = dir.start();
-        let warnings = warnings(&node);
-        assert!(warnings.contains("Volume written cannot") && !warnings.contains("empty"), "{warnings}");
+        let diagnosis = node.diagnosis();
+        assert!(diagnosis.contains("Volume written cannot") && !diagnosis.contains("empty"), "{diagnosis}");
         assert_eq!(node.connect("t").read(2, 0, BLOCK as u32), [0; BLOCK]);
         node.stop();
     }
@@ -121,11 +117,10 @@ fn the_warning_comes_before_barely_written_groups_fill_the_pool() {
     names.iter().for_each(|name| create(&node, name, 2, 1));
     node.target("t", &names.iter().map(String::as_str).collect::<Vec<_>>());
     let mut host = node.connect("t");
-    assert_eq!(warnings(&node), "");
+    assert_eq!(node.diagnosis(), "");
     let mut was_warned = false;
     let failed = (1..=14).find_map(|nsid| {
-        was_warned =
-            warnings(&node).contains("space is low") && node.metrics().contains("ashlar_space_low 1");
+        was_warned = node.is_space_low() && node.metrics().contains("ashlar_space_low 1");
         Some(host.write(nsid, 0, &[7; BLOCK])).filter(|status| *status != Status::SUCCESS)
     });
     assert_eq!((failed, was_warned), (Some(Status::CAPACITY_EXCEEDED), true));
@@ -137,9 +132,9 @@ fn the_warning_comes_before_barely_written_groups_fill_the_pool() {
     for _ in 0..3 {
         let node = dir.start();
         assert!(
-            !["volume v", "cannot be served", "unavailable"].iter().any(|it| warnings(&node).contains(it)),
+            !["volume v", "cannot be served", "unavailable"].iter().any(|it| node.diagnosis().contains(it)),
             "{}",
-            warnings(&node)
+            node.diagnosis()
         );
         assert_eq!(node.connect("t").read(1, 0, BLOCK as u32), [7; BLOCK]);
         node.crash();

@@ -274,10 +274,10 @@ fn parse_labels(text: &str, what: &str) -> Result<BTreeMap<Name, String>, ApiErr
     text.split_terminator(',').map(label).collect()
 }
 
-/// Explain the placement and health of a volume
+/// Explain the placement and health of a volume or group
 #[utoipa::path(
     get, path = "/v1/volumes/{name}/explanation", operation_id = "explain_volume", tag = "volumes",
-    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
+    params(("name" = String, Path, description = "Name of a volume, with `/` encoded as `%2F`, or of a group")),
     responses((status = 200, body = ExplanationView), (status = 404, body = ErrorBody))
 )]
 async fn explain(
@@ -286,9 +286,15 @@ async fn explain(
 ) -> Result<Json<ExplanationView>, HttpError> {
     let (what, state) = (format!("explain volume {name}"), control.state());
     let name = parse(VolumeName::parse(&name), &what)?;
-    let volume = state.catalog().find_volume(&name).map_err(|reason| reason.into_error(what))?;
+    let volume = state.catalog().find_volume(&name);
+    let group = Name::parse(name.as_str()).ok().filter(|name| state.catalog().groups().contains_key(name));
+    let (volume, group) = match (volume, group) {
+        (Ok(volume), _) => (Some(volume.name.to_string()), volume.group()),
+        (Err(_), Some(group)) => (None, group),
+        (Err(reason), None) => return Err(reason.into_error(what).into()),
+    };
     let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
-    Ok(Json(explanation_view(&state, &live, cluster.as_ref(), volume)))
+    Ok(Json(ExplanationView { volume, ..explanation_view(&state, &live, cluster.as_ref(), &group) }))
 }
 
 #[cfg(test)]

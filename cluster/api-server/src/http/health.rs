@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
-use tokio::task::JoinHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -16,14 +16,11 @@ use super::healing::{now_ms, spawn_planner};
 use super::protection::mirror::MirrorHandle;
 use super::security::tenant::Tenant;
 use super::{REPORT_TIMEOUT, cluster, report};
-use ashlar_api::{ErrorBody, Health, LoadHistoryView, LoadRange, LoadView, Phase, StatusView};
+use ashlar_api::{ErrorBody, LoadHistoryView, LoadRange, LoadView, Phase, StatusView};
 use ashlar_control::load_history::{GatewayLoad, LoadQuery, history_view};
 use ashlar_control::metrics::CONTENT_TYPE;
 use ashlar_control::service::Unanswered;
-use ashlar_control::service::{
-    ControlHandle, Live, Scope, healing_warnings, load_view, omit_effects_of_lost_quorum, rebuild_view,
-    single_points_of_failure, status_view,
-};
+use ashlar_control::service::{ControlHandle, Live, Scope, load_view, status_view};
 
 /// How long a reactor may leave a probe unanswered before the node counts as hung.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,6 +32,9 @@ pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a scrape waits for the data path.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The least time between two reports of all nodes for the metrics, however often the leader is scraped.
+const FINDINGS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The age at which the last known figures are refreshed, for each node of the cluster. Every node asks all others,
 /// so each answers about one report in this time.
@@ -72,11 +72,48 @@ pub(super) struct Monitoring {
     diagnostics: Arc<dyn Diagnostics>,
     /// A report that timed out. Until it completes, scrapes do not wait for the data path.
     overdue: Mutex<Option<JoinHandle<Option<Live>>>>,
+    /// The latest task that has refreshed `status`, and when it began.
+    refresh: Mutex<Option<(AbortHandle, Instant)>>,
+    /// The status of the cluster, if this node was the leader at the latest refresh.
+    status: Mutex<Option<StatusView>>,
 }
 
 impl Monitoring {
     pub fn new(diagnostics: Arc<dyn Diagnostics>) -> Arc<Self> {
-        Arc::new(Self { diagnostics, overdue: Mutex::default() })
+        Arc::new(Self {
+            diagnostics,
+            overdue: Mutex::default(),
+            refresh: Mutex::default(),
+            status: Mutex::default(),
+        })
+    }
+
+    /// Refreshes `status` if that is due. A refresh that takes too long continues, and serves the next scrape.
+    ///
+    /// Only the leader gathers the status, so a scrape of all nodes costs each node one report, not one per node.
+    async fn refresh_status(self: &Arc<Self>, mirror: &MirrorHandle, control: &ControlHandle) {
+        let task = {
+            let mut refresh = self.refresh.lock().expect("no panic while held");
+            if refresh
+                .as_ref()
+                .is_some_and(|(task, began)| !task.is_finished() || began.elapsed() < FINDINGS_INTERVAL)
+            {
+                return;
+            }
+            let task = tokio::spawn(Arc::clone(self).gather_status(mirror.clone(), control.clone()));
+            *refresh = Some((task.abort_handle(), Instant::now()));
+            task
+        };
+        let _ = tokio::time::timeout(METRICS_TIMEOUT, task).await;
+    }
+
+    async fn gather_status(self: Arc<Self>, mirror: MirrorHandle, control: ControlHandle) {
+        let leader = cluster::status(&control).await.and_then(|cluster| cluster.leader);
+        let status = match leader.is_some_and(|leader| leader == control.state().local_node()) {
+            true => Some(cluster_status(&mirror, &control).await),
+            false => None,
+        };
+        *self.status.lock().expect("no panic while held") = status;
     }
 
     /// Returns the data plane's report, or `None` if the data path hangs.
@@ -125,29 +162,17 @@ async fn cluster_status(mirror: &MirrorHandle, control: &ControlHandle) -> Statu
     let barrier = tokio::time::timeout(QUORUM_TIMEOUT, control.read_barrier()).await;
     let state = control.state();
     let (live, cluster) = tokio::join!(report(control, &state, Scope::Summary), cluster::status(control));
-    let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
-    view.findings.extend(super::protection::schedules::findings(&state, now_ms()));
-    view.findings.extend(ashlar_backup::status::findings(&state));
-    view.findings.extend(mirror.findings().await);
-    view.health = view.health.max(Health::of(&view.findings));
-    let mut view = spawn_planner(move || {
-        view.single_points_of_failure = single_points_of_failure(&state, &live, cluster.as_ref());
-        if state.membership().nodes().len() > 1 {
-            view.rebuild = rebuild_view(&state, &live, now_ms());
-            view.warnings.extend(healing_warnings(&state, &live, now_ms()));
-        }
+    let live = Live { lacks_quorum: !matches!(barrier, Ok(Ok(()))), ..live };
+    let phase = control.phase();
+    let mirror_findings = mirror.findings().await;
+    spawn_planner(move || {
+        let mut view = status_view(&state, &live, cluster.as_ref(), phase);
+        view.add_findings(super::protection::schedules::findings(&state, now_ms()));
+        view.add_findings(ashlar_backup::status::findings(&state));
+        view.add_findings(mirror_findings);
         view
     })
-    .await;
-    let cause = match barrier {
-        Ok(Ok(())) => return view,
-        Ok(Err(reason)) => reason.cause,
-        Err(_) => "this node has no quorum: it cannot reach a majority of the voting nodes".to_owned(),
-    };
-    view.health = Health::Unavailable;
-    omit_effects_of_lost_quorum(&mut view.warnings);
-    view.warnings.insert(0, format!("{cause}. It accepts no changes, and this report may be out of date"));
-    view
+    .await
 }
 
 /// Get cumulative load counters per reactor and volume
@@ -270,10 +295,12 @@ async fn metrics(
     Extension(monitoring): Extension<Arc<Monitoring>>,
 ) -> impl IntoResponse {
     let barrier = tokio::time::timeout(METRICS_TIMEOUT, control.read_barrier());
-    let (live, barrier) = tokio::join!(monitoring.live(&control), barrier);
+    let (live, barrier, ()) =
+        tokio::join!(monitoring.live(&control), barrier, monitoring.refresh_status(&mirror, &control));
     let last_known = Some(control.space_history().at(&control.state(), now_ms()));
     let live = live.map(|live| Live { last_known, ..live });
-    control.metrics().set_quorum(matches!(barrier, Ok(Ok(()))));
+    let has_quorum = matches!(barrier, Ok(Ok(())));
+    control.metrics().set_status(has_quorum, monitoring.status.lock().expect("no panic while held").as_ref());
     (
         [(header::CONTENT_TYPE, CONTENT_TYPE)],
         mirror.metrics().await + &monitoring.diagnostics.metrics(&control.state(), live.as_ref()),

@@ -324,7 +324,7 @@ fn a_data_path_that_hangs_does_not_hang_the_api() {
     let start = Instant::now();
     let status = server.client().status().unwrap();
     assert!(start.elapsed() < Duration::from_secs(10));
-    assert!(status.warnings[0].contains("did not answer"), "{:?}", status.warnings);
+    assert!(status.findings[0].is(&codes::cluster::NODE_UNRESPONSIVE), "{:?}", status.findings);
 }
 
 #[test]
@@ -738,14 +738,14 @@ fn any_node_answers_and_only_diagnostics_work_without_a_quorum() {
     learner.client().create_volume(&memory("db")).unwrap();
     assert_eq!(volume_names(&voter), ["db"]);
     let status = learner.client().status().unwrap();
-    assert!(!status.warnings.iter().any(|warning| warning.contains("quorum")), "{status:?}");
+    assert!(!status.findings.iter().any(|it| it.is(&codes::cluster::NO_QUORUM)), "{status:?}");
 
     voter.stop();
     let client = learner.client();
     let read = std::thread::spawn(move || client.volumes());
     let status = learner.client().status().unwrap();
     assert_eq!((status.health, status.counts.volumes), (Health::Unavailable, 1));
-    assert!(status.warnings[0].contains("no quorum"), "{status:?}");
+    assert!(status.findings[0].is(&codes::cluster::NO_QUORUM), "{status:?}");
     for path in ["/v1/load", "/v1/openapi.json", "/healthz", "/metrics"] {
         assert!(learner.json("GET", path, "").starts_with("HTTP/1.1 200"), "{path}");
     }

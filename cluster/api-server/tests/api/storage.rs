@@ -144,10 +144,16 @@ fn failed_device_raises_a_warning() {
 #[test]
 fn low_space_raises_a_warning() {
     let (server, client) = start();
-    assert_eq!(client.status().unwrap().warnings, [""; 0]);
-    server.engine().low_space_percent = Some(19);
-    let warnings = client.status().unwrap().warnings;
-    assert!(warnings.len() == 1 && warnings[0].contains("19 % of the capacity is free"), "{warnings:?}");
+    assert_eq!(client.status().unwrap().findings, []);
+    let pool = ashlar_control::service::PoolSpace {
+        total_bytes: 100,
+        free_bytes: 19,
+        threshold_bytes: 20,
+        is_low: true,
+    };
+    server.engine().pools.insert(server.control.state().local_node(), pool);
+    let findings = client.status().unwrap().findings;
+    assert!(findings.len() == 1 && findings[0].is(&codes::space::POOL_TOO_SMALL), "{findings:?}");
 }
 
 #[test]

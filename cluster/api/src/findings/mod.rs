@@ -3,6 +3,7 @@
 //! A [`Definition`] describes one cause and its remedies, under a stable code. A [`Finding`] is one occurrence of that
 //! cause. Programs decide by a finding's code and subject, never by its text. `docs/design/health.md` has the design.
 
+mod bounds;
 pub mod codes;
 
 use std::fmt::{self, Display};
@@ -10,6 +11,7 @@ use std::fmt::{self, Display};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+pub use self::bounds::{OmittedFindings, bound_findings};
 use crate::Health;
 
 /// The effect of a finding on the health.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::message::{Request, Response, unexpected_response};
 use super::peer::Peers;
 use super::{IoReport, Live, LiveStorage, Scope};
+use ashlar_api::{Finding, bound_findings};
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{GroupId, NodeId, NodeRole, State};
@@ -23,14 +24,12 @@ pub(super) async fn gather<E: Env>(peers: &Peers<'_, E>, state: &State, scope: &
             Response::Live(live) => Ok(retain_owned(state, node, *live)),
             _ => Err(unexpected_response()),
         }) {
-            Ok(live) if node == local => {
-                total = live;
-                total.warnings.extend(total.unknown.values().cloned());
-            }
+            Ok(live) if node == local => total = live,
             Ok(live) => add(&mut total, state, node, live),
             Err(reason) => total.set_unknown(node, reason.cause),
         }
     }
+    total.time_ms = peers.wall_ms();
     total
 }
 
@@ -96,10 +95,9 @@ fn add(total: &mut Live, state: &State, node: NodeId, mut live: Live) {
     total.healing = total.healing.take().or(live.healing);
     total.hung_stores.extend(live.hung_stores.contains(&node).then_some(node));
     total.bad_links.extend(live.bad_links.iter().filter(|(from, _)| *from == node));
-    total.findings.append(&mut live.findings);
-    let of_node = |warning: &String| format!("node {name}: {warning}");
-    total.impairments.extend(live.impairments.iter().map(of_node));
-    total.warnings.extend(live.warnings.iter().map(of_node));
+    let mut findings = live.findings.into_iter().map(Finding::sanitized).collect();
+    bound_findings(&mut findings, &mut total.omitted_findings);
+    total.findings.append(&mut findings);
     if live.storage.is_incomplete {
         let unreported = || format!("the storage engine of node {name} did not report its state");
         return total.set_unknown(node, live.unknown.remove(&node).unwrap_or_else(unreported));
@@ -143,8 +141,6 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         is_incomplete: _,
         scrubs,
         reclaimable_bytes,
-        low_space_percent,
-        low_space_nodes,
         free_bytes,
         corruptions,
         pools,
@@ -166,7 +162,6 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.redundancy.extend(redundancy);
     total.unavailable.extend(unavailable);
     total.scrubs.extend(scrubs);
-    total.low_space_nodes.extend(low_space_nodes);
     total.free_bytes.extend(free_bytes);
     total.corruptions.extend(corruptions);
     total.moving.extend(moving);
@@ -182,5 +177,4 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     }
     total.reclaimable_bytes = total.reclaimable_bytes.saturating_add(reclaimable_bytes);
     total.pools.extend(pools);
-    total.low_space_percent = total.low_space_percent.into_iter().chain(low_space_percent).min();
 }

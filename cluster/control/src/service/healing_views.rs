@@ -4,24 +4,22 @@
 use std::collections::BTreeSet;
 
 use super::config::millis;
-use super::data_plane::duration;
-use super::health::{Redundancy, consequences_of_loss, group_health, warnings_of_group};
-use super::views::member_state;
+use super::health::{Redundancy, consequences_of_loss, group_findings, outlook};
 use super::{ClusterStatus, HealingConfig, Live};
 use ashlar_api::{
-    ExplanationView, MoveView, NodePlanView, PlanView, PlannedChange, RebuildView, ReplicaRole, ReplicaView,
-    RiskView,
+    ExplanationView, Health, MemberState, MoveView, NodePlanView, PlanView, PlannedChange, RebuildView,
+    ReplicaRole, ReplicaView, RiskView, SubjectKind,
 };
 use ashlar_state::{
-    Action, ApiErrorKind, FailureDomain, Group, HolderRole, MoveCause, Name, NodeId, OperationKind,
-    PlannerSettings, Reason, Scenario, State, Volume,
+    Action, ApiErrorKind, FailureDomain, Group, HolderRole, MoveCause, Name, Node, NodeId, OperationKind,
+    PlannerSettings, Reason, Scenario, State,
 };
 
 /// The rate of a node that estimates assume without a limit, in bytes per second.
 const UNLIMITED_BANDWIDTH_BYTES: u64 = 1 << 30;
 
-/// Returns the progress of all rebuilds and moves, or `None` if there are none. `now_ms` is the time of day.
-pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildView> {
+/// Returns the progress of all rebuilds and moves, or `None` if there are none.
+pub(super) fn rebuild_view(state: &State, live: &Live) -> Option<RebuildView> {
     let leader = live.healing.as_ref();
     let mut groups: BTreeSet<_> = live.storage.rebuilds.keys().copied().collect();
     let (mut causes, mut left_bytes) = (Vec::new(), 0);
@@ -42,7 +40,7 @@ pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildVi
     let forecast = (is_moving || balance).then(|| state.forecast_with(&Scenario::Current, &settings));
     let planned_bytes = forecast.and_then(Result::ok).map_or(0, |forecast| forecast.bytes);
     if !is_moving && planned_bytes == 0 {
-        return catch_up_view(state, live, now_ms);
+        return catch_up_view(state, live);
     }
     let remaining_bytes = planned_bytes.saturating_add(left_bytes);
     let done_bytes = leader.map_or(0, |leader| leader.started_bytes.saturating_sub(left_bytes));
@@ -56,10 +54,10 @@ pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildVi
 }
 
 /// Returns the progress of the rebuilds that move no replica, as after a node has returned.
-fn catch_up_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildView> {
+fn catch_up_view(state: &State, live: &Live) -> Option<RebuildView> {
     let is_rebuild = |kind: &OperationKind| matches!(kind, OperationKind::RebuildReplicas {});
     let running = || state.operations().running().filter(|it| is_rebuild(&it.kind));
-    let elapsed_ms = now_ms.saturating_sub(running().map(|operation| operation.started_ms).min()?);
+    let elapsed_ms = live.time_ms.saturating_sub(running().map(|operation| operation.started_ms).min()?);
     let progress = || running().filter_map(|operation| live.storage.operations.get(&operation.id));
     let done_bytes: u64 = progress().map(|progress| progress.done_bytes).sum();
     let total_bytes = done_bytes.max(progress().map(|progress| progress.total_bytes).sum());
@@ -81,49 +79,6 @@ fn bytes_left(live: &Live, group: &Group) -> u64 {
 /// Returns `value * numerator / denominator`, if that exists.
 fn scale(value: u64, numerator: u64, denominator: u64) -> Option<u64> {
     (u128::from(value) * u128::from(numerator)).checked_div(denominator.into())?.try_into().ok()
-}
-
-/// Returns the warnings about drains, maintenance, lost nodes and the space to rebuild one.
-pub fn healing_warnings(state: &State, live: &Live, now_ms: u64) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for node in state.membership().nodes().values().filter(|node| !node.removed) {
-        let (id, name) = (node.node_id, &node.name);
-        // The warning about a node that does not answer has its state.
-        if live.unknown.contains_key(&id) {
-            continue;
-        }
-        if live.is_replaced(id) {
-            warnings.push(format!(
-                "node {name} is lost, and no data depends on it any more. Restore it, or run `ashlar node remove {name}`"
-            ));
-        } else if node.draining && state.catalog().stored_group_count(id) == 0 {
-            warnings.push(format!(
-                "node {name} is drained. Run `ashlar node remove {name}` or `ashlar node drain {name} --cancel`"
-            ));
-        } else if node.draining
-            && let Err(reason) = state.check_drain(id)
-        {
-            warnings.push(format!("the drain of node {name} cannot complete: {}", reason.cause));
-        }
-        if let Some(until_ms) = node.maintenance_until_ms {
-            let left = duration(until_ms.saturating_sub(now_ms));
-            warnings.push(format!(
-                "node {name} is in maintenance for another {left}; end it with `ashlar node maintenance {name} --end`"
-            ));
-        }
-    }
-    // A lack of space or of a node has its own warning, and the same remedy.
-    let is_explained = live.storage.low_space_percent.is_some()
-        || live.unknown.keys().any(|node| !live.is_replaced(*node) && !state.membership().is_removed(*node));
-    if !is_explained && let Some((node, bytes)) = state.loss_shortfall() {
-        warnings.push(format!(
-            "the cluster could not absorb the loss of node {}: the other nodes lack {} MiB for its replicas. Add \
-             devices or a node, or delete data",
-            state.membership().node_name(node),
-            bytes.div_ceil(1 << 20)
-        ));
-    }
-    warnings
 }
 
 /// Predicts the consequences of `scenario`, which concerns the node `name`.
@@ -212,24 +167,20 @@ pub fn add_loss_to_plan(
     plan.warnings.extend(warnings);
 }
 
-/// Explains the placement and health of `volume`. `live` must cover all nodes.
+/// Explains the placement and health of the group `name`. `live` must cover all nodes.
 pub fn explanation_view(
     state: &State,
     live: &Live,
     cluster: Option<&ClusterStatus>,
-    volume: &Volume,
+    name: &Name,
 ) -> ExplanationView {
-    let name = volume.group();
-    let group = &state.catalog().groups()[&name];
-    let health = group_health(state, live, &name, group);
+    let group = &state.catalog().groups()[name];
+    let mut findings = group_findings(state, live, name, group);
+    let reported = live.findings.iter().filter(|it| it.subject.kind == SubjectKind::Group);
+    findings.extend(reported.filter(|it| it.subject.name == name.as_str()).cloned());
     let redundancy = Redundancy::of(state, live, group);
     let replicas = replica_views(state, cluster, group, &redundancy);
-    let mut reasons = placement_reasons(state, &name, group);
-    let fault = live.storage.unavailable.get(&group.id).map(String::as_str);
-    reasons.extend(
-        fault.or(live.volume_fault(state, volume)).map(|fault| format!("it is unavailable: {fault}")),
-    );
-    reasons.extend(warnings_of_group(state, live, &name, group));
+    let mut reasons = placement_reasons(state, name, group);
     if group.spans_nodes() {
         reasons.extend(group.nodes().filter_map(|node| node_reason(state, live, group, node)));
         reasons.push(format!(
@@ -246,12 +197,13 @@ pub fn explanation_view(
     if let bytes @ 1.. = bytes_left(live, group) {
         reasons.push(format!("{} MiB are left to copy", bytes.div_ceil(1 << 20)));
     }
-    let failure = live.healing.as_ref().and_then(|leader| leader.failures.get(&name));
+    let failure = live.healing.as_ref().and_then(|leader| leader.failures.get(name));
     reasons.extend(failure.map(|cause| format!("its latest move failed: {cause}")));
     ExplanationView {
-        volume: volume.name.to_string(),
+        volume: None,
         group: name.to_string(),
-        health,
+        health: Health::of(&findings),
+        findings,
         owner: state.membership().node_name(group.owner),
         replicas,
         reasons,
@@ -364,7 +316,7 @@ fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Optio
         let to = state.membership().node_name(group.replica_nodes[usize::from(holder.index)]);
         Some(format!("replica {} moves from node {name} to node {to}, because {cause}", holder.index))
     } else if is_down {
-        Some(format!("node {name} is down; {}", live.outlook(node)))
+        Some(format!("node {name} is down. {}", outlook(state, live, node).unwrap_or_default()))
     } else if record.draining {
         Some(format!("node {name} is being drained, so its replica will move"))
     } else if record.maintenance_until_ms.is_some() {
@@ -373,5 +325,14 @@ fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Optio
         holder.map(|holder| {
             format!("replica {} has outgrown its primary, and continues on node {name}", holder.index)
         })
+    }
+}
+
+pub(super) fn member_state(cluster: Option<&ClusterStatus>, node: &Node) -> MemberState {
+    match cluster.and_then(|cluster| cluster.members.get(&node.node_id)) {
+        _ if node.removed => MemberState::Removed,
+        None => MemberState::Unknown,
+        Some(member) if member.unreachable.is_some() => MemberState::Unreachable,
+        Some(_) => MemberState::Up,
     }
 }

@@ -59,12 +59,8 @@ pub use data_plane::{
 pub use devices::find_device;
 pub use erasure::check_conversion_space;
 pub use handle::{Applied, ClusterStatus, CommittedSteps, ControlHandle, MemberStatus};
-pub use healing_views::{add_loss_to_plan, explanation_view, healing_warnings, plan_view, rebuild_view};
-pub use health::node_loss;
-pub use health::{
-    CUT_OFF_WARNING, NO_LEASE_WARNING, omit_effects_of_lost_quorum, single_points_of_failure, sole_paths,
-    sole_relays,
-};
+pub use healing_views::{add_loss_to_plan, explanation_view, plan_view};
+pub use health::{node_loss, sole_paths, sole_relays};
 pub use message::{Lifetime, Subject};
 pub use metrics::{ControlMetrics, CredentialMonitor};
 pub use ownership::{Fitness, LeaseFollower, NodeLease, OwnershipChanges, OwnershipFeed};

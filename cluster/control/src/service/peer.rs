@@ -156,6 +156,11 @@ impl<'a, E: Env> Peers<'a, E> {
         Self { replica, data_plane, healer, paged: RefCell::default(), last_ticket }
     }
 
+    /// Returns the time in milliseconds since 1970 UTC.
+    pub fn wall_ms(&self) -> u64 {
+        self.replica.env().wall_ms()
+    }
+
     /// Has `node`, which may be this one, answer `request`.
     pub async fn ask(&self, node: NodeId, request: Request) -> Result<Response, Reason> {
         self.ask_as(self.replica.handle(), node, request).await
@@ -177,8 +182,17 @@ impl<'a, E: Env> Peers<'a, E> {
                 self.replica.reachability(node)?;
             }
         };
-        let reply = lost.or(self.call(node, request)).await;
-        decode_reply(&reply.map_err(|cause| unreachable(&self.replica.state(), node, &cause))?)
+        let is_report = matches!(request, Request::Live(_));
+        let reply = lost.or(self.call(node, request)).await.map_err(|cause| {
+            let state = self.replica.state();
+            let mut reason = unreachable(&state, node, &cause);
+            // Every object of the node repeats this cause. The node's own view has the transport's error.
+            if is_report {
+                reason.cause = format!("node {} is unreachable", state.membership().node_name(node));
+            }
+            reason
+        });
+        decode_reply(&reply?)
     }
 
     /// Sends `request` to another node, and returns all pages of the reply.

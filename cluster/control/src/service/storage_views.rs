@@ -1,8 +1,8 @@
 //! API views of devices, groups, snapshots and operations.
 
-use super::health::{group_health, warnings_of_group};
+use super::health::group_findings;
 use super::{Live, SnapshotSpace};
-use ashlar_api::{DeviceView, GroupView, OperationView, SnapshotView, SnapshotVolumeView};
+use ashlar_api::{DeviceView, GroupView, Health, OperationView, SnapshotView, SnapshotVolumeView};
 use ashlar_state::{Device, Group, HolderRole, Name, Operation, OperationKind, Snapshot, State, Volume};
 
 /// Returns the view of one device.
@@ -40,6 +40,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
             .map(|it| state.membership().node_name(it.node))
             .collect()
     };
+    let findings = group_findings(state, live, name, group);
     GroupView {
         name: name.to_string(),
         labels: group.labels.to_map(),
@@ -65,8 +66,8 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         protected: group.is_protected,
         is_block_store: group.is_block_store(),
         encrypted: group.is_encrypted(),
-        health: group_health(state, live, name, group),
-        warnings: warnings_of_group(state, live, name, group),
+        health: Health::of(&findings),
+        findings,
         volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),
         size_bytes: volumes.iter().fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
         snapshots: group.snapshots.len() as u64,

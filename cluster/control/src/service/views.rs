@@ -4,15 +4,17 @@ use core::net::SocketAddr;
 
 use super::data_plane::down_since_ms;
 use super::dedup::domain_views;
+use super::healing_views::{member_state, rebuild_view};
 use super::health::{
-    fault_warnings, host_findings, io_warning, node_health, upkeep_findings, weak_base_warning,
+    fault_findings, has_full_redundancy, host_findings, single_points_of_failure, upkeep_findings,
+    volume_findings,
 };
 use super::space::{capacity_view, last_known_view, present_space};
 use super::{ClusterStatus, Live, LiveTarget};
 use ashlar_api::{
     AnaGroupView, AttachmentView, ChapMode, ControllerView, CountsView, DhchapView, Health, HostView,
-    LoadView, MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView,
-    TargetView, VhostDeviceView, VolumeLoadView, VolumeView,
+    LoadView, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView,
+    VhostDeviceView, VolumeLoadView, VolumeView,
 };
 use ashlar_state::{Host, Node, NodeLoad, State, Target, TlsPolicy, Volume};
 
@@ -54,10 +56,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
             .volume_fault(state, volume)
             .map(str::to_owned)
             .or_else(|| live.parent_fault(state, volume)),
-        warnings: io_warning(state, live, volume)
-            .into_iter()
-            .chain(weak_base_warning(state, volume))
-            .collect(),
+        findings: volume_findings(state, live, volume),
     }
 }
 
@@ -284,15 +283,6 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
     }
 }
 
-pub(super) fn member_state(cluster: Option<&ClusterStatus>, node: &Node) -> MemberState {
-    match cluster.and_then(|cluster| cluster.members.get(&node.node_id)) {
-        _ if node.removed => MemberState::Removed,
-        None => MemberState::Unknown,
-        Some(member) if member.unreachable.is_some() => MemberState::Unreachable,
-        Some(_) => MemberState::Up,
-    }
-}
-
 /// Returns the views of all nodes, in the order of their names.
 pub fn member_views(state: &State, cluster: Option<&ClusterStatus>) -> Vec<MemberView> {
     let mut nodes: Vec<_> =
@@ -301,30 +291,17 @@ pub fn member_views(state: &State, cluster: Option<&ClusterStatus>) -> Vec<Membe
     nodes
 }
 
-/// Returns the health summary of the cluster, without the parts that need the planner or all groups. `cluster` is `None` if
-/// the control task did not answer.
+/// Returns the status of the cluster, without the findings about schedules, backups and mirrors. `live` must cover all
+/// nodes, and `cluster` is `None` if the control task did not answer.
+///
+/// Visits all groups and may run the planner, so the control reactor must not call it.
 pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, phase: Phase) -> StatusView {
     let (id, name, created_ms) = match state.node() {
         Some(node) => (node.id, node.name.to_string(), node.created_ms),
         None => (uuid::Uuid::nil(), String::new(), 0),
     };
     let usage = state.catalog().total_usage();
-    let (mut health, mut warnings) = (node_health(state, live), warnings(state, live));
-    if state.history().is_recovering() {
-        (health, warnings) = (Health::Unavailable, Vec::new());
-    }
-    // Such voters still renew leases and confirm reads, so nothing else shows it.
-    if !live.hung_stores.is_empty()
-        && cluster.is_some_and(|it| it.working_voters(live).count() < it.majority())
-    {
-        health = Health::Unavailable;
-        let warning = "too few voters can write their control state, so no command or failover can complete";
-        warnings.insert(0, warning.to_owned());
-    }
-    let mut findings = live.findings.clone();
-    findings.extend(upkeep_findings(state, live));
-    health = health.max(Health::of(&findings));
-    StatusView {
+    let mut view = StatusView {
         node: NodeView {
             id,
             name,
@@ -342,7 +319,8 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         leader: cluster.and_then(|cluster| cluster.leader).map(|leader| state.membership().node_name(leader)),
         cluster_version: state.membership().cluster_version(),
         nodes: member_views(state, cluster),
-        health,
+        health: Health::Ok,
+        has_full_redundancy: has_full_redundancy(state, live),
         counts: CountsView {
             volumes: state.catalog().visible_volume_count() as u64,
             snapshots: usage.snapshots as u64,
@@ -358,16 +336,15 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         last_known: last_known_view(state, live),
         dedup_domains: domain_views(state, live),
         scrub: live.storage.scrubs.values().copied().reduce(ScrubView::with_group),
-        rebuild: None,
-        single_points_of_failure: Vec::new(),
-        findings,
-        warnings,
+        rebuild: (state.membership().nodes().len() > 1).then(|| rebuild_view(state, live)).flatten(),
+        single_points_of_failure: single_points_of_failure(state, live, cluster),
+        findings: Vec::new(),
+        omitted_findings: live.omitted_findings.clone(),
+    };
+    // During a recovery, all groups are closed and most nodes are absent. The recovery's own findings say so.
+    if !state.history().is_recovering() || live.lacks_quorum {
+        view.add_findings(fault_findings(state, live, cluster));
     }
-}
-
-/// Returns the warnings for the operator, one sentence each.
-fn warnings(state: &State, live: &Live) -> Vec<String> {
-    let mut warnings = fault_warnings(state, live);
-    warnings.extend(super::erasure::undersized_warnings(state, live));
-    warnings
+    view.add_findings(upkeep_findings(state, live));
+    view
 }

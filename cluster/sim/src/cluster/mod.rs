@@ -173,8 +173,21 @@ impl<'a> Scenario<'a> {
         if let Some(contest) = &self.contest {
             bed.in_time("reading the reservation", contest.audit()).await;
         }
+        if !self.plan.faults.is_empty() {
+            Box::pin(self.audit_watch()).await;
+        }
         self.tenants.iter().for_each(|tenant| tenant.operator().verify());
         encryption::check_devices(bed);
+    }
+
+    /// Lets the nodes that the cold start has left out miss writes. Then starts them, and checks `status --watch`.
+    async fn audit_watch(&self) {
+        let bed = self.bed;
+        let _disruption = bed.disrupt();
+        bed.in_time("writing after a cold start", join_all(self.tenants.iter().map(Tenant::write_once)))
+            .await;
+        bed.members().iter().filter(|machine| !machine.is_running()).for_each(Machine::start);
+        healing::watch::check_watch(bed, ashlar_api::StatusView::is_settled).await;
     }
 
     /// Ends slow disk operations, which would leave a replica behind again and again.

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_api::{Health, StatusView};
-use ashlar_control::service::{Scope, status_view};
+use ashlar_api::{ExplanationView, Health, StatusView};
+use ashlar_control::service::{Live, Scope, explanation_view, status_view};
 use ashlar_env::timeout::within;
 use ashlar_env::{Instant, Rng};
 use ashlar_sim::conformance::{join_all, sleep};
@@ -23,6 +23,8 @@ use crate::nodes::tenant::{Clients, Tenant};
 
 /// Time limit for any phase without faults.
 pub const SERVICE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the status waits for a quorum, as in the API server.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Testbed {
@@ -71,9 +73,24 @@ pub fn simulate(
 impl Machine {
     /// Returns what `ashlar status` shows on this node, or `None` if it is down or goes down.
     pub async fn status(&self) -> Option<StatusView> {
-        self.call(async |control| {
+        let env = self.control_env()?;
+        self.call(async move |control| {
+            let barrier = within(&env, QUORUM_TIMEOUT, control.read_barrier()).await;
             let state = control.state();
-            status_view(&state, &control.live(&state, Scope::All).await, None, control.phase())
+            let live = control.live(&state, Scope::Summary).await;
+            let live = Live { lacks_quorum: !matches!(barrier, Some(Ok(()))), ..live };
+            status_view(&state, &live, control.cluster_status().await.ok().as_ref(), control.phase())
+        })
+        .await
+    }
+
+    /// Returns what `ashlar why` shows for `group` on this node, or `None` if the node is down or goes down.
+    pub async fn why(&self, group: &Name) -> Option<ExplanationView> {
+        let group = group.clone();
+        self.call(async move |control| {
+            let state = control.state();
+            let live = control.live(&state, Scope::Summary).await;
+            explanation_view(&state, &live, control.cluster_status().await.ok().as_ref(), &group)
         })
         .await
     }
@@ -208,17 +225,9 @@ impl Testbed {
         {
             return Some(format!("{} is not ready", machine.name));
         }
-        let status = self.any_ready()?.call(async |control| {
-            control.read_barrier().await.map_err(|reason| reason.cause)?;
-            let state = control.state();
-            let status = status_view(&state, &control.live(&state, Scope::All).await, None, control.phase());
-            if status.health == Health::Ok {
-                Ok(())
-            } else {
-                Err(format!("{:?}: {:?}", status.health, status.warnings))
-            }
-        });
-        status.await.map_or_else(|| Some("a node went down".into()), Result::err)
+        let Some(status) = self.any_ready()?.status().await else { return Some("a node went down".into()) };
+        let findings = status.findings.iter().map(ToString::to_string);
+        (status.health != Health::Ok).then(|| findings.collect::<Vec<_>>().join("\n"))
     }
 
     /// Waits until the cluster reports that it is healthy, and fails the run if that takes too long.

@@ -364,6 +364,11 @@ impl Machine {
         }
     }
 
+    /// Returns the environment of the control reactor, unless the machine is down.
+    pub fn control_env(&self) -> Option<SimEnv> {
+        self.control.is_up(self.id).then(|| self.control.env(self.id, self.plan.reactors))
+    }
+
     /// Logs an event of the scenario.
     pub fn log(&self, event: impl std::fmt::Display) {
         tracing::info!("{}: {event}", self.name);

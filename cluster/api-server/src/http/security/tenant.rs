@@ -175,10 +175,11 @@ impl Tenant {
                 .last_known
                 .map(|last| LastKnownClusterSpaceView { space: SpaceView::ZERO, ..last }),
             dedup_domains: status.dedup_domains.into_iter().filter(|it| name.contains(&it.name)).collect(),
+            has_full_redundancy: status.has_full_redundancy,
+            omitted_findings: Vec::new(),
             scrub: None,
             rebuild: None,
             single_points_of_failure: Vec::new(),
-            warnings: Vec::new(),
         }
     }
 }

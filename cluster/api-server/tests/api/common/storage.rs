@@ -27,7 +27,7 @@ pub struct Engine {
     pub diffs: Vec<DiffQuery>,
     /// Whether its devices are full.
     pub full: bool,
-    pub low_space_percent: Option<u8>,
+    pub pools: BTreeMap<ashlar_state::NodeId, ashlar_control::service::PoolSpace>,
     /// Groups for which computing snapshot space usage takes an hour.
     pub slow: BTreeSet<GroupId>,
     /// Whether snapshots cannot be cloned yet.
@@ -216,7 +216,7 @@ impl Storage for FakeStorage {
                 is_incomplete: false,
                 scrubs: BTreeMap::new(),
                 reclaimable_bytes: 1 << 10,
-                low_space_percent: engine.low_space_percent,
+                pools: engine.pools.clone(),
                 ..LiveStorage::default()
             }
         })

@@ -110,7 +110,7 @@ pub struct LiveTarget {
 pub enum Scope {
     /// All objects.
     All,
-    /// All faults and warnings, but no I/O statistics, so that the cost of the report does not depend on the
+    /// All faults and findings, but no I/O statistics, so that the cost of the report does not depend on the
     /// number of volumes that are not log-structured.
     Summary,
     /// Per-volume and per-group entries are needed only for these objects, so that the cost of the report
@@ -256,17 +256,21 @@ pub struct Live {
     pub storage: LiveStorage,
     /// The findings that the nodes have made about their own parts.
     pub findings: Vec<ashlar_api::Finding>,
-    /// Warnings about parts that do not work as they should, such as a link or a disk, one sentence each. The
-    /// cluster is at best degraded while any node has one.
-    pub impairments: Vec<String>,
-    /// Other warnings, one sentence each. They do not affect the health.
-    pub warnings: Vec<String>,
     /// The faulty links between nodes, each from the node that reports it to the other end.
     pub bad_links: BTreeSet<(NodeId, NodeId)>,
     /// The nodes that cannot vote, because the disk with their control state hangs. Filled in by the control plane.
     pub hung_stores: BTreeSet<NodeId>,
     /// The leader's report, if it has answered. Filled in by the control plane.
     pub healing: Option<HealingReport>,
+    /// The findings of other nodes that `findings` leaves out. Filled in by the control plane.
+    #[serde(skip)]
+    pub omitted_findings: Vec<ashlar_api::OmittedFindings>,
+    /// When the report was gathered, in milliseconds since 1970 UTC. Filled in by the control plane.
+    #[serde(skip)]
+    pub time_ms: u64,
+    /// True if the read barrier before the report has failed. Filled in by the caller that shows the status.
+    #[serde(skip)]
+    pub lacks_quorum: bool,
     /// Earlier space figures, for views. Only the API server fills it in, so no decision can depend on it.
     #[serde(skip)]
     pub last_known: Option<LastKnown>,
@@ -276,29 +280,16 @@ impl Live {
     /// Returns a report in which no node has answered, for the reason `cause`.
     pub fn all_unknown(state: &State, cause: &str) -> Self {
         let unknown = state.membership().nodes().keys().map(|node| (*node, cause.to_owned())).collect();
-        Live { unknown, warnings: vec![cause.to_owned()], ..Live::default() }
+        Live { unknown, ..Live::default() }
     }
 
     pub(super) fn set_unknown(&mut self, node: NodeId, cause: String) {
-        self.warnings.push(cause.clone());
         self.unknown.insert(node, cause);
     }
 
     /// Returns true if `node` is lost, and others have taken its place.
     pub(super) fn is_replaced(&self, node: NodeId) -> bool {
         self.healing.as_ref().is_some_and(|leader| leader.replaced.contains(&node))
-    }
-
-    /// Describes what will happen to the replicas of `node`, which is down.
-    pub(super) fn outlook(&self, node: NodeId) -> String {
-        match self.healing.as_ref().and_then(|leader| leader.lost_in_ms.get(&node)) {
-            None => "it is not known to be replaced automatically".to_owned(),
-            Some(0) => {
-                "its replicas are rebuilt on other nodes, if these have space and a free failure domain"
-                    .into()
-            }
-            Some(ms) => format!("it is replaced unless it returns within {}", duration(*ms)),
-        }
     }
 
     /// Returns the I/O statistics of a volume over all nodes, or `None` if it is not known to be served.

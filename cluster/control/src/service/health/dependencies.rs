@@ -4,22 +4,28 @@ use std::collections::BTreeMap;
 
 use super::{listing, own_health};
 use crate::service::Live;
-use ashlar_api::Health;
+use ashlar_api::codes::data;
+use ashlar_api::{Finding, Health, Severity};
 use ashlar_state::{Dependency, FailureDomain, Group, Name, State, Volume};
 
 /// Describes the groups that the group `name` needs and that are not ok.
-pub(in crate::service) fn dependency_warnings(state: &State, live: &Live, name: &Name) -> Vec<String> {
-    let warning = |(other, dependency): (Name, Dependency)| {
-        let health = Some(own_health(state, live, &other, &state.catalog().groups()[&other]))
-            .filter(|it| *it != Health::Ok)?;
+pub(super) fn dependency_findings(state: &State, live: &Live, name: &Name) -> Vec<Finding> {
+    let finding = |(other, dependency): (Name, Dependency)| {
+        let severity = match own_health(state, live, &other, &state.catalog().groups()[&other]) {
+            Health::Ok => return None,
+            Health::Degraded => Severity::Degraded,
+            Health::Unavailable => Severity::Unavailable,
+        };
         let blocks = if dependency == Dependency::Base { "inherited" } else { "deduplicated" };
-        Some(format!("it reads {blocks} blocks from group {other}, which is {}", health.as_str()))
+        let cause =
+            format!("Group {name} reads {blocks} blocks from group {other}, which is {}.", severity.as_str());
+        Some(Finding::new(&data::DEPENDENCY_IMPAIRED, name, cause).at_least(severity))
     };
-    state.catalog().dependencies(name).into_iter().filter_map(warning).collect()
+    state.catalog().dependencies(name).into_iter().filter_map(finding).collect()
 }
 
 /// Names the groups that are unavailable because a group that they need is.
-pub(super) fn dependents_warning(state: &State, live: &Live) -> Option<String> {
+pub(super) fn dependents_finding(state: &State, live: &Live) -> Option<Finding> {
     let mut is_down = BTreeMap::new();
     let mut needs_one = |name: &&Name| {
         state.catalog().dependencies(name).into_keys().any(|other| {
@@ -29,12 +35,12 @@ pub(super) fn dependents_warning(state: &State, live: &Live) -> Option<String> {
     };
     let dependents: Vec<_> = state.catalog().groups().keys().filter(|name| needs_one(name)).collect();
     let causes = is_down.iter().filter(|(_, is_down)| **is_down).map(|(name, _)| name);
-    (!dependents.is_empty()).then(|| {
-        let (dependents, causes) = (listing("group", &dependents), listing("group", causes));
-        format!(
-            "inherited or deduplicated blocks of {dependents} are unavailable, because they are in {causes}"
-        )
-    })
+    let cause = format!(
+        "The inherited or deduplicated blocks of {} are unavailable, because they are in {}.",
+        listing("group", &dependents),
+        listing("group", causes)
+    );
+    Some(Finding::new(&data::DEPENDENCY_IMPAIRED, dependents.first()?, cause).at_least(Severity::Unavailable))
 }
 
 /// Describes a loss that `group` survives and `other` does not, if there is one.
@@ -53,15 +59,17 @@ fn weakness(group: &Group, other: &Group) -> Option<String> {
 }
 
 /// Warns if the clone `volume` inherits blocks from a group that survives fewer failures than its own.
-pub(in crate::service) fn weak_base_warning(state: &State, volume: &Volume) -> Option<String> {
+pub(super) fn weak_base_finding(state: &State, volume: &Volume) -> Option<Finding> {
+    if !state.catalog().is_listed(volume) {
+        return None;
+    }
     let group = &state.catalog().groups()[&volume.group()];
     state.catalog().ancestors_of(volume).find_map(|base| {
         let name = base.group();
         let loss = weakness(group, &state.catalog().groups()[&name])?;
-        Some(format!(
-            "volume {0} inherits blocks from group {name}, which is less redundant: the loss of {loss} can make \
-             them unreadable. `ashlar volume flatten {0}` copies them",
-            volume.name
-        ))
+        let cause =
+            format!("Volume {} inherits blocks from group {name}, which is less redundant.", volume.name);
+        let finding = Finding::new(&data::WEAK_CLONE_ORIGIN, &volume.name, cause);
+        Some(finding.impact(format!("The loss of {loss} can make these blocks unreadable.")))
     })
 }

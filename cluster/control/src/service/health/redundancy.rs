@@ -2,7 +2,7 @@
 
 use super::{has_usable_replicas, listing};
 use crate::service::Live;
-use ashlar_state::{Group, Name, NodeId, State};
+use ashlar_state::{Group, NodeId, State};
 
 /// Why a group cannot serve all reads and writes, as far as its nodes and devices tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,43 +126,39 @@ impl<'a> Redundancy<'a> {
         }
     }
 
-    /// Explains the outage of the group `name`, and what ends it.
-    pub fn explain_outage(&self, name: &Name) -> Option<String> {
-        let (state, group) = (self.state, self.group);
-        let remedy = |nodes: Vec<NodeId>| {
+    /// Explains `outage` in whole sentences, and names the nodes whose return would end it.
+    pub fn explain(&self, outage: Outage) -> String {
+        let Self { state, group, .. } = *self;
+        let missing = |nodes: Vec<NodeId>| {
             let can_return =
                 nodes.into_iter().filter(|it| !self.can_use(*it) && !state.membership().is_removed(*it));
             match can_return.map(|node| state.membership().node_name(node)).collect::<Vec<_>>() {
-                names if names.is_empty() => {
-                    "The nodes that have the missing data have left the cluster".into()
-                }
-                names => format!("Restore {}", listing("node", names)),
+                names if names.is_empty() => "The missing nodes have left the cluster.".into(),
+                names => format!("The group waits for {}.", listing("node", names)),
             }
         };
         let replicas = 0..group.replica_nodes.len();
-        Some(match self.outage()? {
+        match outage {
             Outage::NoCurrentReplica => {
                 let has_complete = replicas.clone().any(|index| self.is_complete(index));
                 let needed = replicas.filter(|index| self.is_complete(*index) || !has_complete);
-                let remedy = remedy(needed.flat_map(|index| self.replica_nodes(index)).collect());
-                format!("no replica that can be reached has all its data. {remedy}")
+                let missing = missing(needed.flat_map(|index| self.replica_nodes(index)).collect());
+                format!("No reachable replica has all its data. {missing}")
             }
             Outage::TooFewShards => {
                 let nodes = (0..group.shard_nodes.len()).flat_map(|index| self.shard_nodes(index));
-                format!("too few of its shards can be reached. {}", remedy(nodes.collect()))
+                format!("Too few of its shards are reachable. {}", missing(nodes.collect()))
             }
-            Outage::BelowMinimum if group.is_unconfirmed => format!(
-                "too few of its replica nodes have returned with usable devices; `ashlar status` names the others. If \
-                 those are lost for good, see `ashlar group salvage {name} --dry-run`"
+            Outage::BelowMinimum if group.is_unconfirmed => {
+                "Too few of its nodes have returned with their devices since the recovery.".to_owned()
+            }
+            Outage::BelowMinimum => format!(
+                "Writes need {} replicas, and can reach {}. {}",
+                group.policy.min_replicas,
+                self.usable_replicas().count(),
+                missing(replicas.flat_map(|index| group.writable_nodes(index)).collect())
             ),
-            Outage::BelowMinimum => {
-                let (usable, needed) = (self.usable_replicas().count(), group.policy.min_replicas);
-                format!(
-                    "writes need {needed} replicas, and {usable} can be reached. Restore a node, or continue with \
-                     less redundancy: `ashlar group set {name} --min-replicas {usable}`"
-                )
-            }
-            Outage::NoOwner => "none of its replica nodes has a lease".to_owned(),
-        })
+            Outage::NoOwner => "No node with a lease has taken it over.".to_owned(),
+        }
     }
 }

@@ -36,7 +36,7 @@ impl Exposure {
             Self::Base => "the inherited blocks of",
             Self::BlockStore => "the deduplicated blocks of",
             Self::MasterKey => "the only replica with the master key of",
-            Self::Minimum => "replicas that the writes need of",
+            Self::Minimum => "a replica that is needed for writes to",
         }
     }
 

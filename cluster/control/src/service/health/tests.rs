@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::service::*;
-use ashlar_api::{Phase, SpaceView};
+use ashlar_api::{Finding, Phase, SpaceView, StatusView, codes};
 use ashlar_state::testing::*;
 use ashlar_state::*;
 
@@ -45,18 +45,29 @@ fn volume<'a>(state: &'a State, text: &str) -> &'a Volume {
 
 /// Returns the health of a group and of the cluster.
 fn health(state: &State, live: &Live, group: &str) -> [Health; 2] {
-    [
-        group_health(state, live, &name(group), &state.catalog().groups()[&name(group)]),
-        node_health(state, live),
-    ]
+    [explanation_view(state, live, None, &name(group)).health, status(state, live).health]
 }
 
-fn warnings(state: &State, live: &Live) -> String {
-    status_view(state, live, None, Phase::Ready).warnings.join("\n")
+fn status(state: &State, live: &Live) -> StatusView {
+    status_view(state, live, None, Phase::Ready)
 }
 
-fn reasons(state: &State, live: &Live, text: &str) -> String {
-    explanation_view(state, live, None, volume(state, text)).reasons.join("\n")
+fn codes_of(state: &State, live: &Live) -> Vec<String> {
+    status(state, live).findings.into_iter().map(|finding| finding.code).collect()
+}
+
+fn text_of(findings: &[Finding]) -> String {
+    findings.iter().map(Finding::to_string).collect::<Vec<_>>().join("\n")
+}
+
+/// Returns the findings of the cluster, as the operator reads them.
+fn status_text(state: &State, live: &Live) -> String {
+    text_of(&status(state, live).findings)
+}
+
+/// Returns the findings of a group, as the operator reads them.
+fn reasons(state: &State, live: &Live, group: &str) -> String {
+    text_of(&explanation_view(state, live, None, &name(group)).findings)
 }
 
 fn with_symptom(state: &State, symptom: IoSymptom, node: NodeId) -> Live {
@@ -95,7 +106,7 @@ fn symptoms_on_any_node_decide_the_health() {
         let live = with_symptom(&state, symptom, N2);
         assert_eq!(health(&state, &live, "db"), [expected; 2]);
         assert!(
-            warnings(&state, &live).contains("volume db")
+            status_text(&state, &live).contains("volume db")
                 && reasons(&state, &live, "db").contains("volume db")
         );
     }
@@ -116,11 +127,73 @@ fn rate_limit_excuses_only_the_delays_of_other_gateways() {
 }
 
 #[test]
-fn impairments_degrade_the_cluster_and_other_warnings_do_not() {
-    let (state, sentences) = (cluster(), vec!["a link is broken".to_owned()]);
-    let live = Live { impairments: sentences.clone(), ..Live::default() };
-    assert_eq!((node_health(&state, &live), warnings(&state, &live)), (Health::Degraded, sentences.concat()));
-    assert_eq!(node_health(&state, &Live { warnings: sentences, ..Live::default() }), Health::Ok);
+fn the_severity_of_a_reported_finding_decides_the_health() {
+    for (definition, health) in
+        [(&codes::node::LINK_DOWN, Health::Degraded), (&codes::node::STATE_DISK_SLOW, Health::Ok)]
+    {
+        let live = Live { findings: vec![Finding::new(definition, "n1", "")], ..Live::default() };
+        let status = status(&cluster(), &live);
+        assert_eq!((status.health, status.findings), (health, live.findings));
+    }
+}
+
+#[test]
+fn no_combination_of_faults_leaves_the_cluster_healthier_than_a_group() {
+    const FAULTS: u32 = 5;
+    let mut healthy = cluster_with_clone();
+    create(&mut healthy, N2, volume_in_domain("local", "device"));
+    for combination in 0..FAULTS.pow(3) {
+        let mut state = healthy.clone();
+        let mut live = Live::default();
+        for (digit, node) in (0..).zip([N1, N2, N3]) {
+            let fault = combination / FAULTS.pow(digit) % FAULTS;
+            if matches!(fault, 1 | 2) {
+                state.end_incarnation(node);
+            }
+            if matches!(fault, 2 | 3) {
+                live.set_unknown(node, "it is unreachable".into());
+            }
+            if fault == 4 {
+                live.storage.faults.insert(device_on(node, "/d").id, "it is missing".into());
+            }
+        }
+        for group in ["image", "copy", "local"] {
+            let [of_group, of_cluster] = health(&state, &live, group);
+            assert!(of_cluster >= of_group, "{combination}, {group}: {}", status_text(&state, &live));
+            assert_eq!(of_cluster == Health::Ok, combination == 0);
+        }
+    }
+}
+
+#[test]
+fn the_cluster_settles_only_once_every_owner_has_reported_and_the_state_agrees() {
+    let mut state = cluster();
+    let mut live = Live::default();
+    assert!(!status(&state, &live).is_settled());
+    live.storage.groups.insert(state.catalog().groups()[&name("db")].id, SpaceView::ZERO);
+    assert!(status(&state, &live).is_settled());
+    leave_others_behind(&mut state);
+    assert!(!status(&state, &live).is_settled());
+}
+
+#[test]
+fn single_copy_is_named() {
+    let mut state = storage_cluster_of(2);
+    create(&mut state, N1, NewVolume { min_replicas: Some(1), ..replicated("db", 2) });
+    state.end_incarnation(N2);
+    assert_one_finding(&state, &Live::default(), &["Group db is writing a single copy."]);
+}
+
+#[test]
+fn no_rebuild_is_promised_without_a_spare_node() {
+    for (nodes, outlook) in [(3, "no other node can take"), (4, "are then rebuilt")] {
+        let mut state = storage_cluster_of(nodes);
+        create(&mut state, N1, replicated("db", 3));
+        let lost = state.catalog().groups()[&name("db")].nodes().find(|node| *node != N1).unwrap();
+        state.end_incarnation(lost);
+        let healing = Some(HealingReport { lost_in_ms: [(lost, 5000)].into(), ..HealingReport::default() });
+        assert_one_finding(&state, &Live { healing, ..Live::default() }, &[outlook]);
+    }
 }
 
 #[test]
@@ -139,11 +212,14 @@ fn stale_replica_is_neither_complete_nor_a_way_out() {
     assert!(single_points_of_failure(&state, &repaired, None).is_empty());
 
     state.end_incarnation(N1);
-    let view = explanation_view(&state, &live, None, volume(&state, "db"));
+    let view = explanation_view(&state, &live, None, &name("db"));
     assert!(view.replicas.iter().all(|it| it.complete == (it.node == "n1") && it.stale != it.complete));
     assert_eq!(health(&state, &live, "db"), [Health::Unavailable; 2]);
-    for text in [warnings(&state, &live), view.reasons.join("\n")] {
-        assert!(text.contains("Restore node n1"), "{text}");
+    for text in [status_text(&state, &live), text_of(&view.findings)] {
+        assert!(
+            text.contains("[needed_node_down]: Node n1") || text.contains("waits for node n1."),
+            "{text}"
+        );
         assert!(!text.contains("--min-replicas") && !text.contains("--force"), "{text}");
     }
 }
@@ -152,22 +228,21 @@ fn stale_replica_is_neither_complete_nor_a_way_out() {
 fn links_are_not_blamed_without_a_quorum() {
     let (state, mut live) = (cluster(), Live::default());
     live.set_unknown(N2, "node n2 is unreachable".into());
-    live.impairments.extend([CUT_OFF_WARNING, NO_LEASE_WARNING].map(String::from));
-    let mut lines = fault_warnings(&state, &live);
-    omit_effects_of_lost_quorum(&mut lines);
-    let text = lines.join("\n");
-    assert!(text.contains("node n2 is unreachable"), "{text}");
-    assert!(["has its lease", "has no lease", "MTU"].iter().all(|it| !text.contains(it)), "{text}");
+    live.findings.extend(
+        [&codes::node::NODE_CUT_OFF, &codes::node::NODE_WITHOUT_LEASE].map(|it| Finding::new(it, "n1", "")),
+    );
+    live.lacks_quorum = true;
+    assert_one_finding(&state, &live, &["[no_quorum]", "from node n2"]);
 }
 
 #[test]
 fn removal_is_not_advised_for_a_node_with_a_lease() {
     let (mut state, mut live) = (cluster(), Live::default());
     live.set_unknown(N2, "node n2 is unreachable".into());
-    let text = warnings(&state, &live);
-    assert!(text.contains("still has its lease") && !text.contains("--force"), "{text}");
+    let text = status_text(&state, &live);
+    assert!(text.contains("[node_unresponsive]") && !text.contains("--force"), "{text}");
     state.end_incarnation(N2);
-    assert!(warnings(&state, &live).contains("`ashlar node remove --force n2`"));
+    assert!(status_text(&state, &live).contains("ashlar node remove n2 --force"));
 }
 
 #[test]
@@ -175,9 +250,9 @@ fn current_replica_is_a_way_out() {
     let mut state = cluster();
     state.end_incarnation(N2);
     let lines = single_points_of_failure(&state, &Live::default(), None);
-    assert_eq!(lines, ["nodes n1, n3: replicas that the writes need of group db"]);
+    assert_eq!(lines, ["nodes n1, n3: a replica that is needed for writes to group db"]);
     state.end_incarnation(N3);
-    assert!(reasons(&state, &Live::default(), "db").contains("`ashlar group set db --min-replicas 1`"));
+    assert!(reasons(&state, &Live::default(), "db").contains("ashlar group set db --min-replicas 1"));
 }
 
 #[test]
@@ -200,17 +275,17 @@ fn stripes_with_too_few_shards_are_unavailable() {
     assert!(risks_of_loss(&state, last).concat().ends_with("too few complete shards are left"));
     state.end_incarnation(last);
     assert_eq!(health(&state, &live, "db"), [Health::Unavailable; 2]);
-    assert!(reasons(&state, &live, "db").contains("too few of its shards"));
+    assert!(reasons(&state, &live, "db").contains("Too few of its shards"));
 }
 
 #[test]
 fn clone_depends_on_its_base() {
     let (mut state, live) = (cluster_with_clone(), Live::default());
     assert_eq!(health(&state, &live, "copy"), [Health::Ok; 2]);
-    let weak = volume_view(&state, &live, volume(&state, "copy")).warnings.concat();
-    assert!(weak.contains("group image, which is less redundant: the loss of one node"), "{weak}");
+    let weak = text_of(&volume_view(&state, &live, volume(&state, "copy")).findings);
+    assert!(weak.contains("group image, which is less redundant.\n  The loss of one node"), "{weak}");
     assert_eq!(
-        group_view(&state, &live, &name("copy"), &state.catalog().groups()[&name("copy")]).warnings.concat(),
+        text_of(&group_view(&state, &live, &name("copy"), &state.catalog().groups()[&name("copy")]).findings),
         weak
     );
     assert!(reasons(&state, &live, "copy").contains(&weak));
@@ -223,7 +298,7 @@ fn clone_depends_on_its_base() {
     state.end_incarnation(N3);
     assert_eq!(health(&state, &live, "copy"), [Health::Unavailable; 2]);
     assert!(reasons(&state, &live, "copy").contains("from group image, which is unavailable"));
-    assert!(warnings(&state, &live).contains("blocks of group copy are unavailable"));
+    assert!(status_text(&state, &live).contains("blocks of group copy are unavailable"));
 }
 
 #[test]
@@ -242,7 +317,7 @@ fn participant_of_a_dedup_domain_depends_on_the_block_store() {
     assert!(matches!(scope, Scope::Objects { groups, .. } if groups == [store]));
     live.storage.unavailable.insert(store, "it is corrupt".into());
     assert_eq!(health(&state, &live, "db"), [Health::Unavailable; 2]);
-    assert!(reasons(&state, &live, "db").contains("it reads deduplicated blocks from group"));
+    assert!(reasons(&state, &live, "db").contains("Group db reads deduplicated blocks from group"));
 }
 
 #[test]
@@ -269,7 +344,7 @@ fn group_depends_on_its_master_key() {
     assert_eq!(lines[1..], ["node n1: the only replica with the master key of group db"]);
     perform(&mut state, N1, forget());
     assert_eq!(health(&state, &live, "db"), [Health::Unavailable; 2]);
-    assert!(reasons(&state, &live, "db").contains("lacks its master key"));
+    assert!(reasons(&state, &live, "db").contains("[master_key_missing]"));
 }
 
 #[test]
@@ -296,6 +371,7 @@ fn voter_with_a_hung_state_disk_does_not_count() {
     let members = [N1, N2, N3].map(|node| (node, MemberStatus { is_voter: true, unreachable: None })).into();
     let cluster = ClusterStatus { leader: Some(N3), term: 1, commit_index: 1, applied_index: 1, members };
     let mut live = Live { hung_stores: [N1].into(), ..Live::default() };
+    live.findings.push(Finding::new(&codes::node::STATE_DISK_HUNG, "n1", ""));
     let lines = single_points_of_failure(&state, &live, Some(&cluster));
     assert_eq!(lines, ["nodes n2, n3: a vote that the quorum needs"]);
     assert_eq!(status_view(&state, &live, Some(&cluster), Phase::Ready).health, Health::Degraded);
@@ -319,7 +395,7 @@ fn deliberate_single_copies_are_summarized_and_ok() {
     }
     create(&mut state, N3, new_volume("ram"));
     assert_eq!(
-        (node_health(&state, &Live::default()), warnings(&state, &Live::default())),
+        (status(&state, &Live::default()).health, status_text(&state, &Live::default())),
         (Health::Ok, String::new())
     );
     assert_eq!(
@@ -352,32 +428,26 @@ fn all_degraded(state: &State, symptom: IoSymptom) -> Live {
 }
 
 #[track_caller]
-fn assert_one_warning(state: &State, live: &Live, parts: &[&str]) {
-    let text = warnings(state, live);
-    assert!(text.lines().count() == 1 && parts.iter().all(|part| text.contains(part)), "{text}");
+fn assert_one_finding(state: &State, live: &Live, parts: &[&str]) {
+    let text = status_text(state, live);
+    assert!(codes_of(state, live).len() == 1 && parts.iter().all(|part| text.contains(part)), "{text}");
 }
 
 #[test]
-fn dead_node_gives_one_warning_that_hides_no_other_fault() {
+fn dead_node_gives_one_finding_that_hides_no_other_fault() {
     let mut state = busy_cluster();
     state.end_incarnation(N3);
     let mut live = all_degraded(&state, IoSymptom::Interrupted);
     live.set_unknown(N3, "node n3 is unreachable".into());
     live.symptoms.insert(volume(&state, "solo").id, [(IoSymptom::PathErrors, N1)].into());
-    let parts = [
-        "node n3 is unreachable",
-        "Group solo is unavailable",
-        "and 25 more are degraded",
-        "Restore node n3",
-    ];
-    assert_one_warning(&state, &live, &parts);
+    let parts =
+        ["Node n3 is down.", "Group solo is unavailable", "and 25 more are degraded", "[needed_node_down]"];
+    assert_one_finding(&state, &live, &parts);
 
     live.storage.unavailable.insert(state.catalog().groups()[&name("v07")].id, "it is corrupt".into());
     live.symptoms.insert(volume(&state, "v08").id, [(IoSymptom::MediumErrors, N1)].into());
-    let text = warnings(&state, &live);
-    let others =
-        ["group v07 is unavailable: it is corrupt", "I/O on volume v08 fails with medium errors on node n1"];
-    assert_eq!(text.lines().skip(1).collect::<Vec<_>>(), others);
+    assert_eq!(codes_of(&state, &live), ["needed_node_down", "group_unavailable", "io_medium_errors"]);
+    assert!(status_text(&state, &live).contains("I/O to volume v08 fails with medium errors on node n1."));
 }
 
 #[test]
@@ -389,23 +459,19 @@ fn dead_nodes_hide_no_second_cause_of_a_group_that_they_block() {
         live.storage.unavailable.insert(group.id, "writes wait".into());
     }
     live.storage.unavailable.insert(state.catalog().groups()[&name("v07")].id, "it is corrupt".into());
-    let text = warnings(&state, &live);
-    assert!(text.contains("are unavailable (v07: it is corrupt; v00: writes wait)"), "{text}");
+    let text = status_text(&state, &live);
+    assert!(text.contains("Group v07: It is corrupt.\n  Group v00: Writes wait."), "{text}");
 }
 
 #[test]
-fn failed_device_gives_one_warning() {
+fn failed_device_gives_one_finding() {
     let state = busy_cluster();
     let mut live = all_degraded(&state, IoSymptom::Slow);
     live.storage.faults.insert(device_on(N3, "/d").id, "it is missing".into());
     live.storage.unavailable.insert(state.catalog().groups()[&name("solo")].id, "it has 1 replica".into());
     live.faults.insert(volume(&state, "solo").id, "group solo is not open".into());
-    let parts = [
-        "node n3: device /d cannot be used",
-        "solo is unavailable: it has 1 replica",
-        "25 more are degraded",
-    ];
-    assert_one_warning(&state, &live, &parts);
+    let parts = ["/d", "Group solo: It has 1 replica.", "25 more are degraded"];
+    assert_one_finding(&state, &live, &parts);
 }
 
 #[test]
@@ -419,29 +485,29 @@ fn missing_device_that_keeps_a_replica_from_writes_is_explained() {
     propose(&mut state, group.owner, change).unwrap();
     let (device, mut live) = (state.devices().of_node(N3).next().unwrap().id, Live::default());
     live.storage.faults.insert(device, "it is missing".into());
-    let warnings = warnings(&state, &live);
+    let warnings = status_text(&state, &live);
     assert!(warnings.contains("takes no writes for group db"), "{warnings}");
     assert!(warnings.contains(&format!("device remove {device} --force")), "{warnings}");
 }
 
 #[test]
-fn full_pool_gives_one_warning() {
+fn full_pool_gives_one_finding() {
     let state = busy_cluster();
     let mut live = all_degraded(&state, IoSymptom::NoSpace);
-    (live.storage.low_space_percent, live.storage.low_space_nodes) = (Some(0), [N1, N2].into());
-    live.storage.free_bytes = [(N1, 0), (N2, 0)].into();
-    let parts = ["space is low on nodes n1, n2", "25 more fail for lack of space", "25 more are degraded"];
-    assert_one_warning(&state, &live, &parts);
+    live.storage.pools.insert(N2, PoolSpace { total_bytes: 1 << 30, is_low: true, ..PoolSpace::default() });
+    live.storage.free_bytes = [(N2, 0)].into();
+    let parts = ["pool of node n2", "25 more fail for lack of space", "25 more are degraded"];
+    assert_one_finding(&state, &live, &parts);
 }
 
 #[test]
-fn rebuild_and_partition_give_one_warning_each() {
+fn rebuild_and_partition_give_one_finding_each() {
     let state = busy_cluster();
     let live = Live { symptoms: Default::default(), ..all_degraded(&state, IoSymptom::Slow) };
-    assert_one_warning(&state, &live, &["and 25 more are degraded: 30 MiB"]);
+    assert_one_finding(&state, &live, &["and 24 more", "30 MiB"]);
     let (state, mut live) = (storage_cluster_of(9), Live::default());
     (2..=9).for_each(|node| live.set_unknown(NodeId(node), format!("node n{node} is unreachable")));
-    assert_one_warning(&state, &live, &["nodes n2, n3, n4, n5, n6 and 3 more"]);
+    assert_one_finding(&state, &live, &["Nodes n2, n3, n4, n5, n6 and 3 more"]);
 }
 
 #[test]

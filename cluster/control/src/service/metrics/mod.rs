@@ -11,6 +11,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 pub use self::credentials::CredentialMonitor;
+use ashlar_api::codes::cluster::NO_QUORUM;
+use ashlar_api::{Severity, StatusView};
 use ashlar_state::ApiErrorKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -31,6 +33,12 @@ struct RequestLabels {
     status: u16,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FindingLabels {
+    code: String,
+    severity: &'static str,
+}
+
 /// Counters of the control plane; clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct ControlMetrics {
@@ -38,6 +46,7 @@ pub struct ControlMetrics {
     moves: Family<MoveLabels, Counter>,
     requests: Family<RequestLabels, Counter>,
     quorum: Gauge,
+    findings: Family<FindingLabels, Gauge>,
     credentials: Arc<CredentialMonitor>,
 }
 
@@ -58,6 +67,8 @@ impl ControlMetrics {
         registry.register("ashlar_api_requests", "Requests to the API, by method and status", requests);
         let help = "1 if this node reaches a majority of the voting nodes";
         registry.register("ashlar_cluster_quorum", help, metrics.quorum.clone());
+        let help = "Findings of the cluster, by code and severity. The leader reports them; other nodes only no_quorum";
+        registry.register("ashlar_findings", help, metrics.findings.clone());
         metrics.credentials.register(registry);
         metrics
     }
@@ -67,9 +78,19 @@ impl ControlMetrics {
         &self.credentials
     }
 
-    /// Records the result of the read barrier that precedes a scrape.
-    pub fn set_quorum(&self, has_quorum: bool) {
+    /// Records the result of the read barrier that precedes a scrape, and the cluster's `status` if this node leads.
+    pub fn set_status(&self, has_quorum: bool, status: Option<&StatusView>) {
         self.quorum.set(has_quorum.into());
+        self.findings.clear();
+        let add = |code: &str, severity: Severity, count: u64| {
+            let labels = FindingLabels { code: code.to_owned(), severity: severity.as_str() };
+            self.findings.get_or_create(&labels).inc_by(count.cast_signed());
+        };
+        add(NO_QUORUM.code, NO_QUORUM.severity, (!has_quorum).into());
+        if let Some(status) = status.filter(|_| has_quorum) {
+            status.findings.iter().for_each(|it| add(&it.code, it.severity, 1));
+            status.omitted_findings.iter().for_each(|it| add(&it.code, it.severity, it.count));
+        }
     }
 
     pub(crate) fn count_action(&self, action: &'static str, error: Option<ApiErrorKind>) {

@@ -26,7 +26,7 @@
 pub(super) mod devices;
 pub(super) mod transfer;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -177,10 +177,6 @@ pub struct LiveStorage {
     pub scrubs: BTreeMap<GroupId, ScrubView>,
     /// Bytes of garbage that compaction can reclaim.
     pub reclaimable_bytes: u64,
-    /// Free space available to hosts, in percent, if it is low.
-    pub low_space_percent: Option<u8>,
-    /// The nodes whose space is low.
-    pub low_space_nodes: BTreeSet<NodeId>,
     /// Free and reclaimable bytes without reserves and thick reservations, by node. Not for [`Scope::Objects`].
     ///
     /// [`Scope::Objects`]: super::Scope::Objects

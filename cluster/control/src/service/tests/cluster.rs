@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 use futures_lite::future::zip;
 
-use super::model::{Cluster, Objects, simulate};
+use super::model::{Cluster, FINDING_BYTES, Objects, simulate};
 use super::{DISK_FULL, sleep_ms, wait_until};
 use crate::service::*;
 use ashlar_api::{Health, Phase};
@@ -59,10 +59,11 @@ fn any_node_accepts_commands_and_reports_for_all() {
         let status = status_view(&state, &control.live(&state, Scope::All).await, None, Phase::Ready);
         assert_eq!((status.health, status.counts.connections, status.counts.devices), (Health::Ok, 3, 3));
 
-        // This report takes several pages.
-        cluster.process(1).model.warning_bytes.set(2_500_000);
+        // This report takes several pages, and its receiver bounds the findings.
+        cluster.process(1).model.findings.set(250);
         let live = control.live(&state, Scope::volume(volume.id)).await;
-        assert_eq!(live.warnings[0].len(), "node b: ".len() + 2_500_000);
+        assert_eq!((live.findings.len(), live.omitted_findings[0].count), (20, 230));
+        assert!(live.findings[0].cause.len() < FINDING_BYTES);
 
         control.submit(Action::DeleteSnapshot { snapshot: snapshot_name("db@a") }).await.unwrap();
         control.submit(Action::DeleteVolume { volume: volume_name("db") }).await.unwrap();
@@ -142,7 +143,7 @@ fn revocation_succeeds_only_if_no_gateway_can_still_admit_the_host() {
         }
         let state = control.state();
         let status = status_view(&state, &control.live(&state, Scope::Summary).await, None, Phase::Ready);
-        assert!(status.warnings.iter().any(|it| it.contains("Node c may not have the latest access rules")));
+        assert!(status.findings[0].impact.concat().contains("hosts whose access was revoked"), "{status:?}");
         cluster.isolate(2, false);
         cluster.converge().await;
         close().await.unwrap();

@@ -76,7 +76,9 @@ fn maintenance_postpones_healing_until_it_expires() {
         sleep_ms(&cluster.env, 30_000).await;
         assert!(group().replica_nodes.contains(&spare) && voters(&control).await.contains(&spare));
         let state = control.state();
-        let rebuild = rebuild_view(&state, &control.live(&state, Scope::Summary).await, 0).unwrap();
+        let rebuild = status_view(&state, &control.live(&state, Scope::Summary).await, None, Phase::Ready)
+            .rebuild
+            .unwrap();
         assert_eq!((rebuild.groups, rebuild.causes), (1, vec!["heal".to_owned()]));
     });
 }

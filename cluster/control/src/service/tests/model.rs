@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::{DISK_FULL, sleep_ms, wait_until};
 use crate::service::*;
 use crate::store::Store;
-use ashlar_api::Phase;
+use ashlar_api::{Finding, Phase, codes};
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::{Rng, Spawn};
 use ashlar_member::testing::MemoryDisk;
@@ -20,6 +20,9 @@ use ashlar_state::testing::name;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Event, GroupId, Name, NewDevice, Policy, Reason, State, VolumeId,
 };
+
+/// The length of the cause of each finding that the model reports.
+pub const FINDING_BYTES: usize = 10_000;
 
 /// The contents of a node's devices, which survive crashes. The data of groups that span nodes is not modelled.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -68,8 +71,8 @@ pub struct Model {
     pub resyncs: Cell<u32>,
     /// The groups whose replicas were deleted.
     pub deleted_replicas: RefCell<Vec<GroupId>>,
-    /// The size of a warning in each report, in bytes.
-    pub warning_bytes: Cell<usize>,
+    /// The number of findings in each report.
+    pub findings: Cell<usize>,
 }
 
 impl Model {
@@ -182,8 +185,9 @@ impl DataPlane for Model {
         }
         let counts = VolumeCounts { reads: 3, ..VolumeCounts::default() };
         let io = self.open.borrow().iter().map(|id| (*id, counts.clone())).collect();
-        let warnings = (self.warning_bytes.get() > 0).then(|| "w".repeat(self.warning_bytes.get()));
-        Box::pin(async { Live { io, connections: 1, warnings: Vec::from_iter(warnings), ..Live::default() } })
+        let finding = || Finding::new(&codes::node::LINK_SLOW, "b", "w".repeat(FINDING_BYTES));
+        let findings = std::iter::repeat_with(finding).take(self.findings.get()).collect();
+        Box::pin(async { Live { io, connections: 1, findings, ..Live::default() } })
     }
 }
 

@@ -217,7 +217,10 @@ fn report_of_a_hung_data_plane_times_out() {
         let state = bench.control.state();
         assert_eq!(bench.control.live(&state, Scope::All).await, Live { connections: 1, ..Live::default() });
         bench.node.live_hangs.set(true);
-        assert!(bench.control.live(&state, Scope::All).await.warnings[0].contains("did not answer"));
+        assert!(
+            bench.control.live(&state, Scope::All).await.unknown[&state.local_node()]
+                .contains("did not answer")
+        );
         bench.create("a").await.unwrap();
     });
 }

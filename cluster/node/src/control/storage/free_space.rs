@@ -87,11 +87,6 @@ impl<P: Platform> FreeSpace<P> {
         }
     }
 
-    /// Returns the free share of the last measurement in percent, if it was low.
-    pub fn low_percent(&self) -> Option<u8> {
-        self.gauge.low_percent()
-    }
-
     /// Returns the last measurement, unless the node has had no device.
     pub fn last(&self) -> Option<PoolSpace> {
         let Space { total_bytes, free_bytes, threshold_bytes, is_low } = self.gauge.last.get();
@@ -260,11 +255,6 @@ impl Gauge {
         self.last.set(Space { total_bytes, free_bytes, threshold_bytes, is_low });
         self.last.get()
     }
-
-    fn low_percent(&self) -> Option<u8> {
-        let space = self.last.get();
-        space.is_low.then(|| (space.free_bytes / (space.total_bytes / 100).max(1)) as u8)
-    }
 }
 
 #[cfg(test)]
@@ -276,15 +266,12 @@ mod tests {
         let gauge = Gauge::new(20);
         let is_low = |free_bytes| gauge.update(1000, free_bytes).is_low;
         assert_eq!([500, 200, 199, 201, 199, 249].map(is_low), [false, false, true, true, true, true]);
-        assert_eq!(gauge.low_percent(), Some(24));
         assert_eq!([250, 201, 0].map(is_low), [false, false, true]);
-        assert_eq!(gauge.low_percent(), Some(0));
     }
 
     #[test]
     fn a_threshold_of_zero_disables_the_warning() {
         let gauge = Gauge::new(0);
         assert!(!gauge.update(1000, 0).is_low);
-        assert_eq!(gauge.low_percent(), None);
     }
 }

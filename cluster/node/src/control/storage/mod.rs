@@ -412,9 +412,7 @@ impl<P: Platform> NodeStorage<P> {
         live.faults.extend(self.missing_devices.causes());
         live.backends = self.disks.backends();
         live.hardware = self.disks.hardware();
-        live.low_space_percent = self.free_space.low_percent();
         let node = self.control.state().local_node();
-        live.low_space_nodes.extend(live.low_space_percent.map(|_| node));
         live.pools.extend(self.free_space.last().map(|pool| (node, pool)));
         if only.is_none() {
             live.free_bytes

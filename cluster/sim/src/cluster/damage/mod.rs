@@ -5,7 +5,7 @@
 //! what the nodes report. Call [`prepare_loss`] before destroying a disk or a node.
 
 pub mod scripts;
-mod survey;
+pub(super) mod survey;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

@@ -17,6 +17,7 @@ pub(super) mod filler;
 pub(super) mod plan;
 pub mod regressions;
 pub mod scripts;
+pub mod watch;
 
 use std::time::Duration;
 

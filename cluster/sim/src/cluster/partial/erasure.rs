@@ -3,10 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_api::codes;
 use ashlar_sim::{Crash, DiskGeometry, Failure, Report};
 use ashlar_state::ErasureCode;
 
-use crate::cluster::directed::{Measured, Script, run_adjusted};
+use crate::cluster::directed::{Measured, run_adjusted};
 use crate::cluster::healing::checks::{await_exact_chunks, await_repair};
 use crate::cluster::healing::scripts::destroy;
 use crate::nodes::Planted;
@@ -18,9 +19,6 @@ const HICCUP: Duration = Duration::from_millis(600);
 /// The number of slots of a device that a test fills, and the data of one shard index, which fills it to about 2/3.
 const SMALL_SLOTS: u64 = 64;
 const SHARD_BYTES: u64 = 6 << 20;
-
-/// Part of the warning about undersized stripes.
-const WARNING: &str = "written with shards missing";
 
 fn code(text: &str) -> ErasureCode {
     ErasureCode::parse(text).expect("a valid code")
@@ -74,7 +72,7 @@ pub enum Outage {
 }
 
 /// Overwrites more of a group than fits as replicas while m nodes are down, and then follows the advice of the
-/// warning. Measures the slowest write after the loss has been noticed.
+/// finding. Measures the slowest write after the loss has been noticed.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -101,14 +99,12 @@ pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
         bed.sleep(Duration::from_secs(3)).await;
 
         filler.overwrite(512 << 10).await;
-        let early = warnings(script).await;
-        script.ensure("status", !early.contains(WARNING), format!("replicas would fit: {early}")).await;
+        let observer = bed.any_ready().expect("a node is up");
+        let early = observer.status().await.expect("the node stays up").findings;
+        let is_premature = early.iter().any(|it| it.is(&codes::data::STRIPES_UNDERSIZED));
+        script.ensure("status", !is_premature, format!("replicas would fit: {early:?}")).await;
         let slowest = filler.overwrite(data_bytes).await;
-        let late = warnings(script).await;
-        let names_nodes = down.iter().all(|it| late.contains(&format!("node {}", it.name)));
-        script
-            .ensure("status", late.contains(WARNING) && late.contains("Restore node") && names_nodes, late)
-            .await;
+        let remedy = bed.await_remedy(observer, &codes::data::STRIPES_UNDERSIZED, 1).await;
         filler.verify().await;
 
         if outage == Outage::OneIsReplaced {
@@ -124,14 +120,8 @@ pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
         filler.overwrite(1 << 20).await;
         await_repair(bed).await;
         await_exact_chunks(bed).await;
-        let healed = warnings(script).await;
-        script.ensure("status", !healed.contains(WARNING), healed).await;
+        bed.follow(observer, remedy, &[]).await;
         filler.verify().await;
         slowest
     })
-}
-
-async fn warnings(script: &Script) -> String {
-    let machine = script.bed.any_ready().expect("a node is up");
-    machine.status().await.expect("the node stays up").warnings.join("; ")
 }

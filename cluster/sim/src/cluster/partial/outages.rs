@@ -24,7 +24,7 @@ impl Script {
         self.ensure(
             "health",
             status.health == expected,
-            format!("{:?}: {:?}", status.health, status.warnings),
+            format!("{:?}: {:?}", status.health, status.findings),
         )
         .await;
     }

@@ -66,14 +66,19 @@ impl Script {
         }
     }
 
-    /// Waits until the status is not healthy, and mentions all of `words`.
-    async fn await_warning(&self, words: &[&str]) {
+    /// Waits until the status on `machine` blames a device of that machine for the health.
+    async fn await_device_finding(&self, machine: &Machine) {
+        let state = machine.state().expect("the node is up");
+        let is_blamed = |it: &ashlar_api::Finding| {
+            it.severity > ashlar_api::Severity::Warning
+                && state.local_devices().any(|device| device.id.to_string() == it.subject.name)
+        };
         let named = async {
-            while !self.bed.problem().await.is_some_and(|it| words.iter().all(|word| it.contains(word))) {
+            while !machine.status().await.is_some_and(|it| it.findings.iter().any(is_blamed)) {
                 self.bed.sleep(Duration::from_millis(300)).await;
             }
         };
-        self.bed.in_time(&format!("waiting for a warning with {words:?}"), named).await;
+        self.bed.in_time("waiting for a finding about the device", named).await;
     }
 
     fn incarnations(&self) -> Vec<Option<u64>> {
@@ -244,7 +249,7 @@ pub fn faulty_device(test: &str, seed: u64, victim: Victim, fault: DeviceFault) 
                 }
             }
             script.snapshot_everywhere("early").await;
-            script.await_warning(&[victim.name.as_str(), &victim.bays.path_of(disk)]).await;
+            script.await_device_finding(&victim).await;
             bed.in_time("the healing", bed.wait_until(|| script.group().nodes().all(|it| it != node))).await;
             script.snapshot_everywhere("late").await;
         };

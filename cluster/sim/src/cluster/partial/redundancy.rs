@@ -290,11 +290,10 @@ pub fn no_stand_in(test: &str, seed: u64) -> Measured {
         let outage = async {
             victim.crash(Crash::Power);
             probes.progress().await;
-            victim.set_member(false);
-            let problem = bed.problem().await.unwrap_or_default();
-            victim.set_member(true);
-            let is_true = problem.starts_with("Degraded") && problem.contains("writing a single copy: 1");
-            script.ensure("status", is_true, problem).await;
+            let status = other.status().await.expect("the node is up");
+            let is_true = status.health == ashlar_api::Health::Degraded
+                && status.findings.iter().any(|it| it.subject.name == victim.name.as_str());
+            script.ensure("status", is_true, format!("{:?}", status.findings)).await;
             victim.start();
             bed.await_health().await;
         };

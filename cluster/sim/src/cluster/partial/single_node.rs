@@ -36,17 +36,6 @@ async fn add_device(script: &Script, path: &str) {
     script.submit(Action::AddDevice(new)).await;
 }
 
-/// Waits until a warning contains `text`. That takes no write of the control state.
-async fn await_local_warning(script: &Script, text: &str) {
-    let (bed, machine) = (&script.bed, &script.bed.machines[0]);
-    let warned = async {
-        while !machine.status().await.is_some_and(|it| it.warnings.iter().any(|line| line.contains(text))) {
-            bed.sleep(Duration::from_millis(300)).await;
-        }
-    };
-    bed.in_time(&format!("waiting for a warning with {text:?}"), warned).await;
-}
-
 /// Restarts the node without one of two devices. The attempts to open the group must commit no epoch.
 ///
 /// # Errors
@@ -61,7 +50,9 @@ pub fn refused_group(test: &str, seed: u64) -> Measured {
         machine.crash(Crash::Power);
         let path = machine.bays.unplug(&bed.control, disk);
         machine.start();
-        await_local_warning(script, "has 1 replica").await;
+        bed.await_finding(&machine, &codes::devices::DEVICE_MISSING).await;
+        let health = machine.why(script.tenant.name()).await.map(|why| why.health);
+        script.ensure("health", health == Some(ashlar_api::Health::Unavailable), format!("{health:?}")).await;
         bed.sleep(RETRY_TIME).await;
         script.ensure("epochs", epoch() == before, format!("epoch {before} became {}", epoch())).await;
         machine.bays.plug(&path, disk);

@@ -5,18 +5,17 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_api::{ExplanationView, Health, StatusView, codes};
+use ashlar_api::{Definition, ExplanationView, Finding, Health, StatusView, codes};
 use ashlar_config::Bytes;
-use ashlar_control::service::{Scope, explanation_view, status_view};
 use ashlar_env::timeout::within;
-use ashlar_sim::Crash;
 use ashlar_sim::conformance::join_all;
-use ashlar_state::{Action, Name, NodeRole, QosChange};
+use ashlar_sim::{Crash, DiskGeometry};
+use ashlar_state::{Action, DEVICE_BYTES_MIN, Name, NodeRole, QosChange};
 use futures_lite::future::{or, zip};
 
 use crate::cluster::directed::{Measured, Script, Victim, group_plan, run, run_adjusted};
 use crate::cluster::testbed::Cut;
-use crate::host::{Answer, Multipath, Request};
+use crate::host::{Answer, Multipath, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
@@ -39,22 +38,18 @@ impl Report {
         [self.status.health, self.why.health]
     }
 
-    fn says(&self, text: &str) -> bool {
-        self.status.warnings.iter().chain(&self.why.reasons).any(|sentence| sentence.contains(text))
+    /// Returns the first finding of `definition` about the group.
+    fn find(&self, definition: &Definition) -> Option<&Finding> {
+        self.why.findings.iter().find(|finding| finding.is(definition))
     }
 }
 
-/// Asks `machine` about the cluster and about the volume of `group`.
+/// Asks `machine` about the cluster and about `group`.
 async fn ask(script: &Script, machine: &Machine, group: &Name) -> Report {
-    let group = group.clone();
-    let report = machine.call(async move |control| {
-        let state = control.state();
-        let live = control.live(&state, Scope::Summary).await;
-        let volume =
-            state.catalog().volumes_of(&group).find(|it| !it.is_base()).expect("the group has a volume");
-        let why = explanation_view(&state, &live, None, volume);
-        Report { status: status_view(&state, &live, None, control.phase()), why }
-    });
+    let report = async {
+        let (status, why) = zip(machine.status(), machine.why(group)).await;
+        Some(Report { status: status?, why: why? })
+    };
     match within(&script.bed.env, ANSWER, report).await.flatten() {
         Some(report) => report,
         None => script.bed.fail("status", format!("{} does not answer", machine.name)).await,
@@ -63,7 +58,7 @@ async fn ask(script: &Script, machine: &Machine, group: &Name) -> Report {
 
 async fn expect(script: &Script, report: &Report, condition: bool) {
     let Report { status, why } = report;
-    let message = format!("{:?}: {:#?} {why:#?}", status.health, status.warnings);
+    let message = format!("{:?}: {:#?} {why:#?}", status.health, status.findings);
     tracing::info!("{message}");
     script.ensure("health", condition, message).await;
 }
@@ -111,14 +106,21 @@ pub fn stuck_write(test: &str, seed: u64) -> Measured {
         let observe = async {
             bed.sleep(DETECTION).await;
             let report = ask(script, &others[1], script.tenant.name()).await;
-            let stuck = report.why.reasons.iter().find(|reason| reason.contains("is stuck"));
-            let names_both =
-                stuck.is_some_and(|it| [&owner, &others[0]].iter().all(|at| it.contains(at.name.as_str())));
-            expect(script, &report, report.health() == [Health::Unavailable; 2] && names_both).await;
+            let is_stuck = report.find(&codes::data::IO_BLOCKED).is_some();
+            expect(script, &report, report.health() == [Health::Unavailable; 2] && is_stuck).await;
+            let remedy = bed.await_remedy(&others[1], &codes::data::IO_BLOCKED, 1).await;
             set_hung(false);
+            remedy
         };
-        zip(script.write(&link, 0), observe).await;
-        recovery(script).await
+        let ((), blocked) = zip(script.write(&link, 0), observe).await;
+        let follow = async {
+            let disturbed = bed.await_remedy(&others[1], &codes::data::IO_DISTURBED, 1).await;
+            bed.follow(&others[1], blocked, &[]).await;
+            bed.follow(&others[1], disturbed, &[]).await;
+        };
+        let (time, ()) = zip(recovery(script), follow).await;
+        script.audit().await;
+        time
     })
 }
 
@@ -198,7 +200,8 @@ pub fn lost_base(test: &str, seed: u64) -> Measured {
         script.submit(set_policy(&clone, Some(3), Some(1))).await;
         bed.await_health().await;
         let report = ask(script, &gateway, &clone).await;
-        expect(script, &report, report.health() == [Health::Ok; 2] && report.says("less redundant")).await;
+        expect(script, &report, report.health() == [Health::Ok; 2]).await;
+        let weak = bed.why(&clone).await_remedy(&gateway, &codes::data::WEAK_CLONE_ORIGIN, 1).await;
 
         let host = script.tenant.new_host_on(bed.env.clone(), script.tenant.any_protocol(), &model).await;
         let host = host.with(Multipath::default());
@@ -207,21 +210,33 @@ pub fn lost_base(test: &str, seed: u64) -> Measured {
         bed.sleep(Duration::from_secs(3)).await;
         // No host has noticed yet.
         let report = ask(script, &gateway, &clone).await;
-        let is_named = report.says(&format!("from group {}, which is unavailable", script.tenant.name()));
-        expect(script, &report, report.health() == [Health::Unavailable; 2] && is_named).await;
+        expect(script, &report, report.health() == [Health::Unavailable; 2]).await;
+        let remedies = [
+            bed.await_remedy(&gateway, &codes::cluster::NEEDED_NODE_DOWN, 1).await,
+            bed.why(script.tenant.name()).await_remedy(&gateway, &codes::data::GROUP_UNAVAILABLE, 1).await,
+            bed.why(&clone).await_remedy(&gateway, &codes::data::DEPENDENCY_IMPAIRED, 1).await,
+        ];
         // No other owner of the clone could do better.
         let epoch = bed.group(&clone).map(|it| it.epoch);
         let answer = link.send(&Request::Read(lba)).await;
         script.ensure("deposed", bed.group(&clone).map(|it| it.epoch) == epoch, "the clone has moved").await;
         script.ensure("status", !matches!(answer, Answer::Data(_)), "an inherited block is readable").await;
         let report = ask(script, &gateway, &clone).await;
-        expect(script, &report, report.says(&format!("errors on node {}", gateway.name))).await;
+        expect(script, &report, report.find(&codes::data::IO_BLOCKED).is_some()).await;
 
         base.start();
         let time = recovery(script).await;
         let result = script.link(&host, &gateway).await.read(lba).await;
         script
             .ensure("status", result.is_ok(), format!("the health is ok, but a read fails: {result:?}"))
+            .await;
+        for remedy in remedies.into_iter().chain([weak]) {
+            bed.follow(&gateway, remedy, &[]).await;
+        }
+        base.crash(Crash::Power);
+        let result = script.link(&host, &gateway).await.read(lba).await;
+        script
+            .ensure("status", result.is_ok(), format!("the flattened clone needs its base: {result:?}"))
             .await;
         time
     })
@@ -259,8 +274,8 @@ pub fn last_replica(test: &str, seed: u64, is_stale: bool) -> Measured {
         let replica = report.why.replicas.iter().find(|replica| replica.node == survivor.name.as_str());
         let is_true = report.health() == [Health::Unavailable; 2]
             && replica.is_some_and(|it| it.stale == is_stale && it.complete != is_stale)
-            && report.says("--min-replicas") != is_stale
-            && !report.says("was lost");
+            && report.find(&codes::data::TOO_FEW_REPLICAS).is_some() != is_stale
+            && !report.status.findings.iter().any(|it| it.is(&codes::cluster::NODE_DOWN));
         expect(script, &report, is_true).await;
         if !is_stale {
             script.submit(set_policy(name, None, Some(1))).await;
@@ -293,7 +308,7 @@ pub fn loss_during_a_move(test: &str, seed: u64) -> Measured {
         owner.crash(Crash::Power);
         replica.start();
         let advised = async {
-            while !ask(script, &stand_in, name).await.says("--min-replicas 1") {
+            while ask(script, &stand_in, name).await.find(&codes::data::TOO_FEW_REPLICAS).is_none() {
                 bed.sleep(POLL_INTERVAL).await;
             }
         };
@@ -308,6 +323,47 @@ pub fn loss_during_a_move(test: &str, seed: u64) -> Measured {
         let time = bed.now().since(began);
         filler.verify().await;
         script.audit().await;
+        time
+    })
+}
+
+/// Hot-removes the disk of a pass-through volume that has a write in its cache. The flushed data must survive.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn removed_pass_through_disk(test: &str, seed: u64) -> Measured {
+    const PATH: &str = "/dev/image";
+    let adjust = |_: &mut [NodePlan], plan: &mut GroupPlan| *plan = group_plan(1, 1, 1);
+    run_adjusted(test, seed, 1, Planted::default(), adjust, async |script| {
+        let bed = &script.bed;
+        let machine = &bed.machines[0];
+        let geometry =
+            DiskGeometry { size_bytes: DEVICE_BYTES_MIN, volatile_cache: true, ..machine.plan.disk };
+        let disk = bed.control.disk("image", geometry);
+        machine.bays.plug(PATH, disk);
+        let mut tenant = bed.tenant("raw", group_plan(1, 1, 1), Tolerance::default());
+        let volume = bed.in_time("creating the volume", tenant.set_up_pass_through(PATH, 4096)).await;
+        let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), &volume).await;
+        let host = host.with(Multipath::default());
+        let send = async |request: Request| script.link(&host, machine).await.send(&request).await;
+        send(Request::Write(0, vec![1; 4096])).await;
+        // A shutdown flushes the cache.
+        machine.shut_down().await;
+        machine.crash(Crash::Process);
+        machine.start();
+        bed.await_health().await;
+        let link = script.link(&host, machine).await;
+        link.send(&Request::Write(1, vec![2; 4096])).await;
+        machine.bays.unplug(&bed.control, disk);
+        link.send(&Request::Read(1)).await;
+        drop(link);
+
+        let remedy = bed.await_remedy(machine, &codes::data::PASS_THROUGH_FAILED, 1).await;
+        machine.bays.plug(PATH, disk);
+        bed.follow(machine, remedy, &[]).await;
+        let time = recovery(script).await;
+        let answer = send(Request::Read(0)).await;
+        script.ensure("data", answer == Answer::Data(vec![1; 4096]), format!("{answer:?}")).await;
         time
     })
 }

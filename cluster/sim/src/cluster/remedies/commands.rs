@@ -4,7 +4,7 @@
 //! and has no logic of its own.
 
 use ashlar_control::service::ControlHandle;
-use ashlar_state::ApiError;
+use ashlar_state::{Action, ApiError, ApiErrorKind, Name, VolumeName};
 
 /// Runs the command that consists of `words`, starting with `ashlar`.
 pub(super) async fn run(control: &ControlHandle, words: &[String]) -> Result<(), ApiError> {
@@ -27,6 +27,43 @@ pub(super) async fn run(control: &ControlHandle, words: &[String]) -> Result<(),
         }
         ["device", "add", path, "--node", node] => {
             control.add_device_on(Some(node_id(node)), path.into(), None, false).await.map(drop)
+        }
+        ["node", "maintenance", node, "--end"] => {
+            control.submit(Action::SetMaintenance { node: node_id(node), until_ms: None }).await.map(drop)
+        }
+        ["node", "drain", node, "--cancel"] => {
+            control.submit(Action::DrainNode { node: node_id(node), draining: false }).await.map(drop)
+        }
+        ["node", "remove", node, "--force"] => control.remove_node(node_id(node), true).await,
+        ["node", "remove", node] => match control.remove_node(node_id(node), false).await {
+            // The command line then drains the node. No remedy removes a node that has replicas to wait for.
+            Err(error) if error.kind == ApiErrorKind::InUse => {
+                control.submit(Action::DrainNode { node: node_id(node), draining: true }).await?;
+                control.remove_node(node_id(node), false).await
+            }
+            result => result,
+        },
+        ["group", "set", group, "--min-replicas", count] => {
+            let action = Action::SetGroupPolicy {
+                group: Name::parse(group).expect("the remedy names a group"),
+                compression: None,
+                replicas: None,
+                erasure_code: None,
+                min_replicas: Some(count.parse().expect("the remedy has a number")),
+                failure_domain: None,
+            };
+            control.submit(action).await.map(drop)
+        }
+        ["volume", "flatten", volume] => {
+            let volume = VolumeName::parse(volume).expect("the remedy names a volume");
+            control.submit(Action::FlattenVolume { volume }).await.map(drop)
+        }
+        ["volume", "reopen", volume] => {
+            let volume = VolumeName::parse(volume).ok().and_then(|name| state.catalog().volume(&name));
+            control
+                .submit(Action::ReopenVolume { volume: volume.expect("the remedy names a volume").id })
+                .await
+                .map(drop)
         }
         _ => panic!("the simulated operator does not know the command {words:?}"),
     }

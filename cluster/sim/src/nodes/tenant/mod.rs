@@ -227,10 +227,15 @@ impl Tenant {
 
     /// Waits until every volume has acknowledged a write, and then reads and checks all its blocks.
     pub async fn probe(&self) {
+        self.write_once().await;
+        self.audit().await;
+    }
+
+    /// Waits until every volume has acknowledged a write.
+    pub async fn write_once(&self) {
         for volume in self.volumes.values() {
             self.new_host(&volume.model).await.write_once().await;
         }
-        self.audit().await;
     }
 
     /// Reads and checks all blocks of all volumes.

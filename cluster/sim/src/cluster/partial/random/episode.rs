@@ -127,7 +127,7 @@ impl<'a> Episode<'a> {
             bed.sleep(STATUS_INTERVAL).await;
             let began = bed.now();
             let status = within(&bed.env, STATUS_TIMEOUT, witness.status()).await;
-            let Some(Some(StatusView { health, warnings, .. })) = status else {
+            let Some(Some(StatusView { health, findings, .. })) = status else {
                 return self.fail("health", format!("{} does not report its status", witness.name)).await;
             };
             // Only the hosts count that have waited during the whole request.
@@ -144,13 +144,8 @@ impl<'a> Episode<'a> {
                 Health::Unavailable => None,
             };
             if let Some(host) = contradiction {
-                let message = format!("{host}, but {} reports {health:?}: {warnings:?}", witness.name);
+                let message = format!("{host}, but {} reports {health:?}: {findings:?}", witness.name);
                 return self.fail("health", message).await;
-            }
-            if health != Health::Ok && warnings.is_empty() {
-                return self
-                    .fail("health", format!("{} reports {health:?} without a warning", witness.name))
-                    .await;
             }
         }
         std::future::pending().await

@@ -1,0 +1,128 @@
+//! The findings about one group or volume. They describe its state; `causes` relates that state to nodes and devices.
+
+use super::dependencies::{dependency_findings, weak_base_finding};
+use super::redundancy::{Outage, Redundancy};
+use super::symptoms::io_finding;
+use super::{listing, own_health, sentence};
+use crate::service::Live;
+use ashlar_api::codes::data;
+use ashlar_api::{Finding, Health, bound_findings, codes};
+use ashlar_state::{Group, Name, State, Volume};
+
+/// Returns the findings about a group, about its volumes, and about the groups that it reads from.
+pub(in crate::service) fn group_findings(
+    state: &State,
+    live: &Live,
+    name: &Name,
+    group: &Group,
+) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(own_finding(state, live, name, group));
+    findings.extend(undersized_finding(state, live, name, group));
+    findings.extend(dependency_findings(state, live, name));
+    findings.extend(state.catalog().volumes_of(name).flat_map(|volume| volume_findings(state, live, volume)));
+    bound_findings(&mut findings, &mut Vec::new());
+    findings
+}
+
+/// Returns the findings about one volume. Those about its redundancy belong to its group.
+pub(in crate::service) fn volume_findings(state: &State, live: &Live, volume: &Volume) -> Vec<Finding> {
+    io_finding(state, live, volume).into_iter().chain(weak_base_finding(state, volume)).collect()
+}
+
+fn own_finding(state: &State, live: &Live, name: &Name, group: &Group) -> Option<Finding> {
+    match own_health(state, live, name, group) {
+        Health::Ok => None,
+        Health::Degraded => Some(degraded_finding(live, name, group)),
+        Health::Unavailable => Some(outage_finding(state, live, name, group)),
+    }
+}
+
+/// Describes a group that is unavailable.
+pub(super) fn outage_finding(state: &State, live: &Live, name: &Name, group: &Group) -> Finding {
+    let owner = state.membership().node_name(group.owner);
+    let unavailable = |reason: &str| {
+        Finding::new(&data::GROUP_UNAVAILABLE, name, format!("Group {name} is unavailable. {reason}"))
+    };
+    let reported = live.storage.unavailable.get(&group.id).map(|reason| sentence(reason));
+    let redundancy = Redundancy::of(state, live, group);
+    if let Some(outage) = redundancy.outage().filter(|_| group.spans_nodes()) {
+        let mut finding = unavailable(&redundancy.explain(outage));
+        if outage == Outage::BelowMinimum && !group.is_unconfirmed {
+            finding = Finding::new(&data::TOO_FEW_REPLICAS, name, finding.cause)
+                .parameter("replicas", redundancy.usable_replicas().count());
+        }
+        // The owner may know of a second cause.
+        finding.impact.extend(reported);
+        return finding;
+    }
+    if !state.master_keys().can_open(group.owner, group) {
+        let cause = format!("Node {owner} lacks the master key of group {name}.");
+        return Finding::new(&codes::security::MASTER_KEY_MISSING, owner, cause)
+            .at_least(ashlar_api::Severity::Unavailable);
+    }
+    if let Some(reason) = reported {
+        return unavailable(&reason);
+    }
+    if live.unknown.contains_key(&group.owner)
+        || live.storage.is_incomplete && group.owner == state.local_node()
+        || !state.membership().has_live_owner(group)
+    {
+        return unavailable(&format!("Its owner, node {owner}, is down or has not reported."));
+    }
+    let mut volumes = state.catalog().volumes_of(name);
+    let closed =
+        volumes.find_map(|volume| Some(closed_volume_finding(state, volume, live.faults.get(&volume.id)?)));
+    closed.unwrap_or_else(|| unavailable(&format!("Node {owner} has too few working devices.")))
+}
+
+/// Describes a volume that its node cannot serve because of `fault`.
+pub(super) fn closed_volume_finding(state: &State, volume: &Volume, fault: &str) -> Finding {
+    let node = state.membership().node_name(state.catalog().owner_of(volume));
+    let (definition, reason) = match &volume.failure {
+        Some(failure) => (&data::PASS_THROUGH_FAILED, failure.as_str()),
+        None => (&data::VOLUME_UNAVAILABLE, fault),
+    };
+    let cause = format!("Node {node} cannot serve volume {}. {}", volume.name, sentence(reason));
+    Finding::new(definition, &volume.name, cause)
+}
+
+/// Describes a group that is degraded.
+pub(super) fn degraded_finding(live: &Live, name: &Name, group: &Group) -> Finding {
+    if group.is_spreading() {
+        let cause = format!("Group {name} is being copied into its new failure domain.");
+        Finding::new(&data::GROUP_REBUILDING, name, cause)
+    } else if live.storage.rebuilds.contains_key(&group.id) {
+        Finding::new(&data::GROUP_REBUILDING, name, format!("Group {name} is being rebuilt."))
+    } else {
+        Finding::new(&data::GROUP_DEGRADED, name, format!("Group {name} lacks a replica or a shard."))
+    }
+}
+
+/// Returns a finding if the group has written stripes with shards missing.
+pub(super) fn undersized_finding(state: &State, live: &Live, name: &Name, group: &Group) -> Option<Finding> {
+    let stripes = live.storage.undersized_stripes.get(&group.id)?;
+    let mut cause = format!("Group {name} has written {stripes} of its stripes with shards missing.");
+    let absent = group.shard_nodes.iter().filter(|node| !super::has_usable_replicas(state, live, **node));
+    let absent: Vec<_> = absent.map(|node| state.membership().node_name(*node)).collect();
+    if !absent.is_empty() {
+        cause += &format!(" The shards on {} cannot be written.", listing("node", absent));
+    }
+    let finding = Finding::new(&data::STRIPES_UNDERSIZED, name, cause);
+    Some(finding.impact("These stripes survive fewer failures, possibly none."))
+}
+
+/// Returns true if the owner of every group has reported that all replicas and shards are complete.
+///
+/// The absence of a finding is not enough: a group that changes its owner during the report is in no node's part of it.
+pub(in crate::service) fn has_full_redundancy(state: &State, live: &Live) -> bool {
+    let mut groups = state.catalog().groups().iter().filter(|(name, _)| state.catalog().has_log_volume(name));
+    groups.all(|(name, group)| {
+        // A failover and the check before a maintenance go by the control state, which trails the owner.
+        let is_recorded = state.lanes().stale_replicas(group) == 0
+            && group.usage.incomplete == 0
+            && group.usage.incomplete_shards == 0;
+        live.storage.groups.contains_key(&group.id)
+            && own_health(state, live, name, group) == Health::Ok
+            && (is_recorded || !group.spans_nodes())
+    })
+}
