@@ -28,10 +28,10 @@ tests:
       - alertname: AshlarNoQuorum
         eval_time: 21m
         exp_alerts:
-          - exp_labels: { severity: critical, job: "east", instance: "a" }
+          - exp_labels: { severity: critical, code: no_quorum, job: "east", instance: "a" }
             exp_annotations:
               summary: "a has no quorum"
-              description: "Restore the nodes that `ashlar status` lists as unreachable."
+              description: "Restore the nodes that `ashlar status` lists as unreachable. Details: `ashlar explain no_quorum`."
   - interval: 1m
     input_series:
       - series: up{job="east", instance="a"}
@@ -88,7 +88,7 @@ tests:
           - exp_labels: { severity: warning, job: "east", member: "c" }
             exp_annotations:
               summary: "Node c is down"
-              description: "Restart it, or remove it if it is lost for good."
+              description: "Start the node. `ashlar status` says whether it is safe to remove."
   - interval: 1m
     input_series:
       - series: ashlar_data_path_up{job="east", instance="a"}
@@ -98,67 +98,64 @@ tests:
       - alertname: AshlarDataPathDown
         eval_time: 22m
         exp_alerts:
-          - exp_labels: { severity: critical, job: "east", instance: "a" }
+          - exp_labels: { severity: critical, code: reactor_hung, job: "east", instance: "a" }
             exp_annotations:
               summary: "The reactors of a do not respond"
-              description: "Check /healthz and the log of the node."
+              description: "Check /healthz and the log of the node. Details: `ashlar explain reactor_hung`."
   - interval: 1m
     input_series:
-      - series: ashlar_cluster_ownerless_groups{job="east", instance="a"}
-        values: 0x19 2x20
-      - series: ashlar_cluster_ownerless_groups{job="east", instance="b"}
-        values: 2x40
-      - series: ashlar_cluster_quorum{job="east", instance="a"}
+      # The leader changes while the alert is pending.
+      - series: ashlar_findings{job="east", instance="a", code="needed_node_down", severity="unavailable"}
+        values: _x20 1 stale
+      - series: ashlar_findings{job="east", instance="c", code="needed_node_down", severity="unavailable"}
+        values: _x21 1x20
+      - series: ashlar_findings{job="east", instance="b", code="no_quorum", severity="unavailable"}
         values: 1x40
-      - series: ashlar_cluster_quorum{job="east", instance="b"}
-        values: 0x40
     alert_rule_test:
-      - { alertname: AshlarGroupsWithoutOwner, eval_time: 20m }
-      - alertname: AshlarGroupsWithoutOwner
+      - { alertname: AshlarUnavailable, eval_time: 20m }
+      - alertname: AshlarUnavailable
         eval_time: 21m
         exp_alerts:
-          - exp_labels: { severity: critical, job: "east" }
+          - exp_labels: { severity: critical, job: "east", code: needed_node_down }
             exp_annotations:
-              summary: "Some groups have no node that can serve them"
-              description: "Restore their nodes; see `ashlar group list`."
+              summary: "Some data cannot be read or written: needed_node_down"
+              description: "`ashlar status` has the remedy. See `ashlar explain needed_node_down`."
   - interval: 1m
     input_series:
-      - series: ashlar_group_health{job="east", instance="a"}
-        values: 1x19 2x20
-      - series: ashlar_group_health{job="east", instance="b"}
-        values: 2x40
-      - series: ashlar_cluster_quorum{job="east", instance="a"}
+      # The leader changes while the alert is pending.
+      - series: ashlar_findings{job="east", instance="a", code="device_failed", severity="degraded"}
+        values: _x20 1 stale
+      - series: ashlar_findings{job="east", instance="c", code="device_failed", severity="degraded"}
+        values: _x21 1x20
+      - series: ashlar_findings{job="east", instance="b", code="no_quorum", severity="unavailable"}
         values: 1x40
-      - series: ashlar_cluster_quorum{job="east", instance="b"}
-        values: 0x40
     alert_rule_test:
-      - { alertname: AshlarGroupsUnavailable, eval_time: 20m }
-      - alertname: AshlarGroupsUnavailable
-        eval_time: 21m
-        exp_alerts:
-          - exp_labels: { severity: critical, job: "east" }
-            exp_annotations:
-              summary: "Some groups cannot be read or written"
-              description: "See `ashlar status` and `ashlar why VOLUME`."
-  - interval: 1m
-    input_series:
-      - series: ashlar_group_health{job="east", instance="a"}
-        values: 0x19 1x20
-      - series: ashlar_group_health{job="east", instance="b"}
-        values: 1x40
-      - series: ashlar_cluster_quorum{job="east", instance="a"}
-        values: 1x40
-      - series: ashlar_cluster_quorum{job="east", instance="b"}
-        values: 0x40
-    alert_rule_test:
-      - { alertname: AshlarGroupsDegraded, eval_time: 34m }
-      - alertname: AshlarGroupsDegraded
+      - { alertname: AshlarDegraded, eval_time: 34m }
+      - alertname: AshlarDegraded
         eval_time: 35m
         exp_alerts:
-          - exp_labels: { severity: warning, job: "east" }
+          - exp_labels: { severity: warning, job: "east", code: device_failed }
             exp_annotations:
-              summary: "Some groups lack redundancy"
-              description: "Follow the rebuild with `ashlar status --watch`."
+              summary: "The cluster is degraded: device_failed"
+              description: "`ashlar status` has the remedy. See `ashlar explain device_failed`."
+  - interval: 1m
+    input_series:
+      # The leader changes while the alert is pending.
+      - series: ashlar_findings{job="east", instance="a", code="drain_blocked", severity="warning"}
+        values: _x20 1 stale
+      - series: ashlar_findings{job="east", instance="c", code="drain_blocked", severity="warning"}
+        values: _x21 1x20
+      - series: ashlar_findings{job="east", instance="b", code="no_quorum", severity="unavailable"}
+        values: 1x40
+    alert_rule_test:
+      - { alertname: AshlarWarning, eval_time: 34m }
+      - alertname: AshlarWarning
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: { severity: info, job: "east", code: drain_blocked }
+            exp_annotations:
+              summary: "The cluster needs attention: drain_blocked"
+              description: "`ashlar status` has the remedy. See `ashlar explain drain_blocked`."
   - interval: 1m
     input_series:
       - series: ashlar_device_up{job="east", instance="a", device="/dev/sdb"}
@@ -213,10 +210,10 @@ tests:
       - alertname: AshlarNoSpareCapacity
         eval_time: 35m
         exp_alerts:
-          - exp_labels: { severity: warning, job: "east" }
+          - exp_labels: { severity: warning, code: no_spare_capacity, job: "east" }
             exp_annotations:
               summary: "The cluster could not heal the loss of its largest node"
-              description: "Add capacity; see `ashlar plan lose NODE`."
+              description: "Add capacity; see `ashlar plan lose NODE`. Details: `ashlar explain no_spare_capacity`."
   - interval: 1m
     input_series:
       - series: ashlar_scrub_corruptions{job="east", instance="a"}
@@ -277,10 +274,10 @@ tests:
       - alertname: AshlarBackupFailing
         eval_time: 35m
         exp_alerts:
-          - exp_labels: { severity: warning, job: "east", group: "db", repository: "s3" }
+          - exp_labels: { severity: warning, code: backup_failed, job: "east", group: "db", repository: "s3" }
             exp_annotations:
               summary: "The last backup of group db to s3 has failed"
-              description: "See `ashlar operation list --kind backup`."
+              description: "See `ashlar operation list --kind backup`. Details: `ashlar explain backup_failed`."
   - interval: 1m
     input_series:
       - series: ashlar_backup_overdue{job="east", group="db", repository="s3", instance="a"}
@@ -296,10 +293,10 @@ tests:
       - alertname: AshlarBackupOverdue
         eval_time: 35m
         exp_alerts:
-          - exp_labels: { severity: warning, job: "east", group: "db", repository: "s3" }
+          - exp_labels: { severity: warning, code: backup_overdue, job: "east", group: "db", repository: "s3" }
             exp_annotations:
               summary: "The backup of group db to s3 is overdue"
-              description: "See `ashlar operation list --kind backup`."
+              description: "See `ashlar operation list --kind backup`. Details: `ashlar explain backup_overdue`."
   - interval: 1m
     input_series:
       - series: ashlar_backup_damaged{job="east", group="db", repository="s3", instance="a"}
@@ -332,10 +329,10 @@ tests:
       - alertname: AshlarRemoteUnreachable
         eval_time: 25m
         exp_alerts:
-          - exp_labels: { severity: warning, job: "east", remote: "west" }
+          - exp_labels: { severity: warning, code: remote_unreachable, job: "east", remote: "west" }
             exp_annotations:
               summary: "The paired cluster west is unreachable"
-              description: "See `ashlar remote list`."
+              description: "See `ashlar remote list`. Details: `ashlar explain remote_unreachable`."
   - interval: 1m
     input_series:
       - series: ashlar_mirror_lag_seconds{job="east", group="db", remote="west", instance="a"}
@@ -355,10 +352,10 @@ tests:
       - alertname: AshlarMirrorLagging
         eval_time: 25m
         exp_alerts:
-          - exp_labels: { severity: warning, job: "east", group: "db", remote: "west" }
+          - exp_labels: { severity: warning, code: mirror_lagging, job: "east", group: "db", remote: "west" }
             exp_annotations:
               summary: "The replica of group db exceeds its lag limit"
-              description: "Check the link, and see `ashlar mirror show GROUP`."
+              description: "Check the link, and see `ashlar mirror show GROUP`. Details: `ashlar explain mirror_lagging`."
   - interval: 1m
     input_series:
       - series: ashlar_mirror_healthy{job="east", group="db", remote="west", instance="a"}
@@ -393,10 +390,10 @@ tests:
       - alertname: AshlarSplitBrain
         eval_time: 21m
         exp_alerts:
-          - exp_labels: { severity: critical, job: "east", group: "db", remote: "west" }
+          - exp_labels: { severity: critical, code: mirror_split_brain, job: "east", group: "db", remote: "west" }
             exp_annotations:
               summary: "Group db has diverged from its counterpart in west"
-              description: "Decide which site has the valid data, and demote the other."
+              description: "Decide which site has the valid data, and demote the other. Details: `ashlar explain mirror_split_brain`."
   - interval: 1m
     input_series:
       - series: ashlar_certificate_warning{certificate="api", instance="a"}

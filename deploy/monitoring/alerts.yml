@@ -15,10 +15,10 @@ groups:
       - alert: AshlarNoQuorum
         expr: ashlar_cluster_quorum == 0
         for: 1m
-        labels: { severity: critical }
+        labels: { severity: critical, code: no_quorum }
         annotations:
           summary: "{{ $labels.instance }} has no quorum"
-          description: "Restore the nodes that `ashlar status` lists as unreachable."
+          description: "Restore the nodes that `ashlar status` lists as unreachable. Details: `ashlar explain no_quorum`."
       - alert: AshlarClusterUnreachable
         expr: max by (job) (up) == 0 and on (job) last_over_time(ashlar_data_path_up[1d])
         for: 2m
@@ -34,7 +34,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.member }} is down"
-          description: "Restart it, or remove it if it is lost for good."
+          description: "Start the node. `ashlar status` says whether it is safe to remove."
       - alert: AshlarMasterKeyMissing
         expr: max by (job, member) (ashlar_master_key_missing and on (job, instance) ashlar_cluster_quorum == 1) == 1
         for: 2m
@@ -45,33 +45,34 @@ groups:
       - alert: AshlarDataPathDown
         expr: ashlar_data_path_up == 0
         for: 2m
-        labels: { severity: critical }
+        labels: { severity: critical, code: reactor_hung }
         annotations:
           summary: "The reactors of {{ $labels.instance }} do not respond"
-          description: "Check /healthz and the log of the node."
-      - alert: AshlarGroupsWithoutOwner
-        expr: >-
-          max by (job) (ashlar_cluster_ownerless_groups
-          and on (job, instance) ashlar_cluster_quorum == 1) > 0
+          description: "Check /healthz and the log of the node. Details: `ashlar explain reactor_hung`."
+  # These cover every code of a finding. The other rules name single objects, or need no leader.
+  - name: ashlar-findings
+    rules:
+      - alert: AshlarUnavailable
+        expr: max by (job, code) (ashlar_findings{severity="unavailable", code!="no_quorum"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Some groups have no node that can serve them"
-          description: "Restore their nodes; see `ashlar group list`."
-      - alert: AshlarGroupsUnavailable
-        expr: count by (job) (ashlar_group_health == 2 and on (job, instance) ashlar_cluster_quorum == 1)
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "Some groups cannot be read or written"
-          description: "See `ashlar status` and `ashlar why VOLUME`."
-      - alert: AshlarGroupsDegraded
-        expr: count by (job) (ashlar_group_health == 1 and on (job, instance) ashlar_cluster_quorum == 1)
+          summary: "Some data cannot be read or written: {{ $labels.code }}"
+          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
+      - alert: AshlarDegraded
+        expr: max by (job, code) (ashlar_findings{severity="degraded"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Some groups lack redundancy"
-          description: "Follow the rebuild with `ashlar status --watch`."
+          summary: "The cluster is degraded: {{ $labels.code }}"
+          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
+      - alert: AshlarWarning
+        expr: max by (job, code) (ashlar_findings{severity="warning"}) > 0
+        for: 15m
+        labels: { severity: info }
+        annotations:
+          summary: "The cluster needs attention: {{ $labels.code }}"
+          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
   - name: ashlar-storage
     rules:
       - alert: AshlarDeviceDown
@@ -100,10 +101,10 @@ groups:
           max by (job) (ashlar_loss_shortfall_bytes
           and on (job, instance) ashlar_cluster_quorum == 1) > 0
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, code: no_spare_capacity }
         annotations:
           summary: "The cluster could not heal the loss of its largest node"
-          description: "Add capacity; see `ashlar plan lose NODE`."
+          description: "Add capacity; see `ashlar plan lose NODE`. Details: `ashlar explain no_spare_capacity`."
       - alert: AshlarCorruptData
         expr: ashlar_scrub_corruptions > 0
         for: 5m
@@ -134,19 +135,19 @@ groups:
           max by (job, group, repository) (ashlar_backup_failing
           and on (job, instance) ashlar_cluster_quorum == 1) == 1
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, code: backup_failed }
         annotations:
           summary: "The last backup of group {{ $labels.group }} to {{ $labels.repository }} has failed"
-          description: "See `ashlar operation list --kind backup`."
+          description: "See `ashlar operation list --kind backup`. Details: `ashlar explain backup_failed`."
       - alert: AshlarBackupOverdue
         expr: >-
           max by (job, group, repository) (ashlar_backup_overdue
           and on (job, instance) ashlar_cluster_quorum == 1) == 1
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, code: backup_overdue }
         annotations:
           summary: "The backup of group {{ $labels.group }} to {{ $labels.repository }} is overdue"
-          description: "See `ashlar operation list --kind backup`."
+          description: "See `ashlar operation list --kind backup`. Details: `ashlar explain backup_overdue`."
       - alert: AshlarBackupDamaged
         expr: >-
           max by (job, group, repository) ((ashlar_backup_damaged + ashlar_backup_catalog_rebuilt)
@@ -158,19 +159,19 @@ groups:
       - alert: AshlarRemoteUnreachable
         expr: max by (job, remote) (ashlar_remote_up and on (job, instance) ashlar_cluster_quorum == 1) == 0
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, code: remote_unreachable }
         annotations:
           summary: "The paired cluster {{ $labels.remote }} is unreachable"
-          description: "See `ashlar remote list`."
+          description: "See `ashlar remote list`. Details: `ashlar explain remote_unreachable`."
       - alert: AshlarMirrorLagging
         expr: >-
           min by (job, group, remote) ((ashlar_mirror_lag_seconds - ashlar_mirror_lag_limit_seconds)
           and on (job, instance) ashlar_cluster_quorum == 1) > 0
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, code: mirror_lagging }
         annotations:
           summary: "The replica of group {{ $labels.group }} exceeds its lag limit"
-          description: "Check the link, and see `ashlar mirror show GROUP`."
+          description: "Check the link, and see `ashlar mirror show GROUP`. Details: `ashlar explain mirror_lagging`."
       - alert: AshlarMirrorUnhealthy
         expr: >-
           max by (job, group, remote) (ashlar_mirror_healthy
@@ -185,10 +186,10 @@ groups:
           max by (job, group, remote) (ashlar_mirror_split_brain
           and on (job, instance) ashlar_cluster_quorum == 1) == 1
         for: 1m
-        labels: { severity: critical }
+        labels: { severity: critical, code: mirror_split_brain }
         annotations:
           summary: "Group {{ $labels.group }} has diverged from its counterpart in {{ $labels.remote }}"
-          description: "Decide which site has the valid data, and demote the other."
+          description: "Decide which site has the valid data, and demote the other. Details: `ashlar explain mirror_split_brain`."
       - alert: AshlarCertificateExpiring
         expr: ashlar_certificate_warning == 1
         for: 15m
