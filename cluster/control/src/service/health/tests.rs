@@ -487,7 +487,7 @@ fn missing_device_that_keeps_a_replica_from_writes_is_explained() {
     live.storage.faults.insert(device, "it is missing".into());
     let warnings = status_text(&state, &live);
     assert!(warnings.contains("takes no writes for group db"), "{warnings}");
-    assert!(warnings.contains(&format!("device remove {device} --force")), "{warnings}");
+    assert!(warnings.contains(&format!("device replace {device}")), "{warnings}");
 }
 
 #[test]

@@ -346,7 +346,7 @@ pub fn removed_pass_through_disk(test: &str, seed: u64) -> Measured {
         let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), &volume).await;
         let host = host.with(Multipath::default());
         let send = async |request: Request| script.link(&host, machine).await.send(&request).await;
-        send(Request::Write(0, vec![1; 4096])).await;
+        send(Request::Write(2, vec![1; 4096])).await;
         // A shutdown flushes the cache.
         machine.shut_down().await;
         machine.crash(Crash::Process);
@@ -362,7 +362,7 @@ pub fn removed_pass_through_disk(test: &str, seed: u64) -> Measured {
         machine.bays.plug(PATH, disk);
         bed.follow(machine, remedy, &[]).await;
         let time = recovery(script).await;
-        let answer = send(Request::Read(0)).await;
+        let answer = send(Request::Read(2)).await;
         script.ensure("data", answer == Answer::Data(vec![1; 4096]), format!("{answer:?}")).await;
         time
     })
