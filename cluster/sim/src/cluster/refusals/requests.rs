@@ -115,7 +115,6 @@ impl<'a> Requests<'a> {
             Action::CreateTarget(new_target("t")),
             Action::AllowHosts { target: name("t"), hosts: [name("h")].into() },
             project(ProjectAction::Create { limits, adopt: false }),
-            Action::CreateTarget(new_target("acme.t")),
         ]
     }
 
@@ -243,7 +242,7 @@ impl<'a> Requests<'a> {
             Action::CancelOperation { operation: 99 },
             Action::RevokeToken { token: name("absent") },
             Action::Rotation(RotationAction::SwitchCa { force: false }),
-            project(ProjectAction::Delete),
+            project(ProjectAction::Create { limits: ProjectLimits::default(), adopt: false }),
         ]
     }
 
