@@ -23,7 +23,7 @@ fn volume(name: &str, size: u64) -> Value {
         "id": "00000000-0000-0000-0000-000000000001", "name": name, "group": name, "node": "a",
         "size_bytes": size,
         "block_size_bytes": 512, "backing": { "type": "image", "path": "/srv/disk.raw" }, "read_only": false,
-        "encrypted": false, "labels": {},
+        "encrypted": false, "protected": false, "labels": {},
         "created_ms": 0, "snapshots": 0, "attached": [{ "target": "vm", "nsid": 1 }],
         "space": { "logical_bytes": null, "stored_bytes": null, "shared_bytes": null, "compression_saved_bytes": null,
                    "deduplicated_bytes": null, "clone_saved_bytes": null, "overhead_bytes": null, "redundancy_bytes": null,

@@ -153,9 +153,15 @@ fn snapshots_are_created_shown_and_deleted() {
 #[test]
 fn restore_warns_of_data_loss() {
     let one = || (200, snapshot("vm@a"));
-    let (_, stderr, requests) = run_with(&["snapshot", "restore", "vm@a"], vec![one()], 2);
+    let group = json!({ "name": "vm", "compression": "none", "health": "ok", "volumes": [], "size_bytes": 0,
+                        "snapshots": 1, "findings": [] });
+    let replies = vec![one(), (200, group), (200, json!({ "snapshots": [snapshot("vm@a")] }))];
+    let (_, stderr, requests) = run_with(&["snapshot", "restore", "vm@a"], replies, 2);
+    // The node does not answer the comparisons, so the volumes count as changed.
+    assert!(stderr.contains("The writes to vm/boot, vm/data since snapshot vm@a"), "{stderr}");
+    assert!(requests.iter().all(|(line, _)| line.starts_with("GET ")), "{requests:?}");
     assert!(stderr.contains("vm/boot, vm/data will return to the snapshot "), "{stderr}");
-    assert!(stderr.contains("nothing was changed") && requests.len() == 1, "{stderr}");
+    assert!(stderr.contains("nothing was changed"), "{stderr}");
     let confirmed = ["snapshot", "restore", "vm@a", "--force", "--yes"];
     let (stdout, _, requests) = run_with(&confirmed, vec![one(), one()], 0);
     assert_eq!(stdout, "restored vm/boot, vm/data to vm@a\n");

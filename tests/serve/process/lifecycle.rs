@@ -173,13 +173,15 @@ fn default_access_applies_only_without_a_configuration() {
     let node = dir.start();
     let target = node.client.target("vm").unwrap();
     assert!(!target.any_host && target.hosts.is_empty(), "{target:?}");
-    Host::connect(&node.host("vm")).err().unwrap();
+    // The target was created without a configuration, so its NQN has the prefix of the cluster.
+    let host = |node: &Node| HostOptions { timeout: TIMEOUT, ..HostOptions::new(&node.nvme, &target.nqn) };
+    Host::connect(&host(&node)).err().unwrap();
     // If any host is allowed, each startup logs that once.
     node.client.set_any_host("vm", true).unwrap();
     node.stop();
     let node = dir.start();
     assert!(node.log().contains("targets allow any host"), "{}", node.log());
-    Host::connect(&node.host("vm")).unwrap();
+    Host::connect(&host(&node)).unwrap();
     node.stop();
 }
 

@@ -100,7 +100,8 @@ fn a_protected_replica_follows_its_primary_but_loses_no_volume_or_protected_snap
     let log = client.volume("vm/log").unwrap().id;
     b.run("group protect vm");
     a.run("volume delete vm/log -y");
-    contents.remove("log");
+    let retained = contents.remove("log").unwrap();
+    contents.insert(format!("deleted-{}", log.simple()).leak(), retained);
     a.run("mirror sync vm");
     let point = client.snapshots(Some("vm")).unwrap().snapshots.pop().unwrap().name;
     b.run(&format!("snapshot protect {point}"));
@@ -112,6 +113,6 @@ fn a_protected_replica_follows_its_primary_but_loses_no_volume_or_protected_snap
     a.run("mirror failover vm");
     b.run("mirror disable vm -y");
     assert!(client.snapshot(&point).unwrap().protected);
-    assert!(client.volumes_of("vm").unwrap().volumes.iter().any(|volume| volume.id == log));
+    b.assert_has("vm", &contents);
     b.refuses("group delete vm --force -y", "group vm is protected");
 }
