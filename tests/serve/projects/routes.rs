@@ -221,6 +221,7 @@ pub const PLAIN_TEXTS: &[&str] = &[
     "dhchap_ctrl_key",
     "dhchap_key",
     "erasure_code",
+    "expired_under",
     "failure_domain",
     "iqn",
     "listen",
