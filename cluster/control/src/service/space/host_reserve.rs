@@ -8,10 +8,12 @@ use ashlar_state::{ApiErrorKind, Compression, GroupId, Reason, SpaceDemand, Stat
 use crate::service::message::{Request, Response};
 use crate::service::{ControlHandle, Live, PoolSpace, Scope};
 
-/// The highest rate at which a pool is assumed to fill. A smaller pool is assumed to take 1 s.
+/// The highest rate at which a pool is assumed to fill.
 const FILL_BYTES_PER_MS_MAX: u64 = 8 << 20;
+/// The shortest time in which a pool is assumed to fill, which limits the checks of very small pools.
+const FILL_MS_MIN: u64 = 100;
 /// The shortest time between two checks of running work.
-const RECHECK_MS_MIN: u64 = 10;
+const RECHECK_MS_MIN: u64 = 2;
 /// The longest time between two checks of running work.
 const RECHECK_MS_MAX: u64 = 1000;
 
@@ -31,7 +33,8 @@ impl ControlHandle {
             if spare_bytes <= demand.bytes.saturating_mul(demand.devices.into()) {
                 return Err(shortage(&state, demand));
             }
-            recheck_ms = recheck_ms.min(spare_bytes / (total_bytes / 1000).clamp(1, FILL_BYTES_PER_MS_MAX));
+            recheck_ms =
+                recheck_ms.min(spare_bytes / (total_bytes / FILL_MS_MIN).clamp(1, FILL_BYTES_PER_MS_MAX));
         }
         Ok(Duration::from_millis(recheck_ms.max(RECHECK_MS_MIN)))
     }

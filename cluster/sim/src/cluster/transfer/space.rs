@@ -62,12 +62,13 @@ async fn small_pool(script: &Script) -> PoolSpace {
     pool.await.expect("the node stays up")
 }
 
-/// Checks that `work` has reached the host reserve, and has left at least `percent_min` of the pool.
-async fn ensure_stopped(script: &Script, work: &str, percent_min: u64) {
+/// Checks that `work` has reached the host reserve, and has left space for hosts. The reserve of these pools has about 10
+/// slots, and a rebuild has 8 in flight.
+async fn ensure_stopped(script: &Script, work: &str) {
     script.bed.sleep(SETTLING_TIME).await;
     let pool = small_pool(script).await;
     let percent = pool.free_bytes * 100 / pool.total_bytes;
-    script.ensure("space", (percent_min..15).contains(&percent), format!("{work} has left {pool:?}")).await;
+    script.ensure("space", (3..15).contains(&percent), format!("{work} has left {pool:?}")).await;
 }
 
 async fn set_policy(script: &Script, replicas: Option<u8>, erasure_code: Option<ErasureCode>) {
@@ -131,7 +132,7 @@ pub fn import(seed: u64) -> Result<Report, Failure> {
             }
         };
         script.ensure("space", reason.kind == ApiErrorKind::NoSpace, reason.cause).await;
-        ensure_stopped(script, "the import", 5).await;
+        ensure_stopped(script, "the import").await;
         filler.append(MIB / 2, Duration::ZERO).await;
         filler.verify().await;
     })
@@ -163,7 +164,7 @@ pub fn flattening(seed: u64) -> Result<Report, Failure> {
         script.ensure("space", admitted == Some(Err(ApiErrorKind::NoSpace)), format!("{admitted:?}")).await;
 
         script.submit(Action::FlattenVolume { volume: name }).await;
-        ensure_stopped(script, "flattening", 5).await;
+        ensure_stopped(script, "flattening").await;
         filler.append(MIB / 2, Duration::ZERO).await;
         add_disk(script).await;
         let is_flat = || bed.state().is_some_and(|state| state.catalog().volumes()[&id].parent.is_none());
@@ -184,7 +185,7 @@ pub fn further_replica(seed: u64) -> Result<Report, Failure> {
         }
         let other = script.replicas().remove(0);
         set_policy(script, Some(3), None).await;
-        ensure_stopped(script, "the new replica", 5).await;
+        ensure_stopped(script, "the new replica").await;
         let is_complete = || script.group().usage.incomplete & 0b100 == 0;
         script.ensure("space", !is_complete(), "the new replica has taken the host reserve").await;
         filler.append(MIB / 8, Duration::ZERO).await;
@@ -206,7 +207,7 @@ pub fn encoding(seed: u64) -> Result<Report, Failure> {
     run("encoding_waits", seed, 3, 36, async |script| {
         let filler = script.filler(21 * MIB).await;
         set_policy(script, None, ErasureCode::parse("3+1").ok()).await;
-        ensure_stopped(script, "encoding", 5).await;
+        ensure_stopped(script, "encoding").await;
         add_disk(script).await;
         let is_encoded = || script.group().usage.shard_bytes > 6 * MIB;
         script.bed.in_time("encoding", script.bed.wait_until(is_encoded)).await;
