@@ -82,7 +82,7 @@ fn plug_disks(script: &Script) {
 /// its half.
 async fn exhaust_space(script: &Script, requests: &Requests<'_>, violations: &mut Vec<String>) {
     let bed = &script.bed;
-    for (volume, is_growth) in [("new/thick", false), ("striped/thick", false), ("striped/grown", true)] {
+    for (volume, is_growth) in [("striped/thick", false), ("new/thick", false), ("striped/grown", true)] {
         let create = |size_bytes| {
             Action::CreateVolume(NewVolume {
                 backing: Backing::Log { thick: true },
