@@ -82,6 +82,7 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
     let ended = initiator.try_read(1, (MIB / BLOCK_BYTES) as u32);
     // MEDIUM ERROR, UNRECOVERED READ ERROR
     assert_eq!(ended.sense, Some((3, 0x1100)), "{ended:?}");
+    let medium_errors = node.await_remedy(&codes::data::IO_MEDIUM_ERRORS, 1);
     drop(initiator);
     // The two reads are I/O errors. The unit attention after the login and a failed comparison are not.
     let mut compare = io::write(1, 0, 1, false);
@@ -115,6 +116,7 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
     // Progress messages precede and follow the JSON output.
     assert!(code == 0 && output.contains("\"healthy\": true"), "{code} {output}");
     // The failed read is reported for some seconds.
+    medium_errors.follow(&node, &[]);
     node.wait_until("the findings end", || node.findings().is_empty());
     let (code, output) = node.cli(&["debug", "check", "none"]);
     assert!(code == 3 && output.contains("none"), "{code} {output}");

@@ -4,11 +4,11 @@ use ashlar_api::{Health, codes};
 use ashlar_nvmeof::wire::Status;
 
 use crate::harness::node::{NodeDir, cli_ok};
-use crate::harness::scratch_fs::{ScratchFs, set_failing};
+use crate::harness::scratch_fs::ScratchFs;
 
 #[test]
 #[ignore = "slow: the full tier runs it"]
-fn image_on_a_full_and_then_a_failing_file_system() {
+fn image_on_a_full_file_system() {
     let dir = NodeDir::new();
     let Some(scratch) = ScratchFs::ext4(dir.path("small"), 16) else { return };
     let image = dir.image("small/db.img", 8 << 20);
@@ -25,14 +25,7 @@ fn image_on_a_full_and_then_a_failing_file_system() {
     std::fs::remove_file(filler).unwrap();
     node.wait_until("the write succeeds", || host.write(1, refused, &block(2)) == Status::SUCCESS);
     remedy.follow(&node, &[]);
-
-    set_failing(&image, true);
-    assert_ne!(host.write(1, 1, &block(3)), Status::SUCCESS);
-    let remedy = node.await_remedy(&codes::data::IO_MEDIUM_ERRORS, 1);
-    set_failing(&image, false);
-    assert_eq!(host.write(1, 1, &block(3)), Status::SUCCESS);
-    remedy.follow(&node, &[]);
-    assert_eq!([0, refused, 1].map(|lba| host.read(1, lba, block_bytes)), [1, 2, 3].map(block));
+    assert_eq!([0, refused].map(|lba| host.read(1, lba, block_bytes)), [1, 2].map(block));
 }
 
 #[test]
