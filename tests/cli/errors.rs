@@ -221,7 +221,7 @@ fn api_errors() {
         "volume create empty --size 0",
         "volume create huge --size 15EiB",
         "volume rename db bad!name",
-        "snapshot create logs",
+        "snapshot create logs/today",
         "target create web --nqn web",
         "target create web --iqn web",
         "host add esx2 --nqn esx2",

@@ -52,7 +52,7 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
         _ if ["/healthz", "/readyz", "/metrics"].contains(&path) => None,
         ("GET", "status" | "whoami") => Some(Role::Monitor),
         ("GET", "cluster") if path.ends_with("/ca") || path.ends_with("/rotation") => Some(Role::Viewer),
-        (_, "tokens" | "cluster") => Some(Role::Admin),
+        (_, "tokens" | "cluster" | "disks") => Some(Role::Admin),
         (_, "groups") if path.ends_with("/salvage") => Some(Role::Admin),
         ("GET", _) => Some(Role::Viewer),
         (

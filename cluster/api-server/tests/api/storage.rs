@@ -197,7 +197,7 @@ fn snapshots_from_creation_to_deletion() {
     assert_eq!((made.exclusive_bytes, made.shared_bytes), (Some(1), Some(2)));
     assert_eq!(client.snapshot("vm@a").unwrap(), made);
     expect_error(client.create_snapshot("vm@a"), 4, "with that name");
-    expect_error(client.create_snapshot("vm"), 2, "GROUP@SNAPSHOT");
+    expect_error(client.create_snapshot("vm/boot"), 2, "GROUP@SNAPSHOT");
     expect_error(client.create_snapshot("none@a"), 3, "no group none");
     client.create_snapshot("db@x").unwrap();
     client.create_snapshot("vm@b").unwrap();
@@ -281,7 +281,7 @@ fn clones_outlive_their_snapshot() {
     assert_eq!(client.clone_volume("db@a", "db/test").unwrap().name, "db/test");
     assert_eq!(client.snapshot("vm@a").unwrap().clones, ["vm/test"]);
     expect_error(client.clone_volume("vm@a", "x"), 2, "contains 2 volumes");
-    expect_error(client.clone_volume("vm/boot", "x"), 2, "GROUP@SNAPSHOT/VOLUME");
+    expect_error(client.clone_volume("vm/none", "x"), 3, "no volume vm/none");
     expect_error(client.clone_volume("vm@a/boot", "x y"), 2, "' '");
     for name in ["other/x", "third/x"] {
         assert_eq!(client.clone_volume("vm@a/boot", name).unwrap().origin.as_deref(), Some("vm@a"));
