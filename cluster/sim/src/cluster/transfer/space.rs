@@ -173,25 +173,26 @@ pub fn flattening(seed: u64) -> Result<Report, Failure> {
     })
 }
 
-/// Adds a replica that fits only into the host reserve. The loss of another replica turns that copy into a repair.
+/// Adds a replica that does not fit. The loss of another replica turns that copy into a repair, which may use all space.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn further_replica(seed: u64) -> Result<Report, Failure> {
     run("further_replica", seed, 2, 128, async |script| {
-        let mut filler = script.filler(22 * MIB).await;
-        while script.group().usage.bytes < 27 * MIB - MIB / 4 {
-            filler.append(MIB / 2, Duration::from_millis(800)).await;
-        }
+        let mut filler = script.filler(27 * MIB).await;
         let other = script.replicas().remove(0);
         set_policy(script, Some(3), None).await;
         ensure_stopped(script, "the new replica").await;
-        let is_complete = || script.group().usage.incomplete & 0b100 == 0;
-        script.ensure("space", !is_complete(), "the new replica has taken the host reserve").await;
         filler.append(MIB / 8, Duration::ZERO).await;
 
         other.crash(Crash::Process);
-        script.bed.in_time("the repair", script.bed.wait_until(is_complete)).await;
+        let reserve_is_used = async {
+            while small_pool(script).await.free_bytes > u64::from(SLOT_BYTES) {
+                script.bed.sleep(Duration::from_millis(500)).await;
+            }
+        };
+        script.bed.in_time("the repair", reserve_is_used).await;
+        add_disk(script).await;
         other.start();
         let has_ended = || script.group().usage.converting_from.is_none();
         script.bed.in_time("the end of the conversion", script.bed.wait_until(has_ended)).await;
