@@ -242,10 +242,10 @@ mod tests {
     use super::*;
 
     /// Returns a cluster of 3 in which the first node owns the thick volume `db`, whose lanes exist from the start.
-    fn cluster(replicas: u8, erasure_code: Option<&str>) -> (State, Group) {
+    fn cluster(replicas: Option<u8>, erasure_code: Option<&str>) -> (State, Group) {
         let mut state = storage_cluster_of(3);
         let new = NewVolume {
-            replicas: Some(replicas),
+            replicas,
             erasure_code: erasure_code.map(|code| code.parse().unwrap()),
             backing: ashlar_state::Backing::Log { thick: true },
             ..volume_in_domain("db", "node")
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn only_a_complete_replica_on_a_node_that_answers_rules_a_loss_out() {
-        let (state, group) = cluster(3, None);
+        let (state, group) = cluster(Some(3), None);
         let verdict = |live: &Live| node_loss(&state, live, N3).verdict;
         let mut live = report(&group, group.replica_indexes(N1), 0);
         assert_eq!(verdict(&live), LossVerdict::None);
@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn a_single_replica_is_lost_with_its_node() {
-        let (state, group) = cluster(1, None);
+        let (state, group) = cluster(Some(1), None);
         let loss = |node| node_loss(&state, &report(&group, 0, 0), node);
         assert_eq!((loss(N1).verdict, loss(N2).verdict), (LossVerdict::Certain, LossVerdict::None));
         assert_eq!(loss(N1).groups[0].group, "db");
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn stripes_need_enough_other_shards() {
-        let (state, group) = cluster(2, Some("2+1"));
+        let (state, group) = cluster(None, Some("2+1"));
         let verdict =
             |lacking| node_loss(&state, &report(&group, 0, group.shard_indexes(lacking)), N3).verdict;
         assert_eq!((verdict(N3), verdict(N2)), (LossVerdict::None, LossVerdict::Unknown));

@@ -23,7 +23,7 @@ pub(super) async fn run(control: &ControlHandle, words: &[String]) -> Result<(),
         ["device", "reopen", device] | ["device", "reopen", device, "--path", _] => {
             let device = ashlar_control::service::find_device(&state, device, None)
                 .expect("the remedy names a device");
-            control.reopen_device(device, words.get(4).copied()).await
+            control.reopen_device(device, words.get(5).copied()).await
         }
         ["device", "add", path, "--node", node] => {
             control.add_device_on(Some(node_id(node)), path.into(), None, false).await.map(drop)

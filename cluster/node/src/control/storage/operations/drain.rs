@@ -23,6 +23,9 @@ use crate::platform::Platform;
 /// Maximum number of rounds that seal the open segments and move them. Each round leaves fewer.
 const ROUNDS_MAX: u32 = 16;
 
+/// The number of rounds that a single node runs without a pause.
+const PROMPT_ROUNDS_MAX: u32 = 4;
+
 /// The time per round in which the owners on other nodes notice the drain and seal their open segments.
 const REMOTE_ROLL_TIME: Duration = Duration::from_secs(2);
 
@@ -174,6 +177,9 @@ impl<P: Platform> Drainer<P> {
                     }
                     if self.control.state().membership().nodes().len() > 1 {
                         self.env.sleep_until(self.env.now().plus(REMOTE_ROLL_TIME)).await;
+                    } else if rounds > PROMPT_ROUNDS_MAX {
+                        // A failed device cannot seal its open chunks. They stay until the rebuild has replaced them.
+                        self.env.sleep_until(self.env.now().plus(REPAIR_TIME)).await;
                     }
                 }
             }
