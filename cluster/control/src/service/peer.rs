@@ -21,7 +21,7 @@ use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
 use super::security::certificates;
 use super::security::master_keys::wrap;
 use super::startup::random_uuid;
-use super::{CommittedSteps, ControlHandle, DataPlane, devices};
+use super::{CommittedSteps, ControlHandle, DataPlane, Live, LiveStorage, devices};
 use crate::machine::{member_id, node_id};
 use ashlar_api::Phase;
 use ashlar_env::Env;
@@ -45,11 +45,10 @@ const PAGED_REPLIES_MAX: usize = 16;
 impl Request {
     /// Returns true if the request fails while a data reactor hangs, instead of waiting for it.
     fn ends_with_hang(&self) -> bool {
-        // The others need no reactor, or could still take effect.
+        // The others need no reactor, report the hang, or could still take effect.
         matches!(
             self,
             Self::Reconcile
-                | Self::Live(_)
                 | Self::PoolSpace { .. }
                 | Self::AwaitGroup { .. }
                 | Self::SurveyDevice { .. }
@@ -333,7 +332,14 @@ impl<'a, E: Env> Peers<'a, E> {
             Request::Live(scope) => {
                 let state = control.state();
                 let owned = scope.clone().restricted_to(&state, self.replica.id());
-                let live = self.replica.timeout(LIVE_TIMEOUT, self.data_plane.live(&state, &owned)).await;
+                // A node with a hung reactor must still deliver its findings, or it would pass for down.
+                let hung = async {
+                    let unknown = [(self.replica.id(), control.hung().await.cause)].into();
+                    let storage = LiveStorage { is_incomplete: true, ..LiveStorage::default() };
+                    Live { unknown, storage, ..Live::default() }
+                };
+                let live =
+                    self.replica.timeout(LIVE_TIMEOUT, hung.or(self.data_plane.live(&state, &owned))).await;
                 let mut live = live.ok_or_else(|| {
                     let cause = format!("the data path did not answer within {} s", LIVE_TIMEOUT.as_secs());
                     Reason::new(ApiErrorKind::Unavailable, cause)
