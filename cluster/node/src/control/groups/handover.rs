@@ -34,7 +34,7 @@ const EVACUATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of moves that a shutdown has in flight. A move also waits for the new owner, which the next need not.
 const EVACUATION_DEPTH: usize = 2 * CONCURRENT_MOVES_MAX;
 
-/// Interval at which an evacuation checks that the node still has a quorum.
+/// Interval at which a shutdown checks that the node still has a quorum.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl<P: Platform> Groups<P> {
@@ -173,12 +173,15 @@ impl<P: Platform> Groups<P> {
             }
         };
         let moved = async { drop(join((0..EVACUATION_DEPTH).map(|_| move_groups())).await) };
-        let no_quorum = async {
-            while self.host.has_valid_lease() {
-                env.sleep_until(env.now().plus(LEASE_POLL_INTERVAL)).await;
-            }
-        };
-        within(env, EVACUATION_TIMEOUT, or(no_quorum, moved)).await;
+        within(env, EVACUATION_TIMEOUT, or(self.lease_lapsed(), moved)).await;
+    }
+
+    /// Waits until the node has no valid lease, which is how a shutdown notices the loss of the quorum.
+    pub(super) async fn lease_lapsed(&self) {
+        let env = &self.host.env;
+        while self.host.has_valid_lease() {
+            env.sleep_until(env.now().plus(LEASE_POLL_INTERVAL)).await;
+        }
     }
 
     /// Returns those of `nodes` that are stopping too, or cannot serve. A node that is slow to answer is not among them.

@@ -35,6 +35,7 @@ use ashlar_env::timeout::within;
 use ashlar_env::{Instant, Spawn};
 use ashlar_state::{Event, GroupId, Name, State};
 use ashlar_volume::LeasePublisher;
+use futures_lite::future::or;
 
 use super::groups::moves::Moves;
 use super::groups::task::{Host, Task};
@@ -111,10 +112,12 @@ impl<P: Platform> Groups<P> {
         }
     }
 
-    /// Closes all groups for good, with a checkpoint if that takes at most 3 s.
+    /// Closes all groups for good, with a checkpoint if that takes at most 3 s and the lease lasts.
     pub async fn stop(&self) {
         self.host.stop();
-        self.wake_and_wait(self.all_groups(), STOP_TIMEOUT).await;
+        let closed = async { _ = self.wake_and_wait(self.all_groups(), STOP_TIMEOUT).await };
+        // Without a lease, the groups close at once and attempt no checkpoint.
+        if self.host.has_valid_lease() { or(closed, self.lease_lapsed()).await } else { closed.await }
     }
 
     /// Waits until a group with an attached volume may have another owner than at the previous return, or has
