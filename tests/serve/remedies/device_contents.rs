@@ -10,6 +10,7 @@ use ashlar_nvmeof::wire::Status;
 use ashlar_state::{Backing, LABELS_MAX};
 use uuid::Uuid;
 
+use crate::devices::faults::LoopDevice;
 use crate::harness::node::{Node, NodeDir, cli_ok, volume};
 use crate::harness::scratch_fs::{ScratchFs, set_failing};
 use crate::harness::slots::chunks_on;
@@ -72,10 +73,12 @@ fn state_copy_too_large() {
 #[test]
 fn pass_through_disk_failed() {
     let dir = NodeDir::new();
-    let Some(_scratch) = ScratchFs::ext4(dir.path("small"), 64) else { return };
-    let image = dir.image("small/image", 1 << 20);
+    let Some(_scratch) = ScratchFs::ext4(dir.path("ext4"), 64) else { return };
+    let image = dir.image("ext4/image", 1 << 20);
+    // The loop device turns a refused write into an I/O error.
+    let Some(disk) = LoopDevice::over(&dir, &image) else { return };
     let node = dir.start();
-    let block_bytes = node.image("lab", &image).block_size_bytes;
+    let block_bytes = node.image("lab", &disk.0).block_size_bytes;
     let block = vec![7; block_bytes as usize];
     node.target("vm", &["lab"]);
     let mut host = node.connect("vm");
