@@ -1,10 +1,12 @@
 //! `ashlar backup prune` and `ashlar backup delete`, through a cluster or with the caller's own access key.
 
+use std::cell::Cell;
+
 use ashlar_api::{BackupJobRequest, BackupView, OperationState};
 use ashlar_backup::{Pruned, Repository};
 use ashlar_client::ClientError;
 use ashlar_config::Bytes;
-use ashlar_state::{BackupLocation, Name, Retention, SnapshotName, format_utc};
+use ashlar_state::{ApiErrorKind, BackupLocation, Name, Retention, SnapshotName, format_utc};
 
 use super::jobs::Wait;
 use super::list;
@@ -104,12 +106,21 @@ fn directly<T>(
     request: &str,
     work: impl AsyncFnOnce(&Repository) -> ashlar_backup::Result<T>,
 ) -> Result<T, CliError> {
+    let is_open = Cell::new(false);
     let work = async {
         // This handle gives up on a denied request within seconds.
         Repository::open(location, None).await?.check_may_delete().await?;
-        work(&Repository::open_without_cluster(location).await?).await
+        let repository = Repository::open_without_cluster(location).await?;
+        is_open.set(true);
+        work(&repository).await
     };
-    Ok(ashlar_backup::block_on(work, || {}).map_err(|error| ClientError::from(error.into_api(request)))?)
+    ashlar_backup::block_on(work, || {}).map_err(|error| {
+        let mut error = error.into_api(request);
+        if is_open.get() && matches!(error.kind, ApiErrorKind::Unavailable | ApiErrorKind::Failed) {
+            error = error.outcome_unknown("the selected backups may have been deleted; all others remain");
+        }
+        CliError::from(ClientError::from(error))
+    })
 }
 
 /// Prints the result with the fields that an operation has for it.
