@@ -9,6 +9,7 @@ const FOLLOW_MS = 500;
 const SUGGESTIONS_MAX = 20;
 const UNITS = { MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 };
 const INTERVALS_SECONDS = [60, 300, 900, 3600, 4 * 3600, 12 * 3600, 86400, 7 * 86400];
+const PERIOD_NAMES = { 60: "minute", 3600: "hour", 86400: "day", [7 * 86400]: "week" };
 const ERASURE_CODES = [[2, 1], [2, 2], [3, 2], [4, 2], [6, 2], [8, 3]];
 
 /**
@@ -141,7 +142,7 @@ export const numberField = (label, name, value, attributes) =>
 /** Returns a list of intervals in seconds, with `seconds` selected. `ifNone` labels a choice without an interval. */
 export function intervalField(label, name, seconds, ifNone) {
   const all = [...new Set([...INTERVALS_SECONDS, seconds])].filter(Boolean).sort((a, b) => a - b);
-  const options = all.map((it) => [it, `Every ${duration(it * 1000)}`]);
+  const options = all.map((it) => [it, `Every ${PERIOD_NAMES[it] ?? duration(it * 1000)}`]);
   return field(label, select({ name }, ifNone ? [["", ifNone], ...options] : options, seconds));
 }
 

@@ -84,7 +84,12 @@ export function findingList(findings = []) {
 export const item = (label, run, { role = "operator", danger } = {}) => may(role) && { label, run, danger };
 
 /** Returns a button that opens a list of further actions on `subject`, if the user may perform any. */
-export function menu(subject, ...entries) {
+export const menu = (subject, ...entries) => menuButton("button.more", "\u2026", subject, entries);
+
+/** Like `menu`, for a place among buttons that have labels. */
+export const settingsMenu = (subject, entries) => menuButton("button", "Settings \u25be", `settings of ${subject}`, entries);
+
+function menuButton(selector, text, subject, entries) {
   const items = entries.flat().filter(Boolean);
   const label = `Actions for ${subject}`;
   const onclick = ({ currentTarget }) => openMenu(currentTarget, label, items);
@@ -95,7 +100,7 @@ export function menu(subject, ...entries) {
     "aria-haspopup": "menu",
     "data-key": label,
   };
-  return items.length > 0 && h("button.more", attributes, "\u2026");
+  return items.length > 0 && h(selector, attributes, text);
 }
 
 // The menu is outside the rendered page, so that a refresh cannot change the object that it acts on.

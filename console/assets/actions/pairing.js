@@ -12,8 +12,7 @@ import {
   showSecrets,
   textField,
 } from "../dialog.js";
-import { time } from "../format.js";
-import { note } from "../widgets.js";
+import { note, time } from "../widgets.js";
 
 const pairingFields = () => [
   textField("Name of the other cluster", "name"),
@@ -32,7 +31,7 @@ export function createPairingToken() {
     confirm: "Create",
     async submit(values) {
       const { token, expires_at_ms } = await request("POST", "/v1/pairing-tokens", pairingOf(values));
-      const usage = `In the console of ${values.name}, choose "Pair with a token" before ${time(expires_at_ms)}.`;
+      const usage = [`In the console of ${values.name}, choose "Pair with a token" before `, time(expires_at_ms), "."];
       showSecrets(`Pairing token for ${values.name}`, usage, { "Pairing token": token });
     },
   });

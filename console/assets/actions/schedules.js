@@ -43,6 +43,7 @@ export function scheduleSnapshots(chosen) {
         !chosen && lookupField("Group", "group", "groups"),
         intervalField("Take a snapshot", "interval", present?.interval_seconds ?? 3600),
         retentionFields("Snapshots", present?.retention ?? { hourly: 24, daily: 7 }),
+        note("Only the newest snapshot of an hour, day, week or month is retained. Use Latest to retain those between."),
       ];
     },
     confirm: "Save",

@@ -15,7 +15,7 @@ import {
   textField,
 } from "../dialog.js";
 import { bytes, count, names } from "../format.js";
-import { action, item, menu, note } from "../widgets.js";
+import { action, item, menu, note, settingsMenu } from "../widgets.js";
 import { backUp } from "./backups.js";
 import { enableMirror } from "./pairing.js";
 import { scheduleBackups, scheduleSnapshots } from "./schedules.js";
@@ -238,5 +238,5 @@ const groupSettings = (group) => [
 function controls(subject, entries, settings, deletion, asButtons) {
   if (!asButtons) return menu(subject, entries, settings, deletion);
   const button = ({ label, run, danger }) => action(label, run, { subject, danger });
-  return [[...entries, deletion].filter(Boolean).map(button), menu(`settings of ${subject}`, settings)];
+  return [entries.filter(Boolean).map(button), settingsMenu(subject, settings), deletion && button(deletion)];
 }

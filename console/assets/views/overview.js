@@ -46,9 +46,9 @@ function healthTile({ health, nodes, leader }, isStale) {
   return card("Health", [figure(word, tone), note(detail)]);
 }
 
-function findingCard({ findings }) {
-  const rest =
-    findings.length > FINDINGS_MAX && note(`${findings.length - FINDINGS_MAX} more; see "ashlar status".`);
+function findingCard({ findings, omitted_findings: omitted = [] }) {
+  const more = omitted.reduce((sum, it) => sum + it.count, Math.max(findings.length - FINDINGS_MAX, 0));
+  const rest = more > 0 && note(`${more} more; see "ashlar status".`);
   return findings.length > 0 && card("Findings", [findingList(findings.slice(0, FINDINGS_MAX)), rest]);
 }
 

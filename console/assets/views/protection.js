@@ -114,6 +114,7 @@ function repositoryTable({ repositories }) {
     Name: (it) => objectLink("protection", it.name),
     Location: (it) => code(it.url),
     Encrypted: (it) => (it.encrypted ? "yes" : "no"),
+    "Old backups": (it) => (it.append_only ? "never deleted by this cluster" : "expire by schedule"),
     Groups: (it) => it.groups.length,
     Actions:
       may("admin") && ((it) => actions(action("Remove", () => removeRepository(it), { subject: it.name, danger: true }))),
