@@ -96,7 +96,8 @@ impl Inventory {
         let mut add = |name: &str, fact: String| self.0.insert(format!("{} {name}", machine.name), fact);
         for (key, lane) in &objects.open_lanes {
             for volume in &lane.volumes {
-                let fact = (volume.size_bytes, volume.mapped_bytes, volume.thick);
+                // Not the usage, which counts some earlier writes only at a checkpoint. Hosts verify the contents.
+                let fact = (volume.size_bytes, volume.thick);
                 add(&format!("{key:?} {:?}", volume.id), format!("{fact:?}"));
             }
             let snapshots: Vec<_> =
