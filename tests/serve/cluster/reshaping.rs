@@ -78,7 +78,7 @@ fn a_new_node_takes_the_place_of_a_lost_one() {
     let new = join(&dir, &second);
     assert_fails(&second, &format!("node remove {name} --force"), 2, "No data will be lost");
     run_eventually(&second, &format!("node remove {name} --force --yes"));
-    assert!(run(&third, "status").contains("Add a storage node"));
+    third.await_finding(&ashlar_api::codes::cluster::NODE_NOT_REPLACED);
 
     add_device(&new, "d", &dir);
     wait_until_healthy(&new);
