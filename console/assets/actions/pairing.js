@@ -85,12 +85,16 @@ export function enableMirror(chosen, mirror) {
   });
 }
 
-export function disableMirror({ group, remote }) {
+export function disableMirror({ group, remote, role, snapshot }) {
+  const isReplica = ["replica", "promoting"].includes(role);
+  const ofReplica = snapshot
+    ? "The group keeps the data of the last complete snapshot, which lacks the primary's later writes."
+    : "The group is deleted here, because no copy is complete.";
   openDialog({
     title: `Stop mirroring ${group}`,
     body: () => [
-      caution(`To mirror ${group} again, all its data must be copied.`),
-      note(`No volume is deleted, here or in ${remote}. Stop the mirror there too.`),
+      caution(`To mirror ${group} again, all its data must be copied.`, isReplica && ofReplica),
+      note(`${isReplica ? `Cluster ${remote} keeps its data` : "No data is lost"}. Stop the mirror in ${remote} too.`),
       confirmField(group),
     ],
     confirm: "Stop mirroring",
