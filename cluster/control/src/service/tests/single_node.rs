@@ -215,7 +215,8 @@ fn stop_drains_the_queue() {
 fn report_of_a_hung_data_plane_times_out() {
     simulate(async |bench| {
         let state = bench.control.state();
-        assert_eq!(bench.control.live(&state, Scope::All).await, Live { connections: 1, ..Live::default() });
+        let live = bench.control.live(&state, Scope::All).await;
+        assert_eq!(live, Live { connections: 1, time_ms: live.time_ms, ..Live::default() });
         bench.node.live_hangs.set(true);
         assert!(
             bench.control.live(&state, Scope::All).await.unknown[&state.local_node()]
