@@ -241,13 +241,13 @@ mod tests {
 
     use super::*;
 
-    /// Returns a cluster of 3 in which the first node owns the thick volume `db`, whose lanes exist from the start.
+    /// Returns a cluster of 3 in which the first node owns `db`. A replicated `db` is thick, so its lanes exist.
     fn cluster(replicas: Option<u8>, erasure_code: Option<&str>) -> (State, Group) {
         let mut state = storage_cluster_of(3);
         let new = NewVolume {
             replicas,
             erasure_code: erasure_code.map(|code| code.parse().unwrap()),
-            backing: ashlar_state::Backing::Log { thick: true },
+            backing: ashlar_state::Backing::Log { thick: erasure_code.is_none() },
             ..volume_in_domain("db", "node")
         };
         let placement = Placement { node: Some(N1), reachable: [N2, N3].into(), spread: false };
@@ -299,9 +299,10 @@ mod tests {
 
     #[test]
     fn stripes_need_enough_other_shards() {
-        let (state, group) = cluster(None, Some("2+1"));
-        let verdict =
-            |lacking| node_loss(&state, &report(&group, 0, group.shard_indexes(lacking)), N3).verdict;
-        assert_eq!((verdict(N3), verdict(N2)), (LossVerdict::None, LossVerdict::Unknown));
+        let (state, mut group) = cluster(None, Some("2+1"));
+        group.unwritten_lanes.clear();
+        let risk =
+            |lacking| risk_without(&state, &report(&group, 0, group.shard_indexes(lacking)), &group, N3);
+        assert_eq!((risk(N3), risk(N2)), (None, Some(Risk::NoCompleteCopy)));
     }
 }
