@@ -251,10 +251,11 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         self.outdated_victims().await.len()
     }
 
-    /// Returns false if new stripes would take the last slots of a store for shards. Encoding frees space only on the
-    /// stores of the replicas.
+    /// Returns false if new stripes would take the last slots of a store for shards. Encoding frees space on the stores
+    /// of the replicas, so it continues if one of those is short too.
     fn has_room_to_encode(&self) -> bool {
-        self.space.has_spare_slots() || self.space.is_replica_store_fullest()
+        self.space.has_spare_slots()
+            || self.base.segments.infos().any(|info| !self.space.can_spare_slots(&info))
     }
 
     /// Returns true if the replicas' stores can take the data of one more stripe without becoming short of space.

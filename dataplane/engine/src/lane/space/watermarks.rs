@@ -106,8 +106,13 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// keeps an aged store below it, however little data is live.
     pub(crate) fn has_spare_slots(&self) -> bool {
         let mut infos = self.base.segments.infos().chain(self.base.segments.stripes().infos());
+        infos.all(|info| self.can_spare_slots(&info))
+    }
+
+    /// Returns true if optional writes leave the store with `info` above the low watermark.
+    pub(crate) fn can_spare_slots(&self, info: &StoreInfo) -> bool {
         // The log takes a segment and preallocates the next.
-        infos.all(|info| info.free >= self.low_watermark(&info) * 5 / 4 + 2)
+        info.free >= self.low_watermark(info) * 5 / 4 + 2
     }
 
     /// Returns true if compaction has failed to keep the store of a replica at the low watermark, so that writes are
