@@ -319,6 +319,7 @@ impl Subject {
             ("{name}", "db"),
             ("{group}", "db"),
             ("{number}", "1"),
+            ("{path}", "%2Fno-such-disk"),
             ("{device}", devices["devices"][0]["id"].as_str().unwrap()),
             ("/plan", "/plan?change=lose&node=db"),
         ];
