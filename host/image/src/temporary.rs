@@ -66,7 +66,9 @@ impl<'a> Registration<'a> {
     /// Checks that a copy of `bytes` into the volume leaves the space that is reserved for hosts.
     pub(crate) fn admit_copy(&self, bytes: u64) -> Reply<()> {
         match self.client.renew_temporaries(&self.group, &self.tag, Some(bytes)) {
-            Err(error) if error.detail.kind == ApiErrorKind::NoSpace => Err(error),
+            Err(error) if matches!(error.detail.kind, ApiErrorKind::NoSpace | ApiErrorKind::Forbidden) => {
+                Err(error)
+            }
             // The copy survives an outage of the API, as during a failover.
             _ => Ok(()),
         }

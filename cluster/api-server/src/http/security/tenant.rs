@@ -32,6 +32,8 @@ const PLAIN_PARAMETERS: &[&str] = &[
     "actor",
     "after",
     "before",
+    "copy_bytes",
+    "expired_under",
     "extents_max",
     "force",
     "id",
@@ -46,6 +48,7 @@ const PLAIN_PARAMETERS: &[&str] = &[
     "search",
     "selector",
     "severity",
+    "without_copy",
 ];
 
 /// The fields of responses that never name an object of a project, but may have the same text as a foreign name.
