@@ -77,8 +77,9 @@ pub(in crate::service) fn device_loss(
         let is_counted = group.owner != node || !live.storage.faults.contains_key(&device.id);
         let counted =
             usize::from(is_counted) * (1 + group.holders.iter().filter(|it| it.node == node).count());
+        let doubted = group.nodes().filter(|it| *it != node && is_in_doubt(state, live, group, *it)).count();
         match reported_redundancy(live, group) {
-            Some(it) if group.policy.replicas > 1 && it.replicas_min > counted => None,
+            Some(it) if group.policy.replicas > 1 && it.replicas_min > counted + doubted => None,
             _ if is_only_device || !is_confined => Some(risk),
             Some(_) => Some(Risk::NoCompleteCopy),
             None => Some(Risk::Unreported),
@@ -158,6 +159,13 @@ fn reported_redundancy(live: &Live, group: &Group) -> Option<LiveRedundancy> {
     live.storage.redundancy.get(&group.id).copied().filter(|it| usize::from(it.lanes) >= written_lanes(group))
 }
 
+/// Returns true if the owner of `group` may still count chunks on `holder` that cannot be read.
+fn is_in_doubt(state: &State, live: &Live, group: &Group, holder: NodeId) -> bool {
+    let has_faulty_device =
+        state.devices().of_node(holder).any(|it| it.is_open() && live.device_fault(it).is_some());
+    !has_usable_replicas(state, live, holder) || holder != group.owner && has_faulty_device
+}
+
 /// Returns the risk for `group` if all chunks on `node` are lost.
 fn risk_without(state: &State, live: &Live, group: &Group, node: NodeId) -> Option<Risk> {
     // A recovered state may predate the first write.
@@ -167,22 +175,13 @@ fn risk_without(state: &State, live: &Live, group: &Group, node: NodeId) -> Opti
     if group.nodes().all(|it| it == node) {
         return Some(Risk::OnlyCopy);
     }
-    let reported = reported_redundancy(live, group);
-    let (mut lacking, mut lacking_shards, has_stripes) = match reported {
-        Some(it) => (it.incomplete, it.incomplete_shards, it.has_stripes),
-        // The recorded usage lags, but nothing has been written to a single replica since.
-        None if group.policy.min_replicas > 1 && !group.is_unconfirmed => (
-            group.usage.incomplete | state.lanes().stale_replicas(group),
-            group.usage.incomplete_shards,
-            !group.shard_nodes.is_empty() || !group.draining_shards.is_empty(),
-        ),
-        None => return Some(Risk::Unreported),
-    };
+    // The control state is no evidence: it does not record that a closed group has lost a replica with an abandoned device.
+    let Some(reported) = reported_redundancy(live, group) else { return Some(Risk::Unreported) };
+    let LiveRedundancy {
+        incomplete: mut lacking, incomplete_shards: mut lacking_shards, has_stripes, ..
+    } = reported;
     for holder in group.nodes() {
-        // Only an owner can tell whether a faulty device has any of its chunks.
-        let is_in_doubt = reported.is_none()
-            && state.devices().of_node(holder).any(|it| it.is_open() && live.device_fault(it).is_some());
-        if holder == node || is_in_doubt || !has_usable_replicas(state, live, holder) {
+        if holder == node || is_in_doubt(state, live, group, holder) {
             lacking |= group.replica_indexes(holder);
             lacking_shards |= group.shard_indexes(holder);
         }
@@ -287,6 +286,21 @@ mod tests {
         );
         let empty = DeviceSurvey { groups: Some([].into()), ..DeviceSurvey::default() };
         assert_eq!(device_loss(&state, &live, device, &empty).verdict, LossVerdict::None);
+    }
+
+    #[test]
+    fn a_missing_or_outdated_report_rules_no_loss_out() {
+        let (state, group) = cluster(Some(3), None);
+        let device = state.devices().of_node(N1).next().unwrap();
+        let verdict = |live: &Live| device_loss(&state, live, device, &DeviceSurvey::default()).verdict;
+        assert_eq!(verdict(&Live::default()), LossVerdict::Unknown);
+
+        // The owner still counts the replicas of nodes that have just gone silent.
+        let mut live = report(&group, 0, 0);
+        live.unknown.insert(N2, "it is unreachable".into());
+        assert_eq!(verdict(&live), LossVerdict::None);
+        live.unknown.insert(N3, "it is unreachable".into());
+        assert_eq!(verdict(&live), LossVerdict::Unknown);
     }
 
     #[test]
