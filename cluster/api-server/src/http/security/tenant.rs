@@ -33,7 +33,6 @@ const PLAIN_PARAMETERS: &[&str] = &[
     "after",
     "before",
     "copy_bytes",
-    "expired_under",
     "extents_max",
     "force",
     "id",
