@@ -68,7 +68,11 @@ fn transfer_and_backup_continue_without_a_volume_that_is_deleted_meanwhile() {
     a.write_noise("data", 4 * MIB);
     a.run(&format!("{repository} --bandwidth 64KiB"));
     let job = a.run("backup create vm --no-wait");
-    a.node().wait_until("the backup has begun", || a.dir.path("vault/groups/vm/catalog").exists());
+    a.node().wait_until("the backup has begun", || {
+        let mut files =
+            std::fs::read_dir(a.dir.path("vault/groups/vm/catalogs")).into_iter().flatten().flatten();
+        files.any(|file| file.path().extension().is_some_and(|it| it == "version"))
+    });
     a.run("volume delete vm/data -y");
     contents.remove("data");
     a.proxy.break_after(None);
