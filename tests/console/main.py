@@ -290,7 +290,7 @@ class Cases(User):
 
     def case_revocation(self):
         self.page.see(named("Node b"), "b.disk")
-        assert self.page.texts("main button") == ["Sign out"]
+        assert self.page.texts("main button:not(.finding button)") == ["Sign out"]
         self.become("viewer")
         self.cluster.cli("token revoke web-viewer --yes")
         self.page.see(".sign-in [role=alert]", "no longer valid")
@@ -562,7 +562,8 @@ class Cases(User):
         self.perform(
             (str(self.cluster.directory / "b.disk"), "Replace"), ["stay online"], path=second, size="4"
         )
-        assert [self.device_states()[name] for name in ["b.disk", "second.disk"]] == ["removed", "active"]
+        wait("the old device leaves the list", lambda: "b.disk" not in self.device_states())
+        assert self.device_states()["second.disk"] == "active"
         self.cluster.io(1, "read -P 4 0 64k")
 
     def case_maintenance_with_a_lost_disk(self):
@@ -579,6 +580,7 @@ class Cases(User):
         self.cluster.control("start", "c")
         self.submit((str(spare), "Reopen"))
         self.see_error("Cannot")
+        self.page.see(".finding", "device_missing", "ashlar device replace")
         self.picture("page nodes missing disk")
         self.perform((str(spare), "Abandon"), ["No data"], confirmation="c")
         assert "spare.disk" not in self.device_states()

@@ -144,7 +144,7 @@ function diskFields(node) {
   return [
     textField("Path of the new disk", "path", { help }),
     sizeField("Size", "Only to create a file that does not exist.", false),
-    checkField("Erase the disk if it contains data", "erase", { help: "You are shown what it contains first." }),
+    checkField("Erase the disk if it contains data", "erase", { help: "A second dialog asks you to confirm that." }),
   ];
 }
 

@@ -12,6 +12,7 @@ import {
   card,
   chooser,
   empty,
+  findingList,
   item,
   loaded,
   menu,
@@ -152,10 +153,12 @@ export function nodesPage() {
     const label = ["", ...labels].includes(chosenLabel) ? chosenLabel : (labels[0] ?? "");
     const options = ["", ...labels].map((name) => [name, `Failure domain: ${name || "node"}`]);
     const grouping = chooser("Failure domain", options, label, (value) => (chosenLabel = value));
+    const findings = status.findings.filter((it) => ["node", "device"].includes(it.subject.kind));
     return [
       h("div.wrap", {}, grouping, list.searchBox()),
       domainMap(status.nodes, label),
       status.rebuild && card("Rebuild", backgroundWork(status)),
+      findings.length > 0 && card("Findings", findingList(findings)),
     ];
   });
 }

@@ -155,7 +155,7 @@ export function volumePage(name) {
       Access: volume.read_only ? "read-only" : "read and write",
       Provisioning: isLogStructured(volume) && (volume.backing.thick ? "thick" : "thin"),
       "QoS limits": limits(volume.limits),
-      Deletion: volume.protected ? "protected" : "allowed",
+      Deletion: Boolean(volume.protected) && "protected",
       Targets: attachments(volume),
       "Cloned from": volume.origin ?? false,
       Created: time(volume.created_ms),
@@ -203,7 +203,7 @@ export function groupPage(name) {
       Node: group.owner,
       Compression: group.compression,
       Encrypted: group.encrypted ? "yes" : "no",
-      Deletion: group.protected ? "protected" : "allowed",
+      Deletion: Boolean(group.protected) && "protected",
       "Dedup domain": group.dedup ?? false,
       Labels: labels(group),
     });
