@@ -144,8 +144,15 @@ fn a_disk_without_capacity_is_dead_and_not_full() {
     cli_ok(&node, &["device", "add", text(&disk.0)]);
     create_mirror(&node);
     assert_rejected(&node, &["device", "remove", text(&disk.0), "--force"], "will be drained");
-    fs::File::create(&backing).unwrap();
-    assert!(Command::new("losetup").arg("--set-capacity").arg(&disk.0).status().unwrap().success());
+    // A write between the two steps extends the file again, and the node must not see a disk that has merely shrunk.
+    node.signal("STOP");
+    let size_path = format!("/sys/block/{}/size", disk.0.file_name().unwrap().display());
+    node.wait_until("the disk has no capacity", || {
+        fs::File::create(&backing).unwrap();
+        assert!(Command::new("losetup").arg("--set-capacity").arg(&disk.0).status().unwrap().success());
+        fs::read_to_string(&size_path).unwrap().trim() == "0"
+    });
+    node.signal("CONT");
     assert_eq!(node.connect("t").write(1, 1, &[9; 4096]), Status::SUCCESS);
     let remedy = node.await_remedy(&codes::devices::DEVICE_MISSING, 2);
     remedy.follow(&node, &[("NEW_DISK", text(&dir.image("new", GIB)))]);
