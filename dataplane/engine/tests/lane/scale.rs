@@ -112,7 +112,13 @@ impl Aged {
     fn checked_status(&self) -> (ReplicationStatus, u64) {
         let status = || {
             let status = self.lane.replication_status();
-            (ReplicationStatus { compacted_bytes: 0, shard_bytes: 0, ..status }, self.lane.lost_segments())
+            let exact = ReplicationStatus {
+                compacted_bytes: 0,
+                shard_bytes: 0,
+                reclaimable_shard_bytes: 0,
+                ..status
+            };
+            (exact, self.lane.lost_segments())
         };
         let (before, tracked) = (self.lane.activity().summarized, status());
         let visited = self.lane.activity().summarized - before;
