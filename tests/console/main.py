@@ -19,6 +19,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from browser import DOWN, ENTER, TAB, TIMEOUT_SECONDS, chromium, named, wait
+from bucket import running_bucket
 from harness import User, running_cluster
 
 HOSTILE = "\"'><img/src=x/onerror=alert(1)><script>alert(2)</script>"
@@ -308,11 +309,22 @@ class Cases(User):
         self.perform("Revoke ci")
         assert self.http("GET", "/v1/volumes", authorization=f"Bearer {token}")[0] == 401
 
-    def case_repositories_and_schedules(self):
+    def case_an_append_only_repository_in_s3(self):
         self.go("protection")
-        s3 = {"endpoint": "no URL", "access_key_id": "id", "secret_access_key": "secret"}
-        self.submit("Add repository", name="s3", location="s3://bucket/prefix", **s3)
+        s3 = {"name": "s3", "location": "s3://bucket/prefix", "access_key_id": "id", "secret_access_key": "secret"}
+        self.submit("Add repository", **s3, endpoint="no URL")
         self.see_error("endpoint", "ashlar explain")
+        with running_bucket("id") as (endpoint, objects):
+            self.perform("Add repository", **s3, endpoint=endpoint, create=True, append_only=True)
+            assert objects and all(name.startswith("prefix/") for name in objects), list(objects)
+            # New credentials are entered like this. The empty box must not allow deletions again.
+            self.perform("Add repository", **s3, endpoint=endpoint)
+            assert self.cluster.api("GET", "backup/repositories")["repositories"][0]["append_only"]
+            self.page.see(named("Backup repositories") + " tr", "s3://bucket/prefix", "never deleted")
+            self.picture("page protection s3")
+            self.perform("Remove s3", confirmation="s3")
+
+    def case_repositories_and_schedules(self):
         location = self.directory.joinpath("sealed").as_uri()
         self.open("Add repository")
         for name, value in {"name": "sealed", "location": location, "encryption": "new"}.items():
@@ -568,7 +580,9 @@ class Cases(User):
 
     def case_maintenance_with_a_lost_disk(self):
         spare = self.cluster.directory / "spare.disk"
-        self.cluster.api("POST", "devices", {"node": "c", "path": str(spare), "size_bytes": 1 << 30})
+        loose = self.cluster.directory / "loose.disk"
+        for path in [spare, loose]:
+            self.cluster.api("POST", "devices", {"node": "c", "path": str(path), "size_bytes": 1 << 30})
         self.cluster.await_health()
         with self.cluster.writer("c"):
             wait("the host", lambda: self.cluster.api("GET", "nodes/c/sole-paths")["paths"])
@@ -577,7 +591,12 @@ class Cases(User):
         assert node["maintenance_until_ms"] and node["owned_groups"] == 0
         self.cluster.control("stop", "c")
         spare.unlink()
+        unplugged = loose.rename(loose.with_suffix(".unplugged"))
         self.cluster.control("start", "c")
+        self.page.see(".device", "loose.disk", "missing")
+        returned = unplugged.rename(loose.with_name("returned.disk"))
+        self.perform((str(loose), "Reopen"), path=str(returned))
+        self.page.see(".device", "returned.disk", "active")
         self.submit((str(spare), "Reopen"))
         self.see_error("Cannot")
         self.page.see(".finding", "device_missing", "ashlar device replace")

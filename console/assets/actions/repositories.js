@@ -51,9 +51,10 @@ export function addRepository() {
       ),
       encryption,
       checkField("Create the repository if there is none", "create"),
+      checkField("Append-only", "append_only", { help: "This cluster never deletes or prunes backups there." }),
     ],
     confirm: "Add",
-    async submit({ name, location, endpoint, region, access_key_id, secret_access_key, key, bandwidth, create }) {
+    async submit({ name, location, endpoint, region, access_key_id, secret_access_key, key, bandwidth, create, append_only }) {
       await request("POST", "/v1/backup/repositories", {
         name,
         create: Boolean(create),
@@ -63,6 +64,8 @@ export function addRepository() {
           region: region?.trim() || null,
           credentials: access_key_id ? { access_key_id, secret_access_key } : null,
           key,
+          // Without the field, a repository that is added again keeps its setting.
+          append_only: append_only ? true : undefined,
           bytes_per_second: Math.round(bandwidth * 2 ** 20) || null,
         },
       });
