@@ -74,6 +74,7 @@ export function findingList(findings = []) {
   return findings.map((finding) =>
     h(`article.finding.notice.${finding.severity === "unavailable" ? "bad" : "warn"}`, {}, [
       h("header", {}, h("strong", {}, finding.cause), wrap(code(finding.code), badge(finding.severity))),
+      finding.detail && h("p", {}, `Detail: ${finding.detail}`),
       finding.impact.length > 0 && h("p", {}, finding.impact.join(" ")),
       finding.remedies.map(remedy),
     ]),

@@ -55,7 +55,7 @@ export function addRepository() {
     ],
     confirm: "Add",
     async submit({ name, location, endpoint, region, access_key_id, secret_access_key, key, bandwidth, create, append_only }) {
-      await request("POST", "/v1/backup/repositories", {
+      const added = await request("POST", "/v1/backup/repositories", {
         name,
         create: Boolean(create),
         location: {
@@ -69,7 +69,7 @@ export function addRepository() {
           bytes_per_second: Math.round(bandwidth * 2 ** 20) || null,
         },
       });
-      return `Added repository ${name}`;
+      return `Added ${added.append_only ? "append-only " : ""}repository ${name}`;
     },
   });
 }
