@@ -92,10 +92,19 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
             bed.tenant(&format!("filler{number}"), *group, tolerance).with_encryption(plan.cluster.encrypts);
         let mut tenant =
             if plan.cluster.has_dedup && !plan.codes.is_empty() { tenant.with_dedup() } else { tenant };
-        let volume = tenant.set_up().await;
-        Filler::write(bed, &tenant, &volume, *bytes).await
+        let create = async {
+            let volume = tenant.set_up().await;
+            Filler::write(bed, &tenant, &volume, 0).await
+        };
+        let mut filler = bed.in_time("creating the filler", create).await;
+        // On the slowest networks of the profiles, a MiB takes 20 s. So the deadline cannot be the same for every size.
+        for written_bytes in (0..*bytes).step_by(1 << 20) {
+            let part_bytes = (bytes - written_bytes).min(1 << 20);
+            bed.in_time("writing 1 MiB of the filler", filler.append(part_bytes, Duration::ZERO)).await;
+        }
+        filler
     }));
-    let mut filler = bed.in_time("writing the filler", filler).await;
+    let mut filler = filler.await;
     super::encryption::check_devices(bed);
     scenario
         .work_under_faults(async |nemesis, disks| {
