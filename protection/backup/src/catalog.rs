@@ -19,7 +19,7 @@ pub(crate) const WRITE_LEASE_MS: u64 = 24 * 3_600_000;
 /// How long a killed reader keeps its backup from being pruned.
 pub(crate) const READ_LEASE_MS: u64 = 3_600_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
-/// The object in which format 1 has the catalog. It counts until the register has a version.
+/// The object in which format 1 has the catalog.
 const FORMAT_1_CATALOG: &str = "catalog";
 
 impl Catalog {
@@ -93,16 +93,16 @@ impl Repository {
         let register = self.register(group);
         let bytes_max = Kind::Catalog.object_bytes_max();
         let (mut bytes, mut seen) = register.read(bytes_max).await?;
-        if !seen.has_version() {
+        if self.is_format_1 {
             bytes =
                 if_intact(self.store.get(&group_path(group, FORMAT_1_CATALOG), bytes_max).await)?.flatten();
-            if bytes.is_none() {
-                if !self.has_objects(group).await? {
-                    return Ok((Catalog::new(group), seen));
-                }
-                // The first version may have been stored in the meantime.
-                (bytes, seen) = register.read(bytes_max).await?;
+        }
+        if !seen.has_version() && bytes.is_none() {
+            if !self.has_objects(group).await? {
+                return Ok((Catalog::new(group), seen));
             }
+            // The first version may have been stored in the meantime.
+            (bytes, seen) = register.read(bytes_max).await?;
         }
         let opened = match bytes {
             Some(bytes) => if_intact(self.unseal(&register.directory, Kind::Catalog, bytes).await)?,
@@ -176,6 +176,12 @@ impl Repository {
         group: &Name,
         change: &mut dyn FnMut(&mut Catalog) -> Result<()>,
     ) -> Result<Catalog> {
+        if self.is_format_1 {
+            // A program that writes format 1 would not see the change, and would issue the same backup numbers.
+            let cause = "the repository has format 1, which this release only reads. Its backups can be restored; \
+                         create another repository for new backups";
+            return Err(Error::Refused(ApiErrorKind::Conflict, cause.into()));
+        }
         let register = self.register(group);
         for conflicts in 0..CONFLICTS_MAX {
             let began = Instant::now();
@@ -199,9 +205,6 @@ impl Repository {
             }
             let (_, object) = self.seal(Kind::Catalog, content).await?;
             if register.swap(&seen, object).await? {
-                if !seen.has_version() && !old.revision.is_nil() {
-                    let _ = self.store.discard(&group_path(group, FORMAT_1_CATALOG)).await;
-                }
                 return Ok(new);
             }
             back_off(began, conflicts).await;

@@ -40,6 +40,8 @@ pub struct Repository {
     pub(crate) store: Store,
     id: Uuid,
     keys: Keys,
+    /// Such a repository is read-only.
+    pub(crate) is_format_1: bool,
 }
 
 impl Repository {
@@ -131,7 +133,7 @@ impl Repository {
             ))),
             (true, None) => Err(Error::invalid("the repository is encrypted, and no key was given")),
             (false, Some(_)) => Err(Error::invalid("a key was given, but the repository is not encrypted")),
-            _ if fingerprint == keys.fingerprint() => Ok(Self { store, id, keys }),
+            _ if fingerprint == keys.fingerprint() => Ok(Self { store, id, keys, is_format_1: format == 1 }),
             (true, _) => Err(Error::invalid("the key is not that of the repository")),
             (false, _) => Err(Error::corrupt(&path, "was altered; restore it from repository.copy")),
         }

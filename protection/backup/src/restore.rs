@@ -155,7 +155,9 @@ impl Repository {
         if let Err(error) = &recorded {
             tracing::warn!(%backup, %error, "cannot record which backups are damaged");
             // The next backup would build on the damage, so the job of a verification must try again.
-            if let (None, Err(damage)) = (sink, &result) {
+            if let (None, Err(damage)) = (sink, &result)
+                && !self.is_format_1
+            {
                 let cause = format!(
                     "backup {backup} is damaged: {damage}. That is not recorded, so run a backup with --full: {error}"
                 );

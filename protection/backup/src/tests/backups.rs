@@ -220,24 +220,32 @@ async fn volume_that_has_left_the_base_is_backed_up_in_full() {
 
 /// `format1.json` has the objects of a repository that a node wrote. It must never be regenerated.
 #[tokio::test(start_paused = true)]
-async fn repository_of_format_1_stays_readable() {
+async fn repository_of_format_1_stays_readable_and_unchanged() {
     let objects: std::collections::BTreeMap<String, String> =
         serde_json::from_str(include_str!("format1.json")).unwrap();
     let (store, key, memory) = (Arc::new(FaultyStore::default()), SecretKey::new([7; 32]), Memory::default());
     for (path, digits) in objects {
         store.inner.put(&path.into(), hex::decode(digits).unwrap().into()).await.unwrap();
     }
-    let repository = Repository::in_store(Store::new(store, None), Some(&key), false).await.unwrap();
+    let before = store.objects("").await;
+    let repository = Repository::in_store(Store::new(store.clone(), None), Some(&key), false).await.unwrap();
     assert!(repository.list(None, None, None).await.unwrap().warnings.is_empty());
     repository
         .read(&snapshot_name("vm@s"), None, Uuid::nil(), Some(&memory), &Progress::default())
         .await
         .unwrap();
     assert!(memory.0.into_inner() == [vec![1; 4096], vec![0; 4096], vec![2; 512]].concat());
+    repository.verify(&snapshot_name("vm@s"), &Progress::default()).await.unwrap();
     let next = Snapshot::filled(1, 1);
-    repository.back_up(next.manifest(), &next, &Progress::default()).await.unwrap();
-    let list = repository.list(None, None, None).await.unwrap();
-    assert!(list.warnings.is_empty() && list.backups.len() == 2, "{list:?}");
+    repository.back_up(next.manifest(), &next, &Progress::default()).await.unwrap_err();
+    repository.delete(&snapshot_name("vm@s")).await.unwrap_err();
+    repository.repair(&name("vm")).await.unwrap_err();
+    assert_eq!(store.objects("").await, before);
+
+    let fixture = Fixture { store, repository };
+    fixture.corrupt(".pack", Corruption::Delete).await;
+    let verified = fixture.repository.verify(&snapshot_name("vm@s"), &Progress::default()).await;
+    assert!(matches!(verified, Err(Error::Corrupt(_))), "{verified:?}");
 }
 
 #[test]
