@@ -1,5 +1,7 @@
 //! Errors, classified by what a job does about them.
 
+use std::io::ErrorKind;
+
 use ashlar_state::{ApiError, ApiErrorKind, Reason};
 
 /// The result of an operation on a repository.
@@ -28,6 +30,16 @@ impl Error {
         Self::Corrupt(format!("object {object} {fault}"))
     }
 
+    /// Classifies the `error` of a repository's directory. A missing permission is like a bucket that denies access.
+    pub(crate) fn of_directory(error: &std::io::Error, cause: String) -> Self {
+        match error.kind() {
+            ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied => {
+                Self::Refused(ApiErrorKind::Failed, cause)
+            }
+            _ => Self::Unavailable(cause),
+        }
+    }
+
     /// Converts the error to that of the API for `request`.
     pub fn into_api(self, request: impl Into<String>) -> ApiError {
         let (kind, hint) = match &self {
@@ -51,16 +63,21 @@ pub(crate) fn if_intact<T>(result: Result<T>) -> Result<Option<T>> {
 
 impl From<object_store::Error> for Error {
     fn from(error: object_store::Error) -> Self {
-        use object_store::Error::{PermissionDenied, Unauthenticated};
+        use object_store::Error::{Generic, PermissionDenied, Unauthenticated};
         // The server's reply may quote the request's credentials.
         if matches!(error, PermissionDenied { .. } | Unauthenticated { .. }) {
             let cause = "the store denied access: check the credentials, their permissions and the clock";
             return Self::Refused(ApiErrorKind::Failed, cause.into());
         }
         // Only the innermost error has the cause, such as a refused connection.
-        let mut cause: &dyn std::error::Error = &error;
+        let mut cause: &(dyn std::error::Error + 'static) = &error;
         while let Some(source) = cause.source() {
             cause = source;
+        }
+        if matches!(error, Generic { store: "LocalFileSystem", .. })
+            && let Some(error) = cause.downcast_ref::<std::io::Error>()
+        {
+            return Self::of_directory(error, format!("a request to the store failed: {error}"));
         }
         let text = cause.to_string().replace(char::is_control, " ");
         let element = |tag: &str| text.split_once(tag)?.1.split('<').next();

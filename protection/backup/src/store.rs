@@ -259,7 +259,7 @@ impl Store {
                 Ok(file) => return Ok(Some(file)),
                 Err(TryLockError::WouldBlock) => tokio::time::sleep(PAUSE_MIN).await,
                 Err(TryLockError::Error(error)) => {
-                    return Err(Error::Unavailable(format!("cannot lock {directory}: {error}")));
+                    return Err(Error::of_directory(&error, format!("cannot lock {directory}: {error}")));
                 }
             }
         }

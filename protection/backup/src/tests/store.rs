@@ -23,6 +23,8 @@ pub struct Faults {
     pub denied_percent: u64,
     pub denies_deletes: bool,
     pub is_full: bool,
+    /// Writes fail as in a file system that is mounted read-only.
+    pub is_read_only: bool,
     /// Listings omit manifests, indexes and packs.
     pub omits_objects: bool,
     /// Listings lag so far behind that they show nothing.
@@ -96,6 +98,10 @@ impl std::fmt::Display for FaultyStore {
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         let faults = self.begin().await?;
+        if faults.is_read_only {
+            let source = std::io::Error::from(std::io::ErrorKind::ReadOnlyFilesystem).into();
+            return Err(Error::Generic { store: "LocalFileSystem", source });
+        }
         if faults.is_full {
             return Err(failure("full"));
         }

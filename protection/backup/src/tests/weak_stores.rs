@@ -98,6 +98,35 @@ async fn verification_that_cannot_record_damage_is_retried() {
     assert!(matches!(fixture.verify(&snapshot).await, Err(Error::Unavailable(_))));
 }
 
+#[tokio::test(start_paused = true)]
+async fn verification_that_finds_damage_in_a_read_only_directory_ends() {
+    let snapshot = Snapshot::filled(8, 8);
+    let fixture = Fixture::with(&[&snapshot]).await;
+    fixture.store.inject(Faults { is_read_only: true, ..Faults::default() });
+    fixture.verify(&snapshot).await.unwrap();
+    fixture.corrupt(".pack", Corruption::Alter).await;
+    let progress = Progress::default();
+    let mut attempts = Attempts::default();
+    for _ in 0..10 {
+        let error = fixture.repository.verify(&snapshot.name(), &progress).await.unwrap_err();
+        assert!(error.to_string().contains("is damaged"), "{error}");
+        if attempts.record_failure(&error, progress.get()).is_none() {
+            return;
+        }
+    }
+    panic!("the job does not end: {attempts:?}");
+}
+
+#[tokio::test]
+async fn directory_that_forbids_writes_is_no_outage() {
+    // Not even root can create a file there.
+    let location = ashlar_state::BackupLocation { url: "file:///sys".into(), ..Default::default() };
+    let mut store = Store::connect(&location, false).unwrap();
+    store.retry_window = Duration::ZERO;
+    let written = store.put(&"object".into(), Vec::new()).await;
+    assert!(matches!(written, Err(Error::Refused(..))), "{written:?}");
+}
+
 /// Repeats `attempt` by the rules of a job.
 async fn run_job<T>(fixture: &Fixture, attempt: impl AsyncFn(&Repository, &Progress) -> Result<T>) {
     let progress = Progress::default();
