@@ -108,15 +108,22 @@ impl Selection<'_> {
 }
 
 impl Repository {
-    /// Fails unless the access key may delete objects. Deletes nothing.
-    pub async fn check_may_delete(&self) -> Result<()> {
+    /// Returns false if the store denies deletions. An outage says nothing about that, and is an error. Deletes nothing.
+    pub async fn may_delete(&self) -> Result<bool> {
         match self.store.delete(&Path::from("groups/.probe")).await {
-            Err(Error::Refused(kind, _)) => {
-                let cause = "the access key may not delete objects. Use a key that may, with the repository's URL as --repository";
-                Err(Error::Refused(kind, cause.into()))
-            }
-            other => other,
+            Err(Error::Refused(..)) => Ok(false),
+            other => other.map(|()| true),
         }
+    }
+
+    /// Fails unless the store permits deletions. Deletes nothing.
+    pub async fn check_may_delete(&self) -> Result<()> {
+        if self.may_delete().await? {
+            return Ok(());
+        }
+        let cause = "the access key may not delete objects, or the directory is read-only. Use a key that may delete, with \
+                     the repository's URL as --repository";
+        Err(Error::Refused(ApiErrorKind::Failed, cause.into()))
     }
 
     /// Lists the backups of `group` that a pruning with `retention` would delete now, unless a job reads them.

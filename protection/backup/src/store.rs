@@ -119,7 +119,7 @@ impl Store {
         let new = |objects: Arc<dyn ObjectStore>, directory: Option<PathBuf>| Self {
             directory,
             retry_window: SHORT_RETRY_WINDOW,
-            is_append_only: location.append_only,
+            is_append_only: location.is_append_only(),
             ..Self::new(objects, location.bytes_per_second)
         };
         let Some(directory) = location.url.strip_prefix("file://") else {

@@ -333,9 +333,41 @@ fn directory_must_be_the_same_on_all_nodes() {
     assert!(!run(&a, add).contains("warning"));
 }
 
+#[test]
+fn adding_a_repository_again_keeps_its_safeguards() {
+    let dir = member("a");
+    let node = dir.start();
+    let steps = [
+        (" --append-only --allow-plaintext", (true, true)),
+        ("", (true, true)),
+        (" --allow-plaintext=false", (true, false)),
+        (" --append-only=false", (false, false)),
+    ];
+    for (options, expected) in steps {
+        add_repository(&node, &format!("file://{}{options}", dir.path("backups").display()));
+        let view = node.client.backup_repositories().unwrap().repositories.remove(0);
+        assert_eq!((view.append_only, view.allow_plaintext), expected, "with {options:?}");
+    }
+}
+
+#[test]
+fn failed_deletion_does_not_make_a_repository_append_only() {
+    let dir = member("a");
+    let node = dir.start();
+    let url = format!("file://{}", dir.path("backups").display());
+    add_repository(&node, &url);
+    // The deletion of a directory fails, but is not denied.
+    std::fs::create_dir_all(dir.path("backups/groups/.probe")).unwrap();
+    assert_fails(&node, &format!("backup repository add r {url}"), 1, "a request to the store failed");
+    assert!(!node.client.backup_repositories().unwrap().repositories[0].append_only);
+}
+
 /// Uses a repository in which only [`PRUNER_KEY`] may delete. Leaves one backup of `vm/a`, which has `data`.
 fn use_append_only_repository(node: &Node, dir: &NodeDir, location: &str, data: &[u8]) {
     add_repository(node, location);
+    let lift = format!("backup repository add r {location} --append-only=false");
+    let (code, output) = with_credentials(node.cli_command(), &lift, ACCESS_KEY);
+    assert!(code == 4 && output.contains("denies deletions"), "{code}: {output}");
     assert!(node.client.backup_repositories().unwrap().repositories[0].append_only);
     run(node, "backup create vm");
     assert!(

@@ -68,7 +68,7 @@ impl Backups {
         let record = self.find_repository(repository)?;
         let deletes =
             matches!(task, BackupTask::Delete { .. } | BackupTask::Prune { .. } | BackupTask::Expire { .. });
-        if deletes && record.location.append_only {
+        if deletes && record.location.is_append_only() {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
                 format!("repository {repository} is append-only"),

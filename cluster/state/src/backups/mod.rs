@@ -90,7 +90,9 @@ impl Backups {
         let location = &self.find_repository(repository)?.location;
         match catalog.group_by_id(group) {
             Some((name, group))
-                if group.is_encrypted() && location.key.is_none() && !location.allow_plaintext =>
+                if group.is_encrypted()
+                    && location.key.is_none()
+                    && location.allow_plaintext != Some(true) =>
             {
                 let cause = format!("group {name} is encrypted, but repository {repository} is not");
                 Err(Reason::new(ApiErrorKind::Conflict, cause)
@@ -115,12 +117,14 @@ impl Backups {
             let cause = format!("the limit of {REPOSITORIES_MAX} repositories has been reached");
             return Err(Reason::new(ApiErrorKind::Limit, cause));
         }
+        let mut location = location.clone();
+        if let Some(old) = all.get(name) {
+            location.allow_plaintext = location.allow_plaintext.or(old.location.allow_plaintext);
+            location.append_only = location.append_only.or(old.location.append_only);
+        }
         let (series, selectors, problems) =
             all.get(name).cloned().map(|old| (old.series, old.selectors, old.problems)).unwrap_or_default();
-        all.insert(
-            name.clone(),
-            BackupRepository { id, location: location.clone(), series, selectors, problems },
-        );
+        all.insert(name.clone(), BackupRepository { id, location, series, selectors, problems });
         Ok(vec![Event::BackupsChanged])
     }
 

@@ -294,7 +294,7 @@ impl Job {
     async fn start_pruning(&self, group: &Name, id: GroupId) -> Result<()> {
         let (state, repository) = (self.control.state(), self.record.repository.clone());
         let record = state.backups().find_repository(&repository)?;
-        if !record.location.append_only
+        if !record.location.is_append_only()
             && record
                 .retentions(id)
                 .iter()

@@ -19,7 +19,8 @@ pub(crate) enum RepositoryCommand {
     /// Add an existing repository, or create one
     ///
     /// The access key for S3 is read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Repeat the command to
-    /// change the access key, the endpoint or the bandwidth.
+    /// change the access key, the endpoint or the bandwidth. --allow-plaintext and --append-only then stay as they
+    /// are, unless you give them.
     Add {
         /// Its name in this cluster
         name: String,
@@ -29,10 +30,11 @@ pub(crate) enum RepositoryCommand {
         access: Access,
         /// Accept backups of encrypted groups although the repository is not encrypted
         #[arg(long, conflicts_with = "key_file")]
-        allow_plaintext: bool,
+        #[arg(value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        allow_plaintext: Option<bool>,
         /// Never delete anything in the repository; implied by an access key that cannot delete
-        #[arg(long)]
-        append_only: bool,
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        append_only: Option<bool>,
         /// Create the repository if there is none; an existing, empty directory does not need this
         #[arg(long)]
         create: bool,
@@ -77,8 +79,8 @@ impl Access {
             }),
             key: self.key_file.as_deref().map(read_key).transpose()?.map(|key| BackupKey(key).into()),
             bytes_per_second: self.bandwidth.map(Bytes::get),
-            allow_plaintext: false,
-            append_only: false,
+            allow_plaintext: None,
+            append_only: None,
         })
     }
 }

@@ -113,14 +113,27 @@ async fn add_repository(
         ),
         false => ask_store(&what, Repository::open_or_create(&location, create)).await?,
     };
-    location.append_only =
-        location.append_only || ask_store(&what, repository.check_may_delete()).await.is_err();
-    let id = repository.id();
-    let action = BackupAction::SetRepository { repository: name.clone(), id, location: Box::new(location) };
-    let applied = control.submit(Action::Backup(action)).await.map_err(|error| match created {
+    let with_effect = |error: ApiError| match created {
         true => error.partial("an empty repository was created in the store"),
         false => error,
-    })?;
+    };
+    let old_setting = state.backups().repositories().get(&name).and_then(|it| it.location.append_only);
+    if location.append_only.or(old_setting) != Some(true) {
+        let hint =
+            "check the store, and repeat the request; if the store never deletes objects, add --append-only";
+        let may_delete = ask_store(&what, repository.may_delete()).await;
+        if !may_delete.map_err(|error| with_effect(error.hint(hint)))? {
+            if location.append_only == Some(false) {
+                let cause = "the store denies deletions, so the repository can only be append-only";
+                let error = ApiError::new(ApiErrorKind::Conflict, &what, cause);
+                return Err(with_effect(error.hint("use an access key that may delete objects")).into());
+            }
+            location.append_only = Some(true);
+        }
+    }
+    let id = repository.id();
+    let action = BackupAction::SetRepository { repository: name.clone(), id, location: Box::new(location) };
+    let applied = control.submit(Action::Backup(action)).await.map_err(with_effect)?;
     let Json(view) = show_repository(&applied.state, &name, &what)?;
     Ok(Json(RepositoryView { created, unchecked_nodes, ..view }))
 }

@@ -56,12 +56,14 @@ pub struct BackupLocation {
     pub key: Option<Secret<BackupKey>>,
     /// The bandwidth limit of each job, at least 64 KiB/s.
     pub bytes_per_second: Option<u64>,
-    /// Accept backups of encrypted groups although the repository has no encryption key.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub allow_plaintext: bool,
-    /// Never delete anything in the repository. The cluster sets this itself for an access key that cannot delete.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub append_only: bool,
+    /// Accept backups of encrypted groups although the repository has no encryption key. Without a value, a repository that
+    /// was added before keeps its setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_plaintext: Option<bool>,
+    /// Never delete anything in the repository. The cluster sets this itself for an access key that cannot delete. Without a
+    /// value, a repository that was added before keeps its setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub append_only: Option<bool>,
 }
 
 /// Returns true if `text` has a valid length, and only letters, digits and `punctuation`.
@@ -71,6 +73,11 @@ fn consists_of(text: &str, punctuation: &str) -> bool {
 }
 
 impl BackupLocation {
+    /// Returns true if nothing may be deleted in the repository.
+    pub fn is_append_only(&self) -> bool {
+        self.append_only == Some(true)
+    }
+
     /// Returns the encryption key, if there is one.
     ///
     /// # Errors
