@@ -1,10 +1,11 @@
 //! Transactions on the catalog of a group, its rebuild, and the leases of running jobs.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use ashlar_state::{ApiErrorKind, Labels, Name};
+use ashlar_state::{ApiErrorKind, GroupId, Labels, Name};
 use object_store::path::Path;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -47,9 +48,16 @@ impl Catalog {
         self.rebuilt && self.revision.is_nil()
     }
 
-    /// Returns the backup with the newest snapshot.
-    pub(crate) fn latest(&self) -> Option<&Entry> {
-        self.backups.iter().max_by_key(|entry| entry.summary.origin.created_ms)
+    /// Returns the backup with the newest snapshot for each lineage: each group that has had the catalog's name.
+    pub(crate) fn latest_by_lineage(&self) -> BTreeMap<GroupId, &Entry> {
+        let mut latest = BTreeMap::new();
+        for entry in &self.backups {
+            let newest = latest.entry(entry.summary.origin.group).or_insert(entry);
+            if entry.summary.origin.created_ms >= newest.summary.origin.created_ms {
+                *newest = entry;
+            }
+        }
+        latest
     }
 
     /// Adds the backups whose numbers the catalog has not issued. Any other that it lacks was deleted or abandoned.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_state::{BackupProblems, Name};
+use ashlar_state::{BackupProblems, GroupId, Name};
 use uuid::Uuid;
 
 use crate::error::if_intact;
@@ -137,11 +137,12 @@ impl Repository {
         Err(Error::Unavailable(format!("other jobs keep changing the catalog of group {group}")))
     }
 
-    /// Returns what the catalog of `group` says is wrong.
-    pub(crate) async fn problems(&self, group: &Name) -> Result<BackupProblems> {
+    /// Returns what the catalog of `group` says is wrong. `own` is this cluster's group of that name.
+    pub(crate) async fn problems(&self, group: &Name, own: Option<GroupId>) -> Result<BackupProblems> {
         let (catalog, _) = self.catalog(group).await?;
         let damaged_backups = catalog.backups.iter().filter(|entry| entry.corrupt).count() as u32;
-        let is_latest_damaged = catalog.latest().is_some_and(|entry| entry.corrupt);
+        let is_latest_damaged =
+            own.and_then(|id| catalog.latest_by_lineage().remove(&id)).is_some_and(|entry| entry.corrupt);
         Ok(BackupProblems { damaged_backups, is_latest_damaged, is_rebuilt: catalog.rebuilt })
     }
 }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_api::{BackupList, BackupView};
-use ashlar_state::{ApiErrorKind, BackupLocation, Name, ProjectName, SecretKey, Selector, SnapshotName};
+use ashlar_state::{
+    ApiErrorKind, BackupLocation, GroupId, Name, ProjectName, SecretKey, Selector, SnapshotName, format_utc,
+};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::ObjectStoreExt;
@@ -27,6 +29,8 @@ pub(crate) const DESCRIPTOR: &str = "repository.json";
 const DESCRIPTOR_BYTES_MAX: u64 = 4096;
 /// Maximum number of objects or backups in a listing.
 const LISTED_MAX: usize = 1 << 18;
+/// Maximum number of backups that the error about an ambiguous name lists.
+const CANDIDATES_MAX: usize = 8;
 const CONCURRENT_CATALOGS: usize = 32;
 /// Bounds the search for repositories near a mistyped URL: its levels, the directories of each, and its time.
 const NEARBY: (usize, usize, Duration) = (3, 64, Duration::from_secs(5));
@@ -240,16 +244,36 @@ impl Repository {
 
     /// Returns the name of the group's newest backup for `GROUP@latest`, and otherwise `backup` itself. A backup that has
     /// the name [`LATEST`] keeps it; no new backup gets that name.
-    pub async fn resolve(&self, backup: &SnapshotName) -> Result<SnapshotName> {
-        let mut resolved = backup.clone();
-        if backup.snapshot.as_str() == LATEST {
-            let (catalog, _) = self.catalog(&backup.group).await?;
-            let named = catalog.backups.iter().find(|entry| entry.summary.name == backup.snapshot);
-            if let Some(entry) = named.or(catalog.latest()) {
-                resolved.snapshot = entry.summary.name.clone();
-            }
+    ///
+    /// # Errors
+    /// If several groups of that name have backups, and none of them is `own`, the group that has the name in this cluster.
+    pub async fn resolve(&self, backup: &SnapshotName, own: Option<GroupId>) -> Result<SnapshotName> {
+        if backup.snapshot.as_str() != LATEST {
+            return Ok(backup.clone());
         }
-        Ok(resolved)
+        let group = &backup.group;
+        let (catalog, _) = self.catalog(group).await?;
+        let latest = catalog.latest_by_lineage();
+        let named = catalog.backups.iter().find(|entry| entry.summary.name == backup.snapshot);
+        let mut candidates = match named.or(own.and_then(|id| latest.get(&id).copied())) {
+            Some(entry) => vec![entry],
+            None => latest.into_values().collect(),
+        };
+        if candidates.len() <= 1 {
+            let snapshot = candidates.first().map_or(&backup.snapshot, |entry| &entry.summary.name).clone();
+            return Ok(SnapshotName { group: group.clone(), snapshot });
+        }
+        candidates.sort_by_key(|entry| entry.summary.origin.created_ms);
+        let describe = |entry: &&Entry| {
+            format!("{group}@{} of {}", entry.summary.name, format_utc(entry.summary.origin.created_ms))
+        };
+        let names: Vec<String> = candidates.iter().rev().take(CANDIDATES_MAX).map(describe).collect();
+        Err(Error::invalid(format!(
+            "{backup} is ambiguous, because {} different groups were backed up under that name. Name one of their newest \
+             backups: {}",
+            candidates.len(),
+            names.join(", ")
+        )))
     }
 
     /// Lists the backups of `group`, or of all groups, oldest first within each group. `selector` applies to the labels
@@ -307,6 +331,7 @@ pub(crate) fn extend_list(list: &mut BackupList, catalog: Catalog) {
         let Entry { summary, manifest, corrupt, verified_ms, verification_failed } = entry;
         BackupView {
             name: format!("{group}@{}", summary.name),
+            lineage: format!("{:016x}", summary.origin.group.0),
             created_ms: summary.origin.created_ms,
             size_bytes: summary.size_bytes,
             uploaded_bytes: summary.uploaded_bytes,

@@ -246,6 +246,37 @@ fn damage_marks_all_its_backups_and_can_be_skipped() {
 }
 
 #[test]
+fn groups_of_the_same_name_do_not_stand_in_for_each_other() {
+    let dirs = ["a", "b"].map(member);
+    let (a, _, location) = single_node(&dirs[0]);
+    let (b, ..) = single_node(&dirs[1]);
+    let back_up = |node: &Node, byte: u8| {
+        add_repository(node, &location);
+        import(node, &dirs[0], &[byte; 4096], "db/a --label app=db");
+        run(node, &format!("snapshot create db@s{byte}"));
+        run(node, &format!("backup create db@s{byte}"));
+    };
+    back_up(&a, 1);
+    let mut objects = files_in(&dirs[0].path("backups")).into_iter();
+    let pack = objects.find(|path| path.extension().is_some_and(|it| it == "pack")).unwrap();
+    back_up(&b, 2);
+
+    run(&a, "backup restore db@latest --to copy");
+    assert!(export(&a, &dirs[0], "copy/a") == [1; 4096], "the other cluster's group was restored");
+    offline(&format!("backup verify db@latest --repository {location}"), 2, "db@s1 of");
+    assert_eq!(run(&a, "backup verify -l app=db").matches(" done ").count(), 2);
+    assert_fails(&a, "backup delete db@s1", 2, "NO intact backup");
+
+    std::fs::remove_file(pack).unwrap();
+    assert_fails(&a, "backup verify db@latest", 1, "db@s1 is damaged");
+    assert!(has_finding(&a, &codes::backups::LATEST_BACKUP_DAMAGED));
+
+    run(&a, "group delete db --yes");
+    assert_fails(&a, "backup restore db@latest", 2, "ambiguous");
+    assert_fails(&a, "backup restore -l app=db", 1, "ambiguous");
+}
+
+#[test]
 fn selectors_schedule_future_groups_and_a_typo_creates_nothing() {
     let dir = member("a");
     let (node, _, location) = single_node(&dir);

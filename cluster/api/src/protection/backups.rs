@@ -195,6 +195,8 @@ pub struct BackupList {
 pub struct BackupView {
     /// `group@backup`.
     pub name: String,
+    /// Identifies the group that was backed up. Groups that merely have the same name have different lineages.
+    pub lineage: String,
     /// The time of its snapshot.
     pub created_ms: u64,
     /// The total size of its volumes.

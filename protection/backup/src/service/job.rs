@@ -102,7 +102,8 @@ impl Job {
     /// Copies the problems of the group's catalog to the control state, for the status and the metrics.
     async fn report_problems(&self) -> Result<()> {
         let (repository, group) = (self.record.repository.clone(), self.record.task.group().clone());
-        let problems = self.open().await?.problems(&group).await?;
+        let own = self.control.state().catalog().groups().get(&group).map(|it| it.id);
+        let problems = self.open().await?.problems(&group, own).await?;
         let known =
             self.control.state().backups().find_repository(&repository)?.problems.get(&group).copied();
         if problems == known.unwrap_or_default() {

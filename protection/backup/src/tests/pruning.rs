@@ -160,7 +160,7 @@ async fn lost_catalog_is_rebuilt_and_prunes_nothing_old_until_its_repair() {
 
         inner.put(&late, bytes.into()).await.unwrap();
         assert_eq!(fixture.repository.repair(&group).await, Ok((4, 0)));
-        assert_eq!(fixture.repository.problems(&group).await, Ok(Default::default()));
+        assert_eq!(fixture.repository.problems(&group, None).await, Ok(Default::default()));
         assert_eq!(fixture.keep_last(3).await.unwrap().backups, 1);
         for snapshot in [&b, &c, &e] {
             fixture.restore(snapshot).await.unwrap();
@@ -176,7 +176,7 @@ async fn data_without_catalog_or_manifests_is_not_garbage() {
     fixture.corrupt_catalog(Corruption::Delete).await;
     fixture.corrupt(".manifest", Corruption::Delete).await;
     assert_eq!(fixture.keep_last(1).await, Ok(Pruned::default()));
-    assert!(fixture.repository.problems(&name("vm")).await.unwrap().is_rebuilt);
+    assert!(fixture.repository.problems(&name("vm"), None).await.unwrap().is_rebuilt);
 }
 
 #[tokio::test(start_paused = true)]

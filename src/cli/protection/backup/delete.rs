@@ -81,8 +81,10 @@ fn describe_loss(group: &Name, doomed: &[BackupView], all: &[BackupView]) -> Str
     let dated = |backup: &BackupView| format!("{} of {}", backup.name, format_utc(backup.created_ms));
     let mut names: Vec<String> = doomed.iter().rev().take(NAMED_MAX).map(dated).collect();
     names.extend((doomed.len() > NAMED_MAX).then(|| format!("and {} older", doomed.len() - NAMED_MAX)));
+    // The backups of another group of the same name are no substitute.
+    let related = all.iter().filter(|it| doomed.iter().any(|other| other.lineage == it.lineage));
     let intact: Vec<_> =
-        all.iter().filter(|it| !it.corrupt && doomed.iter().all(|other| other.name != it.name)).collect();
+        related.filter(|it| !it.corrupt && doomed.iter().all(|other| other.name != it.name)).collect();
     let rest = match intact.last() {
         Some(newest) => {
             format!(

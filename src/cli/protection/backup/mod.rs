@@ -276,7 +276,7 @@ fn warn(warning: &str) {
 }
 
 /// Returns each group that `selector` matches with its newest backup. With `prefer_intact`, that is the newest one
-/// without known damage, if there is one.
+/// without known damage, if there is one. A name has one adjacent entry for each of its lineages.
 fn newest_backups(
     route: &Route,
     selector: &Selector,
@@ -284,8 +284,11 @@ fn newest_backups(
     global: &Global,
 ) -> Result<Vec<(String, String)>, CliError> {
     let group_of = |backup: &BackupView| backup.name.split('@').next().unwrap_or_default().to_owned();
-    let (backups, mut chosen) = (list(route, None, Some(selector), global)?.backups, Vec::new());
-    for all in backups.chunk_by(|a, b| group_of(a) == group_of(b)) {
+    let lineage_of = |backup: &BackupView| (group_of(backup), backup.lineage.clone());
+    let mut backups = list(route, None, Some(selector), global)?.backups;
+    backups.sort_by_cached_key(lineage_of);
+    let mut chosen = Vec::new();
+    for all in backups.chunk_by(|a, b| lineage_of(a) == lineage_of(b)) {
         let newest = &all[all.len() - 1];
         let backup = all.iter().rfind(|it| prefer_intact && !it.corrupt).unwrap_or(newest);
         if backup.name != newest.name {
@@ -422,12 +425,13 @@ fn list_table(list: &BackupList) -> String {
             Bytes::new(it.size_bytes).rounded(),
             Bytes::new(it.uploaded_bytes).rounded(),
             if it.scheduled { "scheduled" } else { "manual" }.to_owned(),
+            it.lineage.chars().take(8).collect(),
             it.verified_ms.map_or_else(|| unverified.to_owned(), output::time_ago),
             if it.corrupt { "damaged" } else { "-" }.to_owned(),
         ]
     });
     output::table(
-        ["NAME", "CREATED", "SIZE", "UPLOADED", "KIND", "VERIFIED", "PROBLEM"],
+        ["NAME", "CREATED", "SIZE", "UPLOADED", "KIND", "LINEAGE", "VERIFIED", "PROBLEM"],
         &[2, 3],
         rows.collect(),
     )

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use ashlar_api::{BackupJobRequest, OperationState};
-use ashlar_backup::{Progress, Repository};
+use ashlar_backup::{LATEST, Progress, Repository};
 use ashlar_client::ClientError;
 use ashlar_config::Bytes;
 use ashlar_state::{BackupLocation, Compression, RestoreLoss, SnapshotName};
@@ -94,12 +94,14 @@ impl Restore {
                 self.wait.start(name, &self.request(backup.to_string()), global)
             }
             (Route::Cluster(name), None, None, Some(selector)) => {
-                let backups = newest_backups(&route, selector, !self.skip_damaged, global)?.into_iter();
-                self.wait.start_all(
-                    name,
-                    backups.map(|(group, it)| (group, self.request(it))).collect(),
-                    global,
-                )
+                let backups = newest_backups(&route, selector, !self.skip_damaged, global)?;
+                let jobs = backups.chunk_by(|a, b| a.0 == b.0).map(|lineages| {
+                    let (group, newest) = lineages[0].clone();
+                    // The cluster refuses an ambiguous name with its candidates, and the other groups are restored.
+                    let backup = if lineages.len() == 1 { newest } else { format!("{group}@{LATEST}") };
+                    (group, self.request(backup))
+                });
+                self.wait.start_all(name, jobs.collect(), global)
             }
             (Route::Direct(location), Some(path), Some(backup), _) => {
                 let image = Image { path, volume: self.volume.as_deref(), skip_damaged: self.skip_damaged };
@@ -179,7 +181,7 @@ pub(super) fn read_directly(
     let (progress, bar) = (Progress::default(), operation::progress_bar(0));
     let work = async {
         let repository = Repository::open_without_cluster(location).await?;
-        let backup = &repository.resolve(backup).await?;
+        let backup = &repository.resolve(backup, None).await?;
         match &image {
             Some(it) => {
                 repository.restore_image(backup, it.volume, it.path, it.skip_damaged, &progress).await?

@@ -347,7 +347,8 @@ async fn resolve(
     let find = |backup: String| async move {
         let mut backup = parse(SnapshotName::parse(&backup), what)?;
         if accepts_latest {
-            backup = ask_store(what, repository.resolve(&backup)).await?;
+            let own = state.catalog().groups().get(&backup.group).map(|group| group.id);
+            backup = ask_store(what, repository.resolve(&backup, own)).await?;
         }
         let id = ask_store(what, repository.backup_id(&backup)).await?;
         Ok::<_, ApiError>((backup, id))

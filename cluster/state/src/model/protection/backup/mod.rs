@@ -65,7 +65,7 @@ pub struct SelectorSchedule {
 pub struct BackupProblems {
     /// The number of backups that need a damaged object.
     pub damaged_backups: u32,
-    /// Whether the newest backup is among the damaged ones.
+    /// Whether the newest backup of this cluster's group is among the damaged ones.
     pub is_latest_damaged: bool,
     /// Whether the catalog was rebuilt, and awaits a [repair](BackupTask::Repair).
     pub is_rebuilt: bool,
