@@ -5,6 +5,7 @@ mod quota;
 mod routes;
 mod shares;
 mod templates;
+mod temporaries;
 mod tenants;
 mod walk;
 

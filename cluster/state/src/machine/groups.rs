@@ -70,6 +70,9 @@ impl State {
         if has_lanes {
             self.catalog.check_created(from)?;
         }
+        for volume in self.catalog.volumes_of(from) {
+            self.check_not_temporary(to, crate::name_in_group(&volume.name))?;
+        }
         let ids: Vec<_> = self.catalog.volumes_of(from).map(|volume| volume.id).collect();
         let renamed = |id: &VolumeId| Event::VolumeRenamed {
             volume: *id,

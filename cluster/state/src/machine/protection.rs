@@ -527,8 +527,11 @@ impl State {
                 Ok(vec![Event::TemporariesChanged])
             }
             (TemporariesStep::Renew, None) => Err(Reason::new(ApiErrorKind::NotFound, "they have expired")),
-            (TemporariesStep::End { keep_volume }, _) => {
-                Ok(self.delete_temporaries(tag, &volume, keep_volume))
+            (TemporariesStep::End { keep_volume }, set) => {
+                // Only a registered set proves that the volume was created as a temporary one.
+                let is_protected =
+                    set.is_none() && self.catalog.volume(&volume).is_some_and(|it| self.is_protected(it));
+                Ok(self.delete_temporaries(tag, &volume, keep_volume || is_protected))
             }
             (TemporariesStep::Expire { renewals }, Some(set)) if set.renewals == renewals => {
                 let message = format!(
@@ -563,6 +566,16 @@ impl State {
             || self.catalog.volume(volume).is_some()
             || self.catalog.groups().get(&volume.group()).is_some_and(|it| it.snapshot(tag).is_some());
         if is_used { Err(tag_in_use()) } else { Ok(()) }
+    }
+
+    /// Checks that no set would adopt, and later delete, a volume that is renamed to `name` in `group`.
+    pub(super) fn check_not_temporary(&self, group: &Name, name: &str) -> Result<(), Reason> {
+        let set = Temporaries::tag_of_volume(name).and_then(|tag| self.temporaries.get(&tag));
+        if set.is_some_and(|set| set.group == *group) {
+            let cause = format!("the name {group}/{name} is reserved for a temporary volume");
+            return Err(Reason::new(ApiErrorKind::Exists, cause).hint("choose another name"));
+        }
+        Ok(())
     }
 
     /// Deletes a set with its objects. One that an operator has put to another use refuses that, and stays.

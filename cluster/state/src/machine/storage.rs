@@ -222,6 +222,7 @@ impl State {
             return Ok(Vec::new());
         }
         self.catalog.check_rename(&self.intents, name, to)?;
+        self.check_not_temporary(&to.group(), crate::name_in_group(to))?;
         let (group, group_to) = (name.group(), to.group());
         let events = match group == group_to {
             true => vec![Event::VolumeRenamed { volume: id, from: name.clone() }],

@@ -33,6 +33,11 @@ impl Temporaries {
     pub fn volume_name(group: &Name, tag: &Name) -> Result<VolumeName, NameError> {
         VolumeName::parse(&format!("{group}/{tag}.partial"))
     }
+
+    /// Returns the tag of the set whose volume would have `name` within its group.
+    pub(crate) fn tag_of_volume(name: &str) -> Option<Name> {
+        Name::parse(name.strip_suffix(".partial")?).ok()
+    }
 }
 
 /// A change of a set of temporary objects.
