@@ -672,6 +672,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::http::security::tenant::{NAMING_PARAMETERS, PLAIN_PARAMETERS};
 
     #[test]
     fn the_policy_lists_exactly_the_documented_routes() {
@@ -687,5 +688,18 @@ mod tests {
             POLICY.iter().map(|(method, path, ..)| format!("{method} {path}")).collect();
         assert_eq!(listed.symmetric_difference(&routes).collect::<Vec<_>>(), [""; 0]);
         assert_eq!(listed.len(), POLICY.len());
+    }
+
+    #[test]
+    fn confined_tokens_may_send_exactly_the_query_parameters_of_their_routes() {
+        let document: serde_json::Value = serde_json::from_str(&crate::http::openapi_json()).unwrap();
+        let mut documented = BTreeSet::new();
+        for (method, path, ..) in POLICY.iter().filter(|(.., rule)| *rule != Refused) {
+            let parameters = document["paths"][*path][method.to_lowercase()]["parameters"].as_array();
+            let query = parameters.into_iter().flatten().filter(|it| it["in"] == "query");
+            documented.extend(query.map(|it| it["name"].as_str().unwrap()));
+        }
+        let listed: BTreeSet<&str> = NAMING_PARAMETERS.iter().chain(PLAIN_PARAMETERS).copied().collect();
+        assert_eq!(listed.symmetric_difference(&documented).copied().collect::<Vec<_>>(), [""; 0]);
     }
 }

@@ -27,12 +27,13 @@ use crate::http::error::HttpError;
 const HIDDEN: &str = "(hidden)";
 
 /// The query parameters that name an object, and those that at most filter a list. A confined token may send no other.
-const NAMING_PARAMETERS: &[&str] = &["group", "to", "volume"];
-const PLAIN_PARAMETERS: &[&str] = &[
+pub const NAMING_PARAMETERS: &[&str] = &["group", "to", "volume"];
+pub const PLAIN_PARAMETERS: &[&str] = &[
     "actor",
     "after",
     "before",
     "copy_bytes",
+    "expired_under",
     "extents_max",
     "force",
     "id",
