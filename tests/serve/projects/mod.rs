@@ -1,6 +1,7 @@
 //! Projects: the confinement of tokens, and quotas.
 
 mod control_shares;
+mod copies;
 mod quota;
 mod routes;
 mod shares;

@@ -40,7 +40,7 @@ list_params! {
         selector: Option<String>,
         /// Lists only these groups, separated by commas. Names that do not exist are ignored.
         names: Option<String>,
-        /// Lists only the groups that have neither a completed backup nor a mirror.
+        /// Lists only the groups that have neither a completed backup nor a mirror that has completed a transfer.
         without_copy: Option<bool>,
     }
 }
@@ -83,9 +83,10 @@ fn lacks_copy(state: &ashlar_state::State, name: &Name, group: &ashlar_state::Gr
     // The data of a block store or of a base is in the backups of the groups that use it.
     let has_own_data =
         !group.is_block_store() && state.catalog().volumes_of(name).any(|it| state.catalog().is_listed(it));
-    has_own_data
-        && !state.mirrors().all().contains_key(name)
-        && !series.any(|it| it.last_success_ms.is_some())
+    // Even an incomplete replica has all its data on the primary.
+    let is_mirrored =
+        state.mirrors().all().get(name).is_some_and(|it| it.role.is_receiver() || it.progress.is_confirmed);
+    has_own_data && !is_mirrored && !series.any(|it| it.last_success_ms.is_some())
 }
 
 pub(super) async fn view(
