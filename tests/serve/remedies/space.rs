@@ -101,6 +101,10 @@ fn a_mirror_that_does_not_fit_frees_its_data_and_waits() {
     write(&b, 1, 0..400);
     create(&a, "vm", 1, "--compress lz4");
     write(&a, 1, 0..400);
+    // With this compressible data, the logical size will exceed even the enlarged pool.
+    let image = a.dir.path("image");
+    std::fs::write(&image, vec![1; 600 * MIB]).unwrap();
+    a.run(&format!("volume import {} vm/ones", image.display()));
     a.run("mirror enable vm --to b --interval 1h");
     // The first transfer is admitted, because the group compresses.
     b.node().wait_until("the second transfer is refused", || {
@@ -109,7 +113,7 @@ fn a_mirror_that_does_not_fit_frees_its_data_and_waits() {
     });
     assert_eq!(b.view().state, MirrorState::Failed);
     write(&b, 1, 400..600);
-    b.run(&format!("device add {} --size 2GiB", b.dir.path("new").display()));
+    b.run(&format!("device add {} --size 1GiB", b.dir.path("new").display()));
     b.wait_for(MirrorState::Ok);
     b.run("mirror disable vm -y");
     b.run("target attach t vm --nsid 2");

@@ -17,13 +17,22 @@ const WINDOW_BATCHES: usize = 4;
 const CURSOR_INTERVAL_MS: u64 = 2000;
 
 impl Worker<'_> {
+    /// Checks that the transfer of `incoming` may start.
+    pub(super) async fn admit(&mut self, incoming: &IncomingPoint) -> Result<(), Reason> {
+        let spare_bytes = self.service.control.spare_bytes(self.group_id()?).await;
+        let is_optimistic = self.shortage.permits_try(spare_bytes, self.service.runtime.now_ms());
+        self.admit_changes(incoming, is_optimistic).await?;
+        self.shortage.admitted_spare_bytes = spare_bytes;
+        Ok(())
+    }
+
     /// Checks that the changes of `incoming` fit. Lists the changes only if the whole volumes would not fit.
-    pub(super) async fn admit(&self, incoming: &IncomingPoint) -> Result<(), Reason> {
-        // The changes of an incremental copy may be discards, which take no space, so such a copy gets one try.
-        let is_counted = |volume: &&MirroredVolume| !volume.is_incremental || self.space_failures > 0;
+    async fn admit_changes(&self, incoming: &IncomingPoint, is_optimistic: bool) -> Result<(), Reason> {
+        // The changes of an incremental copy may be discards, which take no space.
+        let is_counted = |volume: &&MirroredVolume| !(volume.is_incremental && is_optimistic);
         let volumes: Vec<_> = incoming.layout.volumes.iter().filter(is_counted).collect();
-        if self.admit_bytes(volumes.iter().map(|it| it.size_bytes).fold(0, u64::saturating_add)).await.is_ok()
-        {
+        let size_bytes = volumes.iter().map(|it| it.size_bytes).fold(0, u64::saturating_add);
+        if self.admit_bytes(size_bytes, is_optimistic).await.is_ok() {
             return Ok(());
         }
         let mut changed_bytes = 0;
@@ -36,16 +45,16 @@ impl Worker<'_> {
                     page.extents.iter().map(|it| it.length_bytes).fold(changed_bytes, u64::saturating_add);
             }
         }
-        if changed_bytes == 0 { Ok(()) } else { self.admit_bytes(changed_bytes).await }
+        if changed_bytes == 0 { Ok(()) } else { self.admit_bytes(changed_bytes, is_optimistic).await }
     }
 
-    async fn admit_bytes(&self, bytes: u64) -> Result<(), Reason> {
+    async fn admit_bytes(&self, bytes: u64, is_optimistic: bool) -> Result<(), Reason> {
         let group = self.group_id()?;
-        if self.space_failures == 0 {
+        if is_optimistic {
             return self.service.control.admit_copy(group, bytes).await;
         }
         // An estimate that stayed too low would have the same data sent and discarded for ever.
-        let margin_bytes = (bytes / 4).saturating_mul(self.space_failures);
+        let margin_bytes = (bytes / 4).saturating_mul(self.shortage.failures);
         self.service.control.check_space(group, bytes.saturating_add(margin_bytes)).await.map(drop)
     }
 

@@ -6,6 +6,7 @@
 mod copy;
 mod description;
 mod receiver;
+mod shortage;
 mod source;
 
 use std::time::Duration;
@@ -17,6 +18,7 @@ use ashlar_state::{
 
 use crate::service::{MirrorService, failed_step};
 use crate::wire::{Side, point_suffix};
+use shortage::Shortage;
 
 /// The interval at which an idle worker looks for work.
 pub(crate) const TICK: Duration = Duration::from_millis(200);
@@ -42,8 +44,7 @@ pub(crate) struct Worker<'a> {
     session: Option<u64>,
     /// The number of errors since the last progress.
     errors: u32,
-    /// The number of consecutive transfers that were admitted, and then ran out of space.
-    space_failures: u64,
+    shortage: Shortage,
     /// When it last asked the primary for its labels, targets and hosts.
     described_ms: Option<u64>,
 }
@@ -51,7 +52,15 @@ pub(crate) struct Worker<'a> {
 impl<'a> Worker<'a> {
     pub fn new(service: &'a MirrorService, group: &'a Name) -> Result<Self, Reason> {
         let own = service.control.state().mirrors().find(group)?.clone();
-        Ok(Self { service, group, own, session: None, errors: 0, space_failures: 0, described_ms: None })
+        Ok(Self {
+            service,
+            group,
+            own,
+            session: None,
+            errors: 0,
+            shortage: Shortage::default(),
+            described_ms: None,
+        })
     }
 
     pub fn role(&self) -> MirrorRole {
@@ -61,14 +70,14 @@ impl<'a> Worker<'a> {
     /// Works on `group` for as long as its mirror has `revision`.
     pub async fn run(service: &'a MirrorService, group: &'a Name, revision: u64) {
         let mut errors = 0;
-        let mut space_failures = 0;
+        let mut shortage = Shortage::default();
         while let Some(mut worker) = Self::new(service, group).ok().filter(|it| it.own.revision == revision) {
             worker.errors = errors;
-            worker.space_failures = space_failures;
+            worker.shortage = shortage;
             let Err(reason) = worker.work().await else { return };
             tracing::debug!(%group, cause = reason.cause, "a step of the mirror has failed");
             errors = worker.errors.saturating_add(1);
-            space_failures = worker.space_failures;
+            shortage = worker.shortage;
             if errors > TOLERATED_ERRORS {
                 worker.report_failure(reason.cause).await;
             }

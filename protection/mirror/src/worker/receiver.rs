@@ -53,11 +53,12 @@ impl Worker<'_> {
         let has_data = cursor.is_some_and(|it| it.received_bytes > 0);
         if has_data && copied.as_ref().is_err_and(|reason| reason.kind == ApiErrorKind::NoSpace) {
             // The next attempt begins a new transfer, which frees the data of this one before it asks for space.
-            self.space_failures += 1;
+            self.shortage.failures += 1;
+            self.shortage.failed_ms = self.service.runtime.now_ms();
             self.record(|progress| progress.incoming = None).await?;
         }
         copied?;
-        self.space_failures = 0;
+        self.shortage.failures = 0;
         self.finish_transfer().await
     }
 

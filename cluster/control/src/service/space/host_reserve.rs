@@ -49,6 +49,17 @@ impl ControlHandle {
         self.check_host_reserve(&demands).await
     }
 
+    /// Returns the space above the host reserve in the fullest of the pools that store `group`, or 0 if none answers.
+    pub async fn spare_bytes(&self, group: GroupId) -> u64 {
+        let state = self.state();
+        let demands = state.placer().space_demands(group, 0);
+        let mut pools = Vec::new();
+        for demand in &demands {
+            pools.extend(self.spare_and_total_bytes(&state, demand).await);
+        }
+        pools.into_iter().map(|(spare_bytes, _)| spare_bytes).min().unwrap_or(0)
+    }
+
     /// Checks that a copy of `logical_bytes` into `group` may start. A group that compresses or deduplicates may need
     /// much less, so only the checks of the running copy limit such a group.
     ///
