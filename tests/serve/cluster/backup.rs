@@ -16,6 +16,7 @@ use crate::harness::random::Random;
 const ACCESS_KEY: &str = "ashlar-test";
 /// The ids of further access keys, with the same secret.
 const PRUNER_KEY: &str = "pruner";
+const RESCUE_KEY: &str = "rescuer";
 const ADMIN_KEY: &str = "administrator";
 const SECRET_KEY: &str = "not-a-real-secret";
 
@@ -449,19 +450,48 @@ fn intruder_cannot_destroy_backups_under_the_policies_of_the_manual() {
         output
     };
     let manual = include_str!("../../../docs/protection/append-only.md");
-    for line in manual.lines().filter_map(|line| line.strip_prefix("mc ")) {
-        perform(ADMIN_KEY, line);
-    }
-    for (key_id, block) in [ACCESS_KEY, PRUNER_KEY].into_iter().zip(manual.split("```json").skip(1)) {
-        std::fs::write(dir.path("policy.json"), block.split_once("```").unwrap().0).unwrap();
+    let blocks =
+        |fence: &str| Vec::from_iter(manual.split(fence).skip(1).map(|it| it.split_once("```").unwrap().0));
+    let [create_vault, copy_to_vault, rescue] = blocks("```text")[..] else {
+        panic!("the manual has other steps")
+    };
+    let [cluster_policy, pruner_policy] = blocks("```json")[..] else {
+        panic!("the manual has other policies")
+    };
+    let follow = |key_id: &str, block: &str| {
+        for line in block.lines().filter_map(|line| line.trim().strip_prefix("mc ")) {
+            perform(key_id, line);
+        }
+    };
+    let create_key = |key_id: &str, policy: &str| {
+        std::fs::write(dir.path("policy.json"), policy).unwrap();
         perform(ADMIN_KEY, &format!("admin user add store {key_id} {SECRET_KEY}"));
         perform(ADMIN_KEY, &format!("admin policy create store {key_id} policy.json"));
         perform(ADMIN_KEY, &format!("admin policy attach store {key_id} --user {key_id}"));
-    }
-    let location = format!("s3://backups/site-a --endpoint http://{address}");
+    };
+    follow(ADMIN_KEY, create_vault);
+    create_key(ACCESS_KEY, cluster_policy);
+    create_key(PRUNER_KEY, pruner_policy);
+    // The attack shows that this is no protection.
+    perform(ADMIN_KEY, "version enable store/backups");
+    let access = format!("--endpoint http://{address} --key-file {}", dir.path("key").display());
+    let location = format!("s3://backups/site-a {access}");
     use_append_only_repository(&node, &dir, &location, &data);
+    follow(PRUNER_KEY, copy_to_vault);
     let before_attack =
         String::from_utf8(Command::new("date").args(["-u", "+%FT%T.%NZ"]).output().unwrap().stdout).unwrap();
+
+    let overwrite = |pattern: &str| {
+        for object in perform(ADMIN_KEY, &format!("find store/backups/site-a --name {pattern}")).lines() {
+            overwrite_version(&object.replacen("store", &format!("http://{address}"), 1));
+        }
+    };
+    let versions = || perform(ADMIN_KEY, "ls --recursive --versions store/vault");
+    let intact = versions();
+    overwrite("*.pack");
+    let (_, output) = client(PRUNER_KEY, copy_to_vault.trim().strip_prefix("mc ").unwrap());
+    assert!(output.contains("Overwrite not allowed"), "{output}");
+    assert_eq!(versions(), intact, "an overwritten object would expire in the vault");
 
     // A false backup makes the pruner delete the true one. Then the intruder overwrites whatever is left.
     node.target("vm", &["vm/a"]);
@@ -473,39 +503,50 @@ fn intruder_cannot_destroy_backups_under_the_policies_of_the_manual() {
         0,
         "deleted: 1",
     );
-    for object in perform(ADMIN_KEY, "find store/backups/site-a").lines() {
-        perform(ACCESS_KEY, &format!("cp policy.json {object}"));
-    }
+    overwrite("*");
     offline(&format!("backup list --repository {location}"), 1, "malformed");
-    let versions = perform(ADMIN_KEY, "ls --recursive --versions store/backups");
+    follow(PRUNER_KEY, copy_to_vault);
+    let attacked = versions();
+    assert!(attacked.lines().any(|it| it.contains(" DEL ") && it.ends_with(".pack")), "{attacked}");
+    assert_ne!(client(ACCESS_KEY, "cp policy.json store/vault/site-a/repository.json").0, 0);
     for key_id in [ACCESS_KEY, PRUNER_KEY] {
         for attack in [
-            "rm --recursive --force --versions store/backups",
-            "version suspend store/backups",
-            "ilm rule rm --all --force store/backups",
+            "rm --recursive --force --versions store/vault",
+            "version suspend store/vault",
+            "ilm rule rm --all --force store/vault",
         ] {
             let (code, output) = client(key_id, attack);
             assert!(code != 0 && output.contains("Access Denied"), "{key_id}: {attack}: {output}");
         }
     }
-    assert_eq!(perform(ADMIN_KEY, "ls --recursive --versions store/backups"), versions);
+    assert_eq!(versions(), attacked);
 
-    perform(ADMIN_KEY, "mb store/rescue");
-    perform(
-        ADMIN_KEY,
-        &format!(
-            "cp --recursive --rewind {} store/backups/site-a/ store/rescue/site-a/",
-            before_attack.trim()
-        ),
-    );
-    let rescued = format!("--repository s3://rescue/site-a --endpoint http://{address}");
-    offline_as(
-        ADMIN_KEY,
-        &format!("backup restore vm@latest {rescued} --image {}", dir.path("image").display()),
-        0,
-        "done",
-    );
-    assert!(std::fs::read(dir.path("image")).unwrap() == data);
+    follow(ADMIN_KEY, &rescue.replace("3d", before_attack.trim()));
+    create_key(RESCUE_KEY, &cluster_policy.replace("backups", "rescue"));
+    let clean_dir = member("b");
+    let clean = clean_dir.start();
+    run(&clean, &format!("device add {} --size 2GiB", clean_dir.path("disk").display()));
+    let add = format!("backup repository add r s3://rescue/site-a {access}");
+    let (code, output) = with_credentials(clean.cli_command(), &add, RESCUE_KEY);
+    assert_eq!(code, 0, "{output}");
+    run(&clean, "backup restore vm@latest");
+    assert!(export(&clean, &clean_dir, "vm/a") == data);
+}
+
+/// Uses the cluster's key to replace the current version of the object at `url` in place, with a time in the past.
+fn overwrite_version(url: &str) {
+    let send = |arguments: &[&str]| {
+        let mut command = Command::new("curl");
+        command.args(["-sSf", "-o", "/dev/null", "-w", "%header{x-amz-version-id}"]);
+        command.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", &format!("{ACCESS_KEY}:{SECRET_KEY}")]);
+        command.args(["-H", "x-amz-content-sha256:UNSIGNED-PAYLOAD", "-H", "content-type:text/plain"]);
+        let output = command.args(arguments).output().unwrap();
+        assert!(output.status.success(), "{arguments:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let version = send(&[url]);
+    let backdate = "x-minio-source-mtime:2020-01-01T00:00:00Z";
+    send(&["-X", "PUT", "-d", "destroyed", "-H", backdate, &format!("{url}?versionId={version}")]);
 }
 
 /// A MinIO server with the bucket `backups`; killed when dropped.
