@@ -7,15 +7,16 @@ use crate::protection::mirror::site::{MIB, Site};
 
 #[test]
 fn an_import_of_a_project_respects_the_host_reserve() {
-    let site = Site::with_device("512MiB");
+    let site = Site::with_device("1GiB");
+    site.run("volume create filler --size 400MiB --thick");
     site.run("project create acme");
     let acme = Caller::new(&site, "acme", Role::Operator, Some("acme"));
     let image = site.dir.path("image");
     let import = format!("volume import {} acme.vm", image.display());
-    let free_bytes: u64 = site.node().client.status().unwrap().capacity.node_free_bytes.values().sum();
-    std::fs::write(&image, vec![1; free_bytes as usize - MIB]).unwrap();
+    // That fits into the pool only together with the reserve.
+    std::fs::write(&image, vec![1; 100 * MIB]).unwrap();
     acme.expect(&import, 1, "reserved for hosts");
-    assert_eq!(site.node().client.volumes().unwrap().volumes.len(), 0);
+    assert_eq!(site.node().client.volumes().unwrap().volumes.len(), 1);
     std::fs::write(&image, vec![1; MIB]).unwrap();
     acme.expect(&import, 0, "");
 }

@@ -694,7 +694,10 @@ mod tests {
     fn confined_tokens_may_send_exactly_the_query_parameters_of_their_routes() {
         let document: serde_json::Value = serde_json::from_str(&crate::http::openapi_json()).unwrap();
         let mut documented = BTreeSet::new();
-        for (method, path, ..) in POLICY.iter().filter(|(.., rule)| *rule != Refused) {
+        for (method, path, access, rule) in POLICY {
+            if matches!(access, Access::Public) || *rule == Refused {
+                continue;
+            }
             let parameters = document["paths"][*path][method.to_lowercase()]["parameters"].as_array();
             let query = parameters.into_iter().flatten().filter(|it| it["in"] == "query");
             documented.extend(query.map(|it| it["name"].as_str().unwrap()));
