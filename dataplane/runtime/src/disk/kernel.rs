@@ -103,6 +103,11 @@ impl Shared {
                 || super::block::size_bytes(&self.file).is_ok_and(|bytes| bytes == 0))
     }
 
+    /// Returns true for a block device that has shrunk to `offset` bytes or fewer.
+    pub(crate) fn ends_before(&self, offset: u64) -> bool {
+        self.is_block && super::block::size_bytes(&self.file).is_ok_and(|bytes| bytes <= offset)
+    }
+
     /// Permanently fails all further writes, because the device's contents are unknown.
     pub(crate) fn latch(&self, cause: String) -> DiskError {
         if self.failure.set(cause.clone()).is_ok() {

@@ -100,6 +100,12 @@ impl Op {
             (Kind::Read, _) => DiskError::Medium(cause("reading")),
             // After a failed sync the device's contents are unknown, whatever the cause.
             (Kind::Sync, _) => target.latch(cause("flushing")),
+            // Linux reports a write beyond the end like one to a full thin pool.
+            (Kind::Write(_), libc::ENOSPC) if target.ends_before(self.start + self.done as u64) => target
+                .latch(format!(
+                    "{} has shrunk, and a write at byte {} has passed its end",
+                    target.name, self.start
+                )),
             // This may be the writeback error of earlier, acknowledged writes, which the next flush would not
             // report again.
             (Kind::Write(_), libc::ENOSPC | libc::EDQUOT | libc::EFBIG)
