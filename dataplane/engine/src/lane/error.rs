@@ -28,7 +28,7 @@ pub enum LaneError {
     #[error("out of space; no stored data was lost. Delete or unmap data, or add a device")]
     Full,
     /// A space reservation was refused.
-    #[error("cannot reserve {bytes} bytes {what}: only {bytes_max} are available; nothing was changed")]
+    #[error("cannot reserve {bytes} bytes {what}: only {bytes_max} are available")]
     ReservationRefused {
         /// The purpose of the reservation.
         what: &'static str,

@@ -9,7 +9,7 @@ use crate::format::store::VERSION;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     /// The device already holds a store.
-    #[error("the device is already formatted, as {device} of cluster {cluster}; nothing was changed")]
+    #[error("the device is already formatted, as {device} of cluster {cluster}")]
     AlreadyFormatted {
         /// The device's UUID.
         device: Uuid,
@@ -17,13 +17,10 @@ pub enum FormatError {
         cluster: Uuid,
     },
     /// The device is not blank.
-    #[error("the device was not formatted, because it is not blank; nothing was changed. {0}")]
+    #[error("the device was not formatted, because it is not blank. {0}")]
     Occupied(OpenError),
     /// The device is too small for a single slot.
-    #[error(
-        "the device has {size_bytes} bytes, too few for its metadata and one slot of {slot_bytes} bytes; \
-         nothing was changed"
-    )]
+    #[error("the device has {size_bytes} bytes, too few for its metadata and one slot of {slot_bytes} bytes")]
     TooSmall {
         /// The device size.
         size_bytes: u64,
@@ -34,7 +31,7 @@ pub enum FormatError {
     #[error(
         "invalid slot size ({slot_bytes} bytes) or alignment ({align_bytes} bytes): the slot size must be a \
          power of two from 16 KiB to 16 MiB, and the alignment a power of two from 512 to 4096 that is at \
-         least the device's block size; nothing was changed"
+         least the device's block size"
     )]
     Sizes {
         /// The slot size.
@@ -68,7 +65,7 @@ pub enum OpenError {
     )]
     Foreign,
     /// The device belongs to another cluster.
-    #[error("the device {device} belongs to cluster {found}, not to {wanted}. Nothing was changed")]
+    #[error("the device {device} belongs to cluster {found}, not to {wanted}")]
     OtherCluster {
         /// The device's UUID.
         device: Uuid,
@@ -89,7 +86,7 @@ pub enum OpenError {
     },
     /// The device has a format version that is no longer read.
     #[error(
-        "the device has format version {found}, which this release no longer reads. Nothing was changed; back up \
+        "the device has format version {found}, which this release no longer reads; back up \
          its volumes with the build that wrote it (`ashlar backup create`), and restore them into a new cluster"
     )]
     Older {
@@ -98,8 +95,8 @@ pub enum OpenError {
     },
     /// The device has a newer format version.
     #[error(
-        "the device has format version {found}, but this release reads only version {known}. Nothing \
-         was changed; open it with the Ashlar release that wrote it, or a newer one", known = VERSION
+        "the device has format version {found}, but this release reads only version {known}; \
+         open it with the Ashlar release that wrote it, or a newer one", known = VERSION
     )]
     Newer {
         /// The device's format version.
@@ -107,7 +104,7 @@ pub enum OpenError {
     },
     /// The device uses unknown incompatible features.
     #[error(
-        "the device uses unsupported features {bits:#x}. Nothing was changed; open it with the Ashlar \
+        "the device uses unsupported features {bits:#x}; open it with the Ashlar \
          release that wrote it, or a newer one"
     )]
     UnknownFeatures {
@@ -117,14 +114,14 @@ pub enum OpenError {
     /// Only the last page holds a superblock, and that page may not have belonged to the device.
     #[error(
         "the first superblock is damaged, and the one in the last 4096 bytes is not known to be the device's, because the \
-         disk may have been resized. Nothing was changed; restore its previous size, or copy those bytes to its start if \
+         disk may have been resized; restore its previous size, or copy those bytes to its start if \
          no host has ever written there"
     )]
     UnprovenSuperblock,
     /// The device is smaller than when it was formatted or last grown.
     #[error(
-        "the device has shrunk from {formatted_bytes} to {size_bytes} bytes since it was last used. Nothing \
-         was changed; restore its previous size"
+        "the device has shrunk from {formatted_bytes} to {size_bytes} bytes since it was last used; \
+         restore its previous size"
     )]
     Truncated {
         /// The current size.
@@ -135,7 +132,7 @@ pub enum OpenError {
     /// The device's block size exceeds the alignment it was formatted with.
     #[error(
         "the device has a block size of {block_bytes} bytes but was formatted with an alignment of \
-         {align_bytes}. Nothing was changed; attach it with its original block size"
+         {align_bytes}; attach it with its original block size"
     )]
     Block {
         /// The current block size.
@@ -144,11 +141,11 @@ pub enum OpenError {
         align_bytes: u32,
     },
     /// The device is unresponsive.
-    #[error("the device is unresponsive: a command timed out. Nothing was changed; check the kernel log")]
+    #[error("the device is unresponsive: a command timed out; check the kernel log")]
     Unresponsive,
     /// Both superblocks are corrupt.
     #[error(
-        "both superblocks of the device are corrupt ({first}; {second}). Nothing was changed. Image the \
+        "both superblocks of the device are corrupt ({first}; {second}). Image the \
          disk first, because its data may be intact, then check its connection and the kernel log"
     )]
     Corrupt {

@@ -214,9 +214,7 @@ impl<'a> RecordedDisk<'a> {
     fn fault(self, kind: DeviceFaultKind, cause: String) -> DeviceFault {
         match self {
             Self::Device(_) => DeviceFault::new(kind, cause),
-            Self::Image(volume, _) => {
-                DeviceFault::new(kind, format!("{cause}. Nothing was changed; {}", image_hint(volume)))
-            }
+            Self::Image(volume, _) => DeviceFault::new(kind, format!("{cause}; {}", image_hint(volume))),
         }
     }
 }

@@ -100,11 +100,7 @@ impl PoolInventory {
             !pool.devices().is_empty()
                 && known.iter().all(|(key, known)| pool.chunks().fence_of(*key) <= *known)
         });
-        if knows_all_attempts.await? {
-            Ok(())
-        } else {
-            Err("a missing device may hold its data; nothing was changed".into())
-        }
+        if knows_all_attempts.await? { Ok(()) } else { Err("a missing device may hold its data".into()) }
     }
 
     async fn take(&self, state: &State) -> Inventory {

@@ -47,8 +47,7 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const STATE_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The hint for a disk that is added although it imitates a device.
-const ERASE_IMITATION: &str =
-    "nothing was changed; reconnect the real disk. If nothing on this one is needed, --force erases it";
+const ERASE_IMITATION: &str = "reconnect the real disk. If nothing on this one is needed, --force erases it";
 
 /// The devices that this reactor drives.
 pub(in crate::data) struct DrivenDevices<P: Platform> {

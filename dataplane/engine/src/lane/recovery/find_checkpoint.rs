@@ -54,7 +54,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             failed => return failed,
         }
         Err(LaneError::Corrupt(format!(
-            "the successor of checkpoint {} is unreadable, and segments needed to fall back have been freed. Nothing was changed",
+            "the successor of checkpoint {} is unreadable, and segments needed to fall back have been freed",
             found.record.sequence
         )))
     }

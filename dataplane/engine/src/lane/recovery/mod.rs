@@ -170,7 +170,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let (segments, _) = take_over(&env, &stores.into(), id, &coordinator, &config).await?;
         let is_stored = !segments.list(|_, stat| stat.id.kind == SegmentKind::Checkpoint).await.is_empty();
         if is_stored || committed_checkpoint(&*coordinator, id).is_some() {
-            return Err(LaneError::InUse("the group already has data; nothing was changed".into()));
+            return Err(LaneError::InUse("the group already has data".into()));
         }
         Self::create_on(env, segments, coordinator, config).await
     }

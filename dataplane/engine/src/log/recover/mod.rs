@@ -86,17 +86,15 @@ pub enum RecoverError {
         fence: u64,
     },
     /// No reachable store has a valid replica of the segment.
-    #[error(
-        "no available device has segment {segment:?}; nothing was changed. Reconnect the missing devices"
-    )]
+    #[error("no available device has segment {segment:?}. Reconnect the missing devices")]
     Missing {
         /// The segment.
         segment: SegmentId,
     },
     /// On every replica, the valid records stop before the end of the segment.
     #[error(
-        "segment {segment:?} is corrupt at byte {at} of {length} on every available replica; nothing was \
-         changed. Reconnect any missing replica, or see `ashlar group salvage --dry-run`"
+        "segment {segment:?} is corrupt at byte {at} of {length} on every available replica. \
+         Reconnect any missing replica, or see `ashlar group salvage --dry-run`"
     )]
     Corrupt {
         /// The segment.
@@ -113,7 +111,7 @@ pub enum RecoverError {
         segment: SegmentId,
     },
     /// The replicas of a segment have conflicting seals.
-    #[error("the replicas of segment {segment:?} were sealed at different lengths; nothing was changed")]
+    #[error("the replicas of segment {segment:?} were sealed at different lengths")]
     Conflict {
         /// The segment.
         segment: SegmentId,
