@@ -81,7 +81,7 @@ pub(crate) struct Replace {
     /// Erase a new disk that contains data. An active device of the node is never erased; it is used as it is
     #[arg(long)]
     force: bool,
-    /// Give up the data that only the missing old disk has; the prompt names that data
+    /// Give up the data that only the missing or unreadable old disk has; the prompt names that data
     #[arg(long)]
     accept_loss: bool,
     /// Show what would happen and which data would be lost, without changing anything
@@ -96,7 +96,7 @@ pub(crate) struct Replace {
 pub(crate) struct Reopen {
     #[command(flatten)]
     device: Selector,
-    /// Where the disk is now; by default the recorded path. A copy of the disk is accepted too
+    /// Where the disk is now; by default the recorded path. A copy needs confirmation if writes may be lost
     #[arg(long)]
     path: Option<PathBuf>,
 }
@@ -144,14 +144,15 @@ impl Selector {
 impl Add {
     fn run(self, global: &Global) -> Result<(), CliError> {
         let path = volume::absolute_path(&self.path, "device")?;
-        if self.force && !global.yes {
-            let loss = global.client().disk_loss(&path, self.node.as_deref())?;
-            output::confirm(false, &output::printable(loss.summary))?;
+        let loss = self.force.then(|| global.client().disk_loss(&path, self.node.as_deref())).transpose()?;
+        if let Some(loss) = &loss {
+            output::confirm_loss(global.yes, "The disk will be added.", loss)?;
         }
         let request = AddDeviceRequest {
             path,
             size_bytes: self.size.map(Bytes::get),
             force: self.force,
+            accept_loss: loss.map(|loss| loss.token),
             node: self.node,
         };
         let device = global.client().add_device(&request)?;
@@ -170,6 +171,7 @@ impl Replace {
             force: self.force,
             node: self.node,
             accept_loss: None,
+            accept_erasure: None,
             dry_run: true,
         };
         let plan = client.replace_device(&api_name(&self.old)?, &request)?;
@@ -182,10 +184,8 @@ impl Replace {
         // Otherwise the node refuses the request, and explains why.
         if self.accept_loss || plan.loss.verdict == LossVerdict::None {
             output::confirm_loss(global.yes, &describe_replacement(&plan), &plan.loss)?;
-            request.accept_loss = self.accept_loss.then_some(plan.loss.token);
-        } else {
-            // The risk may pass before the request arrives, and nobody has confirmed an erasure.
-            request.force &= global.yes || plan.erasure.is_none();
+            request.accept_loss = Some(plan.loss.token);
+            request.accept_erasure = plan.erasure.as_ref().map(|erasure| erasure.token);
         }
         request.dry_run = false;
         let replaced = client.replace_device(&plan.old_id.to_string(), &request)?;
@@ -229,8 +229,17 @@ impl Reopen {
     fn run(self, global: &Global) -> Result<(), CliError> {
         let client = global.client();
         let path = self.path.map(|path| volume::absolute_path(&path, "device")).transpose()?;
-        let id = self.device.find(&client)?.id;
-        let device = client.reopen_device(&id.to_string(), &ReopenDeviceRequest { path })?;
+        let device = self.device.find(&client)?;
+        let path = path.unwrap_or(device.path);
+        let device = output::with_current_loss(global.yes, || {
+            let loss = client.reopening_loss(&path, &device.node)?;
+            if loss.verdict != LossVerdict::None {
+                let action = format!("{path} will take the place of the device's original disk.");
+                output::confirm_loss(global.yes, &action, &loss)?;
+            }
+            let request = ReopenDeviceRequest { path: Some(path.clone()), accept_loss: Some(loss.token) };
+            Ok(client.reopen_device(&device.id.to_string(), &request))
+        })?;
         output::show(global.output, &device, |device| {
             format!("{} of node {} is {}", device.path, device.node, state(device))
         })
@@ -244,20 +253,22 @@ impl Remove {
         let id = device.id.to_string();
         let action =
             |method| format!("Device {} of node {} {}.", device.path, device.node, describe_removal(method));
-        // A device that fails during the prompt is not abandoned, because the prompt has promised a drain.
-        let may_abandon = if self.force {
-            let plan = client.device_loss(&id)?;
-            output::confirm_loss(global.yes, &action(plan.method), &plan.loss)?;
-            plan.method == RemovalMethod::Abandon
+        let started = if self.force {
+            output::with_current_loss(global.yes, || {
+                let plan = client.device_loss(&id)?;
+                output::confirm_loss(global.yes, &action(plan.method), &plan.loss)?;
+                // A device that fails during the prompt is not abandoned, because the prompt has promised a drain.
+                Ok(client.remove_device(&id, (plan.method == RemovalMethod::Abandon).then_some(&plan.loss)))
+            })?
         } else {
             let is_drained = device.state == DeviceState::Removed;
             output::confirm(
                 global.yes,
                 &action(if is_drained { RemovalMethod::None } else { RemovalMethod::Drain }),
             )?;
-            false
+            client.remove_device(&id, None)?
         };
-        let Some(started) = client.remove_device(&id, may_abandon)? else {
+        let Some(started) = started else {
             return output::show(global.output, &device, |device| format!("removed {}", device.path));
         };
         operation::wait_or_show(started, self.watch, global)

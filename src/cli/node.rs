@@ -239,21 +239,25 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
     let client = client.without(&node.api_address.map(|it| it.to_string()).unwrap_or_default());
     warn_of_paths(name, global)?;
     let action = format!("Node {name} will be removed from the cluster for good.");
-    match force {
-        true => output::confirm_loss(global.yes, &action, &client.node_loss(name)?)?,
-        false => output::confirm(global.yes, &action)?,
-    }
     let revokes = client.join_tokens().is_ok_and(|list| list.tokens.iter().any(|token| token.reusable));
-    let removal = match client.remove_node(name, force) {
-        // All other refusals come first, so that a node is not drained in vain.
-        Err(error) if error.detail.code == ErrorCode::NodeNotDrained => {
-            let hint = "  help: if the node is lost for good, use --force";
-            client.drain_node(name, true).map_err(|error| CliError::from(error).append(hint))?;
-            await_drained(name, watch, global)?;
-            client.remove_node(name, false)?
+    let removal = output::with_current_loss(global.yes, || {
+        if force {
+            let loss = client.node_loss(name)?;
+            output::confirm_loss(global.yes, &action, &loss)?;
+            return Ok(client.remove_node(name, Some(&loss)));
         }
-        removed => removed?,
-    };
+        output::confirm(global.yes, &action)?;
+        match client.remove_node(name, None) {
+            // All other refusals come first, so that a node is not drained in vain.
+            Err(error) if error.detail.code == ErrorCode::NodeNotDrained => {
+                let hint = "  help: if the node is lost for good, use --force";
+                client.drain_node(name, true).map_err(|error| CliError::from(error).append(hint))?;
+                await_drained(name, watch, global)?;
+                Ok(client.remove_node(name, None))
+            }
+            reply => Ok(reply),
+        }
+    })?;
     if !removal.unconfirmed_nodes.is_empty() {
         output::print_stderr(&output::printable(format!(
             "warning: these nodes have not confirmed the removal: {}. Each trusts node {name} until it reaches \

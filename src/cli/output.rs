@@ -84,6 +84,25 @@ pub(crate) fn confirm_loss(yes: bool, action: &str, loss: &ashlar_api::DataLossV
     confirm(yes, &printable(format!("{action} {}", loss.summary)))
 }
 
+/// Runs `attempt`, which assesses a loss, has it confirmed, and returns the reply to the request that accepts it. `yes`
+/// accepts any loss, so the attempt is then repeated if the loss has changed before the request arrived.
+pub(crate) fn with_current_loss<T>(
+    yes: bool,
+    mut attempt: impl FnMut() -> Result<Result<T, ashlar_client::ClientError>, CliError>,
+) -> Result<T, CliError> {
+    const ATTEMPTS_MAX: u32 = 3;
+    for _ in 1..ATTEMPTS_MAX {
+        match attempt()? {
+            Err(error)
+                if yes
+                    && error.detail.code == ashlar_api::ErrorCode::LossNotAccepted
+                    && error.detail.is_refusal() => {}
+            reply => return Ok(reply?),
+        }
+    }
+    Ok(attempt()??)
+}
+
 /// Formats a table with a header. Columns are left-aligned, except for those in `right`.
 pub(crate) fn table<const N: usize>(header: [&str; N], right: &[usize], rows: Vec<[String; N]>) -> String {
     let mut table = Table::new();

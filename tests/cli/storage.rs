@@ -249,14 +249,20 @@ PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE   NODE  SERIAL  WEA
     let (stdout, _, requests) = run_with(&confirmed, replies, 0);
     assert!(stdout.contains("ashlar operation wait 3"), "{stdout}");
     assert_eq!(requests[0].0, "GET /v1/devices/%2Fdev%2Fnvme1n1");
-    assert_eq!(requests[1].0, format!("DELETE /v1/devices/{UUID}?force=false"));
+    assert_eq!(requests[1].0, format!("DELETE /v1/devices/{UUID}"));
     let (stdout, _, _) = run_with(&confirmed, vec![(200, device("removed")), (204, Value::Null)], 0);
     assert_eq!(stdout, "removed /dev/nvme1n1\n");
     let force = [&confirmed[..], &["--force"]].concat();
     let plan = json!({ "method": "abandon", "loss": loss });
-    let (_, stderr, requests) =
-        run_with(&force, vec![(200, device("failed")), (200, plan), (204, Value::Null)], 0);
-    assert!(requests[2].0.ends_with("?force=true") && stderr.contains("Data may be lost."), "{requests:?}");
+    // With --yes, a loss that changes before the request arrives is assessed again.
+    let changed = json!({ "error": {
+        "kind": "in_use", "code": "loss_not_accepted", "effect": "none", "request": "remove", "cause": "changed",
+    } });
+    let replies =
+        vec![(200, device("failed")), (200, plan.clone()), (409, changed), (200, plan), (204, Value::Null)];
+    let (_, stderr, requests) = run_with(&force, replies, 0);
+    assert_eq!(requests[4].0, format!("DELETE /v1/devices/{UUID}?force=true&accept_loss={UUID}"));
+    assert!(stderr.contains("Data may be lost."), "{stderr}");
     // A device may be named by its UUID.
     let (_, _, requests) = run_with(&["device", "show", UUID], vec![(200, device("active"))], 0);
     assert_eq!(requests[0].0, format!("GET /v1/devices/{UUID}"));

@@ -36,7 +36,8 @@ pub struct DataLossView {
     pub summary: String,
     /// All affected groups, ordered by name.
     pub groups: Vec<GroupLossView>,
-    /// Identifies this loss in a request that accepts it. The token changes with the set of affected groups.
+    /// Identifies this loss in a request that accepts it. The token changes with the affected groups, their verdicts,
+    /// and the disk. A request that may lose data is refused unless it has the current token.
     pub token: Uuid,
 }
 
@@ -80,6 +81,9 @@ pub struct ReplaceDeviceRequest {
     /// The token of the loss that a dry run has stated. Without it, a replacement that may lose data is refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accept_loss: Option<Uuid>,
+    /// The token of the erasure that a dry run has stated. Without it, `force` erases no data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accept_erasure: Option<Uuid>,
     /// Whether to describe the replacement without changing anything.
     #[serde(default)]
     pub dry_run: bool,
@@ -115,4 +119,7 @@ pub struct ReopenDeviceRequest {
     /// Absolute path of the device's disk, or of a copy; by default the recorded path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
+    /// The token from `GET /v1/disks/{path}/loss?keep_contents=true`. Needed if the disk may be an outdated copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accept_loss: Option<Uuid>,
 }

@@ -64,7 +64,7 @@ pub struct ExtentView {
 }
 
 /// A disk to add.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddDeviceRequest {
     /// Absolute path of a block device or a file.
@@ -75,6 +75,9 @@ pub struct AddDeviceRequest {
     /// Whether existing data on the disk may be overwritten.
     #[serde(default)]
     pub force: bool,
+    /// The token from `GET /v1/disks/{path}/loss`. Needed to erase data, or to use a disk that may be an outdated copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accept_loss: Option<Uuid>,
     /// Name of the node that has the disk; by default the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,

@@ -296,6 +296,7 @@ mod tests {
             path: "/dev/sda".into(),
             size_bytes: None,
             force: true,
+            accept_loss: None,
             node: None,
         };
         assert_eq!(client(&nodes).add_device(&request).unwrap_err().exit_code, EXIT_NO_NODE);

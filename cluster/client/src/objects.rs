@@ -23,6 +23,11 @@ pub(crate) fn with_selector(path: &str, selector: Option<&Selector>) -> String {
 }
 
 /// Returns the query string that selects `node`, if there is one.
+/// Returns the query of a removal, which is forced if the caller has `accepted` a loss.
+fn removal_query(accepted: Option<&DataLossView>) -> String {
+    accepted.map(|loss| format!("?force=true&accept_loss={}", loss.token)).unwrap_or_default()
+}
+
 fn node_query(node: Option<&str>) -> String {
     node.map(|node| format!("?node={}", segment(node))).unwrap_or_default()
 }
@@ -76,9 +81,9 @@ impl Client {
         self.send(Method::PATCH, &format!("/v1/nodes/{}", segment(name)), request)
     }
 
-    /// `DELETE /v1/nodes/{name}`; `force` also removes a node that has volumes or devices.
-    pub fn remove_node(&self, name: &str, force: bool) -> Reply<RemovalView> {
-        self.call(Method::DELETE, &format!("/v1/nodes/{}?force={force}", segment(name)))
+    /// `DELETE /v1/nodes/{name}`; with an `accepted` loss, also removes a node that has volumes or devices.
+    pub fn remove_node(&self, name: &str, accepted: Option<&DataLossView>) -> Reply<RemovalView> {
+        self.call(Method::DELETE, &format!("/v1/nodes/{}{}", segment(name), removal_query(accepted)))
     }
 
     /// `GET /v1/nodes/{name}/sole-paths`
@@ -376,6 +381,11 @@ impl Client {
         self.for_path(node.is_none()).get(&format!("/v1/disks/{}/loss{}", segment(path), node_query(node)))
     }
 
+    /// `GET /v1/disks/{path}/loss?keep_contents=true`: what reopening a device from that disk would lose
+    pub fn reopening_loss(&self, path: &str, node: &str) -> Reply<DataLossView> {
+        self.get(&format!("/v1/disks/{}/loss?node={}&keep_contents=true", segment(path), segment(node)))
+    }
+
     /// `GET /v1/nodes/{name}/loss`
     pub fn node_loss(&self, name: &str) -> Reply<DataLossView> {
         self.get(&format!("/v1/nodes/{}/loss", segment(name)))
@@ -387,9 +397,13 @@ impl Client {
     }
 
     /// `DELETE /v1/devices/{device}`: returns the drain operation, or `None` if the device record was
-    /// removed.
-    pub fn remove_device(&self, device: &str, force: bool) -> Reply<Option<OperationView>> {
-        let path = format!("/v1/devices/{}?force={force}", segment(device));
+    /// removed. With an `accepted` loss, a faulty device is abandoned.
+    pub fn remove_device(
+        &self,
+        device: &str,
+        accepted: Option<&DataLossView>,
+    ) -> Reply<Option<OperationView>> {
+        let path = format!("/v1/devices/{}{}", segment(device), removal_query(accepted));
         let body = self.request(Method::DELETE, &path, Vec::new())?;
         if body.is_empty() { Ok(None) } else { self.parse(&path, &body).map(Some) }
     }

@@ -180,24 +180,36 @@ export function addDevice({ name }) {
     async submit(values) {
       const disk = diskOf(name, values);
       const erasure = disk.force && (await request("GET", url`/v1/disks/${disk.path}/loss?node=${name}`));
-      const add = () => request("POST", "/v1/devices", disk).then((it) => `Added ${it.path}: ${bytes(it.size_bytes)}`);
+      const body = { ...disk, accept_loss: erasure ? erasure.token : null };
+      const add = () => request("POST", "/v1/devices", body).then((it) => `Added ${it.path}: ${bytes(it.size_bytes)}`);
       return confirmLosses(`Erase ${disk.path}`, name, [erasure], add);
     },
   });
 }
 
-export function reopenDevice({ id, path }) {
+export function reopenDevice({ id, node, path }) {
+  const title = `Reopen ${path}`;
   openDialog({
-    title: `Reopen ${path}`,
-    body: () => note("The node uses the disk again, with its data. Another disk at that path is refused, and not changed."),
+    title,
+    body: () => [
+      note("The node uses the disk again, with its data. Another disk at that path is refused, and not changed."),
+      textField("Path of the disk", "path", { value: path, help: `Where the disk is now, on node ${node}.` }),
+    ],
     confirm: "Reopen",
-    submit: () => request("POST", url`/v1/devices/${id}/reopen`, {}).then(() => `${path} is in service`),
+    async submit(values) {
+      const disk = values.path.trim();
+      const loss = await request("GET", url`/v1/disks/${disk}/loss?node=${node}&keep_contents=true`);
+      const body = { path: disk, accept_loss: loss.token };
+      const reopen = () => request("POST", url`/v1/devices/${id}/reopen`, body).then((it) => `${it.path} is in service`);
+      return confirmLosses(title, node, [loss], reopen);
+    },
   });
 }
 
-/** Drains a device, or removes its entry if it is drained or `force` abandons it. Returns a message. */
-async function remove({ id, path }, show, force = false) {
-  const operation = await request("DELETE", url`/v1/devices/${id}?force=${force}`);
+/** Drains a device, or removes its entry if it is drained or is abandoned with the `accepted` loss. Returns a message. */
+async function remove({ id, path }, show, accepted) {
+  const query = accepted ? url`?force=true&accept_loss=${accepted.token}` : "";
+  const operation = await request("DELETE", url`/v1/devices/${id}` + query);
   if (!operation) return `Removed ${path}`;
   await followOperation(operation, show);
   return `${path} is drained, and may be unplugged`;
@@ -226,7 +238,7 @@ export function replaceDevice({ id, node, path }) {
       const disk = diskOf(node, values);
       const { loss, erasure } = await send({ ...disk, dry_run: true });
       async function replace(showProgress) {
-        const { operation } = await send({ ...disk, accept_loss: mayLose(loss) ? loss.token : null });
+        const { operation } = await send({ ...disk, accept_loss: loss.token, accept_erasure: erasure?.token });
         if (operation != null) await followOperation({ id: operation }, showProgress);
         return `Replaced ${path} by ${disk.path}`;
       }
@@ -254,15 +266,19 @@ export function forgetDevice(device) {
 }
 
 export function abandonDevice(device) {
+  let shown;
   openDialog({
     title: `Abandon ${device.path}`,
-    body: async () => [
-      lossNotice((await request("GET", url`/v1/devices/${device.id}/loss`)).loss),
-      note("Use this only for a disk that can be neither drained nor reconnected."),
-      confirmField(device.node),
-    ],
+    async body() {
+      shown = (await request("GET", url`/v1/devices/${device.id}/loss`)).loss;
+      return [
+        lossNotice(shown),
+        note("Use this only for a disk that can be neither drained nor reconnected."),
+        confirmField(device.node),
+      ];
+    },
     confirm: "Abandon disk",
     danger: true,
-    submit: (_, show) => remove(device, show, true),
+    submit: (_, show) => remove(device, show, shown),
   });
 }

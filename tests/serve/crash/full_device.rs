@@ -305,7 +305,7 @@ fn device_removal_compacts_to_free_space() {
     wait_for_devices(&node, 1);
     let path = fixture.dir.path("disk1").to_str().unwrap().to_owned();
     node.client
-        .add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false, node: None })
+        .add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), ..Default::default() })
         .unwrap();
     let live_mib = DEVICE_BYTES / MIB * 3 / 8;
     let log = Backing::Log { thick: false };
@@ -413,8 +413,7 @@ fn draining_device_cannot_be_added_again() {
         node.client.add_device(&AddDeviceRequest {
             path,
             size_bytes: Some(DEVICE_BYTES),
-            force: false,
-            node: None,
+            ..Default::default()
         })
     };
     add(&fixture.dir.path("disk1")).unwrap();
@@ -427,7 +426,7 @@ fn draining_device_cannot_be_added_again() {
         .find(|device| Path::new(&device.path) == disk)
         .unwrap()
         .id;
-    node.client.remove_device(&id.to_string(), false).unwrap();
+    node.client.remove_device(&id.to_string(), None).unwrap();
     let early = add(&disk);
     let state = || node.client.device(&id.to_string()).unwrap().state;
     node.wait_until("the drain has finished", || state() != DeviceState::Draining);

@@ -97,7 +97,7 @@ fn device_removal_under_load() {
     let second = fixture.dir.path("disk1");
     let path = second.to_str().unwrap().to_owned();
     node.client
-        .add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false, node: None })
+        .add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), ..Default::default() })
         .unwrap();
     let (expected, created) = fixture.snapshot(&node, "db@two");
     assert!(created);
@@ -132,7 +132,7 @@ fn kill_during_device_add_loses_no_data() {
         let path = fixture.dir.path(&format!("more{round}")).to_str().unwrap().to_owned();
         let killer = Killer::after(&node, Duration::from_millis(fixture.random.between(0, ADDING_MS)));
         // The outcome is unknown: the device may or may not have been added.
-        let request = AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false, node: None };
+        let request = AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), ..Default::default() };
         let _ = node.client.add_device(&request);
         killer.join();
         node.crash();

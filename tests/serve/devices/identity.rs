@@ -30,7 +30,7 @@ fn swap(one: &Path, other: &Path) {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("--sparse=always").args([from, to]).status().unwrap().success());
 }
 

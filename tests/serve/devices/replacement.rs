@@ -1,15 +1,16 @@
 //! `ashlar device replace` and `ashlar device reopen`, and the prompts that state a loss of data.
 
 use std::fs;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use ashlar_api::{DeviceState, Health, codes};
 use ashlar_nvmeof::wire::Status;
 
 use super::faults::LoopDevice;
-use super::identity::{assert_filled, assert_rejected, configure, create_and_fill, fill, text};
+use super::identity::{assert_filled, assert_rejected, configure, copy, create_and_fill, fill, text};
+use crate::cluster::{add_device, join, member};
 use crate::harness::node::{Node, NodeDir, cli_ok, overwrite};
 
 const GIB: u64 = 1 << 30;
@@ -31,6 +32,43 @@ fn create_mirror(node: &Node) {
 
 fn await_health(node: &Node) {
     node.wait_until("the replicas are rebuilt", || node.client.status().unwrap().health == Health::Ok);
+}
+
+/// Runs the command `line` at a terminal, and confirms its prompt only after `meanwhile`. The prompt must contain `promise`,
+/// and the node must then refuse the command.
+#[track_caller]
+fn assert_stale_prompt_is_refused(node: &Node, line: &str, promise: &str, meanwhile: impl FnOnce()) {
+    let cli = node.cli_command();
+    let mut terminal = Command::new("script")
+        .args(["--quiet", "--command", &format!("{} {line}", cli.get_program().display()), "/dev/null"])
+        .envs(cli.get_envs().filter_map(|(name, value)| Some((name, value?))))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut screen = terminal.stdout.take().unwrap();
+    let mut output = String::new();
+    let mut byte = [0];
+    while !output.ends_with("Type yes to continue: ") && screen.read(&mut byte).unwrap() == 1 {
+        output.push(byte[0].into());
+    }
+    assert!(output.contains(promise), "{output}");
+    meanwhile();
+    terminal.stdin.as_ref().unwrap().write_all(b"yes\n").unwrap();
+    screen.read_to_string(&mut output).unwrap();
+    terminal.wait().unwrap();
+    assert!(output.contains("code: loss_not_accepted") && !output.contains("effect:"), "{output}");
+}
+
+/// Sets the capacity of `disk`, whose file is `backing`, to `size_bytes`.
+fn shrink(node: &Node, disk: &LoopDevice, backing: &Path, size_bytes: u64) {
+    let size_path = format!("/sys/block/{}/size", disk.0.file_name().unwrap().display());
+    // A write between the two steps extends the file again.
+    node.wait_until("the disk has shrunk", || {
+        fs::File::options().write(true).open(backing).unwrap().set_len(size_bytes).unwrap();
+        assert!(Command::new("losetup").arg("--set-capacity").arg(&disk.0).status().unwrap().success());
+        fs::read_to_string(&size_path).unwrap().trim() == (size_bytes / 512).to_string()
+    });
 }
 
 #[test]
@@ -144,14 +182,9 @@ fn a_disk_without_capacity_is_dead_and_not_full() {
     cli_ok(&node, &["device", "add", text(&disk.0)]);
     create_mirror(&node);
     assert_rejected(&node, &["device", "remove", text(&disk.0), "--force"], "will be drained");
-    // A write between the two steps extends the file again, and the node must not see a disk that has merely shrunk.
+    // The node must not see a disk that has merely shrunk.
     node.signal("STOP");
-    let size_path = format!("/sys/block/{}/size", disk.0.file_name().unwrap().display());
-    node.wait_until("the disk has no capacity", || {
-        fs::File::create(&backing).unwrap();
-        assert!(Command::new("losetup").arg("--set-capacity").arg(&disk.0).status().unwrap().success());
-        fs::read_to_string(&size_path).unwrap().trim() == "0"
-    });
+    shrink(&node, &disk, &backing, 0);
     node.signal("CONT");
     assert_eq!(node.connect("t").write(1, 1, &[9; 4096]), Status::SUCCESS);
     let remedy = node.await_remedy(&codes::devices::DEVICE_MISSING, 2);
@@ -159,4 +192,99 @@ fn a_disk_without_capacity_is_dead_and_not_full() {
     await_health(&node);
     assert_filled(&node, 1);
     assert_eq!(node.connect("t").read(1, 1, 4096), [9; 4096]);
+}
+
+#[test]
+fn a_disk_that_shrinks_has_failed_and_is_not_full() {
+    let dir = NodeDir::new();
+    let backing = dir.image("backing", GIB);
+    let Some(disk) = LoopDevice::over(&dir, &backing) else { return };
+    configure(&dir, &[&dir.path("other")]);
+    let node = dir.start();
+    cli_ok(&node, &["device", "add", text(&disk.0)]);
+    create_mirror(&node);
+    let mut host = node.connect("t");
+    shrink(&node, &disk, &backing, 64 << 10);
+    assert_eq!(host.write(1, 1, &[9; 4096]), Status::SUCCESS);
+    node.await_finding(&codes::devices::DEVICE_FAILED);
+    let diagnosis = node.diagnosis();
+    assert!(!diagnosis.contains("is full") && !node.log().contains("is full"), "{diagnosis}");
+    node.stop();
+    let node = dir.start();
+    let diagnosis = node.diagnosis();
+    assert!(diagnosis.contains("has shrunk") && !diagnosis.contains("was changed"), "{diagnosis}");
+}
+
+#[test]
+fn a_device_is_not_abandoned_if_its_mirror_fails_during_the_prompt() {
+    let dir = NodeDir::new();
+    let [first, second] = ["first", "second"].map(|name| dir.path(name));
+    configure(&dir, &[&first, &second]);
+    let node = dir.start();
+    create_mirror(&node);
+    let fail = |path: &Path| {
+        fs::remove_file(path).unwrap();
+        node.wait_until("the device fails", || {
+            node.client.device(text(path)).unwrap().state == DeviceState::Failed
+        });
+    };
+    fail(&first);
+    let line = format!("device remove {} --force", text(&first));
+    assert_stale_prompt_is_refused(&node, &line, "No data will be lost", || fail(&second));
+    assert_eq!(states(&node), [DeviceState::Failed; 2]);
+}
+
+#[test]
+fn a_node_is_not_abandoned_if_it_gets_data_during_the_prompt() {
+    let dirs = [member("a"), member("b")];
+    let a = dirs[0].start();
+    let b = join(&dirs[1], &a);
+    add_device(&a, "b", &dirs[1]);
+    let create =
+        |name| cli_ok(&b, &["volume", "create", name, "--size", "1MiB", "--replicas", "1", "--thick"]);
+    for (promise, name) in [("No data will be lost", "db"), ("Data of group db will be lost", "logs")] {
+        assert_stale_prompt_is_refused(&a, "node remove b --force", promise, || drop(create(name)));
+    }
+    fill(&b, &["db", "logs"]);
+    assert_filled(&b, 2);
+}
+
+#[test]
+fn a_disk_that_is_swapped_during_the_prompt_is_not_erased() {
+    let dir = NodeDir::new();
+    let old = dir.path("old");
+    let new = dir.image("new", GIB);
+    configure(&dir, &[&old]);
+    let node = dir.start();
+    for command in ["add".to_owned(), format!("replace {}", text(&old))] {
+        let line = format!("device {command} {} --force", text(&new));
+        assert_stale_prompt_is_refused(&node, &line, "All data on the disk will be lost", || {
+            fs::rename(dir.image("other", GIB), &new).unwrap();
+            overwrite(&new, &[7; 4096]);
+        });
+        assert_eq!((states(&node), first_page(&new)), (vec![DeviceState::Active], [7; 4096]));
+    }
+}
+
+#[test]
+fn only_the_original_disk_is_reopened_without_a_prompt() {
+    let dir = NodeDir::new();
+    let [path, outdated, moved, other] = ["disk", "outdated", "moved", "other"].map(|name| dir.path(name));
+    configure(&dir, &[&path]);
+    dir.start().stop();
+    copy(&path, &outdated);
+    copy(&path, &other);
+    let node = dir.start();
+    create_and_fill(&node);
+    node.stop();
+    fs::rename(&path, &moved).unwrap();
+    let node = dir.start();
+    let loss = "Data of group db may be lost: the disk may be an outdated copy";
+    let reopen = ["device", "reopen", text(&path), "--path", text(&outdated)];
+    assert_rejected(&node, &reopen, loss);
+    assert_rejected(&node, &["device", "add", text(&outdated), "--yes"], loss);
+    assert_rejected(&node, &["device", "add", text(&outdated), "--force"], loss);
+    assert_stale_prompt_is_refused(&node, &reopen.join(" "), loss, || fs::rename(&other, &outdated).unwrap());
+    cli_ok(&node, &["device", "reopen", text(&path), "--path", text(&moved)]);
+    assert_filled(&node, 1);
 }

@@ -127,6 +127,8 @@ struct RemoveParams {
     /// it has stay listed, and are unavailable.
     #[serde(default)]
     force: bool,
+    /// The token from `GET /v1/nodes/{name}/loss`. Without it, a forced removal that may lose data is refused.
+    accept_loss: Option<uuid::Uuid>,
 }
 
 /// Remove another node from the cluster for good
@@ -147,7 +149,10 @@ async fn remove(
     let node = find(&state, &name, &format!("remove node {name}"))?.node_id;
     let has_ca_key =
         state.membership().cluster().is_some_and(|it| state.master_keys().can_reveal(node, &it.ca_key));
-    control.remove_node(node, params.force).await?;
+    match params.force {
+        true => control.abandon_node(node, params.accept_loss).await?,
+        false => control.remove_node(node, false).await?,
+    }
     // Before the confirmations, which then also show that the other nodes have the new issuer.
     let is_issuer_due = !super::security::api_issuer::await_replacement(&control).await;
     let unconfirmed_nodes = control

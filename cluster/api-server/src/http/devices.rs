@@ -17,7 +17,7 @@ use ashlar_api::{
     AddDeviceRequest, DataLossView, DeviceList, DeviceRemovalView, DeviceView, ErrorBody, OperationView,
     ReopenDeviceRequest, ReplaceDeviceRequest, ReplacementView,
 };
-use ashlar_control::service::{ControlHandle, Scope, device_view, find_device, node_loss};
+use ashlar_control::service::{ControlHandle, Scope, device_view, find_device};
 use ashlar_state::{ApiError, Device};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -96,9 +96,9 @@ async fn add(
     Caller(control): Caller,
     ApiJson(request): ApiJson<AddDeviceRequest>,
 ) -> Result<(StatusCode, Json<DeviceView>), HttpError> {
-    let AddDeviceRequest { path, size_bytes, force, node } = request;
-    let node = named_node(&control, node.as_deref(), &format!("add device {path}"))?;
-    let (id, state) = control.add_device_on(node, path, size_bytes, force).await?;
+    let node = named_node(&control, request.node.as_deref(), &format!("add device {}", request.path))?;
+    let node = node.unwrap_or(control.state().local_node());
+    let (id, state) = control.add_requested_device(node, request).await?;
     let live = report(&control, &state, Scope::NONE).await;
     let device = state.devices().all().get(&id).expect("the command's resulting state contains the device");
     Ok((StatusCode::CREATED, Json(device_view(&state, &live, device))))
@@ -108,9 +108,11 @@ async fn add(
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 struct RemoveParams {
-    /// Whether to accept the loss of data that has no other replica. For failed or missing devices.
+    /// Whether to abandon a device that has failed, is missing, or cannot be drained.
     #[serde(default)]
     force: bool,
+    /// The token from `GET /v1/devices/{device}/loss`. Without it, a removal that may lose data is refused.
+    accept_loss: Option<Uuid>,
 }
 
 /// Drain and close a device, or remove the record of a closed one
@@ -136,7 +138,7 @@ async fn remove(
     ApiQuery(params): ApiQuery<RemoveParams>,
 ) -> Result<Response, HttpError> {
     let found = find(&control, &device, None, &format!("remove device {device}"))?;
-    let Some(state) = control.remove_device(&found, params.force).await? else {
+    let Some(state) = control.remove_device(&found, params.force, params.accept_loss).await? else {
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
     Ok(operations::started(&control, &state, |kind| kind.drained_device() == Some(found.id))
@@ -146,8 +148,9 @@ async fn remove(
 
 /// Replace a dead, failing or healthy device by another disk
 ///
-/// Adds the new disk, and then drains the old device, or abandons it if its disk is missing. The request may be repeated
-/// after any interruption. It is refused if data may be lost, unless it has the token of that loss from a dry run.
+/// Adds the new disk, and then drains the old device, or abandons it if its disk is missing or has failed that drain.
+/// The request may be repeated after any interruption. It is refused if data may be lost, unless it has
+/// the token of that loss from a dry run.
 #[utoipa::path(
     post, path = "/v1/devices/{device}/replace", operation_id = "replace_device",
     tag = "devices", request_body = ReplaceDeviceRequest,
@@ -178,7 +181,7 @@ async fn reopen(
     ApiJson(request): ApiJson<ReopenDeviceRequest>,
 ) -> Result<Json<DeviceView>, HttpError> {
     let found = find(&control, &device, None, &format!("reopen device {device}"))?;
-    control.reopen_device(&found, request.path.as_deref()).await?;
+    control.reopen_device(&found, &request).await?;
     Ok(view(&control, &found).await)
 }
 
@@ -199,22 +202,39 @@ async fn show_device_loss(
     Ok(Json(control.plan_forced_removal(&found).await.map_err(|reason| reason.into_error(what))?))
 }
 
-/// Get the data that adding a disk by force would erase; changes nothing
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct DiskLossParams {
+    /// Name of the node on which to look up the path.
+    node: Option<String>,
+    /// Whether to assess a request that erases nothing, such as reopening a device.
+    #[serde(default)]
+    keep_contents: bool,
+}
+
+/// Get the data that adding a disk by force, or reopening a device from it, would lose; changes nothing
 ///
+/// That is the contents of the disk, or the writes that it lacks if it is an outdated copy of a device.
 /// Without `node`, the disk is one of the responding node.
 #[utoipa::path(
     get, path = "/v1/disks/{path}/loss", tag = "devices",
-    params(("path" = String, Path, description = "Path of the disk, with `/` encoded as `%2F`"), NodeParams),
+    params(("path" = String, Path, description = "Path of the disk, with `/` encoded as `%2F`"), DiskLossParams),
     responses((status = 200, body = DataLossView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
 )]
 async fn show_disk_loss(
     State(control): State<ControlHandle>,
     ApiPath(path): ApiPath<String>,
-    ApiQuery(params): ApiQuery<NodeParams>,
+    ApiQuery(params): ApiQuery<DiskLossParams>,
 ) -> Result<Json<DataLossView>, HttpError> {
     let what = format!("examine disk {path}");
     let node = named_node(&control, params.node.as_deref(), &what)?.unwrap_or(control.state().local_node());
-    Ok(Json(control.plan_erasure(node, &path).await.map_err(|reason| reason.into_error(what))?))
+    Ok(Json(
+        control
+            .disk_loss(node, &path, !params.keep_contents)
+            .await
+            .map_err(|reason| reason.into_error(what))?,
+    ))
 }
 
 /// Get the data that the forced removal of a node would lose; changes nothing
@@ -229,6 +249,5 @@ async fn show_node_loss(
 ) -> Result<Json<DataLossView>, HttpError> {
     let state = control.state();
     let node = cluster::find(&state, &name, &format!("examine node {name}"))?.node_id;
-    let live = control.live(&state, Scope::Summary).await;
-    Ok(Json(node_loss(&state, &live, node)))
+    Ok(Json(control.node_loss(node).await))
 }

@@ -32,7 +32,7 @@ fn log(name: &str) -> CreateVolumeRequest {
 }
 
 fn device(path: &str) -> AddDeviceRequest {
-    AddDeviceRequest { path: path.into(), size_bytes: None, force: false, node: None }
+    AddDeviceRequest { path: path.into(), ..Default::default() }
 }
 
 #[track_caller]
@@ -95,15 +95,15 @@ fn devices_from_addition_to_removal() {
     expect_error(client.create_volume(&as_image), 4, "is a device of this node");
 
     client.create_volume(&log("db")).unwrap();
-    expect_error(client.remove_device(DISK, false), 4, "no other device");
+    expect_error(client.remove_device(DISK, None), 4, "no other device");
     client.add_device(&device("/dev/nvme2n1")).unwrap();
     server.engine().full = true;
-    assert_eq!(expect_error(client.remove_device(DISK, false), 1, "full").detail.kind, ApiErrorKind::NoSpace);
+    assert_eq!(expect_error(client.remove_device(DISK, None), 1, "full").detail.kind, ApiErrorKind::NoSpace);
     server.engine().full = false;
-    let operation = client.remove_device(DISK, false).unwrap().unwrap();
+    let operation = client.remove_device(DISK, None).unwrap().unwrap();
     assert_eq!((operation.id, operation.description.as_str()), (1, "drain device /dev/nvme1n1"));
     assert_eq!((operation.state, operation.done_bytes), (OperationState::Running, Some(1)));
-    assert_eq!(client.remove_device(DISK, false).unwrap().unwrap(), operation, "the same drain continues");
+    assert_eq!(client.remove_device(DISK, None).unwrap().unwrap(), operation, "the same drain continues");
     let draining = client.device(DISK).unwrap();
     assert_eq!((draining.state, draining.operation), (DeviceState::Draining, Some(1)));
     assert_eq!(client.operation(1).unwrap(), operation);
@@ -116,7 +116,7 @@ fn devices_from_addition_to_removal() {
     assert_eq!(client.device(DISK).unwrap().state, DeviceState::Removed);
     assert_eq!(client.status().unwrap().counts.devices, 1, "removed devices do not count");
     assert_eq!(server.engine().devices.len(), 1);
-    assert_eq!(client.remove_device(DISK, false).unwrap(), None);
+    assert_eq!(client.remove_device(DISK, None).unwrap(), None);
     let paths: Vec<_> = client.devices().unwrap().devices.into_iter().map(|device| device.path).collect();
     assert_eq!(paths, ["/dev/nvme2n1"]);
     expect_error(client.operation(7), 3, "no operation 7");
@@ -136,8 +136,9 @@ fn failed_device_raises_a_warning() {
     assert_eq!((device.state, device.fault.as_deref()), (DeviceState::Failed, Some("a write failed")));
     let findings = client.status().unwrap().findings;
     assert!(findings.iter().any(|it| it.is(&codes::devices::DEVICE_FAILED)), "{findings:?}");
-    expect_error(client.remove_device(DISK, false), 4, "only replica of data of these groups: db");
-    assert_eq!(client.remove_device(DISK, true).unwrap(), None);
+    expect_error(client.remove_device(DISK, None), 4, "only replica of data of these groups: db");
+    let loss = client.device_loss(DISK).unwrap().loss;
+    assert_eq!(client.remove_device(DISK, Some(&loss)).unwrap(), None);
     assert!(client.devices().unwrap().devices.is_empty() && server.engine().devices.is_empty());
 }
 

@@ -60,7 +60,7 @@ pub use devices::find_device;
 pub use erasure::check_conversion_space;
 pub use handle::{Applied, ClusterStatus, CommittedSteps, ControlHandle, MemberStatus};
 pub use healing_views::{add_loss_to_plan, explanation_view, plan_view};
-pub use health::{node_loss, sole_paths, sole_relays};
+pub use health::{sole_paths, sole_relays};
 pub use message::{Lifetime, Subject};
 pub use metrics::{ControlMetrics, CredentialMonitor};
 pub use ownership::{Fitness, LeaseFollower, NodeLease, OwnershipChanges, OwnershipFeed};

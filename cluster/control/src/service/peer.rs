@@ -389,7 +389,8 @@ impl<'a, E: Env> Peers<'a, E> {
             }
             Request::SurveyDevice { device } => Response::DeviceSurvey(storage.survey_device(device).await?),
             Request::SurveyDisk { path } => {
-                Response::DiskSurvey(storage.survey_disk(&path).await, storage.inspect(&path).await)
+                let (survey, contents) = storage.survey_disk(&path).await;
+                Response::DiskSurvey(survey, contents)
             }
             Request::FailMissingDevice { device } => {
                 let steps = CommittedSteps::default();

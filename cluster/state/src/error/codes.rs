@@ -110,8 +110,9 @@ error_codes! {
      `ashlar node list` shows that all gateways are up.";
 
     LossNotAccepted = "loss_not_accepted", InUse,
-    "Replacing the device would lose the data that the message names, or might. Reconnect the old disk, or \
-     restore the other replicas. Specify `--accept-loss` only if that is impossible.";
+    "The request would lose the data that the message names, or might. That loss was not accepted, or has changed \
+     since it was shown. Reconnect the disk or the node, or restore the other replicas. Only if that is impossible, \
+     repeat the command and accept the loss. An API request does that with the loss's current token.";
 
     MasterKeyRequired = "master_key_required", Conflict,
     "The request concerns an encrypted group, but the cluster or the chosen node lacks the master key. \

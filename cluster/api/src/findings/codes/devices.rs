@@ -5,7 +5,7 @@ definitions! {
     "A node cannot find or open the disk of a device. The disk was unplugged, has died, or has lost its capacity. \
      Replicated groups continue on their other replicas. Groups that need the device are unavailable until it returns.",
     remedy "If the disk works, reconnect it. The node usually finds the disk by itself; otherwise name its path. This \
-            never formats a disk."
+            never formats a disk, and asks before it loses writes to an outdated copy."
         ["ashlar device reopen {device} --path PATH"],
     remedy "If the disk is dead, insert a blank one, in the same bay or another. The command refuses to lose data \
             unless you add --accept-loss."

@@ -2,25 +2,29 @@
 //!
 //! A replacement adds the new device, and then drains or abandons the old one. The new device records which one it
 //! replaces, so a repeated request continues where an interrupted one has stopped. All checks precede the first change.
+//! Formatting takes time, so the loss is assessed once more before the old device is abandoned.
 
 use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::loss::SEND_TOKEN;
 use super::names::{candidates, devices_of, is_name_of, only};
-use crate::service::health::{device_loss, erasure_loss, no_loss};
+use crate::service::health::{check_accepted, device_loss, erasure_loss, is_within, no_loss};
 use crate::service::message::{Request, Response, unexpected_response};
 use crate::service::{ControlHandle, DeviceSurvey, DiskContents, DiskSurvey, Live, Presence, Scope};
-use ashlar_api::{
-    DataLossView, DeviceRemovalView, LossVerdict, RemovalMethod, ReplaceDeviceRequest, ReplacementView,
-};
+use ashlar_api::{RemovalMethod, ReopenDeviceRequest, ReplaceDeviceRequest, ReplacementView};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Device, DeviceState, DiskIdentity, ErrorCode, Name, NewDevice, NodeId,
-    Reason, State, is_same_disk,
+    Action, ApiError, ApiErrorKind, Device, DeviceState, DiskIdentity, Name, NewDevice, NodeId, Reason,
+    State, is_same_disk,
 };
 
 /// The impact of a replacement that fails after its first step.
 const HALF_REPLACED: &str = "the new disk was added; repeat the command to finish the replacement";
+
+/// The advice for a replacement that would lose data.
+const RESTORE_FIRST: &str = "the old disk cannot be read. Reconnect it and run `ashlar device reopen`, or restore the other \
+                             replicas, and repeat the command. Only if that is impossible, --accept-loss gives up this data";
 
 /// A replacement that has passed its checks.
 struct Plan {
@@ -49,12 +53,10 @@ impl ControlHandle {
         if request.dry_run {
             return Ok(view);
         }
-        if view.loss.verdict != LossVerdict::None && request.accept_loss != Some(view.loss.token) {
-            let cause = format!("its disk cannot be read. {}", view.loss.summary.trim_end_matches('.'));
-            return Err(ApiError::new(ErrorCode::LossNotAccepted, what, cause).hint(
-                "reconnect the old disk or restore the other replicas, and repeat the command. Only if that is \
-                 impossible, --accept-loss gives up this data",
-            ));
+        let refuse = |reason: Reason| reason.into_error(&what);
+        check_accepted(&view.loss, request.accept_loss, RESTORE_FIRST).map_err(refuse)?;
+        if let Some(erasure) = &view.erasure {
+            check_accepted(erasure, request.accept_erasure, SEND_TOKEN).map_err(refuse)?;
         }
         if !is_added {
             let new = NewDevice {
@@ -68,7 +70,7 @@ impl ControlHandle {
             };
             self.submit_on(Action::AddDevice(new), Some(node)).await?;
         }
-        self.retire(&mut view)
+        self.retire(&mut view, &what)
             .await
             .map_err(|error| if is_added { error } else { error.partial(HALF_REPLACED) })?;
         Ok(view)
@@ -111,7 +113,12 @@ impl ControlHandle {
         };
         let (method, loss) = match survey.presence {
             _ if !old.is_open() => (RemovalMethod::None, no_loss()),
-            Presence::Present => (RemovalMethod::Drain, no_loss()),
+            // A drain is tried with every new disk, which may let a rebuild replace the unreadable data.
+            Presence::Present
+                if !(is_added && survey.is_undrainable && old.state != DeviceState::Draining) =>
+            {
+                (RemovalMethod::Drain, no_loss())
+            }
             _ => (RemovalMethod::Abandon, device_loss(&state, &live, old, &survey)),
         };
         if method == RemovalMethod::Abandon && old.state == DeviceState::Draining {
@@ -138,14 +145,23 @@ impl ControlHandle {
     }
 
     /// Takes the old device of a replacement out of its pool, and records in `view` how.
-    async fn retire(&self, view: &mut ReplacementView) -> Result<(), ApiError> {
+    async fn retire(&self, view: &mut ReplacementView, what: &str) -> Result<(), ApiError> {
         let device = view.old_id;
-        let Some(is_open) = self.state().devices().all().get(&device).map(Device::is_open) else {
-            return Ok(());
-        };
-        // The old disk may have returned while the new one was being formatted. It is drained then.
-        if !is_open || (view.method == RemovalMethod::Abandon && self.fail_missing_device(device).await?) {
-            return self.submit(Action::RemoveDevice { device, force: is_open }).await.map(drop);
+        let Some(old) = self.state().devices().all().get(&device).cloned() else { return Ok(()) };
+        if !old.is_open() {
+            return self.submit(Action::RemoveDevice { device, force: false }).await.map(drop);
+        }
+        if view.method == RemovalMethod::Abandon {
+            let refuse = |reason: Reason| reason.into_error(what);
+            let plan = self.plan_forced_removal(&old).await.map_err(refuse)?;
+            // The new device can change the token without making the loss greater.
+            if !is_within(&plan.loss, &view.loss) {
+                check_accepted(&plan.loss, Some(view.loss.token), RESTORE_FIRST).map_err(refuse)?;
+            }
+            // The old disk may have returned while the new one was being formatted. It is drained then.
+            if plan.method == RemovalMethod::Abandon && self.fail_missing_device(device).await? {
+                return self.submit(Action::RemoveDevice { device, force: true }).await.map(drop);
+            }
         }
         let state = self.submit(Action::DrainDevice { device }).await?.state;
         let drain = state.operations().all().values().rfind(|it| it.kind.drained_device() == Some(device));
@@ -158,8 +174,24 @@ impl ControlHandle {
     /// Starts to drain `device`, and returns the state with that operation. Returns `None` if the device's record was
     /// deleted instead: the device was drained before, or it is faulty and may be abandoned. That takes `force`, unless
     /// its node stores no data.
-    pub async fn remove_device(&self, device: &Device, force: bool) -> Result<Option<Arc<State>>, ApiError> {
-        let may_abandon = force || self.state().catalog().stored_group_count(device.node) == 0;
+    ///
+    /// # Errors
+    /// Refuses a possible loss of data whose token is not `accept_loss`.
+    pub async fn remove_device(
+        &self,
+        device: &Device,
+        force: bool,
+        accept_loss: Option<Uuid>,
+    ) -> Result<Option<Arc<State>>, ApiError> {
+        let may_abandon = if force {
+            let refuse = |reason: Reason| reason.into_error(format!("remove device {}", device.path));
+            self.read_barrier().await.map_err(refuse)?;
+            let plan = self.plan_forced_removal(device).await.map_err(refuse)?;
+            check_accepted(&plan.loss, accept_loss, SEND_TOKEN).map_err(refuse)?;
+            plan.method == RemovalMethod::Abandon
+        } else {
+            self.state().catalog().stored_group_count(device.node) == 0
+        };
         let needs_no_drain = match device.state {
             DeviceState::Removed => true,
             DeviceState::Failed => may_abandon,
@@ -172,45 +204,30 @@ impl ControlHandle {
         Ok(Some(self.submit(Action::DrainDevice { device: device.id }).await?.state))
     }
 
-    /// Returns what [`Self::remove_device`] would do with `force`. Changes nothing.
-    pub async fn plan_forced_removal(&self, device: &Device) -> Result<DeviceRemovalView, Reason> {
-        let harmless = |method| Ok(DeviceRemovalView { method, loss: no_loss() });
-        let survey = match device.state {
-            DeviceState::Removed => return harmless(RemovalMethod::None),
-            DeviceState::Draining => return harmless(RemovalMethod::Drain),
-            // The removal of a failed device does not need its node.
-            DeviceState::Failed => self.survey_device(device).await.unwrap_or_default(),
-            DeviceState::Active => match self.survey_device(device).await? {
-                DeviceSurvey { presence: Presence::Present, .. } => return harmless(RemovalMethod::Drain),
-                survey => survey,
-            },
-        };
-        let state = self.state();
-        let live = self.live(&state, Scope::Summary).await;
-        Ok(DeviceRemovalView {
-            method: RemovalMethod::Abandon,
-            loss: device_loss(&state, &live, device, &survey),
-        })
-    }
-
-    /// Returns the data that adding the disk at `path` of `node` by force would erase. Changes nothing.
-    pub async fn plan_erasure(&self, node: NodeId, path: &str) -> Result<DataLossView, Reason> {
-        let (disk, contents) = self.survey_disk(node, path).await?;
-        Ok(erasure_loss(&self.state(), node, &disk, &contents))
-    }
-
-    /// Brings a missing or failed `device` back online from the disk at `path`, by default its recorded path. Never
-    /// formats a disk, and does nothing if the device is online.
-    pub async fn reopen_device(&self, device: &Device, path: Option<&str>) -> Result<(), ApiError> {
+    /// Brings a missing or failed `device` back online from the disk in `request`. Never formats a disk, and does nothing
+    /// if the device is online.
+    ///
+    /// # Errors
+    /// Refuses another disk, and a copy whose possible loss of data `request` does not accept.
+    pub async fn reopen_device(
+        &self,
+        device: &Device,
+        request: &ReopenDeviceRequest,
+    ) -> Result<(), ApiError> {
         let refuse = |reason: Reason| reason.into_error(format!("reopen device {}", device.path));
         if !device.is_open() {
             return Err(refuse(Reason::new(ApiErrorKind::Conflict, "it was drained, and holds no data")));
         }
-        let (disk, contents) =
-            self.survey_disk(device.node, path.unwrap_or(&device.path)).await.map_err(refuse)?;
+        let (disk, contents) = self
+            .survey_disk(device.node, request.path.as_deref().unwrap_or(&device.path))
+            .await
+            .map_err(refuse)?;
         match contents {
             DiskContents::Device { device: found, path, identity } if found == device.id => {
                 let before = self.survey_device(device).await.map_err(refuse)?.presence;
+                if let Some(loss) = self.loss_with_copy(device, &disk).await {
+                    check_accepted(&loss, request.accept_loss, SEND_TOKEN).map_err(refuse)?;
+                }
                 if before == Presence::Unplugged {
                     self.fail_missing_device(device.id).await?;
                 }
@@ -237,14 +254,18 @@ impl ControlHandle {
         self.submit(Action::ReopenDevice { device: device.id, clear_failure: true }).await.map(drop)
     }
 
-    async fn survey_device(&self, device: &Device) -> Result<DeviceSurvey, Reason> {
+    pub(super) async fn survey_device(&self, device: &Device) -> Result<DeviceSurvey, Reason> {
         match self.ask(device.node, Request::SurveyDevice { device: device.id }).await? {
             Response::DeviceSurvey(survey) => Ok(survey),
             _ => Err(unexpected_response()),
         }
     }
 
-    async fn survey_disk(&self, node: NodeId, path: &str) -> Result<(DiskSurvey, DiskContents), Reason> {
+    pub(super) async fn survey_disk(
+        &self,
+        node: NodeId,
+        path: &str,
+    ) -> Result<(DiskSurvey, DiskContents), Reason> {
         ashlar_state::check_device_path(path)?;
         match self.ask(node, Request::SurveyDisk { path: path.to_owned() }).await? {
             Response::DiskSurvey(survey, contents) => Ok((survey, contents)),

@@ -1,7 +1,8 @@
 //! Requests about devices. This file has the steps that run on the device's node, which alone knows whether the device
-//! is missing. `commands` runs on any node.
+//! is missing. `commands` and `loss` run on any node.
 
 mod commands;
+mod loss;
 mod names;
 
 use std::sync::Arc;
@@ -14,14 +15,22 @@ use ashlar_state::{
     Action, ApiError, ApiErrorKind, Device, DeviceState, DiskIdentity, NewDevice, NodeReport, State,
 };
 
-/// Marks `device` as failed if its disk is missing, and returns it in that case. Closes the device first if necessary.
+/// Marks `device` as failed if its disk is missing or cannot be drained, and returns it in that case. Closes an unplugged
+/// device first.
 pub(super) async fn fail_if_missing(
     control: &ControlHandle,
     storage: &dyn Storage,
     device: Uuid,
 ) -> Result<Option<Uuid>, ApiError> {
     let survey = storage.survey_device(device).await;
-    match survey.map_err(|reason| reason.into_error(format!("examine device {device}")))?.presence {
+    let survey = survey.map_err(|reason| reason.into_error(format!("examine device {device}")))?;
+    let fail = async |cause: String| {
+        control.submit(Action::Report(NodeReport::FailDevice { device, cause })).await.map(|_| Some(device))
+    };
+    match survey.presence {
+        Presence::Present if survey.is_undrainable => {
+            return fail("some of its data cannot be read".into()).await;
+        }
         Presence::Present => return Ok(None),
         Presence::Unplugged => drop(control.submit(Action::Report(NodeReport::LoseDevice { device })).await?),
         Presence::Missing => {}
@@ -29,7 +38,7 @@ pub(super) async fn fail_if_missing(
     let Some(cause) = storage.report().await.faults.remove(&device).map(|fault| fault.cause) else {
         return Ok(None);
     };
-    control.submit(Action::Report(NodeReport::FailDevice { device, cause })).await.map(|_| Some(device))
+    fail(cause).await
 }
 
 /// Implements [`ControlHandle::add_device`] on the disk's node. A new device gets the id `new_id`.

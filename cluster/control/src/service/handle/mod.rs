@@ -621,6 +621,7 @@ impl ControlHandle {
     ///
     /// Refuses this node itself. Without `force`, also refuses a node that has data or is not drained; with it,
     /// other nodes take its place in groups that span nodes, and its other groups stay listed as unavailable.
+    /// An operator's forced removal uses [`Self::abandon_node`], which checks the loss first.
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
         let request = format!("remove node {}", self.state().membership().node_name(node));
         let removed = self.query(|reply| Query::RemoveNode { node, force, reply }).await;
@@ -700,7 +701,7 @@ impl ControlHandle {
         }
     }
 
-    /// Marks `device` as failed if its node reports it as missing. Returns true in that case.
+    /// Marks `device` as failed if its node reports it as missing or undrainable. Returns true in that case.
     pub(super) async fn fail_missing_device(&self, device: Uuid) -> Result<bool, ApiError> {
         let request = format!("mark device {device} as failed");
         let node = self.state().devices().find(device).map_err(|reason| reason.into_error(&request))?.node;

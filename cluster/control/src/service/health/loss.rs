@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{has_usable_replicas, listing};
 use crate::service::{DeviceSurvey, DiskContents, DiskSurvey, Live, LiveRedundancy};
 use ashlar_api::{DataLossView, GroupLossView, LossVerdict};
-use ashlar_state::{Device, Group, Name, NodeId, State};
+use ashlar_state::{Device, ErrorCode, Group, Name, NodeId, Reason, State};
 
 /// Why a group would lose data, or might. The certain causes come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,6 +20,7 @@ enum Risk {
     NoCompleteCopy,
     Unreported,
     UncomparedWrites,
+    OutdatedCopy,
     SharedBlocks,
 }
 
@@ -38,6 +39,9 @@ impl Risk {
             Self::NoCompleteCopy => "the other replicas or shards are incomplete, or cannot be reached",
             Self::Unreported => "no owner has the data open, so the other replicas cannot be verified",
             Self::UncomparedWrites => "this replica may have writes that a recovery of the others has missed",
+            Self::OutdatedCopy => {
+                "the disk may be an outdated copy, and no other replica is known to have the later writes"
+            }
             Self::SharedBlocks => "cloned or deduplicated blocks are stored in an affected group",
         }
     }
@@ -47,11 +51,44 @@ const UNLISTED_GROUPS: &str = "Groups that the control state does not list may b
 
 /// Returns the view of a command that loses nothing.
 pub(in crate::service) fn no_loss() -> DataLossView {
-    without_groups(LossVerdict::None, "No data will be lost.".to_owned())
+    let summary = "No data will be lost.".to_owned();
+    DataLossView { verdict: LossVerdict::None, summary, groups: Vec::new(), token: Uuid::nil() }
 }
 
-fn without_groups(verdict: LossVerdict, summary: String) -> DataLossView {
-    DataLossView { verdict, summary, groups: Vec::new(), token: Uuid::nil() }
+/// Refuses a request unless its `loss`, which the caller has just assessed, is none or has the `accepted` token.
+/// `hint` is the advice for a request without a token.
+pub(in crate::service) fn check_accepted(
+    loss: &DataLossView,
+    accepted: Option<Uuid>,
+    hint: &str,
+) -> Result<(), Reason> {
+    if loss.verdict == LossVerdict::None || accepted == Some(loss.token) {
+        return Ok(());
+    }
+    let (cause, hint) = match accepted {
+        Some(_) => (
+            "the loss has changed since it was shown",
+            "check `ashlar status`, and repeat the command to review the current loss",
+        ),
+        None => ("the loss was not accepted", hint),
+    };
+    let cause = format!("{cause}. {}", loss.summary.trim_end_matches('.'));
+    Err(Reason::new(ErrorCode::LossNotAccepted, cause).hint(hint))
+}
+
+/// Returns true if `loss` is no greater than the `accepted` loss of the same device.
+pub(in crate::service) fn is_within(loss: &DataLossView, accepted: &DataLossView) -> bool {
+    let verdicts: BTreeMap<_, _> = accepted.groups.iter().map(|it| (&it.group, it.verdict)).collect();
+    loss.verdict <= accepted.verdict
+        && loss.groups.iter().all(|it| Some(&it.verdict) <= verdicts.get(&it.group))
+}
+
+/// Returns a hash that changes if another disk takes the place of `disk`, or if the disk becomes another device.
+fn disk_token(node: NodeId, disk: &DiskSurvey, device: Option<Uuid>) -> Uuid {
+    let names = [&disk.path].into_iter().chain(&disk.identity.names).chain(&disk.identity.attachment);
+    names.fold(Uuid::new_v5(&device.unwrap_or_default(), &node.0.to_le_bytes()), |hash, name| {
+        Uuid::new_v5(&hash, name.as_bytes())
+    })
 }
 
 /// Returns the data that abandoning `device` would lose. `live` must cover all groups.
@@ -61,6 +98,28 @@ pub(in crate::service) fn device_loss(
     device: &Device,
     survey: &DeviceSurvey,
 ) -> DataLossView {
+    summarize(state, device_risks(state, live, device, survey), device.id, device.is_ahead)
+}
+
+/// Returns the data that would be lost if `disk` were used as `device`, and were an outdated copy of it. Nothing shows the
+/// age of a copy, so the copy may lack all that the device holds.
+pub(in crate::service) fn copy_loss(
+    state: &State,
+    live: &Live,
+    device: &Device,
+    survey: &DeviceSurvey,
+    disk: &DiskSurvey,
+) -> DataLossView {
+    let risks = device_risks(state, live, device, survey).into_keys().map(|name| (name, Risk::OutdatedCopy));
+    summarize(state, risks.collect(), disk_token(device.node, disk, Some(device.id)), device.is_ahead)
+}
+
+fn device_risks<'a>(
+    state: &'a State,
+    live: &Live,
+    device: &Device,
+    survey: &DeviceSurvey,
+) -> BTreeMap<&'a Name, Risk> {
     let node = device.node;
     let is_only_device = state.devices().of_node(node).all(|it| it.id == device.id || !it.is_open());
     let risk = |group: &Group| {
@@ -87,11 +146,11 @@ pub(in crate::service) fn device_loss(
     };
     let may_hold = |group: &Group| survey.groups.as_ref().is_none_or(|groups| groups.contains(&group.id));
     let stored = state.catalog().stored_groups_of(node).filter(|(_, group)| may_hold(group));
-    summarize(state, risks_of(state, node, stored, risk), device.id, device.is_ahead)
+    risks_of(state, node, stored, risk)
 }
 
 /// Returns the data that the forced removal of `node` would lose. `live` must cover all groups.
-pub fn node_loss(state: &State, live: &Live, node: NodeId) -> DataLossView {
+pub(in crate::service) fn node_loss(state: &State, live: &Live, node: NodeId) -> DataLossView {
     let catalog = state.catalog();
     let risk = |group: &Group| risk_without(state, live, group, node);
     let mut risks = risks_of(state, node, catalog.stored_groups_of(node), risk);
@@ -100,7 +159,12 @@ pub fn node_loss(state: &State, live: &Live, node: NodeId) -> DataLossView {
             risks.entry(name).or_insert(Risk::LocalVolume);
         }
     }
-    summarize(state, risks, Uuid::nil(), state.devices().of_node(node).any(|device| device.is_ahead))
+    summarize(
+        state,
+        risks,
+        Uuid::from_u128(node.0.into()),
+        state.devices().of_node(node).any(|device| device.is_ahead),
+    )
 }
 
 /// Returns the data that adding `disk` of `node` by force would erase.
@@ -131,8 +195,12 @@ pub(in crate::service) fn erasure_loss(
         }
     };
     let effect = if verdict == LossVerdict::None { "No data on it" } else { "All data on the disk" };
-    let node = state.membership().node_name(node);
-    without_groups(verdict, format!("{} on node {node} {finding}. {effect} will be lost.", disk.path))
+    let device = if let DiskContents::Device { device, .. } = contents { Some(*device) } else { None };
+    let name = state.membership().node_name(node);
+    let summary = format!("{} on node {name} {finding}. {effect} will be lost.", disk.path);
+    // The promise of a harmless request must not pass for consent once the same disk holds data.
+    let token = if verdict == LossVerdict::None { Uuid::nil() } else { disk_token(node, disk, device) };
+    DataLossView { verdict, summary, groups: Vec::new(), token }
 }
 
 /// Applies `risk` to `groups`, and adds the risk that only `node` has some acknowledged writes.
@@ -219,7 +287,7 @@ fn summarize<'a>(
         format!("Data of {} {verb} be lost: {}.", listing("group", names), risk.cause())
     });
     let sentences: Vec<_> = sentences.chain(may_lack_groups.then(|| UNLISTED_GROUPS.to_owned())).collect();
-    let names: Vec<_> = risks.keys().map(|name| name.as_str()).collect();
+    let names: Vec<_> = risks.iter().map(|(name, risk)| format!("{name} {:?}", risk.verdict())).collect();
     let groups = risks.iter().map(|(name, risk)| GroupLossView {
         group: name.to_string(),
         verdict: risk.verdict(),
@@ -289,11 +357,30 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_outdated_report_rules_no_loss_out() {
+    fn a_missing_report_rules_no_loss_out() {
+        let (state, _) = cluster(Some(3), None);
+        assert_eq!(node_loss(&state, &Live::default(), N3).verdict, LossVerdict::Unknown);
+        let device = state.devices().of_node(N1).next().unwrap();
+        let loss = device_loss(&state, &Live::default(), device, &DeviceSurvey::default());
+        assert_eq!(loss.verdict, LossVerdict::Unknown);
+    }
+
+    #[test]
+    fn a_replica_on_a_remote_node_with_a_faulty_device_rules_no_loss_out() {
+        let (state, group) = cluster(Some(3), None);
+        let mut live = report(&group, 0, 0);
+        for (node, verdict) in [(N2, LossVerdict::None), (N3, LossVerdict::Unknown)] {
+            let device = state.devices().of_node(node).next().unwrap();
+            live.storage.faults.insert(device.id, "it is missing".into());
+            assert_eq!(node_loss(&state, &live, N1).verdict, verdict);
+        }
+    }
+
+    #[test]
+    fn an_outdated_report_rules_no_loss_out() {
         let (state, group) = cluster(Some(3), None);
         let device = state.devices().of_node(N1).next().unwrap();
         let verdict = |live: &Live| device_loss(&state, live, device, &DeviceSurvey::default()).verdict;
-        assert_eq!(verdict(&Live::default()), LossVerdict::Unknown);
 
         // The owner still counts the replicas of nodes that have just gone silent.
         let mut live = report(&group, 0, 0);

@@ -22,8 +22,9 @@ use std::fmt::Display;
 
 pub(super) use self::causes::fault_findings;
 pub(super) use self::groups::{group_findings, has_full_redundancy, volume_findings};
-pub use self::loss::node_loss;
-pub(super) use self::loss::{device_loss, erasure_loss, no_loss};
+pub(super) use self::loss::{
+    check_accepted, copy_loss, device_loss, erasure_loss, is_within, no_loss, node_loss,
+};
 pub(super) use self::nodes::outlook;
 pub use self::paths::sole_paths;
 pub(super) use self::redundancy::Redundancy;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use ashlar_state::GroupId;
+use ashlar_state::{DiskIdentity, GroupId};
 
 /// The ways in which a device can be unusable. Each has its own remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ impl From<&str> for DeviceFault {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Presence {
-    /// The device is in the pool, and can be drained.
+    /// The device is in the pool, and its disk is connected.
     #[default]
     Present,
     /// The device is in the pool, but its disk has left. A device that is idle or has failed does not notice that.
@@ -71,17 +71,21 @@ pub struct DeviceSurvey {
     pub presence: Presence,
     /// The groups with chunks on the device. Unknown if the device has been missing since the node started.
     pub groups: Option<BTreeSet<GroupId>>,
+    /// True if the last drain since the device was opened has failed because of the disk, and not for lack of space.
+    pub is_undrainable: bool,
 }
 
 /// What a node finds at a path, apart from the contents.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskSurvey {
     /// The path in the form that the control state records.
     pub path: String,
     /// True if nothing is at the path.
     pub is_absent: bool,
-    /// The size of the disk, if that is known without opening it.
+    /// The size of the disk, if that is known.
     pub size_bytes: Option<u64>,
+    /// How the disk is recognised.
+    pub identity: DiskIdentity,
 }
 
 /// The redundancy that the open lanes of a group have now, as their owner sees it.

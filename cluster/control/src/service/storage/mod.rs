@@ -295,9 +295,11 @@ pub trait Storage {
         Box::pin(async { DiskContents::Unknown })
     }
 
-    /// Examines `path` without reading a disk, within a bounded time. May be called at any time.
-    fn survey_disk<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, DiskSurvey> {
-        Box::pin(async move { DiskSurvey { path: path.to_owned(), is_absent: false, size_bytes: None } })
+    /// Examines the disk at `path` and reads its superblock, within a bounded time. May be called at any time.
+    fn survey_disk<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, (DiskSurvey, DiskContents)> {
+        Box::pin(async move {
+            (DiskSurvey { path: path.to_owned(), ..DiskSurvey::default() }, self.inspect(path).await)
+        })
     }
 
     /// Returns whether the node has the disk of a device, and which groups use it. May be called at any time.

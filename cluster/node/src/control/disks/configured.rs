@@ -185,7 +185,9 @@ impl<P: Platform> ConfiguredDevices<P> {
             }
         }
         // A drained disk is empty, so it would otherwise join the pool again.
-        if let Some(new) = devices().find(|new| new.replaces.as_ref().is_some_and(|old| old.path == *path)) {
+        if let Some(new) = devices()
+            .find(|new| new.replaces.as_ref().is_some_and(|old| ashlar_state::is_same_disk(&old.path, path)))
+        {
             return conflict(
                 format!("it was replaced by {}", new.path),
                 "correct the configuration".to_owned(),

@@ -196,7 +196,7 @@ impl<P: Platform> Disks<P> {
             }
             _ => image_mismatch(path, &volume.identity, &found),
         };
-        Err(format!("{cause}. Nothing was changed; {}", image_hint(volume)))
+        Err(format!("{cause}; {}", image_hint(volume)))
     }
 
     /// Returns `path` as the control state records it.
@@ -311,10 +311,13 @@ impl<P: Platform> Disks<P> {
         found.is_none_or(|found| device.identity.matches(&found.identity) == Some(false))
     }
 
-    /// Returns true if the open `device` is a block device that is no longer at its path. A file stays readable without
-    /// its path, and a controller reports its own removal.
+    /// Returns true if the open `device` is a block device or a controller that is no longer at its path. A file stays
+    /// readable without its path.
     pub async fn is_unplugged(&self, device: &Device) -> bool {
-        if !self.is_block_device(device.id) || is_pci_path(&device.path) {
+        if is_pci_path(&device.path) {
+            return !self.platform.is_controller_bound(&device.path).await;
+        }
+        if !self.is_block_device(device.id) {
             return false;
         }
         match self.with_timeout(Probe::at(&*self.platform, &device.path)).await {
@@ -327,7 +330,7 @@ impl<P: Platform> Disks<P> {
         }
     }
 
-    /// Implements [`Storage::survey_disk`](ashlar_control::service::Storage::survey_disk).
+    /// Returns what is known about the disk at `path` without opening it.
     pub async fn survey(&self, path: &str) -> DiskSurvey {
         let path = self.normalize_path(path).unwrap_or_else(|_| path.to_owned());
         let found = match is_pci_path(&path) {
@@ -335,7 +338,9 @@ impl<P: Platform> Disks<P> {
             false => self.with_timeout(self.platform.metadata(&path)).await,
         };
         let is_absent = matches!(&found, Some(Err(error)) if error.kind() == io::ErrorKind::NotFound);
-        DiskSurvey { path, is_absent, size_bytes: found.and_then(Result::ok).map(|disk| disk.size_bytes) }
+        let (size_bytes, identity) =
+            found.and_then(Result::ok).map(|disk| (disk.size_bytes, disk.identity)).unzip();
+        DiskSurvey { path, is_absent, size_bytes, identity: identity.unwrap_or_default() }
     }
 
     /// Returns the backend of each open disk, by the id of its device or volume.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_api::{Finding, codes};
 use ashlar_control::service::{
-    ControlHandle, DeviceFault, DeviceFaultKind, DeviceSurvey, DiskContents, FoundCopy, Presence,
+    ControlHandle, DeviceFault, DeviceFaultKind, DeviceSurvey, DiskContents, DiskSurvey, FoundCopy, Presence,
 };
 use ashlar_engine::format::store::Geometry;
 use ashlar_engine::ids::LaneKey;
@@ -16,8 +16,8 @@ use ashlar_engine::store::{Attachment, OpenError};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, ReactorId};
 use ashlar_state::{
-    Action, ApiErrorKind, Device, DeviceFinding, DeviceState, DiskIdentity, ErrorEffect, Group, GroupId,
-    History, NewDevice, NodeReport, Position, Reason, RecoveryAction, State,
+    Action, ApiErrorKind, Device, DeviceFinding, DeviceState, ErrorEffect, Group, GroupId, History,
+    NewDevice, NodeReport, Position, Reason, RecoveryAction, State,
 };
 use uuid::Uuid;
 
@@ -498,24 +498,43 @@ impl<P: Platform> Devices<P> {
         if !is_pci_path(&path) {
             return self.disks.contents_of(&self.control.state(), &path).await;
         }
-        // An NVMe controller can be read only by attaching it to a reactor.
-        let disk = self.disks.open_device(&path, Wait::ForClose).await.ok()?;
+        self.read_controller(&mut DiskSurvey { path, ..DiskSurvey::default() }).await
+    }
+
+    /// Implements [`Storage::survey_disk`](ashlar_control::service::Storage::survey_disk).
+    pub async fn survey_disk(&self, path: &str) -> (DiskSurvey, DiskContents) {
+        let mut survey = self.disks.survey(path).await;
+        let contents = match is_pci_path(&survey.path) {
+            true => self.read_controller(&mut survey).await,
+            false => self.inspect(path).await,
+        };
+        (survey, contents.unwrap_or(DiskContents::Unknown))
+    }
+
+    /// Reads the superblock of an NVMe controller, which takes attaching the controller to a reactor. Adds its size and
+    /// identity to `survey`.
+    async fn read_controller(&self, survey: &mut DiskSurvey) -> Option<DiskContents> {
+        let disk = self.disks.open_device(&survey.path, Wait::ForClose).await.ok()?;
+        survey.size_bytes = Some(disk.info().size_bytes);
+        survey.identity = disk.identity().await;
         let reactor = self.dispatcher.device_reactor();
         let read = self
             .dispatcher
             .on_engine(reactor, async move |engine| engine.devices().read_claim(AnyDisk::new(disk)).await);
         match read.await.ok()?? {
             Ok(claim) if claim.is_imitation_in(&self.control.state()) => Some(DiskContents::Other),
-            Ok(claim) => {
-                Some(DiskContents::Device { device: claim.id, path, identity: DiskIdentity::default() })
-            }
+            Ok(claim) => Some(DiskContents::Device {
+                device: claim.id,
+                path: survey.path.clone(),
+                identity: survey.identity.clone(),
+            }),
             Err(OpenError::NotFormatted | OpenError::Foreign) => Some(DiskContents::Other),
             Err(_) => None,
         }
     }
 
     /// Implements [`Storage::survey_device`](ashlar_control::service::Storage::survey_device).
-    pub async fn survey(&self, id: Uuid) -> Result<DeviceSurvey, Reason> {
+    pub async fn survey(&self, id: Uuid, is_undrainable: bool) -> Result<DeviceSurvey, Reason> {
         let state = self.control.state();
         let device = state.devices().find(id)?;
         let groups = self.groups_on(&state, id).await?.iter().map(|group| group.id).collect();
@@ -532,7 +551,7 @@ impl<P: Platform> Devices<P> {
                 (presence, self.last_groups.borrow().get(&id).cloned())
             }
         };
-        Ok(DeviceSurvey { presence, groups })
+        Ok(DeviceSurvey { presence, groups, is_undrainable })
     }
 
     /// Returns the groups that have chunks on a device.

@@ -460,12 +460,12 @@ impl<P: Platform> Storage for NodeStorage<P> {
         Box::pin(async move { self.devices.inspect(path).await.unwrap_or(DiskContents::Unknown) })
     }
 
-    fn survey_disk<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, DiskSurvey> {
-        Box::pin(self.disks.survey(path))
+    fn survey_disk<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, (DiskSurvey, DiskContents)> {
+        Box::pin(self.devices.survey_disk(path))
     }
 
     fn survey_device(&self, device: Uuid) -> LocalBoxFuture<'_, Result<DeviceSurvey, Reason>> {
-        Box::pin(self.devices.survey(device))
+        Box::pin(self.devices.survey(device, self.drainer.is_undrainable(device)))
     }
 
     fn use_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
@@ -479,6 +479,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
     fn close_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
             self.devices.close(device).await;
+            self.drainer.forget(device);
             self.replicas.resume_after(device);
         })
     }
@@ -487,7 +488,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
         Box::pin(async move {
             let reopened = self.devices.reopen(state, device).await;
             self.replicas.request_sweep();
-            reopened
+            reopened.inspect(|()| self.drainer.forget(device))
         })
     }
 

@@ -1,6 +1,6 @@
 //! The objects of the refusals scenario, and the requests that the cluster must refuse.
 
-use ashlar_api::ReplaceDeviceRequest;
+use ashlar_api::{ReopenDeviceRequest, ReplaceDeviceRequest};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::testing::{
     log_volume, name, new_host, new_target, set_compression, snapshot_name, volume_name,
@@ -68,7 +68,8 @@ impl Request {
             Self::RemoveNode(node) => control.remove_node(node, false).await,
             Self::ReopenDevice { device, path } => {
                 let state = control.state();
-                control.reopen_device(&state.devices().all()[&device], Some(path)).await
+                let request = ReopenDeviceRequest { path: Some(path.into()), accept_loss: None };
+                control.reopen_device(&state.devices().all()[&device], &request).await
             }
             Self::ReplaceDevice { old, new, path } => {
                 let request = ReplaceDeviceRequest { path: path.into(), ..Default::default() };

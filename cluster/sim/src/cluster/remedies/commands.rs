@@ -23,10 +23,12 @@ pub(super) async fn run(control: &ControlHandle, words: &[String]) -> Result<(),
         ["device", "reopen", device] | ["device", "reopen", device, "--path", _] => {
             let device = ashlar_control::service::find_device(&state, device, None)
                 .expect("the remedy names a device");
-            control.reopen_device(device, words.get(5).copied()).await
+            let path = words.get(5).map(ToString::to_string);
+            control.reopen_device(device, &ashlar_api::ReopenDeviceRequest { path, accept_loss: None }).await
         }
         ["device", "add", path, "--node", node] => {
-            control.add_device_on(Some(node_id(node)), path.into(), None, false).await.map(drop)
+            let request = ashlar_api::AddDeviceRequest { path: path.into(), ..Default::default() };
+            control.add_requested_device(node_id(node), request).await.map(drop)
         }
         ["node", "maintenance", node, "--end"] => {
             control.submit(Action::SetMaintenance { node: node_id(node), until_ms: None }).await.map(drop)
@@ -34,7 +36,10 @@ pub(super) async fn run(control: &ControlHandle, words: &[String]) -> Result<(),
         ["node", "drain", node, "--cancel"] => {
             control.submit(Action::DrainNode { node: node_id(node), draining: false }).await.map(drop)
         }
-        ["node", "remove", node, "--force"] => control.remove_node(node_id(node), true).await,
+        ["node", "remove", node, "--force"] => {
+            let shown = control.node_loss(node_id(node)).await;
+            control.abandon_node(node_id(node), Some(shown.token)).await
+        }
         ["node", "remove", node] => match control.remove_node(node_id(node), false).await {
             // The command line then drains the node. No remedy removes a node that has replicas to wait for.
             Err(error) if error.kind == ApiErrorKind::InUse => {

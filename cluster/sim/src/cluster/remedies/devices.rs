@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_api::{LossVerdict, RemovalMethod, ReplaceDeviceRequest, ReplacementView, codes};
 use ashlar_sim::{Crash, DiskFaults, DiskId, Profile, Rate};
-use ashlar_state::{ApiError, ApiErrorKind, Device, DeviceState};
+use ashlar_state::{ApiError, ApiErrorKind, Device, DeviceState, ErrorCode};
 use futures_lite::future::zip;
 use uuid::Uuid;
 
@@ -264,6 +264,86 @@ pub fn last_current_replica(test: &str, seed: u64) -> Measured {
         bed.follow(&scene.api, remedy, &[("PATH", SPARE_BAY)]).await;
         bed.await_health().await;
         script.audit().await;
+    })
+}
+
+/// Unplugs the last replica of a group while the replacement of the other one is being formatted. The first disk must stay
+/// a device, and bring the data back.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn second_fault_during_replacement(test: &str, seed: u64) -> Measured {
+    run_at(test, seed, Place::SingleNode, async |script| {
+        let scene = Scene::new(script, Place::SingleNode).await;
+        let bed = &script.bed;
+        let bays = &scene.machine.bays;
+        let _disruption = bed.disrupt();
+        let mirror = bays.disks()[1];
+        let mirror_path = bays.path_of(mirror);
+        scene.unplug();
+        bed.await_finding(&scene.api, &codes::devices::DEVICE_MISSING).await;
+        let new = bed.control.disk("new disk", scene.machine.plan.disk);
+        bed.control.record_writes(new);
+        bays.plug(SPARE_BAY, new);
+        let second_fault = async {
+            while bed.control.last_write(new, 0).is_none() {
+                bed.sleep(Duration::from_micros(5)).await;
+            }
+            bed.control.set_disk_hung(new, true);
+            bays.unplug(&bed.control, mirror);
+            // An idle device notices its removal with its next patrol.
+            bed.sleep(Duration::from_secs(12)).await;
+            bed.control.set_disk_hung(new, false);
+        };
+        let (result, ()) =
+            bed.in_time("the replacement", zip(scene.replace(scene.request(SPARE_BAY)), second_fault)).await;
+        let has_stopped = matches!(&result, Some(Err(error)) if error.code == ErrorCode::LossNotAccepted);
+        script
+            .ensure("replacement", has_stopped && !scene.is_replaced(), format!("it ended with {result:?}"))
+            .await;
+        bays.plug(&scene.old.path, scene.disk);
+        bays.plug(&mirror_path, mirror);
+        bed.await_health().await;
+        script.audit().await;
+    })
+}
+
+/// Replaces a disk that stays connected, but cannot read the only replica of a group. With `fails_writes`, the device has
+/// failed too. The first command tries a drain, and the next one must offer to abandon the device.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn unreadable_disk(test: &str, seed: u64, fails_writes: bool) -> Measured {
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        nodes[0].devices = 1;
+        (group.replicas, group.min_replicas, group.label) = (1, 1, Some("device"));
+    };
+    run_adjusted(test, seed, 1, Planted::default(), adjust, async move |script| {
+        let scene = Scene::new(script, Place::SingleNode).await;
+        let bed = &scene.script.bed;
+        let _disruption = bed.disrupt();
+        let write_error = Rate::percent(if fails_writes { 100 } else { 0 });
+        bed.control
+            .set_disk_faults(scene.disk, Some(DiskFaults { write_error, ..Profile::fault_free().disk }));
+        bed.control.break_sectors(scene.disk, 0, scene.old.size_bytes);
+        let path = scene.insert(Bay::Other);
+        scene.expect_success(scene.request(path)).await;
+        let expected = (scene.old.id, if fails_writes { DeviceState::Failed } else { DeviceState::Active });
+        bed.in_time("the failure of the drain", bed.wait_until(|| scene.devices().contains(&expected))).await;
+        scene.expect_refusal(scene.request(path), ApiErrorKind::InUse).await;
+        let plan = scene.expect_success(ReplaceDeviceRequest { dry_run: true, ..scene.request(path) }).await;
+        scene
+            .expect_success(ReplaceDeviceRequest {
+                accept_loss: Some(plan.loss.token),
+                ..scene.request(path)
+            })
+            .await;
+        let is_complete = plan.loss.verdict == LossVerdict::Certain && scene.is_replaced();
+        scene
+            .script
+            .ensure("replacement", is_complete, format!("{plan:?} leaves {:?}", scene.devices()))
+            .await;
+        Duration::ZERO
     })
 }
 

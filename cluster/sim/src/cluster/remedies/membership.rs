@@ -182,8 +182,12 @@ pub fn loss(test: &str, seed: u64) -> Measured {
         spare.bays.unplug_all(&bed.control);
         spare.start();
         bed.await_finding(&owner, &codes::devices::DEVICE_MISSING).await;
-        let removed =
-            owner.call(async move |control| control.remove_device(&device, true).await.map(drop)).await;
+        let removed = owner
+            .call(async move |control| {
+                let shown = control.plan_forced_removal(&device).await.ok();
+                control.remove_device(&device, true, shown.map(|it| it.loss.token)).await.map(drop)
+            })
+            .await;
         script.ensure("command", matches!(removed, Some(Ok(()))), format!("{removed:?}")).await;
         let remedy = bed.await_remedy(&owner, &codes::cluster::NODE_WITHOUT_DEVICES, 1).await;
         connect_disk(script, spare);

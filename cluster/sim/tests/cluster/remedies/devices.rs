@@ -46,3 +46,18 @@ fn the_last_current_replica_is_not_abandoned() {
 fn an_unreliable_disk_returns_until_it_is_replaced() {
     run_seeds(1, &[], |seed| Ok(devices::unreliable_disk("an_unreliable_disk", seed)?.0));
 }
+
+#[test]
+fn a_second_fault_stops_a_replacement() {
+    run_seeds(1, &[], |seed| Ok(devices::second_fault_during_replacement("a_second_fault_stops", seed)?.0));
+}
+
+#[test]
+fn an_unreadable_disk_is_abandoned_after_its_drain() {
+    run_seeds(1, &[], |seed| Ok(devices::unreadable_disk("an_unreadable_disk_is", seed, false)?.0));
+}
+
+#[test]
+fn an_unreadable_failed_disk_is_abandoned_after_its_drain() {
+    run_seeds(1, &[], |seed| Ok(devices::unreadable_disk("an_unreadable_failed_disk", seed, true)?.0));
+}

@@ -1,5 +1,7 @@
 //! Draining a device: moves its chunks to the other devices while volumes are in use.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -49,6 +51,8 @@ pub(crate) struct Drainer<P: Platform> {
     env: P::Env,
     dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
+    /// The devices whose last drain has failed because of their disk.
+    undrainable: RefCell<BTreeSet<Uuid>>,
 }
 
 /// The data of one lane.
@@ -71,6 +75,10 @@ enum Pass {
 
 /// Why a drain ended early.
 enum DrainError {
+    /// The device has data that can be neither read nor rebuilt.
+    Unreadable(String),
+    /// The other devices are full.
+    OutOfSpace(String),
     Failed(String),
     Stopped,
 }
@@ -83,7 +91,17 @@ impl From<Stopped> for DrainError {
 
 impl<P: Platform> Drainer<P> {
     pub fn new(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) -> Self {
-        Self { env, dispatcher, control }
+        Self { env, dispatcher, control, undrainable: RefCell::default() }
+    }
+
+    /// Returns true if the last drain of `device` has failed because of its disk.
+    pub fn is_undrainable(&self, device: Uuid) -> bool {
+        self.undrainable.borrow().contains(&device)
+    }
+
+    /// Forgets the last drain of `device`, whose disk may have been repaired since.
+    pub fn forget(&self, device: Uuid) {
+        self.undrainable.borrow_mut().remove(&device);
     }
 
     /// Checks that the devices other than `device` can hold all live data, and that at least `replicas` of
@@ -123,13 +141,24 @@ impl<P: Platform> Drainer<P> {
     }
 
     async fn run(&self, device: Uuid, operation: u64) -> Result<(), Stopped> {
+        self.forget(device);
         let was_writable =
             self.dispatcher.on_pool(async move |pool| pool.chunks().accepts_chunks(device)).await?;
-        let failure = match self.move_all(device, operation).await {
-            Ok(()) => None,
-            Err(DrainError::Failed(cause)) if !is_shutting_down(&self.control) => Some(cause),
-            Err(_) => return Ok(()),
+        let (failure, is_undrainable) = match self.move_all(device, operation).await {
+            Ok(()) => (None, false),
+            Err(DrainError::Stopped) => return Ok(()),
+            Err(_) if is_shutting_down(&self.control) => return Ok(()),
+            Err(DrainError::Unreadable(cause)) => (Some(cause), true),
+            Err(DrainError::OutOfSpace(cause)) => (Some(cause), false),
+            // A failed device cannot seal its open chunks, which then block the drain without being read.
+            Err(DrainError::Failed(cause)) => (
+                Some(cause),
+                self.control.state().devices().find(device).is_ok_and(|it| it.failure.is_some()),
+            ),
         };
+        if is_undrainable {
+            self.undrainable.borrow_mut().insert(device);
+        }
         let stays_in_use = failure.is_some() && was_writable;
         let clean_up = self.dispatcher.on_engine(self.dispatcher.device_reactor(), async move |engine| {
             if stays_in_use {
@@ -143,7 +172,7 @@ impl<P: Platform> Drainer<P> {
     }
 
     async fn move_all(&self, device: Uuid, operation: u64) -> Result<(), DrainError> {
-        let mut cause = "segments of the device are still being written".to_owned();
+        let mut failure = DrainError::Failed("segments of the device are still being written".to_owned());
         let (mut fewest_unreadable, mut stalled_rounds) = (usize::MAX, 0);
         let mut rounds = 0;
         while rounds < ROUNDS_MAX {
@@ -154,12 +183,14 @@ impl<P: Platform> Drainer<P> {
             });
             match pass.await?.map_err(DrainError::Failed)? {
                 Pass::Complete => return Ok(()),
-                Pass::OutOfSpace(error) => cause = error,
+                Pass::OutOfSpace(error) => failure = DrainError::OutOfSpace(error),
                 Pass::Unreadable(chunks) => {
                     // Repairs may take any number of rounds while they make progress.
                     rounds -= 1;
                     let count = chunks.len();
-                    cause = format!("{count} segments of the device cannot be read, and were not rebuilt");
+                    failure = DrainError::Unreadable(format!(
+                        "{count} segments of the device cannot be read, and were not rebuilt"
+                    ));
                     stalled_rounds = if count < fewest_unreadable { 0 } else { stalled_rounds + 1 };
                     fewest_unreadable = fewest_unreadable.min(count);
                     if stalled_rounds == REPAIR_ROUNDS_MAX {
@@ -172,7 +203,7 @@ impl<P: Platform> Drainer<P> {
                     let rolled = self.dispatcher.on_all(async |engine| roll_segments(engine).await).await?;
                     // A lane that fails here is reopened, which seals its segments too.
                     if let Some(error) = rolled.into_iter().find_map(Result::err) {
-                        cause = error;
+                        failure = DrainError::Failed(error);
                         self.env.sleep_until(self.env.now().plus(REPAIR_TIME)).await;
                     }
                     if self.control.state().membership().nodes().len() > 1 {
@@ -184,7 +215,7 @@ impl<P: Platform> Drainer<P> {
                 }
             }
         }
-        Err(DrainError::Failed(cause))
+        Err(failure)
     }
 
     /// Closes `device` to new chunks, and compacts until its chunks fit on the other devices or compaction
