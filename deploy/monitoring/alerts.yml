@@ -1,24 +1,10 @@
 # Prometheus alert rules for Ashlar. Scrape all nodes of a cluster in one job, and each cluster in its own.
 #
-# Every node reports the figures of the whole cluster. The rules merge them into one alert, and ignore nodes
-# without a quorum, whose figures may be out of date.
+# The leader exports the findings of the cluster, and each code raises one alert. The rules of the first group cover
+# only what no finding can report.
 groups:
   - name: ashlar-cluster
     rules:
-      - alert: AshlarNodeUnreachable
-        expr: up == 0 and on (job, instance) last_over_time(ashlar_data_path_up[1d])
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "Prometheus cannot scrape {{ $labels.instance }}"
-          description: "Check the node, and the token and CA of the scrape job."
-      - alert: AshlarNoQuorum
-        expr: ashlar_cluster_quorum == 0
-        for: 1m
-        labels: { severity: critical, code: no_quorum }
-        annotations:
-          summary: "{{ $labels.instance }} has no quorum"
-          description: "Restore the nodes that `ashlar status` lists as unreachable. Details: `ashlar explain no_quorum`."
       - alert: AshlarClusterUnreachable
         expr: max by (job) (up) == 0 and on (job) last_over_time(ashlar_data_path_up[1d])
         for: 2m
@@ -26,174 +12,91 @@ groups:
         annotations:
           summary: "No node of {{ $labels.job }} responds"
           description: "Check the site and its network. No other alert can fire meanwhile."
-      - alert: AshlarNodeDown
-        expr: >-
-          max by (job, member) ((ashlar_cluster_member_up + ashlar_cluster_member_maintenance)
-          and on (job, instance) ashlar_cluster_quorum == 1) == 0
-        for: 2m
-        labels: { severity: warning }
-        annotations:
-          summary: "Node {{ $labels.member }} is down"
-          description: "Start the node. `ashlar status` says whether it is safe to remove."
-      - alert: AshlarMasterKeyMissing
-        expr: max by (job, member) (ashlar_master_key_missing and on (job, instance) ashlar_cluster_quorum == 1) == 1
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          summary: "Node {{ $labels.member }} cannot read a master key"
-          description: "Correct its key source before it restarts; see `ashlar master-key status`."
-      - alert: AshlarDataPathDown
-        expr: ashlar_data_path_up == 0
-        for: 2m
-        labels: { severity: critical, code: reactor_hung }
-        annotations:
-          summary: "The reactors of {{ $labels.instance }} do not respond"
-          description: "Check /healthz and the log of the node. Details: `ashlar explain reactor_hung`."
-  # These cover every code of a finding. The other rules name single objects, or need no leader.
-  - name: ashlar-findings
-    rules:
-      - alert: AshlarUnavailable
-        expr: max by (job, code) (ashlar_findings{severity="unavailable", code!="no_quorum"}) > 0
+      # If only a minority lacks the quorum, the leader has a finding about those nodes.
+      - alert: AshlarNoQuorum
+        expr: max by (job) (ashlar_cluster_quorum) == 0
         for: 1m
-        labels: { severity: critical }
+        labels: { severity: critical, code: no_quorum }
         annotations:
-          summary: "Some data cannot be read or written: {{ $labels.code }}"
-          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
-      - alert: AshlarDegraded
-        expr: max by (job, code) (ashlar_findings{severity="degraded"}) > 0
-        for: 15m
-        labels: { severity: warning }
-        annotations:
-          summary: "The cluster is degraded: {{ $labels.code }}"
-          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
-      - alert: AshlarWarning
-        expr: max by (job, code) (ashlar_findings{severity="warning"}) > 0
-        for: 15m
-        labels: { severity: info }
-        annotations:
-          summary: "The cluster needs attention: {{ $labels.code }}"
-          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
-  - name: ashlar-storage
-    rules:
-      - alert: AshlarDeviceDown
-        expr: ashlar_device_up == 0
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: "Device {{ $labels.device }} of {{ $labels.instance }} has failed or is missing"
-          description: "Reconnect or replace it."
-      - alert: AshlarControllerWarning
-        expr: ashlar_controller_critical_warning > 0
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "NVMe controller {{ $labels.pci }} of {{ $labels.instance }} reports a critical warning"
-          description: "Check its temperature and wear."
-      - alert: AshlarSpaceLow
-        expr: ashlar_space_low == 1
-        for: 5m
-        labels: { severity: critical }
-        annotations:
-          summary: "The pool of {{ $labels.instance }} is nearly full"
-          description: "Add a device, or delete snapshots and volumes."
-      - alert: AshlarNoSpareCapacity
+          summary: "{{ $labels.job }} has no quorum"
+          description: "Restore the nodes that `ashlar status` lists as unreachable. Details: `ashlar explain no_quorum`."
+      # A fault of the scrape, not of the node. If this node is the leader, no finding reaches Prometheus.
+      - alert: AshlarNodeUnreachable
         expr: >-
-          max by (job) (ashlar_loss_shortfall_bytes
-          and on (job, instance) ashlar_cluster_quorum == 1) > 0
-        for: 15m
-        labels: { severity: warning, code: no_spare_capacity }
-        annotations:
-          summary: "The cluster could not heal the loss of its largest node"
-          description: "Add capacity; see `ashlar plan lose NODE`. Details: `ashlar explain no_spare_capacity`."
-      - alert: AshlarCorruptData
-        expr: ashlar_scrub_corruptions > 0
+          up == 0 and on (job, instance) last_over_time(ashlar_data_path_up[1d])
+          and on (job) ashlar_cluster_quorum == 1
+          unless on (job) ashlar_findings{severity!="warning",
+          code=~"many_nodes_down|needed_node_down|node_down|node_in_maintenance|node_unresponsive"} > 0
         for: 5m
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has corrupt data that is not repaired"
-          description: "`ashlar status` names the groups."
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          description: "Check the node, and the token and CA of the scrape job."
+      # A finding about failed commands lasts 5 s, so sporadic errors need a rule of their own.
       - alert: AshlarCommandsFailing
-        expr: rate(ashlar_volume_failed_commands_total[5m]) > 0
+        expr: >-
+          sum by (job, volume) (rate(ashlar_volume_failed_commands_total[5m])) > 0
+          unless on (job) ALERTS{alertname=~"AshlarNoQuorum|AshlarUnavailable", alertstate="firing"}
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "Hosts keep receiving errors from volume {{ $labels.volume }}"
           description: "See `ashlar why VOLUME`."
-  - name: ashlar-protection
+  - name: ashlar-findings
     rules:
-      - alert: AshlarSnapshotOverdue
+      # Corruption explains medium errors.
+      - alert: AshlarUnavailable
         expr: >-
-          max by (job, group) (ashlar_schedule_overdue
-          and on (job, instance) ashlar_cluster_quorum == 1) == 1
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "The scheduled snapshot of group {{ $labels.group }} is overdue"
-          description: "See `ashlar schedule list`."
-      - alert: AshlarBackupFailing
-        expr: >-
-          max by (job, group, repository) (ashlar_backup_failing
-          and on (job, instance) ashlar_cluster_quorum == 1) == 1
-        for: 15m
-        labels: { severity: warning, code: backup_failed }
-        annotations:
-          summary: "The last backup of group {{ $labels.group }} to {{ $labels.repository }} has failed"
-          description: "See `ashlar operation list --kind backup`. Details: `ashlar explain backup_failed`."
-      - alert: AshlarBackupOverdue
-        expr: >-
-          max by (job, group, repository) (ashlar_backup_overdue
-          and on (job, instance) ashlar_cluster_quorum == 1) == 1
-        for: 15m
-        labels: { severity: warning, code: backup_overdue }
-        annotations:
-          summary: "The backup of group {{ $labels.group }} to {{ $labels.repository }} is overdue"
-          description: "See `ashlar operation list --kind backup`. Details: `ashlar explain backup_overdue`."
-      - alert: AshlarBackupDamaged
-        expr: >-
-          max by (job, group, repository) ((ashlar_backup_damaged + ashlar_backup_catalog_rebuilt)
-          and on (job, instance) ashlar_cluster_quorum == 1) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "The backups of group {{ $labels.group }} in {{ $labels.repository }} have damaged objects"
-          description: "See `ashlar backup status`."
-      - alert: AshlarRemoteUnreachable
-        expr: max by (job, remote) (ashlar_remote_up and on (job, instance) ashlar_cluster_quorum == 1) == 0
-        for: 5m
-        labels: { severity: warning, code: remote_unreachable }
-        annotations:
-          summary: "The paired cluster {{ $labels.remote }} is unreachable"
-          description: "See `ashlar remote list`. Details: `ashlar explain remote_unreachable`."
-      - alert: AshlarMirrorLagging
-        expr: >-
-          min by (job, group, remote) ((ashlar_mirror_lag_seconds - ashlar_mirror_lag_limit_seconds)
-          and on (job, instance) ashlar_cluster_quorum == 1) > 0
-        for: 5m
-        labels: { severity: warning, code: mirror_lagging }
-        annotations:
-          summary: "The replica of group {{ $labels.group }} exceeds its lag limit"
-          description: "Check the link, and see `ashlar mirror show GROUP`. Details: `ashlar explain mirror_lagging`."
-      - alert: AshlarMirrorUnhealthy
-        expr: >-
-          max by (job, group, remote) (ashlar_mirror_healthy
-          and on (job, instance) ashlar_cluster_quorum == 1) == 0
-        for: 15m
-        labels: { severity: warning }
-        annotations:
-          summary: "The mirror does not protect group {{ $labels.group }}"
-          description: "See `ashlar mirror show GROUP`."
-      - alert: AshlarSplitBrain
-        expr: >-
-          max by (job, group, remote) (ashlar_mirror_split_brain
-          and on (job, instance) ashlar_cluster_quorum == 1) == 1
+          max by (job, code) (ashlar_findings{severity="unavailable", code!="no_quorum"}
+          unless (ashlar_findings{code="io_medium_errors"}
+          and on (job) ashlar_findings{code=~"blocks_corrupt|group_metadata_corrupt"})) > 0
         for: 1m
-        labels: { severity: critical, code: mirror_split_brain }
+        labels: { severity: critical }
         annotations:
-          summary: "Group {{ $labels.group }} has diverged from its counterpart in {{ $labels.remote }}"
-          description: "Decide which site has the valid data, and demote the other. Details: `ashlar explain mirror_split_brain`."
-      - alert: AshlarCertificateExpiring
-        expr: ashlar_certificate_warning == 1
+          summary: "Some data cannot be read or written: {{ $labels.code }}"
+          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
+      # Hosts are still served, but these findings cannot wait until the morning.
+      - alert: AshlarAtRisk
+        expr: >-
+          max by (job, code) (ashlar_findings{severity!="unavailable",
+          code=~"master_key_missing|master_key_source_faulty|mirror_split_brain|pool_too_small|reactor_hung|replica_corrupt|space_low"}) > 0
+          unless on (job, code) ashlar_findings{severity="unavailable"} > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Data or its availability is at risk: {{ $labels.code }}"
+          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
+      # A node that hangs or is cut off gives up its lease.
+      - alert: AshlarDegraded
+        expr: >-
+          max by (job, code) (ashlar_findings{severity="degraded",
+          code!~"mirror_split_brain|node_in_maintenance|pool_too_small|reactor_hung|space_low"}
+          unless (ashlar_findings{code="node_without_lease"}
+          and on (job) ashlar_findings{code=~"node_cut_off|reactor_hung"})) > 0
+          unless on (job, code) ashlar_findings{severity="unavailable"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster is degraded: {{ $labels.code }}"
+          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
+      - alert: AshlarWarning
+        expr: >-
+          max by (job, code) (ashlar_findings{severity="warning",
+          code!~"master_key_missing|master_key_source_faulty|mirror_split_brain|pool_too_small|reactor_hung|replica_corrupt|space_low",
+          code!~"host_rotation_unfinished|master_key_rewrapping|mirror_in_transition|node_drained|node_in_maintenance|node_not_upgraded"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires soon or is unusable"
-          description: "See `ashlar status`."
+          summary: "The cluster needs attention: {{ $labels.code }}"
+          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."
+      # The expected states of work that an operator has begun.
+      - alert: AshlarNotice
+        expr: >-
+          max by (job, code) (ashlar_findings{severity!="unavailable",
+          code=~"host_rotation_unfinished|master_key_rewrapping|mirror_in_transition|node_drained|node_in_maintenance|node_not_upgraded"}) > 0
+          unless on (job, code) ashlar_findings{severity="unavailable"} > 0
+        for: 15m
+        labels: { severity: info }
+        annotations:
+          summary: "A procedure is not finished: {{ $labels.code }}"
+          description: "`ashlar status` has the remedy. See `ashlar explain {{ $labels.code }}`."

@@ -137,68 +137,43 @@ impl Collector for Copies {
     }
 }
 
-/// The NVMe controllers that this process drives.
+/// The state of the user-space NVMe driver. The SMART log of a controller is part of the metrics of its devices.
 #[derive(Debug)]
 struct Controllers;
 
-/// Name, help and value of a controller metric. The value is `None` until the controller has reported it.
-type ControllerRow<T> = (&'static str, &'static str, fn(&ControllerReport) -> Option<T>);
+/// Name, help and value of a controller metric.
+type ControllerRow = (&'static str, &'static str, fn(&ControllerReport) -> u64);
 
-const CONTROLLER_COUNTERS: [ControllerRow<u64>; 5] = [
+const CONTROLLER_COUNTERS: [ControllerRow; 4] = [
     ("ashlar_controller_commands", "Commands submitted to the NVMe controller, including retries", |c| {
-        Some(c.counters.sent)
+        c.counters.sent
     }),
     ("ashlar_controller_retried_commands", "Commands resubmitted to the NVMe controller", |c| {
-        Some(c.counters.retried)
+        c.counters.retried
     }),
-    ("ashlar_controller_aborts", "Abort commands issued for timed-out commands", |c| Some(c.counters.aborts)),
+    ("ashlar_controller_aborts", "Abort commands issued for timed-out commands", |c| c.counters.aborts),
     ("ashlar_controller_resets", "Resets of the NVMe controller or one of its queues", |c| {
-        Some(c.counters.resets + c.counters.queue_resets)
-    }),
-    ("ashlar_controller_media_errors", "Media and data integrity errors in the SMART log", |c| {
-        c.health.map(|health| u64::try_from(health.media_errors).unwrap_or(u64::MAX))
+        c.counters.resets + c.counters.queue_resets
     }),
 ];
 
-const CONTROLLER_STATES: [ControllerRow<u64>; 2] = [
-    ("ashlar_controller_failed", "1 if the NVMe controller has failed and receives no more writes", |c| {
-        Some(c.failed.into())
-    }),
-    ("ashlar_controller_critical_warning", "Critical Warning bit field of the SMART log", |c| {
-        c.health.map(|health| health.critical_warning.into())
-    }),
-];
-
-const CONTROLLER_READINGS: [ControllerRow<f64>; 3] = [
-    ("ashlar_controller_temperature_celsius", "Composite temperature in the SMART log", |c| {
-        c.health.map(|health| f64::from(health.temperature_k) - 273.0)
-    }),
-    (
-        "ashlar_controller_available_spare_ratio",
-        "Remaining spare capacity in the SMART log, from 0 to 1",
-        |c| c.health.map(|health| f64::from(health.spare_percent) / 100.0),
-    ),
-    (
-        "ashlar_controller_endurance_used_ratio",
-        "Share of the rated endurance that is used; may exceed 1",
-        |c| c.health.map(|health| f64::from(health.used_percent) / 100.0),
-    ),
-];
+const CONTROLLER_STATES: [ControllerRow; 1] =
+    [("ashlar_controller_failed", "1 if the NVMe controller has failed and receives no more writes", |c| {
+        c.failed.into()
+    })];
 
 /// Encodes each row once per controller, as the kind of metric that `metric` creates.
-fn encode_controllers<T: Default, M: EncodeMetric>(
+fn encode_controllers<M: EncodeMetric>(
     encoder: &mut DescriptorEncoder<'_>,
     controllers: &[ControllerReport],
-    rows: &[ControllerRow<T>],
-    metric: fn(T) -> M,
+    rows: &[ControllerRow],
+    metric: fn(u64) -> M,
 ) -> Result<(), std::fmt::Error> {
     for (name, help, value) in rows {
-        let mut metrics = encoder.encode_descriptor(name, help, None, metric(T::default()).metric_type())?;
+        let mut metrics = encoder.encode_descriptor(name, help, None, metric(0).metric_type())?;
         for controller in controllers {
-            if let Some(value) = value(controller) {
-                let label = [("pci", controller.address.as_str())];
-                metric(value).encode(metrics.encode_family(&label)?)?;
-            }
+            let label = [("pci", controller.address.as_str())];
+            metric(value(controller)).encode(metrics.encode_family(&label)?)?;
         }
     }
     Ok(())
@@ -208,8 +183,7 @@ impl Collector for Controllers {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let controllers = ashlar_runtime::controllers();
         encode_controllers(&mut encoder, &controllers, &CONTROLLER_STATES, ConstGauge::new)?;
-        encode_controllers(&mut encoder, &controllers, &CONTROLLER_COUNTERS, ConstCounter::new)?;
-        encode_controllers(&mut encoder, &controllers, &CONTROLLER_READINGS, ConstGauge::new)
+        encode_controllers(&mut encoder, &controllers, &CONTROLLER_COUNTERS, ConstCounter::new)
     }
 }
 

@@ -29,15 +29,25 @@ fn alerts_and_dashboard_name_only_exported_metrics() {
             _ => name.to_owned(),
         })
         .collect();
-    for file in [ALERTS, DASHBOARD] {
+    for (file, count_min) in [(ALERTS, 4), (DASHBOARD, 11)] {
         let words = file.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let named: BTreeSet<_> = words.filter(|word| word.starts_with("ashlar_")).map(String::from).collect();
         assert!(
-            named.len() > 10 && named.is_subset(&exported),
+            named.len() >= count_min && named.is_subset(&exported),
             "{:?}",
             Vec::from_iter(named.difference(&exported))
         );
     }
+}
+
+#[test]
+fn alerts_name_only_existing_codes() {
+    let matchers = ["code=\"", "code!=\"", "code=~\"", "code!~\""];
+    let lists = matchers.into_iter().flat_map(|matcher| ALERTS.split(matcher).skip(1));
+    let mut named: BTreeSet<_> = lists.flat_map(|rest| rest.split('"').next().unwrap().split('|')).collect();
+    assert!(named.contains("space_low"));
+    named.retain(|code| ashlar_api::codes::all().all(|it| it.code != *code));
+    assert_eq!(named, BTreeSet::new());
 }
 
 #[test]
