@@ -20,7 +20,12 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 enum Task {
     Probe(Name),
     AnnounceAuthorities(Name),
-    Work { group: Name, revision: u64 },
+    /// Records the split brain of a paused mirror.
+    Watch(Name),
+    Work {
+        group: Name,
+        revision: u64,
+    },
 }
 
 impl MirrorService {
@@ -61,11 +66,12 @@ impl MirrorService {
         }
         let state = self.control.state();
         let own = state.mirrors().all().iter().filter(|(group, it)| {
-            state.mirror_runner(group) == state.local_node()
-                && !it.is_paused
-                && it.role != MirrorRole::Suspended
+            state.mirror_runner(group) == state.local_node() && it.role != MirrorRole::Suspended
         });
-        let work = own.map(|(group, it)| Task::Work { group: group.clone(), revision: it.revision });
+        let work = own.map(|(group, it)| match it.is_paused {
+            true => Task::Watch(group.clone()),
+            false => Task::Work { group: group.clone(), revision: it.revision },
+        });
         let unaware =
             state.mirrors().unaware_remotes(state.membership()).cloned().map(Task::AnnounceAuthorities);
         work.chain(state.mirrors().remotes().keys().cloned().map(Task::Probe)).chain(unaware).collect()
@@ -80,6 +86,11 @@ impl MirrorService {
             Task::AnnounceAuthorities(remote) => loop {
                 // `ashlar cluster ca status` names the remote until this succeeds.
                 let _ = self.announce_authorities(&remote).await;
+                self.runtime.sleep(PROBE_INTERVAL).await;
+            },
+            Task::Watch(group) => loop {
+                // The next round repeats a failed commit.
+                let _ = Worker::watch(self, &group).await;
                 self.runtime.sleep(PROBE_INTERVAL).await;
             },
             Task::Work { group, revision } => Worker::run(self, &group, revision).await,

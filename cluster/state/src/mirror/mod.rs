@@ -222,6 +222,7 @@ impl Mirrors {
         (next.role, next.is_paused, next.may_discard) = (role, false, false);
         let progress = &mut next.progress;
         (progress.is_final, progress.has_diverged, progress.failure) = (false, false, None);
+        progress.is_split &= role != MirrorRole::Replica;
         // A requested point is still owed if a failover is aborted.
         progress.is_sync_pending &= !role.is_receiver();
         progress.is_due = progress.is_sync_pending;

@@ -35,6 +35,17 @@ pub(crate) fn common_point<'a>(own: &'a Mirror, other: &Side) -> Option<&'a Reco
     own.progress.points.iter().rfind(|point| other.points.contains(&point.name))
 }
 
+/// Returns true if neither side can become the replica without losing writes.
+pub(crate) fn is_split(own: &Mirror, other: &Side) -> bool {
+    use MirrorRole::{Demoting, HandingOver, Primary};
+    match (own.role, other.role) {
+        (Primary, Primary) => own.progress.has_diverged && other.has_diverged,
+        (HandingOver | Demoting, _) => own.progress.has_diverged,
+        (_, HandingOver | Demoting) => other.has_diverged,
+        _ => false,
+    }
+}
+
 pub(crate) struct Worker<'a> {
     service: &'a MirrorService,
     group: &'a Name,
@@ -90,6 +101,7 @@ impl<'a> Worker<'a> {
         self.claim().await?;
         let role = self.own.role;
         loop {
+            self.record_split().await?;
             match role {
                 MirrorRole::Primary => self.publish().await?,
                 MirrorRole::Replica => self.follow().await?,
@@ -111,6 +123,35 @@ impl<'a> Worker<'a> {
             }
             self.own.interval_ms = current.interval_ms;
         }
+    }
+
+    /// Records the start or the end of a split brain of the paused mirror of `group`.
+    pub async fn watch(service: &'a MirrorService, group: &'a Name) -> Result<(), Reason> {
+        let mut worker = Self::new(service, group)?;
+        if worker.own.is_paused && worker.has_split() != worker.own.progress.is_split {
+            worker.claim().await?;
+            worker.record_split().await?;
+        }
+        Ok(())
+    }
+
+    async fn record_split(&mut self) -> Result<(), Reason> {
+        let has_split = self.has_split();
+        self.record(|progress| progress.is_split = has_split).await
+    }
+
+    /// Returns true if the sides have a split brain, or had one when the other side last answered.
+    fn has_split(&self) -> bool {
+        let Ok(other) = self.service.remotes.recent_side(&self.own) else {
+            return self.own.progress.is_split;
+        };
+        other.is_some_and(|other| {
+            // A side in these roles still has its writes, but may not have compared them yet.
+            let is_undecided = [self.own.role, other.role]
+                .iter()
+                .any(|role| matches!(role, MirrorRole::Demoting | MirrorRole::Suspended));
+            is_split(&self.own, &other) || (self.own.progress.is_split && is_undecided)
+        })
     }
 
     /// Starts a new epoch, unless another one has started since the record was read.

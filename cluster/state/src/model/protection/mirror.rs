@@ -199,6 +199,9 @@ pub struct MirrorProgress {
     pub is_dirty: bool,
     /// Whether this side has writes that the other side, which is no replica, lacks.
     pub has_diverged: bool,
+    /// Whether this side has seen a split brain, and has not seen its end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_split: bool,
     /// Whether the primary must take a point regardless of the interval.
     pub is_due: bool,
     /// Whether the replica has yet to confirm a point that was requested.
