@@ -55,6 +55,8 @@ struct Inner<D> {
     flushed: Cell<u64>,
     /// The first write or flush error, or the reason why writes may be lost.
     failure: RefCell<Option<String>>,
+    /// Whether the disk has refused a change since its last successful write. A refusal loses no earlier write.
+    refuses_writes: Cell<bool>,
     /// Sleeps for [`REMOVAL_POLL_INTERVAL`].
     sleep: Box<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>,
 }
@@ -86,6 +88,7 @@ impl<D: Disk + Clone> Replaceable<D> {
             cached: Cell::new(0),
             flushed: Cell::new(0),
             failure: RefCell::default(),
+            refuses_writes: Cell::new(false),
             sleep: Box::new(move || Box::pin(clock.sleep_until(clock.now().plus(REMOVAL_POLL_INTERVAL)))),
         };
         Self { inner: Rc::new(inner) }
@@ -98,6 +101,7 @@ impl<D: Disk + Clone> Replaceable<D> {
         if let Some(disk) = inner.disk.take() {
             inner.info.set(disk.info());
             inner.removals.set(inner.removals.get() + 1);
+            inner.refuses_writes.set(false);
             if disk.info().volatile_cache && inner.cached.get() > inner.flushed.get() {
                 inner.failure.borrow_mut().get_or_insert_with(|| LOST_CACHE.into());
             }
@@ -138,6 +142,12 @@ impl<D: Disk + Clone> Replaceable<D> {
         self.inner.failure.borrow().clone()
     }
 
+    /// Returns true if the disk was opened as writable, but has refused a change since its last successful write.
+    #[must_use]
+    pub fn refuses_writes(&self) -> bool {
+        self.inner.refuses_writes.get() && !self.inner.info.get().read_only
+    }
+
     /// Returns the current disk, or the error to report while it is missing.
     fn current(&self) -> Result<D, DiskError> {
         let disk = self.inner.disk.borrow().clone();
@@ -171,12 +181,19 @@ impl<D: Disk + Clone> Replaceable<D> {
         &self,
         removals: u64,
         effect: Effect,
+        is_write: bool,
         result: Result<(), DiskError>,
     ) -> Result<(), DiskError> {
         let inner = &self.inner;
         if removals != inner.removals.get() {
             // The disk was removed in between, so the data's state is unknown whatever the result.
             return Err(DiskError::Gone);
+        }
+        match result {
+            Err(DiskError::ReadOnly) => inner.refuses_writes.set(true),
+            // The other operations are optional, and can succeed without touching the medium.
+            Ok(()) | Err(DiskError::Unsupported) if is_write => inner.refuses_writes.set(result.is_err()),
+            _ => {}
         }
         match (&result, effect) {
             (Ok(()), Effect::None) => {}
@@ -194,7 +211,10 @@ impl<D: Disk + Clone> Replaceable<D> {
 /// Builds the future of a modifying operation. Every command in flight reserves space for one, so it holds
 /// little more than the disk's own future.
 macro_rules! change {
-    ($this:expr, $effect:expr, $disk:ident => $operation:expr) => {{
+    ($this:expr, $effect:expr, $disk:ident => $operation:expr) => {
+        change!($this, $effect, $disk => $operation, is_write: false)
+    };
+    ($this:expr, $effect:expr, $disk:ident => $operation:expr, is_write: $is_write:literal) => {{
         let this = $this.clone();
         async move {
             let (removals, effect) = (this.inner.removals.get(), $effect(&this));
@@ -206,7 +226,7 @@ macro_rules! change {
             if this.may_be_removal(removals, &result) {
                 this.wait_for_removal(removals).await;
             }
-            this.record_result(removals, effect, result)
+            this.record_result(removals, effect, $is_write, result)
         }
     }};
 }
@@ -230,7 +250,8 @@ impl<D: Disk + Clone> Disk for Replaceable<D> {
         change!(
             self,
             |_: &Self| Effect::from_durability(durability),
-            disk => disk.write(start, data, durability)
+            disk => disk.write(start, data, durability),
+            is_write: true
         )
     }
 

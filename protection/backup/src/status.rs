@@ -20,8 +20,8 @@ pub fn findings(state: &State) -> Vec<Finding> {
 
 fn of_groups(state: &State, name: &Name, repository: &BackupRepository) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut add = |definition: &Definition, group: &str, cause: String| {
-        findings.push(Finding::new(definition, group, cause).parameter("repository", name));
+    let finding = |definition: &Definition, group: &str, cause: String| {
+        Finding::new(definition, group, cause).parameter("repository", name)
     };
     // These groups have the finding of their job.
     let failing = state.operations().running().filter(|it| it.failure().is_some());
@@ -34,17 +34,11 @@ fn of_groups(state: &State, name: &Name, repository: &BackupRepository) -> Vec<F
             continue;
         }
         if let Some(error) = view.error {
-            add(
-                &codes::BACKUP_FAILED,
-                group,
-                format!("The backup of group {group} to repository {name} has failed: {error}."),
-            );
+            let cause = format!("The backup of group {group} to repository {name} has failed.");
+            findings.push(finding(&codes::BACKUP_FAILED, group, cause).detail(error));
         } else if view.overdue {
-            add(
-                &codes::BACKUP_OVERDUE,
-                group,
-                format!("The backup of group {group} to repository {name} is overdue."),
-            );
+            let cause = format!("The backup of group {group} to repository {name} is overdue.");
+            findings.push(finding(&codes::BACKUP_OVERDUE, group, cause));
         }
     }
     for (group, problems) in &repository.problems {
@@ -53,21 +47,18 @@ fn of_groups(state: &State, name: &Name, repository: &BackupRepository) -> Vec<F
             let cause = format!("Damaged objects affect {} of the backups {place}", problems.damaged_backups);
             let can_back_up = state.imports().get(group).is_none()
                 && state.catalog().groups().get(group).is_some_and(|it| repository.has_stored(it.id, group));
-            match problems.is_latest_damaged && can_back_up {
-                true => add(
+            findings.push(match problems.is_latest_damaged && can_back_up {
+                true => finding(
                     &codes::LATEST_BACKUP_DAMAGED,
                     group.as_str(),
                     format!("{cause}, including the newest."),
                 ),
-                false => add(&codes::BACKUP_DAMAGED, group.as_str(), format!("{cause}.")),
-            }
+                false => finding(&codes::BACKUP_DAMAGED, group.as_str(), format!("{cause}.")),
+            });
         }
         if problems.is_rebuilt {
-            add(
-                &codes::BACKUP_CATALOG_REBUILT,
-                group.as_str(),
-                format!("The catalog {place} was lost and rebuilt."),
-            );
+            let cause = format!("The catalog {place} was lost and rebuilt.");
+            findings.push(finding(&codes::BACKUP_CATALOG_REBUILT, group.as_str(), cause));
         }
     }
     findings
@@ -91,8 +82,8 @@ fn of_jobs(state: &State) -> Vec<Finding> {
                 findings.push(Finding::new(&codes::RESTORE_SUSPENDED, id, cause));
             } else if let Some(error) = operation.failure().filter(|_| !operation.report.state.is_outcome()) {
                 let node = state.membership().node_name(operation.runner());
-                let cause = format!("{} was interrupted on node {node}: {error}.", subject());
-                findings.push(Finding::new(&codes::BACKUP_JOB_RETRYING, id, cause));
+                let cause = format!("{} was interrupted on node {node}.", subject());
+                findings.push(Finding::new(&codes::BACKUP_JOB_RETRYING, id, cause).detail(error));
             }
             continue;
         };
@@ -121,11 +112,8 @@ fn of_jobs(state: &State) -> Vec<Finding> {
             _ => false,
         };
         if let Some(error) = operation.failure().filter(|_| !is_covered) {
-            findings.push(Finding::new(
-                &codes::BACKUP_JOB_FAILED,
-                id,
-                format!("{} has failed: {error}.", subject()),
-            ));
+            let cause = format!("{} has failed.", subject());
+            findings.push(Finding::new(&codes::BACKUP_JOB_FAILED, id, cause).detail(error));
         }
     }
     findings

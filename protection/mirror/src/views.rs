@@ -9,12 +9,13 @@ use ashlar_api::{
     RemoteList, RemoteView,
 };
 use ashlar_env::timeout::with_deadline;
-use ashlar_state::MirrorRole::{Demoting, HandingOver, Primary, Replica, Suspended};
+use ashlar_state::MirrorRole::{Demoting, Primary, Replica, Suspended};
 use ashlar_state::{ApiError, Mirror, Name, Reason, State, TargetCopy};
 use futures_util::future::join_all;
 
 use crate::service::MirrorService;
 use crate::wire::{Request, Response, Side};
+use crate::worker::is_split;
 
 /// The lowest lag that causes a warning. Shorter intervals cannot cover the failover of a node.
 const LAG_LIMIT_MS_MIN: u64 = 20_000;
@@ -50,9 +51,10 @@ impl Overview {
                 finding => findings.extend(finding.clone()),
             }
             if let Some(failure) = view.exports.failure.as_ref().filter(|_| view.role == Replica) {
-                let cause =
-                    format!("The targets and hosts of group {} cannot be copied: {failure}.", view.group);
-                findings.push(Finding::new(&protection::MIRROR_TARGETS_OUTDATED, &view.group, cause));
+                let cause = format!("The targets and hosts of group {} cannot be copied.", view.group);
+                findings.push(
+                    Finding::new(&protection::MIRROR_TARGETS_OUTDATED, &view.group, cause).detail(failure),
+                );
             }
         }
         findings.extend(unreachable.into_values());
@@ -61,8 +63,8 @@ impl Overview {
 }
 
 fn unreachable_remote(remote: &str, error: &str) -> Finding {
-    let cause = format!("This node has no contact with remote {remote}. The last error was: {error}.");
-    Finding::new(&protection::REMOTE_UNREACHABLE, remote, cause)
+    let cause = format!("This node has no contact with remote {remote}.");
+    Finding::new(&protection::REMOTE_UNREACHABLE, remote, cause).detail(error)
 }
 
 impl MirrorService {
@@ -232,6 +234,9 @@ fn condition(
         finding.impact.extend(lag_ms.map(impact));
         (state, Some(finding))
     };
+    let failing = |definition: &Definition, predicate: &str, failure: &str| {
+        (Failed, problem(Failed, definition, predicate).1.map(|finding| finding.detail(failure)))
+    };
     let known_side = other.as_ref().ok().and_then(Option::as_ref);
     if own.role == Suspended {
         let predicate = "is suspended, because this cluster's control state was rolled back";
@@ -245,7 +250,9 @@ fn condition(
             problem(Failed, &protection::MIRROR_SUSPENDED, predicate)
         };
     }
-    if known_side.is_some_and(|other| is_split(own, other)) {
+    // A split brain is shown once it is recorded, so that no outage can hide it again.
+    let is_seen = known_side.is_some_and(|other| is_split(own, other));
+    if own.progress.is_split && (is_seen || other.is_err()) {
         let predicate = "has a split brain. The sides have diverged, and neither is overwritten";
         return problem(SplitBrain, &protection::MIRROR_SPLIT_BRAIN, predicate);
     }
@@ -253,7 +260,7 @@ fn condition(
     let other = match (other, failure) {
         // The failures of a replica include those of the link, which the other conditions explain better.
         (_, Some(failure)) if known_side.is_some() || own.role != Replica => {
-            return problem(Failed, &protection::MIRROR_FAILING, &format!("is failing: {failure}"));
+            return failing(&protection::MIRROR_FAILING, "is failing", failure);
         }
         (Ok(Some(other)), _) => other,
         (Ok(None), _) => {
@@ -262,11 +269,7 @@ fn condition(
         (Err(reason), _) => return (Unreachable, Some(unreachable_remote(remote.as_str(), &reason.cause))),
     };
     if let Some(failure) = &other.failure {
-        return problem(
-            Failed,
-            &protection::MIRROR_STOPPED_ON_REMOTE,
-            &format!("is failing there: {failure}"),
-        );
+        return failing(&protection::MIRROR_STOPPED_ON_REMOTE, "is failing there", failure);
     }
     match (own.role, other.role) {
         (Primary, Primary) => problem(BothPrimary, &protection::MIRROR_BOTH_PRIMARY, "has two primaries"),
@@ -285,15 +288,5 @@ fn condition(
             Some(_) => (MirrorState::Ok, None),
         },
         _ => problem(Switching, &protection::MIRROR_IN_TRANSITION, "is changing its roles"),
-    }
-}
-
-/// Returns true if neither side can become the replica without losing writes.
-fn is_split(own: &Mirror, other: &Side) -> bool {
-    match (own.role, other.role) {
-        (Primary, Primary) => own.progress.has_diverged && other.has_diverged,
-        (HandingOver | Demoting, _) => own.progress.has_diverged,
-        (_, HandingOver | Demoting) => other.has_diverged,
-        _ => false,
     }
 }

@@ -70,7 +70,9 @@ fn export_encrypted(node: &Node) {
 /// Waits until the finding about a missing key explains the problem with `text`.
 fn wait_for_cause(node: &Node, text: &str) {
     // architecture: allows wording, because the wait is the assertion
-    node.wait_until(text, || node.await_finding(&codes::security::MASTER_KEY_MISSING).cause.contains(text));
+    node.wait_until(text, || {
+        node.await_finding(&codes::security::MASTER_KEY_MISSING).detail.is_some_and(|it| it.contains(text))
+    });
 }
 
 fn wait_until_wrapped(node: &Node, key: u8) {

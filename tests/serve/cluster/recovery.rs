@@ -200,7 +200,7 @@ fn a_disk_of_another_cluster_is_passed_over() {
     let node = own.start_recovering(serve(&own, &["--recover", "--yes"]));
     let without_state = node.await_remedy(&codes::protection::RECOVERY_WITHOUT_STATE, 1);
     let passed_over = node.await_remedy(&codes::protection::RECOVERY_DISK_PASSED_OVER, 1);
-    assert!(passed_over.finding.cause.contains("several clusters"), "{}", passed_over.finding);
+    assert!(passed_over.finding.to_string().contains("several clusters"), "{}", passed_over.finding);
     assert_fails(&node, "cluster resume --yes", 4, "no copy");
     node.stop();
 
@@ -218,9 +218,8 @@ fn rival_recoveries_open_no_group_and_can_be_merged() {
     write_block(&a, "db", 0xc1);
     [a, b, c].into_iter().for_each(Node::crash);
     let [first, rival] = [0, 1].map(|index| recover_alone(&dirs[index], &["--rebuild-quorum"]));
-    for node in [&first, &rival] {
-        node.wait_until("the group waits for its replicas", || run(node, "status").contains("group salvage"));
-    }
+    rival.await_finding(&codes::data::GROUP_INCOMPLETE);
+    let remedy = first.await_remedy(&codes::data::GROUP_INCOMPLETE, 1);
     // A former voter that starts as usual disturbs neither.
     let mut former = serve(&dirs[2], &[]).stderr(std::process::Stdio::null()).spawn().unwrap();
     rival.stop();
@@ -230,6 +229,7 @@ fn rival_recoveries_open_no_group_and_can_be_merged() {
     former.kill().and_then(|()| former.wait()).unwrap();
 
     let _third = join(&dirs[2], &first);
+    remedy.follow(&first, &[]);
     assert_holds(&first, "db", 0xc1);
     rival.stop();
     let _rival = dirs[1].start_with(serve(&dirs[1], &["--drop-newer"]));
@@ -319,5 +319,10 @@ fn a_salvage_keeps_the_clones_of_older_snapshots_and_names_what_it_loses() {
     assert!(events.contains("db@late was deleted") && events.contains("db/second"), "{events}");
     run_eventually(&d, "snapshot create db@again");
     assert!(!run(&d, "snapshot list db").lines().any(|line| line.contains("again") && line.contains("new")));
-    run_eventually(&d, "volume delete db/second --yes");
+    run_eventually(&d, "target detach new new --yes");
+    for _ in ["db/second", "new"] {
+        d.await_remedy(&codes::data::VOLUME_LOST, 1).follow(&d, &[]);
+    }
+    d.wait_until("no volume is lost", || !d.findings().iter().any(|it| it.is(&codes::data::VOLUME_LOST)));
+    assert_holds(&d, "old", 0xa1);
 }

@@ -89,9 +89,23 @@ fn a_new_node_takes_the_place_of_a_lost_one() {
     new.crash();
     let new = recover_alone(&dir, &["--rebuild-quorum"]);
     assert_eq!(new.client.group("db").unwrap().health, Health::Unavailable);
-    run_eventually(&new, "group salvage db --dry-run");
-    assert!(run(&new, "group salvage db --yes").contains("lost for good"));
+    let remedy = new.await_remedy(&ashlar_api::codes::data::GROUP_INCOMPLETE, 2);
+    assert!(run(&new, "group salvage db --dry-run").contains("lost for good"));
+    remedy.follow(&new, &[]);
     assert_holds(&new, "db", 0xb1);
     write_block(&new, "db", 0xb2);
     assert_holds(&new, "db", 0xb2);
+}
+
+#[test]
+fn a_group_whose_only_node_was_abandoned_is_lost_and_can_be_deleted() {
+    let (_dirs, [owner, lost, _third]) = replicated();
+    write_block(&owner, "db", 0xc1);
+    let name = name_of(&lost);
+    run(&owner, &format!("volume create solo --size 16MiB --replicas 1 --node {name}"));
+    run(&owner, "snapshot create solo@written");
+    lost.crash();
+    run_eventually(&owner, &format!("node remove {name} --force --yes"));
+    owner.await_remedy(&ashlar_api::codes::data::GROUP_LOST, 1).follow(&owner, &[]);
+    assert_holds(&owner, "db", 0xc1);
 }

@@ -36,13 +36,8 @@ fn shrunk_or_missing_image_faults_only_its_own_volume() {
     assert!(code == 0 && output.contains(&bytes(MIB / 2)) && output.contains(&bytes(MIB)), "{output}");
     let (code, output) = node.cli(&["volume", "show", "gone"]);
     assert!(code == 0 && output.contains("no such file"), "{output}");
-    let findings = node.findings();
-    assert!(
-        findings
-            .iter()
-            .any(|it| it.is(&ashlar_api::codes::data::VOLUME_UNAVAILABLE) && it.subject.name == "shrunk"),
-        "{findings:?}"
-    );
+    let remedy = node.await_remedy(&ashlar_api::codes::data::PASS_THROUGH_UNUSABLE, 1);
+    assert_eq!(remedy.finding.subject.name, "shrunk");
     let mut host = node.connect("vm");
     let block = host.controller.namespace(3).unwrap().block_bytes;
     assert_eq!(host.write(3, 0, &vec![3; block as usize]), Status::SUCCESS);
@@ -50,11 +45,10 @@ fn shrunk_or_missing_image_faults_only_its_own_volume() {
     for nsid in [1, 2] {
         assert!(host.controller.namespace(nsid).is_err());
     }
-    // Once the image has its size again, a restart serves it.
     File::options().write(true).open(&images[0]).unwrap().set_len(MIB).unwrap();
     drop(host);
-    node.stop();
-    let node = dir.start();
+    remedy.follow(&node, &[]);
+    node.wait_until("the volume is online", || node.connect("vm").controller.namespace(1).is_ok());
     assert_eq!(node.client.volume("shrunk").unwrap().fault, None);
     assert_eq!(node.connect("vm").controller.namespace(1).unwrap().blocks * u64::from(block), MIB);
     node.stop();

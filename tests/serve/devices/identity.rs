@@ -239,10 +239,10 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
     fs::rename(&image, &moved).unwrap();
     copy(&moved, &image);
     let node = dir.start();
-    assert!(warnings(&node).contains("volume reopen lab --image"), "{}", warnings(&node));
+    let remedy = node.await_remedy(&codes::data::PASS_THROUGH_MISSING, 2);
     assert_rejected(&node, &["volume", "reopen", "lab", "--yes"], "a different disk");
     assert_rejected(&node, &["volume", "create", "twin", "--image", text(&moved)], "disk of volume lab");
-    cli_ok(&node, &["volume", "reopen", "lab", "--image", text(&image), "--yes"]);
+    remedy.follow(&node, &[("PATH", text(&image))]);
     assert_filled(&node, 1);
     assert_rejected(&node, &["volume", "reopen", "lab", "--image", text(&moved), "--yes"], "in use");
     node.stop();

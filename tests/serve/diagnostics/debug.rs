@@ -214,6 +214,9 @@ fn scrub_finds_corruption_and_status_reports_it() {
     let deadline = std::time::Instant::now() + TIMEOUT;
     let finding = node.await_finding(&codes::integrity::BLOCKS_CORRUPT);
     assert!(finding.impact[0].starts_with("Volume db, block 3 of 4 KiB: block checksum"), "{finding}");
+    // No host has tried to read the block yet.
+    assert_ne!(node.cli(&["status", "--exit-code"]).0, 0);
+    assert_eq!(node.client.group("db").unwrap().health, ashlar_api::Health::Unavailable);
     loop {
         let metrics = node.metrics();
         if metrics.contains("ashlar_scrub_corruptions 1\n") {

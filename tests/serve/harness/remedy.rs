@@ -22,9 +22,12 @@ impl Node {
         self.client.status().unwrap().findings
     }
 
-    /// Returns the causes and the impact of all findings, one sentence per line.
+    /// Returns the causes, the details and the impact of all findings, one sentence per line.
     pub fn diagnosis(&self) -> String {
-        let sentences = self.findings().into_iter().flat_map(|it| [it.cause].into_iter().chain(it.impact));
+        let sentences = self
+            .findings()
+            .into_iter()
+            .flat_map(|it| [it.cause].into_iter().chain(it.detail).chain(it.impact));
         sentences.collect::<Vec<_>>().join("\n")
     }
 
@@ -45,6 +48,12 @@ impl Node {
     #[track_caller]
     pub fn await_remedy(&self, definition: &Definition, number: usize) -> PendingRemedy {
         let finding = self.await_finding(definition);
+        // A colon introduces a nested error, and a backtick a command. The findings about devices still quote errors.
+        let quotes_errors = definition.code.starts_with("device_");
+        assert!(
+            quotes_errors || (!finding.cause.contains(": ") && !finding.cause.contains('`')),
+            "the cause is not plain: {finding}"
+        );
         PendingRemedy { commands: Some(finding.remedies[number - 1].commands.clone()), finding }
     }
 

@@ -111,12 +111,9 @@ fn buffers_and_memory_volumes_fit_a_memory_limit() {
     let node = dir.start_with(limited(&dir, &format!("--as={}", 512 * MIB)));
     let status = node.client.status().unwrap();
     assert!(status.node.reduced_limits.iter().any(|line| line.contains("memory.buffers is")), "{status:?}");
-    assert!(
-        status.findings.iter().any(|it| it.is(&codes::data::VOLUME_UNAVAILABLE)
-            && it.subject.name == "old"
-            && it.cause.contains("does not fit")),
-        "{status:?}"
-    );
+    let remedy = node.await_remedy(&codes::data::MEMORY_VOLUME_TOO_LARGE, 1);
+    assert_eq!(remedy.finding.subject.name, "old");
+    remedy.follow(&node, &[]);
     serve_memory_volume(&node);
     assert_eq!(node.connect("vm").write(1, 0, &[7; 512]), Status::SUCCESS);
     for arguments in

@@ -66,7 +66,7 @@ fn an_address_that_no_interface_has_is_reported_and_the_others_are_served() {
     dir.configure(&["127.0.0.1:0", "192.0.2.1:4420"], "127.0.0.1:0");
     let node = dir.start();
     let remedy = node.await_remedy(&codes::node::LISTEN_ADDRESS_UNAVAILABLE, 1);
-    assert_contains(&remedy.finding.cause, &["NVMe/TCP", "192.0.2.1:4420", "no such address"]);
+    assert_contains(&remedy.finding.to_string(), &["NVMe/TCP", "192.0.2.1:4420", "no such address"]);
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     node.target("vm", &["ram"]);
     node.connect("vm").controller.namespace(1).unwrap();
@@ -86,8 +86,8 @@ fn a_missing_rdma_device_or_library_is_reported_and_tcp_is_served() {
     fs::write(dir.config(), text).unwrap();
     let node = dir.start();
     let remedy = node.await_remedy(&codes::node::RDMA_UNAVAILABLE, 1);
-    let cause = &remedy.finding.cause;
-    assert_contains(cause, &["127.0.0.1:4420"]);
+    let cause = remedy.finding.detail.as_ref().unwrap();
+    assert_contains(&remedy.finding.cause, &["127.0.0.1:4420"]);
     assert!(cause.contains("no RDMA device") || cause.contains("cannot load rdma-core"), "{cause}");
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     assert_eq!(node.target("vm", &["ram"]).rdma_addresses, ["127.0.0.1:4420".parse().unwrap()]);

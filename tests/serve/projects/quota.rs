@@ -141,7 +141,11 @@ fn the_source_learns_that_it_exceeds_its_quota() {
     a.refuses("mirror enable vm --to b --as acme.vm", "ashlar remote set a --projects acme");
     a.run("mirror enable vm --to b --interval 1h");
     let on_source = a.node().await_remedy(&codes::protection::MIRROR_STOPPED_ON_REMOTE, 1);
-    assert!(on_source.finding.cause.contains("would exceed its quota of 3 MiB"), "{}", on_source.finding);
+    assert!(
+        on_source.finding.to_string().contains("would exceed its quota of 3 MiB"),
+        "{}",
+        on_source.finding
+    );
     let on_replica = b.node().await_remedy(&codes::protection::MIRROR_FAILING, 1);
     assert!(b.node().client.volumes().unwrap().volumes.is_empty());
     b.run("remote set a --quota 4MiB");

@@ -86,7 +86,8 @@ fn pass_through_disk_failed() {
     set_failing(&image, true);
     assert_eq!(host.write(1, 1, &block), Status::WRITE_FAULT);
 
-    let remedy = node.await_remedy(&codes::integrity::PASS_THROUGH_DISK_FAILED, 1);
+    let remedy = node.await_remedy(&codes::data::PASS_THROUGH_FAILED, 1);
+    assert_eq!(node.findings().len(), 1, "{}", node.diagnosis());
     set_failing(&image, false);
     drop(host);
     remedy.follow(&node, &[]);

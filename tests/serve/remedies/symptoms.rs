@@ -4,7 +4,7 @@ use ashlar_api::{Health, codes};
 use ashlar_nvmeof::wire::Status;
 
 use crate::harness::node::{NodeDir, cli_ok};
-use crate::harness::scratch_fs::ScratchFs;
+use crate::harness::scratch_fs::{ScratchFs, set_failing};
 
 #[test]
 #[ignore = "slow: the full tier runs it"]
@@ -41,17 +41,52 @@ fn missing_image_is_shown_by_every_view_until_it_returns() {
     std::fs::rename(&image, dir.path("away")).unwrap();
 
     let node = dir.start();
-    let remedy = node.await_remedy(&codes::data::VOLUME_UNAVAILABLE, 1);
+    let remedy = node.await_remedy(&codes::data::PASS_THROUGH_MISSING, 1);
     assert_eq!(node.client.group("vm").unwrap().health, Health::Unavailable);
     for command in [&["status"][..], &["why", "vm"], &["why", "vm/db"], &["group", "show", "vm"]] {
         let output = cli_ok(&node, command);
-        assert!(output.contains("unavailable [volume_unavailable]: "), "{command:?}: {output}");
+        assert!(output.contains("unavailable [pass_through_missing]: "), "{command:?}: {output}");
     }
     assert_eq!(node.cli(&["why", "other"]).0, 3);
-    let sample = "\nashlar_findings{code=\"volume_unavailable\",severity=\"unavailable\"} 1\n";
+    let sample = "\nashlar_findings{code=\"pass_through_missing\",severity=\"unavailable\"} 1\n";
     node.wait_until("the metrics have the finding", || node.metrics().contains(sample));
     std::fs::rename(dir.path("away"), &image).unwrap();
     remedy.follow(&node, &[]);
     cli_ok(&node, &["status", "--watch", "--exit-code"]);
     assert_eq!(node.connect("vm").read(1, 0, block_bytes), block);
+}
+
+#[test]
+fn image_that_turns_read_only() {
+    let dir = NodeDir::new();
+    let Some(_scratch) = ScratchFs::ext4(dir.path("ext4"), 16) else { return };
+    let image = dir.image("ext4/db.img", 1 << 20);
+    let node = dir.start();
+    let block_bytes = node.image("db", &image).block_size_bytes;
+    node.target("vm", &["db"]);
+    let block = |byte| vec![byte; block_bytes as usize];
+    let mut host = node.connect("vm");
+    assert_eq!(host.write(1, 0, &block(1)), Status::SUCCESS);
+
+    set_failing(&image, true);
+    assert_eq!(host.write(1, 1, &block(2)), Status::WRITE_PROTECTED);
+    // Neither of these shows that the disk is writable.
+    assert_eq!((host.read(1, 0, block_bytes), host.flush(1)), (block(1), Status::SUCCESS));
+    assert_eq!(node.client.status().unwrap().health, Health::Unavailable);
+    assert_eq!(node.client.group("db").unwrap().health, Health::Unavailable);
+    let remedy = node.await_remedy(&codes::data::PASS_THROUGH_READ_ONLY, 1);
+    set_failing(&image, false);
+    assert_eq!(host.write(1, 1, &block(2)), Status::SUCCESS);
+    remedy.follow(&node, &[]);
+    drop(host);
+    node.stop();
+
+    set_failing(&image, true);
+    let node = dir.start();
+    let remedy = node.await_remedy(&codes::data::PASS_THROUGH_READ_ONLY, 1);
+    set_failing(&image, false);
+    remedy.follow(&node, &[]);
+    cli_ok(&node, &["status", "--watch", "--exit-code"]);
+    let mut host = node.connect("vm");
+    assert_eq!([0, 1].map(|lba| host.read(1, lba, block_bytes)), [1, 2].map(block));
 }

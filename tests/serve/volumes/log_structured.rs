@@ -373,7 +373,16 @@ fn lost_device_can_be_removed_by_force() {
     let (code, output) = node.cli(&["volume", "create", "lost/b", "--size", "64MiB"]);
     assert!(code != 0 && output.contains("the group is not open"), "{code} {output}");
     node.stop();
-    assert!(dir.start().client.volume("lost/a").unwrap().fault.is_some());
+    let node = dir.start();
+    assert!(node.client.volume("lost/a").unwrap().fault.is_some());
+
+    // Only a salvage can show that nothing is left.
+    node.await_remedy(&codes::data::GROUP_INCOMPLETE, 2).follow(&node, &[]);
+    let remedy = node.await_remedy(&codes::data::GROUP_LOST, 1);
+    cli_ok(&node, &["target", "detach", "t", "lost/a", "--yes"]);
+    remedy.follow(&node, &[]);
+    cli_ok(&node, &["status", "--watch", "--exit-code"]);
+    node.connect("t").assert_has(1, 7, 0xA7);
 }
 
 /// Copies a control state file within the data directory, to back it up or restore it.
@@ -540,18 +549,19 @@ fn lose_a_listed_volume(options: &[&str]) {
     let mut command = dir.command();
     command.args(options);
     let node = dir.start_with(command);
-    wait_until("the status does not name the loss and its remedy", || {
-        let status = cli_ok(&node, &["status"]);
-        status.contains("include vm/b") && status.contains("`ashlar group salvage vm`")
-    });
+    let remedy = node.await_remedy(&codes::data::GROUP_INCOMPLETE, 2);
+    assert!(remedy.finding.to_string().contains("include vm/b"), "{}", remedy.finding);
     assert!(node.client.volume("vm/a").unwrap().fault.is_some());
-    cli_ok(&node, &["group", "salvage", "vm", "--yes"]);
+    remedy.follow(&node, &[]);
     wait_until("the group is not served", || node.client.volume("vm/a").unwrap().fault.is_none());
     node.stop();
     // The loss stays accepted.
     let node = dir.start();
     node.connect("t").assert_has(1, 0, 0xA0);
     assert!(node.client.volume("vm/b").unwrap().fault.is_some());
+    node.await_remedy(&codes::data::VOLUME_LOST, 1).follow(&node, &[]);
+    cli_ok(&node, &["status", "--watch", "--exit-code"]);
+    node.connect("t").assert_has(1, 0, 0xA0);
 }
 
 #[test]

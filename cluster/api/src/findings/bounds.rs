@@ -14,7 +14,7 @@ const PER_CODE_MAX: usize = 20;
 const CODES_MAX: usize = 256;
 /// Maximum length of a code, in bytes.
 const CODE_BYTES_MAX: usize = 64;
-/// Maximum length of a name, a cause, a sentence of the impact, or a whole remedy, in bytes.
+/// Maximum length of a name, a cause, a detail, a sentence of the impact, or a whole remedy, in bytes.
 const TEXT_BYTES_MAX: usize = 8192;
 /// Maximum number of remedies, and of sentences of the impact.
 const PARTS_MAX: usize = 8;
@@ -57,7 +57,8 @@ impl Finding {
         self.code.retain(|it| it.is_ascii_alphanumeric() || it == '_');
         self.code.truncate(CODE_BYTES_MAX);
         self.impact.truncate(PARTS_MAX);
-        for text in [&mut self.subject.name, &mut self.cause].into_iter().chain(&mut self.impact) {
+        let texts = [&mut self.subject.name, &mut self.cause].into_iter();
+        for text in texts.chain(&mut self.detail).chain(&mut self.impact) {
             text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         }
         // A shortened command could name another object, so a long remedy is dropped as a whole.

@@ -173,6 +173,9 @@ pub struct Finding {
     pub subject: Subject,
     /// What is wrong, in short sentences that name the subject. The wording may change between versions.
     pub cause: String,
+    /// The error that a component or another system has reported, if there is one. It is evidence, not advice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
     /// The consequences for hosts and data, one sentence each.
     pub impact: Vec<String>,
     /// The alternative ways to clear the finding, the preferred one first.
@@ -181,13 +184,14 @@ pub struct Finding {
 
 impl Finding {
     /// Creates a finding about the object named `subject`, and fills that name into the commands of the remedies.
-    /// `cause` consists of whole sentences.
+    /// `cause` consists of whole sentences, without advice. The text of an error belongs in [`Self::detail`].
     pub fn new(definition: &Definition, subject: impl Display, cause: impl Into<String>) -> Self {
         let finding = Finding {
             code: definition.code.into(),
             severity: definition.severity,
             subject: Subject { kind: definition.subject, name: subject.to_string() },
             cause: cause.into(),
+            detail: None,
             impact: Vec::new(),
             remedies: definition.remedies.iter().map(Remedy::from).collect(),
         };
@@ -207,6 +211,12 @@ impl Finding {
         for word in words.filter(|word| **word == placeholder) {
             *word = value.to_string();
         }
+        self
+    }
+
+    /// Quotes the underlying error.
+    pub fn detail(mut self, error: impl Display) -> Self {
+        self.detail = Some(error.to_string());
         self
     }
 
@@ -232,6 +242,9 @@ impl Finding {
 impl Display for Finding {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{} [{}]: {}", self.severity.as_str(), self.code, self.cause)?;
+        if let Some(detail) = &self.detail {
+            write!(formatter, "\n  Detail: {detail}")?;
+        }
         for sentence in &self.impact {
             write!(formatter, "\n  {sentence}")?;
         }

@@ -78,6 +78,7 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
     storage.groups.retain(|id, _| owns_group(id));
     storage.degraded.retain(|id, _| owns_group(id));
     storage.unavailable.retain(|id, _| owns_group(id));
+    storage.unreadable.retain(|id, _| owns_group(id));
     storage.redundancy.retain(|id, _| owns_group(id));
     storage.scrubs.retain(|id, _| owns_group(id));
     storage.corruptions.retain(|id, _| owns_group(id));
@@ -138,6 +139,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         degraded,
         redundancy,
         unavailable,
+        unreadable,
         is_incomplete: _,
         scrubs,
         reclaimable_bytes,
@@ -161,6 +163,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.degraded.extend(degraded);
     total.redundancy.extend(redundancy);
     total.unavailable.extend(unavailable);
+    total.unreadable.extend(unreadable);
     total.scrubs.extend(scrubs);
     total.free_bytes.extend(free_bytes);
     total.corruptions.extend(corruptions);

@@ -74,6 +74,7 @@ pub use startup::{NodeConfig, Startup};
 pub use storage::devices::{
     DeviceFault, DeviceFaultKind, DeviceSurvey, DiskSurvey, LiveRedundancy, Presence,
 };
+pub use storage::faults::{DataFault, DataFaultKind};
 pub use storage::transfer::{ChangesQuery, ImportWrite, SnapshotRead};
 pub use storage::{
     Diff, DiffQuery, DiskContents, FoundCopy, LiveStorage, LocalBoxFuture, LogClone, LogVolume, PoolSpace,

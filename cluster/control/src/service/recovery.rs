@@ -75,7 +75,7 @@ impl<E: Env> Recovery<'_, E> {
             let describe =
                 |copy: &FoundCopy| Some(format!("{} of cluster {}", copy.path, position(copy)?.cluster));
             let disks = copies.iter().filter_map(describe).collect::<Vec<_>>().join(", ");
-            problems.push(format!("the disks belong to several clusters; disconnect the others: {disks}"));
+            problems.push(format!("the disks belong to several clusters: {disks}"));
             copies.clear();
         }
         let rank =

@@ -27,8 +27,9 @@ pub fn plan_salvage(
     state.clone().apply(&Command { time_ms: 0, action: salvage.clone() })?;
     let group = &state.catalog().groups()[name];
     let replicas_up = replicas.count_ones().max(1) as u8;
-    let cause =
-        state.explain_divergence(name, group).or_else(|| live.storage.unavailable.get(&group.id).cloned());
+    let cause = state
+        .explain_divergence(group)
+        .or_else(|| live.storage.unavailable.get(&group.id).map(ToString::to_string));
     let cause = cause.ok_or_else(|| refused("it is not known to be offline, so nothing was changed"))?;
     let mut effects = match state.divergence(group).map(|cut| (cut, state.membership().node_name(cut.node))) {
         Some((cut, other)) if keep == Some(cut.node) && !cut.is_mixed => {

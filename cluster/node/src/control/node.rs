@@ -10,7 +10,7 @@ use ashlar_api::{Finding, Phase, codes};
 use ashlar_config::{Bytes, Config};
 use ashlar_control::load_history::{LoadHistory, LoadQuery, LoadSeries};
 use ashlar_control::service::{
-    ControlHandle, DataPlane, DataPort, Live, LiveStorage, LocalBoxFuture, Scope, Storage,
+    ControlHandle, DataFaultKind, DataPlane, DataPort, Live, LiveStorage, LocalBoxFuture, Scope, Storage,
 };
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::join::join;
@@ -205,7 +205,7 @@ impl<P: Platform> Node<P> {
             match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()).map(|fault| &fault.cause) {
                 Some(cause) => {
                     tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
-                    self.volumes.mark_offline(volume, cause.clone());
+                    self.volumes.mark_offline(volume, DataFaultKind::DiskMissing.because(cause));
                 }
                 None => self.open_volume(&state, volume).await,
             }
@@ -428,9 +428,8 @@ impl<P: Platform> Node<P> {
             }
         };
         live.findings.extend(report::socket_finding(&node, &reports));
-        report::add_failed_images(&mut live, state, &reports);
         for id in self.exports.inaccessible_volumes(state) {
-            live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
+            live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".into());
         }
         for group in live.storage.unavailable.keys() {
             let Some((name, _)) = state.catalog().group_by_id(*group) else {
@@ -439,7 +438,7 @@ impl<P: Platform> Node<P> {
             for volume in
                 state.catalog().volumes_of(name).filter(|volume| self.volumes.info(volume.id).is_none())
             {
-                live.faults.entry(volume.id).or_insert_with(|| format!("group {name} is not open"));
+                live.faults.entry(volume.id).or_insert_with(|| format!("group {name} is not open").into());
             }
         }
         let open = match scope {

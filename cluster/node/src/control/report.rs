@@ -67,7 +67,7 @@ fn io_symptom(symptom: Symptom) -> IoSymptom {
     }
 }
 
-/// Adds the connections, I/O counts, symptoms and load of one reactor to `live`.
+/// Adds the connections, I/O counts, symptoms, faults and load of one reactor to `live`.
 pub(crate) async fn add_reactor(
     live: &mut Live,
     state: &State,
@@ -94,6 +94,7 @@ pub(crate) async fn add_reactor(
     for (id, symptom) in &report.symptoms {
         live.symptoms.entry(VolumeId(id.0)).or_default().insert((io_symptom(*symptom), state.local_node()));
     }
+    live.faults.extend(report.image_faults.iter().map(|(id, fault)| (VolumeId(id.0), fault.clone())));
     live.throttled.extend(report.throttled.iter().map(|id| VolumeId(id.0)));
 }
 
@@ -102,25 +103,8 @@ pub(crate) fn socket_finding(node: &str, reports: &[(ReactorId, ReactorReport)])
     let failures = || reports.iter().filter_map(|(_, report)| report.vhost_failures.as_ref());
     let (_, first) = failures().next()?;
     let count: usize = failures().map(|(count, _)| count).sum();
-    let cause = format!("Node {node} cannot create {count} of its vhost-user-blk sockets, such as {first}.");
-    Some(Finding::new(&codes::node::VHOST_SOCKET_FAILED, node, cause))
-}
-
-/// Adds a finding for each pass-through volume that waits for an operator, because its disk has failed.
-pub(crate) fn add_failed_images(live: &mut Live, state: &State, reports: &[(ReactorId, ReactorReport)]) {
-    let volumes = state.catalog().volumes();
-    // A volume that failed before a restart is on no reactor.
-    let mut failures: BTreeMap<VolumeId, &String> =
-        live.faults.keys().filter_map(|id| Some((*id, volumes.get(id)?.failure.as_ref()?))).collect();
-    for (_, report) in reports {
-        failures.extend(report.image_failures.iter().map(|(id, failure)| (VolumeId(id.0), failure)));
-    }
-    let node = state.membership().node_name(state.local_node());
-    for (id, failure) in failures {
-        let Some(volume) = volumes.get(&id) else { continue };
-        let cause = format!("The disk of volume {} on node {node} has failed: {failure}.", volume.name);
-        live.findings.push(Finding::new(&codes::integrity::PASS_THROUGH_DISK_FAILED, &volume.name, cause));
-    }
+    let cause = format!("Node {node} cannot create {count} of its vhost-user-blk sockets.");
+    Some(Finding::new(&codes::node::VHOST_SOCKET_FAILED, node, cause).detail(first))
 }
 
 /// Adds the controllers, sessions and vhost-user-blk devices of one reactor to their targets in `live`.

@@ -57,6 +57,12 @@ impl From<Stopped> for Reason {
     }
 }
 
+impl From<Stopped> for ashlar_control::service::DataFault {
+    fn from(stopped: Stopped) -> Self {
+        String::from(stopped).into()
+    }
+}
+
 impl From<Stopped> for String {
     fn from(stopped: Stopped) -> Self {
         stopped.to_string()

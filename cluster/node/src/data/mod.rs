@@ -415,7 +415,7 @@ impl<P: Platform> Reactor<P> {
             volumes: [self.nvme.volume_stats(), self.iscsi.volume_stats(), self.vhost.volume_stats()]
                 .map(VolumeStats::snapshot)
                 .concat(),
-            image_failures: self.volumes.image_failures(),
+            image_faults: self.volumes.image_faults(),
             symptoms: self.volumes.symptoms(),
             throttled: self.volumes.throttled(),
         }
@@ -435,8 +435,8 @@ pub(crate) struct ReactorReport {
     pub vhost_failures: Option<(usize, String)>,
     /// The I/O counts of volumes, with one entry per volume and protocol.
     pub volumes: Vec<(VolumeId, VolumeCounts)>,
-    /// The pass-through volumes whose disks have failed, each with the cause.
-    pub image_failures: Vec<(VolumeId, String)>,
+    /// The pass-through volumes whose disks have failed or refuse writes.
+    pub image_faults: Vec<(VolumeId, ashlar_control::service::DataFault)>,
     pub symptoms: Vec<(VolumeId, Symptom)>,
     /// The volumes whose operations wait for a QoS limit.
     pub throttled: BTreeSet<VolumeId>,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use ashlar_control::service::ControlHandle;
+use ashlar_control::service::{ControlHandle, DataFault, DataFaultKind};
 use ashlar_env::reservation::HostId;
 use ashlar_env::stripes::{PartKey, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
@@ -537,9 +537,15 @@ impl<P: Platform> VolumeTable<P> {
         self.image(id)?.failure()
     }
 
-    /// Returns the pass-through volumes that have an [`Self::image_failure`], each with its cause.
-    pub fn image_failures(&self) -> Vec<(VolumeId, String)> {
-        self.images.borrow().iter().filter_map(|(id, disk)| Some((*id, disk.failure()?))).collect()
+    /// Returns the pass-through volumes whose disks have failed or refuse writes.
+    pub fn image_faults(&self) -> Vec<(VolumeId, DataFault)> {
+        let fault = |disk: &Replaceable<P::Disk>| match disk.failure() {
+            Some(failure) => Some(DataFaultKind::DiskFailed.because(failure)),
+            None => {
+                disk.refuses_writes().then(|| DataFaultKind::DiskReadOnly.because("its disk refuses writes"))
+            }
+        };
+        self.images.borrow().iter().filter_map(|(id, disk)| Some((*id, fault(disk)?))).collect()
     }
 
     /// Releases the disk of a pass-through volume. Returns the result of [`Self::image_failure`].

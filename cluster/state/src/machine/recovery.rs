@@ -416,22 +416,9 @@ impl State {
     }
 
     /// Explains to the operator why `group` is not served, if it has diverged.
-    pub fn explain_divergence(&self, name: &Name, group: &Group) -> Option<String> {
-        let cut = self.divergence(group)?;
-        let (other, current) = (self.membership.node_name(cut.node), self.membership.node_name(group.owner));
-        let choice = match cut.is_mixed {
-            false => {
-                format!("choose one with `ashlar group salvage {name} --keep {other}` or `--keep {current}`")
-            }
-            true => format!(
-                "to return to the former, move the disk that came to {other} to a node without a replica of the group; to \
-                 give it up, run `ashlar group salvage {name} --keep {current}`"
-            ),
-        };
-        Some(format!(
-            "node {other} has acknowledged writes that the group has continued without, probably because another node \
-             was rolled back. Both histories are retained; {choice}"
-        ))
+    pub fn explain_divergence(&self, group: &Group) -> Option<String> {
+        let node = self.membership.node_name(self.divergence(group)?.node);
+        Some(format!("node {node} has acknowledged writes that the group has continued without"))
     }
 
     pub(super) fn check_cut(

@@ -43,6 +43,12 @@ pub enum LaneError {
     /// Data that the group needs is temporarily unreachable.
     #[error("{0}. The group needs its devices and the control state to be available")]
     Unavailable(String),
+    /// The lane was not opened, because the reachable replicas may lack acknowledged writes. A salvage accepts that.
+    #[error("{0}")]
+    Incomplete(String),
+    /// A salvage has searched all devices of all replicas in vain.
+    #[error("no replica has a checkpoint of the group")]
+    Lost,
     /// The lane was not opened, because it lacks these of the objects that its coordinator requires.
     #[error(
         "its stored data lacks {} volume(s) and {} snapshot(s) that the control state lists; nothing was deleted",

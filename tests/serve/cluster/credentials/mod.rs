@@ -38,7 +38,7 @@ fn wait_for_cause(node: &Node, text: &str) {
     node.wait_until(text, || {
         std::thread::sleep(Duration::from_millis(100));
         // architecture: allows wording, because the wait is the assertion
-        node.await_finding(&codes::security::CERTIFICATE_FILE_PROBLEM).cause.contains(text)
+        node.await_finding(&codes::security::CERTIFICATE_FILE_PROBLEM).to_string().contains(text)
     });
 }
 

@@ -133,7 +133,7 @@ fn interrupted_transfer_resumes_and_is_never_visible() {
 
 #[test]
 fn split_brain_overwrites_neither_side_until_one_is_discarded() {
-    let (mut a, b, mut on_a) = Site::mirrored_pair();
+    let (mut a, mut b, mut on_a) = Site::mirrored_pair();
     let mut on_b = on_a.clone();
     a.write(&mut on_a, "data", 0, 4096, 3);
     a.crash();
@@ -141,14 +141,31 @@ fn split_brain_overwrites_neither_side_until_one_is_discarded() {
     b.run("mirror promote vm --data-only -y");
     a.start(&[]);
     a.wait_for(BothPrimary);
+    // A paused side must record the split brain too.
+    a.node()
+        .wait_until("its own writes are noticed", || a.run("events").contains("has writes that the other"));
+    a.run("mirror pause vm");
     b.write(&mut on_b, "data", 8 * MIB, 8192, 5);
     for (site, contents) in [(&a, &on_a), (&b, &on_b)] {
         site.wait_for(SplitBrain);
+        site.run("mirror resume vm");
         site.refuses("mirror demote vm", "split brain");
         site.refuses("mirror failover vm", "no active replica");
         assert_eq!(site.node().client.status().unwrap().health, Health::Degraded);
         site.refuses("status --exit-code", codes::protection::MIRROR_SPLIT_BRAIN.code);
         site.assert_has("vm", contents);
+    }
+
+    // Neither the loss of contact nor a restart resolves anything.
+    b.crash();
+    a.crash();
+    a.start(&[]);
+    a.node().await_finding(&codes::protection::REMOTE_UNREACHABLE);
+    assert_eq!(a.view().state, SplitBrain);
+    a.refuses("status --exit-code", codes::protection::MIRROR_SPLIT_BRAIN.code);
+    b.start(&[]);
+    for site in [&a, &b] {
+        site.node().wait_until("the sites are in contact", || site.view().remote_role.is_some());
     }
 
     a.refuses("mirror demote vm --discard", "lose this side's writes of up to the last ");
@@ -170,6 +187,8 @@ fn split_brain_overwrites_neither_side_until_one_is_discarded() {
     a.run("mirror failover vm");
     a.run(&format!("snapshot delete {} -y", a.snapshots("discarded-")[0]));
     a.refuses(&format!("snapshot delete vm@{} -y", a.view().snapshot.unwrap()), "held by the mirror");
+    a.crash();
+    b.wait_for(Unreachable);
 }
 
 #[test]

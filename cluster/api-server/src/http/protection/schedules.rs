@@ -49,12 +49,10 @@ pub fn findings(state: &state::State, now_ms: u64) -> Vec<Finding> {
             format!("the snapshot of group {name} that was due at {}", format_utc(schedule.next_ms()));
         let owner = state.membership().node_name(group.owner);
         let (definition, cause) = match &schedule.failure {
-            Some(failure) => {
-                (&SCHEDULED_SNAPSHOT_FAILING, format!("Node {owner} cannot take {snapshot}: {failure}."))
-            }
+            Some(_) => (&SCHEDULED_SNAPSHOT_FAILING, format!("Node {owner} cannot take {snapshot}.")),
             None => (&SCHEDULED_SNAPSHOT_OVERDUE, format!("Node {owner} has not taken {snapshot}.")),
         };
-        Finding::new(definition, name, cause)
+        Finding { detail: schedule.failure.clone(), ..Finding::new(definition, name, cause) }
     });
     findings.collect()
 }

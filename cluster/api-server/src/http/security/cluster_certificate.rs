@@ -180,8 +180,8 @@ impl ClusterCertificate {
             let finding = match expires_at_ms() {
                 Some(time_ms) => lifetime.finding(&node, "API", time_ms, now_ms(), failure.as_deref()),
                 None => failure.as_ref().map(|failure| {
-                    let cause = format!("The API of node {node} has no certificate: {failure}.");
-                    Finding::new(&codes::security::CERTIFICATE_NOT_RENEWED, &node, cause)
+                    let cause = format!("The API of node {node} has no certificate.");
+                    Finding::new(&codes::security::CERTIFICATE_NOT_RENEWED, &node, cause).detail(failure)
                 }),
             };
             self.control.metrics().credentials().set_certificate("api", expires_at_ms(), finding);

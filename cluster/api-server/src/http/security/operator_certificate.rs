@@ -34,7 +34,8 @@ impl OperatorCertificate {
     /// Reads the files, and returns the latest certificate that was valid, and a finding about `node`. Blocks.
     pub fn reload(&mut self, node: &str, now_ms: u64) -> (Option<Arc<Served>>, Option<Finding>) {
         let file = self.chain_file.display();
-        let cause = match self.load(now_ms) {
+        let problem = |cause: String| Finding::new(&codes::security::CERTIFICATE_FILE_PROBLEM, node, cause);
+        let finding = match self.load(now_ms) {
             Ok(served) => {
                 let expires = format_utc(served.expires_at_ms);
                 if self.current.as_ref().is_none_or(|current| current.chain != served.chain) {
@@ -42,17 +43,17 @@ impl OperatorCertificate {
                 }
                 let is_expiring = served.expires_at_ms.saturating_sub(now_ms) < WARNING_MS;
                 self.current = Some(served);
-                is_expiring.then(|| format!("The certificate in {file} on node {node} expires at {expires}."))
+                is_expiring.then(|| {
+                    problem(format!("The certificate in {file} on node {node} expires at {expires}."))
+                })
             }
             Err(error) => {
                 let other = if self.current.is_some() { "the previous one" } else { "the cluster's own" };
-                Some(format!(
-                    "Node {node} cannot use the certificate in {file}: {error}. The API presents {other}."
-                ))
+                let cause =
+                    format!("Node {node} cannot use the certificate in {file}. The API presents {other}.");
+                Some(problem(cause).detail(error))
             }
         };
-        let finding =
-            cause.map(|cause| Finding::new(&codes::security::CERTIFICATE_FILE_PROBLEM, node, cause));
         (self.current.clone(), finding)
     }
 

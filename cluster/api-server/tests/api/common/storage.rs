@@ -213,6 +213,7 @@ impl Storage for FakeStorage {
                 operations: engine.draining.values().map(|id| (*id, progress)).collect(),
                 degraded: BTreeMap::new(),
                 unavailable: BTreeMap::new(),
+                unreadable: BTreeMap::new(),
                 is_incomplete: false,
                 scrubs: BTreeMap::new(),
                 reclaimable_bytes: 1 << 10,

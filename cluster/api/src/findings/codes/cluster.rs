@@ -27,9 +27,11 @@ definitions! {
 
     NODE_UNRESPONSIVE = "node_unresponsive", Degraded, Node,
     "A node has a lease, but did not report its state. The node has stopped within the last seconds, is starting, is \
-     overloaded, or has no working link to the node that you asked. The groups that the node serves count as \
-     unavailable, because their state is unknown. `ashlar node show NODE` has the last connection error.",
-    remedy "Repair the node's network. If the network works and the finding lasts, restart the node." [];
+     overloaded, cannot write its control state, or has no working link to the node that you asked. The groups that the \
+     node serves count as unavailable, because their state is unknown. `ashlar node show NODE` has the last connection \
+     error.",
+    remedy "If the node is unreachable, repair the network; the nodes reconnect by themselves. Otherwise the node's own \
+            status has the finding to follow." [];
 
     MANY_NODES_DOWN = "many_nodes_down", Degraded, Cluster,
     "More than 2 nodes are down or unreachable. Such nodes usually share a cause, such as a switch or a power feed. \

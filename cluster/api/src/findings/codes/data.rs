@@ -2,10 +2,31 @@
 
 definitions! {
     GROUP_UNAVAILABLE = "group_unavailable", Unavailable, Group,
-    "Some data of a group cannot be read or written. The finding quotes the reason. A group is also unavailable for a \
-     moment while a new owner opens it. If the missing data is lost for good, see `ashlar group salvage GROUP \
-     --dry-run`, or restore the group from a backup.",
-    remedy "Bring back any node or device of the group that is missing. `ashlar why GROUP` lists the nodes." [];
+    "A group waits for a node, a device, free space or the control state. Some of its data cannot be read or written \
+     meanwhile. A group is also unavailable for a moment while its owner opens the group or one of its volumes.",
+    remedy "Clear the findings about the group's nodes and devices, which `ashlar status` lists. The group then \
+            continues by itself." [];
+
+    GROUP_INCOMPLETE = "group_incomplete", Unavailable, Group,
+    "A group stays closed, because its reachable replicas lack acknowledged writes or may lack them. Too few nodes \
+     have joined after a recovery, a disk was abandoned or replaced by an older copy, or the log is corrupt.",
+    remedy "Bring back the group's other nodes and original disks. After a recovery, the nodes must join again." [],
+    remedy "Only if no better replica can return, stop the group's hosts and continue with the data that is left. The \
+            command first says what will be lost."
+        ["ashlar group salvage {group}"];
+
+    GROUP_DIVERGED = "group_diverged", Unavailable, Group,
+    "A group has stopped, because its replicas have two histories. The usual reason is that a node was rolled back. \
+     Both histories are retained until you choose one.",
+    remedy "Stop the group's hosts, and name a node with the history to keep. The command first says what will be lost."
+        ["ashlar group salvage {group} --keep NODE"];
+
+    GROUP_LOST = "group_lost", Unavailable, Group,
+    "The cluster has no usable data of a group. All nodes of the group were removed by force, or a salvage has found \
+     no checkpoint on any replica. Only a backup or a mirror can have the data.",
+    remedy "Only if none of its disks can return, detach the group's volumes from their targets, and delete the group. \
+            Its backups are not deleted."
+        ["ashlar group delete {group}"];
 
     TOO_FEW_REPLICAS = "too_few_replicas", Unavailable, Group,
     "A group has a complete replica, but fewer replicas than its writes need. Writes wait, and continue when a node \
@@ -38,15 +59,43 @@ definitions! {
      group show this finding; the status of the cluster does not.",
     remedy "Copy the inherited blocks into the clone's own group." ["ashlar volume flatten {volume}"];
 
-    VOLUME_UNAVAILABLE = "volume_unavailable", Unavailable, Volume,
-    "A node cannot serve a volume. The finding quotes the reason, such as a missing image or a lack of \
-     memory. A volume is also unavailable for a moment while its node opens it.",
-    remedy "Correct the quoted fault. If the volume does not return by itself, restart its node." [];
+    VOLUME_LOST = "volume_lost", Unavailable, Volume,
+    "A salvage or a recovery has returned a group to a state that lacks a volume, or the origin of a clone. Only a \
+     backup or a mirror can have the lost data.",
+    remedy "Detach the volume from its targets, and delete the volume. Its backups are not deleted."
+        ["ashlar volume delete {volume}"];
+
+    MEMORY_VOLUME_TOO_LARGE = "memory_volume_too_large", Unavailable, Volume,
+    "A node has started with too little memory for a memory volume. The volume holds no data, because memory volumes \
+     are empty after every start.",
+    remedy "Detach the volume from its targets, and delete the volume. A smaller one can take its place."
+        ["ashlar volume delete {volume}"];
+
+    PASS_THROUGH_MISSING = "pass_through_missing", Unavailable, Volume,
+    "A node cannot find the disk or file of a pass-through volume. Its path leads nowhere, to a different disk, or to \
+     one that the node cannot identify. The node neither serves nor changes such a disk.",
+    remedy "Reconnect the volume's disk, or mount its file system. The volume then returns by itself." [],
+    remedy "To serve another disk or a copy instead, unmount the volume on its hosts, and name that disk. Hosts can \
+            then read and overwrite its contents."
+        ["ashlar volume reopen {volume} --image PATH"];
+
+    PASS_THROUGH_UNUSABLE = "pass_through_unusable", Unavailable, Volume,
+    "A node cannot use the disk or file of a pass-through volume. Another program holds the disk, the node may not \
+     open it, or its size or another property has changed.",
+    remedy "Give the node sole access to the disk, and restore the disk's size and settings. The volume then returns \
+            by itself." [];
+
+    PASS_THROUGH_READ_ONLY = "pass_through_read_only", Unavailable, Volume,
+    "The disk or file of a writable pass-through volume refuses writes. The disk is write-protected, or its file system \
+     has become read-only. A volume that was already open still serves reads.",
+    remedy "Look for the reason in the node's kernel log, and make the disk writable. The finding ends when a write of \
+            a host succeeds, at the latest." [];
 
     PASS_THROUGH_FAILED = "pass_through_failed", Unavailable, Volume,
-    "The disk of a pass-through volume has failed, or was removed with writes in its cache. Those writes may be lost. \
-     The volume stays offline, because its hosts assume that all their writes are present.",
-    remedy "Reconnect the disk. Unmount the volume on its hosts, or stop them. Then accept the disk's current contents."
+    "The disk of a pass-through volume has failed a write, or was removed with writes in its cache. Unflushed writes may \
+     be lost. The volume rejects writes, because its hosts assume that all their writes are present.",
+    remedy "Repair or reconnect the disk. Unmount the volume on its hosts, or stop them. Then accept the disk's current \
+            contents."
         ["ashlar volume reopen {volume}"];
 
     IO_BLOCKED = "io_blocked", Unavailable, Volume,

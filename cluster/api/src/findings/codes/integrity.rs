@@ -1,4 +1,4 @@
-//! Findings about corrupt data and failed pass-through disks.
+//! Findings about corrupt data.
 
 definitions! {
     REPLICA_CORRUPT = "replica_corrupt", Warning, Group,
@@ -7,14 +7,14 @@ definitions! {
     remedy "Check the group. The check repairs the data from intact replicas or shards, and lists what it cannot \
      repair." ["ashlar debug check {group}"];
 
-    BLOCKS_CORRUPT = "blocks_corrupt", Warning, Group,
-    "Blocks of a group are corrupt, and no intact replica of them is reachable. Hosts get a medium error \
+    BLOCKS_CORRUPT = "blocks_corrupt", Unavailable, Group,
+    "Blocks of a group are corrupt or lost, and no intact replica of them is reachable. Hosts get a medium error \
      when they read such a block. All other blocks are unaffected.",
     remedy "Bring back any missing node or device first, because it may have an intact replica. If reads still \
      fail, rewrite the blocks from a backup, and delete the snapshots that contain them. The check lists \
      what remains." ["ashlar debug check {group}"];
 
-    GROUP_METADATA_CORRUPT = "group_metadata_corrupt", Warning, Group,
+    GROUP_METADATA_CORRUPT = "group_metadata_corrupt", Unavailable, Group,
     "Metadata of a group is corrupt, and no intact replica of it is reachable. Blocks that depend on the \
      metadata cannot be read. The group becomes read-only if it needs the metadata to continue.",
     remedy "Bring back any missing node or device first, because it may have an intact replica. If the finding \
@@ -25,10 +25,4 @@ definitions! {
     "Both headers of some slots of a device are corrupt, so the contents of those slots are unknown. Groups \
      use their other replicas or shards. Data that had no other copy cannot be read.",
     remedy "Replace the device. Keep the old disk until the check has passed." ["ashlar device replace {device} NEW_DISK", "ashlar debug check"];
-
-    PASS_THROUGH_DISK_FAILED = "pass_through_disk_failed", Unavailable, Volume,
-    "The disk of a pass-through volume has failed a write, or was removed with unflushed writes. The volume \
-     rejects writes until you accept that unflushed writes may be lost.",
-    remedy "Repair or reconnect the disk. Unmount the volume on its hosts, because they assume that all their \
-     writes are present. Then reopen the volume with its current contents." ["ashlar volume reopen {volume}"];
 }

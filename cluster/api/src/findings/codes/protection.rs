@@ -21,9 +21,9 @@ definitions! {
 
     MIRROR_SPLIT_BRAIN = "mirror_split_brain", Degraded, Group,
     "Both sides of a mirror have writes that the other side lacks. Neither side is overwritten, and nothing \
-     is mirrored until you choose one.",
+     is mirrored until you choose one. The finding remains while the other cluster is unreachable.",
     remedy "Choose the side whose writes you can do without, and stop its hosts. Run this command only in \
-            that cluster. A snapshot retains the discarded writes."
+            that cluster, while it reaches the other. A snapshot retains the discarded writes."
         ["ashlar mirror demote {group} --detach --discard"];
 
     MIRROR_BOTH_PRIMARY = "mirror_both_primary", Warning, Group,

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::last_known::down_since_ms;
 pub use self::last_known::{LastKnown, SpaceHistory};
-use super::{LiveStorage, LocalBoxFuture, Storage};
+use super::{DataFault, LiveStorage, LocalBoxFuture, Storage};
 use crate::load_history::{LoadQuery, LoadSeries};
 use ashlar_api::{IoCountersView, LatencyView, ReactorLoadView};
 use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State, Volume, VolumeId};
@@ -251,7 +251,7 @@ pub struct Live {
     /// The nodes whose report is missing, with the reason. A node lists itself if its report is incomplete.
     pub unknown: BTreeMap<NodeId, String>,
     /// Why a volume cannot be served, by volume.
-    pub faults: BTreeMap<VolumeId, String>,
+    pub faults: BTreeMap<VolumeId, DataFault>,
     /// The runtime state of the storage engine.
     pub storage: LiveStorage,
     /// The findings that the nodes have made about their own parts.
@@ -302,7 +302,8 @@ impl Live {
     /// Returns the reason why `volume` is not served, or is not known to be.
     pub(super) fn volume_fault(&self, state: &State, volume: &Volume) -> Option<&str> {
         let group = &state.catalog().groups()[&volume.group()];
-        let reported = self.faults.get(&volume.id).or_else(|| self.unknown.get(&group.owner));
+        let reported =
+            self.faults.get(&volume.id).map(|it| &it.detail).or_else(|| self.unknown.get(&group.owner));
         reported
             .map(String::as_str)
             .or_else(|| (!state.membership().has_live_owner(group)).then_some(NO_OWNER))

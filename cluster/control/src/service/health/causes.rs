@@ -7,14 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::dependencies::dependents_finding;
 use super::devices::device_finding;
-use super::groups::{closed_volume_finding, degraded_finding, outage_finding, undersized_finding};
+use super::groups::{
+    closed_volume_finding, decision_finding, degraded_finding, outage_finding, undersized_finding,
+};
 use super::nodes::{self, is_node_down, node_listing};
 use super::space::space_findings;
 use super::symptoms::{io_finding, volumes_by_symptom};
 use super::{listing, own_health, placement_health, sentence};
 use crate::service::{ClusterStatus, IoSymptom, Live};
 use ashlar_api::codes::{self, cluster};
-use ashlar_api::{Definition, Finding, Health, Severity, SubjectKind};
+use ashlar_api::{Definition, Finding, Health, Severity};
 use ashlar_state::{Group, GroupId, Name, NodeId, State, Volume};
 
 /// Maximum number of nodes that are down and get a finding of their own. More of them probably have one cause.
@@ -140,8 +142,8 @@ impl<'a> Faults<'a> {
     fn reported_reasons(&self, groups: &BTreeMap<&Name, &Group>) -> Vec<String> {
         let mut by_reason = BTreeMap::<&String, (usize, &Name)>::new();
         for (name, group) in groups {
-            if let Some(reason) = self.live.storage.unavailable.get(&group.id) {
-                by_reason.entry(reason).or_insert((0, *name)).0 += 1;
+            if let Some(fault) = self.live.storage.unavailable.get(&group.id) {
+                by_reason.entry(&fault.detail).or_insert((0, *name)).0 += 1;
             }
         }
         let mut reasons: Vec<_> = by_reason.into_iter().collect();
@@ -294,19 +296,19 @@ impl<'a> Faults<'a> {
 
     fn add_unavailable_groups(&mut self) {
         let Self { state, live, .. } = *self;
-        // An owner has findings of its own for some outages, such as that from corrupt metadata.
-        let outages = live
-            .findings
-            .iter()
-            .filter(|it| it.severity == Severity::Unavailable && it.subject.kind == SubjectKind::Group);
-        let diagnosed: BTreeSet<_> = outages.map(|it| it.subject.name.as_str()).collect();
+        // An owner has its own findings about corruption, and the groups of an abandoned node were added with that node.
+        let key = |it: &Finding| (it.code.clone(), it.subject.clone());
+        let listed: BTreeSet<_> = self.findings.iter().chain(&self.reported).map(key).collect();
         let mut by_reason = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (id, reason) in &live.storage.unavailable {
             let Some((name, group)) = state.catalog().group_by_id(*id) else { continue };
+            let is_unclaimed = self.blocked.insert(*id);
+            if let Some(finding) = decision_finding(state, live, name, group) {
+                self.findings.extend(Some(finding).filter(|it| !listed.contains(&key(it))));
+                continue;
+            }
             // `upkeep` has the finding about a missing key.
-            let is_explained =
-                diagnosed.contains(name.as_str()) || !state.master_keys().can_open(group.owner, group);
-            if self.blocked.insert(*id) && !is_explained {
+            if is_unclaimed && state.master_keys().can_open(group.owner, group) {
                 by_reason.entry(reason).or_default().insert(name, group);
             }
         }
@@ -360,10 +362,10 @@ impl<'a> Faults<'a> {
             let Some(volume) = state.catalog().volumes().get(id) else { continue };
             let is_explained = volume.backing.is_log() && self.blocked.contains(&self.group_of(volume));
             if !is_explained {
-                by_fault.entry(fault).or_default().insert(&volume.name, volume);
+                by_fault.entry((fault, &volume.failure)).or_default().insert(&volume.name, volume);
             }
         }
-        for (fault, mut volumes) in by_fault {
+        for ((fault, _), mut volumes) in by_fault {
             let (_, first) = volumes.pop_first().expect("each fault has a volume");
             self.findings.push(with_others(
                 closed_volume_finding(state, first, fault),

@@ -3,10 +3,10 @@
 use super::dependencies::{dependency_findings, weak_base_finding};
 use super::redundancy::{Outage, Redundancy};
 use super::symptoms::io_finding;
-use super::{listing, own_health, sentence};
-use crate::service::Live;
+use super::{listing, own_health};
+use crate::service::{DataFault, DataFaultKind, Live};
 use ashlar_api::codes::data;
-use ashlar_api::{Finding, Health, bound_findings, codes};
+use ashlar_api::{Definition, Finding, Health, bound_findings, codes};
 use ashlar_state::{Group, Name, State, Volume};
 
 /// Returns the findings about a group, about its volumes, and about the groups that it reads from.
@@ -17,6 +17,8 @@ pub(in crate::service) fn group_findings(
     group: &Group,
 ) -> Vec<Finding> {
     let mut findings = Vec::from_iter(own_finding(state, live, name, group));
+    findings.extend(live.storage.unreadable.get(&group.id).and_then(|fault| damage_finding(name, fault)));
+    findings.dedup_by(|a, b| a.code == b.code);
     findings.extend(undersized_finding(state, live, name, group));
     findings.extend(dependency_findings(state, live, name));
     findings.extend(state.catalog().volumes_of(name).flat_map(|volume| volume_findings(state, live, volume)));
@@ -37,13 +39,65 @@ fn own_finding(state: &State, live: &Live, name: &Name, group: &Group) -> Option
     }
 }
 
+/// Describes a `fault` of the group `name` if that fault concerns the stored data.
+fn damage_finding(name: &Name, fault: &DataFault) -> Option<Finding> {
+    let (definition, predicate) = match fault.kind {
+        DataFaultKind::Incomplete => {
+            (&data::GROUP_INCOMPLETE, "is closed, because its reachable replicas may lack writes")
+        }
+        DataFaultKind::Lost => (&data::GROUP_LOST, "has no usable replica left"),
+        DataFaultKind::BlocksCorrupt => (&codes::integrity::BLOCKS_CORRUPT, "has unreadable blocks"),
+        DataFaultKind::MetadataCorrupt => (&codes::integrity::GROUP_METADATA_CORRUPT, "has corrupt metadata"),
+        _ => return None,
+    };
+    Some(Finding::new(definition, name, format!("Group {name} {predicate}.")).detail(fault))
+}
+
+/// Describes an unavailable group whose outage may need a decision about the group itself. No finding about a node or a
+/// device can stand for this one.
+pub(super) fn decision_finding(state: &State, live: &Live, name: &Name, group: &Group) -> Option<Finding> {
+    let membership = state.membership();
+    if let Some(cut) = state.divergence(group) {
+        let other = membership.node_name(cut.node);
+        let owner = membership.node_name(group.owner);
+        let cause = format!(
+            "Group {name} has continued on node {owner} without writes that node {other} has acknowledged."
+        );
+        let mut finding = Finding::new(&data::GROUP_DIVERGED, name, cause);
+        if cut.is_mixed {
+            finding = finding.impact(format!(
+                "These writes cannot be kept while their disk shares node {other} with another replica."
+            ));
+        }
+        return Some(finding);
+    }
+    let is_abandoned = |node| membership.nodes().get(&node).is_some_and(|it| it.abandoned);
+    if is_abandoned(group.owner) && group.nodes().all(is_abandoned) {
+        return damage_finding(name, &DataFaultKind::Lost.because("all its nodes were removed by force"));
+    }
+    let fault = live.storage.unavailable.get(&group.id)?;
+    damage_finding(name, fault).or_else(|| {
+        // The owner cannot tell a node that is down from one that will never return.
+        let redundancy = Redundancy::of(state, live, group);
+        let mut complete = (0..group.replica_nodes.len()).filter(|index| redundancy.is_complete(*index));
+        let is_final = group.nodes().any(is_abandoned)
+            && redundancy.outage() == Some(Outage::NoCurrentReplica)
+            && complete.all(|index| redundancy.replica_nodes(index).any(is_abandoned));
+        let detail = "a node with its latest writes was removed by force";
+        damage_finding(name, &is_final.then(|| DataFaultKind::Incomplete.because(detail))?)
+    })
+}
+
 /// Describes a group that is unavailable.
 pub(super) fn outage_finding(state: &State, live: &Live, name: &Name, group: &Group) -> Finding {
+    if let Some(finding) = decision_finding(state, live, name, group) {
+        return finding;
+    }
     let owner = state.membership().node_name(group.owner);
     let unavailable = |reason: &str| {
         Finding::new(&data::GROUP_UNAVAILABLE, name, format!("Group {name} is unavailable. {reason}"))
     };
-    let reported = live.storage.unavailable.get(&group.id).map(|reason| sentence(reason));
+    let reported = live.storage.unavailable.get(&group.id);
     let redundancy = Redundancy::of(state, live, group);
     if let Some(outage) = redundancy.outage().filter(|_| group.spans_nodes()) {
         let mut finding = unavailable(&redundancy.explain(outage));
@@ -52,7 +106,7 @@ pub(super) fn outage_finding(state: &State, live: &Live, name: &Name, group: &Gr
                 .parameter("replicas", redundancy.usable_replicas().count());
         }
         // The owner may know of a second cause.
-        finding.impact.extend(reported);
+        finding.detail = reported.map(ToString::to_string);
         return finding;
     }
     if !state.master_keys().can_open(group.owner, group) {
@@ -60,8 +114,9 @@ pub(super) fn outage_finding(state: &State, live: &Live, name: &Name, group: &Gr
         return Finding::new(&codes::security::MASTER_KEY_MISSING, owner, cause)
             .at_least(ashlar_api::Severity::Unavailable);
     }
-    if let Some(reason) = reported {
-        return unavailable(&reason);
+    if let Some(fault) = reported {
+        return unavailable(&format!("Its owner, node {owner}, cannot serve all reads and writes."))
+            .detail(fault);
     }
     if live.unknown.contains_key(&group.owner)
         || live.storage.is_incomplete && group.owner == state.local_node()
@@ -76,14 +131,36 @@ pub(super) fn outage_finding(state: &State, live: &Live, name: &Name, group: &Gr
 }
 
 /// Describes a volume that its node cannot serve because of `fault`.
-pub(super) fn closed_volume_finding(state: &State, volume: &Volume, fault: &str) -> Finding {
-    let node = state.membership().node_name(state.catalog().owner_of(volume));
-    let (definition, reason) = match &volume.failure {
-        Some(failure) => (&data::PASS_THROUGH_FAILED, failure.as_str()),
-        None => (&data::VOLUME_UNAVAILABLE, fault),
+pub(super) fn closed_volume_finding(state: &State, volume: &Volume, fault: &DataFault) -> Finding {
+    let catalog = state.catalog();
+    let node = state.membership().node_name(catalog.owner_of(volume));
+    let name = &volume.name;
+    let of_disk = |definition: &Definition, predicate: &str| {
+        Finding::new(definition, name, format!("The disk of volume {name} on node {node} {predicate}."))
     };
-    let cause = format!("Node {node} cannot serve volume {}. {}", volume.name, sentence(reason));
-    Finding::new(definition, &volume.name, cause)
+    if volume.failure.is_some() && volume.backing.is_log() {
+        // A base is hidden, and is deleted with its last clone.
+        let clone = catalog.children_of(volume.id).find(|it| volume.is_base() && catalog.is_listed(it));
+        let name = clone.map_or(name, |clone| &clone.name);
+        let cause = format!("Group {} has lost the data of volume {name}.", volume.group());
+        return Finding::new(&data::VOLUME_LOST, name, cause);
+    }
+    let kind = if volume.failure.is_some() { DataFaultKind::DiskFailed } else { fault.kind };
+    let finding = match kind {
+        DataFaultKind::DiskFailed => of_disk(&data::PASS_THROUGH_FAILED, "may have lost writes"),
+        DataFaultKind::DiskMissing => of_disk(&data::PASS_THROUGH_MISSING, "was not found"),
+        DataFaultKind::DiskUnusable => of_disk(&data::PASS_THROUGH_UNUSABLE, "cannot be used"),
+        DataFaultKind::DiskReadOnly => of_disk(&data::PASS_THROUGH_READ_ONLY, "is read-only"),
+        DataFaultKind::NoMemory => {
+            let cause = format!("Node {node} has too little memory for volume {name}.");
+            Finding::new(&data::MEMORY_VOLUME_TOO_LARGE, name, cause)
+        }
+        _ => {
+            let cause = format!("Node {node} does not serve volume {name} of group {} yet.", volume.group());
+            Finding::new(&data::GROUP_UNAVAILABLE, volume.group(), cause)
+        }
+    };
+    finding.detail(volume.failure.as_ref().unwrap_or(&fault.detail))
 }
 
 /// Describes a group that is degraded.

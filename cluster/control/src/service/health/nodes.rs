@@ -1,6 +1,6 @@
 //! The findings about the quorum, and about nodes that are down, draining or in maintenance.
 
-use super::{has_failed_replicas, listing, own_health, sentence};
+use super::{has_failed_replicas, listing, own_health};
 use crate::service::data_plane::duration;
 use crate::service::{ClusterStatus, Live};
 use ashlar_api::codes::cluster;
@@ -55,8 +55,8 @@ pub(super) fn down_finding(state: &State, live: &Live, node: NodeId, is_only: bo
     let is_silent_here = node == state.local_node() && live.unknown.contains_key(&node);
     if state.membership().incarnation_of(node).is_some() || is_silent_here {
         let reason = live.unknown.get(&node).map_or("its storage engine did not answer", String::as_str);
-        let cause = format!("The state of node {name} is unknown. {}", sentence(reason));
-        return Finding::new(&cluster::NODE_UNRESPONSIVE, name, cause);
+        let cause = format!("The state of node {name} is unknown.");
+        return Finding::new(&cluster::NODE_UNRESPONSIVE, name, cause).detail(reason);
     }
     let cause = match (record.removed, live.unknown.contains_key(&node)) {
         (true, _) => format!("Node {name} has data, but is no longer a member. The node must join again."),
@@ -119,8 +119,8 @@ pub(super) fn membership_findings(state: &State, live: &Live) -> Vec<Finding> {
         } else if node.draining
             && let Err(reason) = state.check_drain(id)
         {
-            let cause = format!("The drain of node {name} cannot complete. {}", sentence(&reason.cause));
-            findings.push(Finding::new(&cluster::DRAIN_BLOCKED, name, cause));
+            let cause = format!("The drain of node {name} cannot complete.");
+            findings.push(Finding::new(&cluster::DRAIN_BLOCKED, name, cause).detail(reason.cause));
         }
         if let Some(until_ms) = node.maintenance_until_ms {
             let left = duration(until_ms.saturating_sub(live.time_ms));

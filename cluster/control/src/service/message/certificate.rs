@@ -66,10 +66,9 @@ impl Lifetime {
             let verb = if expires_at_ms > now_ms { "expires" } else { "expired" };
             let failure = failure.unwrap_or("the clocks of this node and of the issuing node differ");
             let time = format_utc(expires_at_ms);
-            let cause = format!(
-                "The {purpose} certificate of node {node} {verb} at {time}. Its renewal fails: {failure}."
-            );
-            Finding::new(&codes::security::CERTIFICATE_NOT_RENEWED, node, cause)
+            let cause =
+                format!("The {purpose} certificate of node {node} {verb} at {time}. Its renewal fails.");
+            Finding::new(&codes::security::CERTIFICATE_NOT_RENEWED, node, cause).detail(failure)
         })
     }
 }

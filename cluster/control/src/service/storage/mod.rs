@@ -24,6 +24,7 @@
 //! failed commit says that it took effect.
 
 pub(super) mod devices;
+pub(super) mod faults;
 pub(super) mod transfer;
 
 use std::collections::BTreeMap;
@@ -170,7 +171,9 @@ pub struct LiveStorage {
     /// The redundancy of each group that is open and has been written.
     pub redundancy: BTreeMap<GroupId, LiveRedundancy>,
     /// Why a group cannot be read or written, by group.
-    pub unavailable: BTreeMap<GroupId, String>,
+    pub unavailable: BTreeMap<GroupId, faults::DataFault>,
+    /// A corruption without an intact replica, by group. The group serves all its other data.
+    pub unreadable: BTreeMap<GroupId, faults::DataFault>,
     /// True if a reactor did not answer, so that groups may be missing from this report.
     pub is_incomplete: bool,
     /// Scrub progress by group.

@@ -125,7 +125,7 @@ impl<'a> RecordedDisk<'a> {
                 .is_some_and(|at_recorded_path| at_recorded_path.as_ref().is_some_and(is_another));
             let kind =
                 if candidates.is_empty() { DeviceFaultKind::Missing } else { DeviceFaultKind::Unconfirmed };
-            Location::Rejected { fault: self.fault(kind, cause), displaced }
+            Location::Rejected { fault: DeviceFault::new(kind, cause), displaced }
         };
         match (&candidates[..], at_recorded_path) {
             ([only], _) => {
@@ -182,7 +182,7 @@ impl<'a> RecordedDisk<'a> {
             return Location::Unverified;
         }
         let cause = format!("its path, {}, now belongs to another disk", self.path());
-        Location::Rejected { fault: self.fault(DeviceFaultKind::Missing, cause), displaced: true }
+        Location::Rejected { fault: DeviceFault::new(DeviceFaultKind::Missing, cause), displaced: true }
     }
 
     /// Returns why `probe`, at the recorded path, is not the disk; `None` if that is not known.
@@ -209,13 +209,6 @@ impl<'a> RecordedDisk<'a> {
             (_, Contents::Container(_) | Contents::Other) => "it has no Ashlar superblock".to_owned(),
         };
         Some(format!("a different disk is now at its path ({found})"))
-    }
-
-    fn fault(self, kind: DeviceFaultKind, cause: String) -> DeviceFault {
-        match self {
-            Self::Device(_) => DeviceFault::new(kind, cause),
-            Self::Image(volume, _) => DeviceFault::new(kind, format!("{cause}; {}", image_hint(volume))),
-        }
     }
 }
 
@@ -276,21 +269,9 @@ fn prefer(candidates: &mut Vec<&Probe>, is_better: impl Fn(&Probe) -> bool) {
 /// Explains why the disk `found` at `path` is not served in place of the `recorded` one.
 pub(super) fn image_mismatch(path: &str, recorded: &DiskIdentity, found: &DiskIdentity) -> String {
     if recorded.names.is_empty() && found.names.is_empty() {
-        return format!(
-            "{path} has no serial number or WWID, so it cannot be identified after a reboot; use a stable \
-             link such as those in /dev/disk/by-path"
-        );
+        return format!("{path} has no serial number or WWID, so it cannot be identified after a reboot");
     }
     format!("{path} is now a different disk ({found}); the volume's disk is {recorded}")
-}
-
-/// Explains how to reopen a pass-through volume whose disk was not recognised.
-pub(super) fn image_hint(volume: &Volume) -> String {
-    format!(
-        "reconnect the volume's disk, or explicitly accept a disk with `ashlar volume reopen {} --image \
-         PATH`",
-        volume.name
-    )
 }
 
 /// Searches for disks. Caches the contents of foreign block devices.

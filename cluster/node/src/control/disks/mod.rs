@@ -37,7 +37,7 @@ use ashlar_state::{ApiErrorKind, Device, NewDevice, Reason, State, Volume, is_sa
 use uuid::Uuid;
 
 use super::disks::host_disks::{Exposure, HostDisks};
-use super::disks::locate::{RecordedDisk, image_hint, image_mismatch, possible_copy};
+use super::disks::locate::{RecordedDisk, image_mismatch, possible_copy};
 use super::disks::probe::{Contents, Probe, Prober};
 pub(crate) use crate::control::disks::admit::admit;
 pub(crate) use crate::control::disks::backoff::{Backoff, POLL_INTERVAL};
@@ -196,7 +196,7 @@ impl<P: Platform> Disks<P> {
             }
             _ => image_mismatch(path, &volume.identity, &found),
         };
-        Err(format!("{cause}; {}", image_hint(volume)))
+        Err(cause)
     }
 
     /// Returns `path` as the control state records it.

@@ -44,9 +44,8 @@ impl PendingAddress {
 
     /// Returns the finding about this address of the node named `node`.
     pub fn finding(&self, node: &str) -> Finding {
-        let Self { address, cause, .. } = self;
-        let cause = format!("Node {node} is not listening for {} on {address}: {cause}.", self.service());
-        Finding::new(&codes::node::LISTEN_ADDRESS_UNAVAILABLE, node, cause)
+        let cause = format!("Node {node} is not listening for {} on {}.", self.service(), self.address);
+        Finding::new(&codes::node::LISTEN_ADDRESS_UNAVAILABLE, node, cause).detail(&self.cause)
     }
 
     fn service(&self) -> String {

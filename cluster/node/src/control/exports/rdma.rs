@@ -30,8 +30,8 @@ impl RdmaFailures {
     /// Returns a finding for each address at which the node named `node` has no listener.
     pub fn findings(&self, node: &str) -> Vec<Finding> {
         let finding = |(address, error): (&SocketAddr, &String)| {
-            let cause = format!("Node {node} is not listening for NVMe/RDMA on {address}: {error}.");
-            Finding::new(&codes::node::RDMA_UNAVAILABLE, node, cause)
+            let cause = format!("Node {node} is not listening for NVMe/RDMA on {address}.");
+            Finding::new(&codes::node::RDMA_UNAVAILABLE, node, cause).detail(error)
         };
         self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().map(finding).collect()
     }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_api::Phase;
-use ashlar_control::service::ControlHandle;
+use ashlar_control::service::{ControlHandle, DataFault, DataFaultKind};
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Instant, Spawn, units};
@@ -184,7 +184,7 @@ impl<P: Platform> Host<P> {
 
     /// Fails if too few replica nodes are up, and there is no stand-in. A recovery would then only commit another
     /// epoch.
-    fn check_nodes(&self, id: GroupId) -> Result<(), String> {
+    fn check_nodes(&self, id: GroupId) -> Result<(), DataFault> {
         let state = self.control.state();
         let Some((name, group)) = state.catalog().group_by_id(id) else { return Ok(()) };
         let (needed, total) = (usize::from(group.policy.min_replicas), group.replica_nodes.len());
@@ -195,30 +195,25 @@ impl<P: Platform> Host<P> {
         let nodes = (0..total).flat_map(|index| group.writable_nodes(index));
         let down = nodes.filter(|node| state.membership().incarnation_of(*node).is_none());
         let down: Vec<_> = down.map(|node| state.membership().node_name(node)).collect();
-        // The draining holders of a replica have what it lacks.
-        let lacking =
-            state.lanes().stale_replicas(group) | (group.usage.incomplete & !group.draining_indexes());
-        let remedy = match state.membership().live_replicas(group) & !lacking {
-            _ if group.is_unconfirmed => "Let one of them join, or see `ashlar group salvage --dry-run`",
-            0 => "No replica that is up has all its data, so one of these must return",
-            _ => "Restore a node, or lower the group's minimum with `ashlar group set --min-replicas`",
-        };
+        // After a recovery, only the absent nodes can tell whether the others have the latest writes.
+        let kind = if group.is_unconfirmed { DataFaultKind::Incomplete } else { DataFaultKind::Waiting };
         let down = down.join(", ");
-        Err(format!("it needs {needed} of its {total} replica nodes, and these are down: {down}. {remedy}"))
+        Err(kind
+            .because(format!("it needs {needed} of its {total} replica nodes, and these are down: {down}")))
     }
 
     /// Reports why a group cannot be opened, and logs the cause if it is new.
-    fn record_outage(&self, id: GroupId, cause: String) {
+    fn record_outage(&self, id: GroupId, cause: DataFault) {
         let status = Some(Status::Offline(cause.clone()));
         if self.set_status(id, status.clone()) != status {
             tracing::warn!(group = %describe(self, id), "cannot open group, will retry: {cause}");
         }
     }
 
-    async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
+    async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), DataFault> {
         let recovery = async {
             if self.is_stopping.get() {
-                return Err("the node is shutting down".to_owned());
+                return Err("the node is shutting down".into());
             }
             self.storage.lanes().open(id, epoch).await
         };

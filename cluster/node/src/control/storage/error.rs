@@ -43,6 +43,15 @@ pub(super) fn reason(error: LaneError) -> Reason {
     Reason::new(kind, error.to_string())
 }
 
+/// Describes a lane's error for the status, without the advice that the error has for a failed command.
+pub(super) fn detail(error: &LaneError) -> String {
+    match error {
+        LaneError::Full => "its devices are out of space".to_owned(),
+        LaneError::Unavailable(what) | LaneError::Corrupt(what) => what.clone(),
+        error => error.to_string(),
+    }
+}
+
 /// Returns true if a disk has reported an I/O error, or has timed out.
 pub(super) fn is_disk_error(error: &LaneError) -> bool {
     let (LaneError::Store(error) | LaneError::Log(LogError::Failed(ReplicaError { error, .. }))) = error
@@ -68,7 +77,10 @@ pub(super) fn is_outage(error: &LaneError) -> bool {
             error,
             LogError::Commit(_) | LogError::Fenced { .. } | LogError::Stopped | LogError::TooFewReplicas
         ),
-        error => matches!(error, LaneError::Closed | LaneError::Unavailable(_) | LaneError::Key(_)),
+        error => matches!(
+            error,
+            LaneError::Closed | LaneError::Unavailable(_) | LaneError::Incomplete(_) | LaneError::Key(_)
+        ),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_api::{Definition, Finding, Severity, codes};
+use ashlar_api::{Definition, Finding, codes};
 use ashlar_config::Bytes;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneError, OtherCopies, ScrubCorruption};
@@ -140,7 +140,6 @@ impl Damage {
         let finding = match self.count {
             _ if self.is_read_only => {
                 finding(format!("Group {group} is read-only, because its metadata is corrupt."))
-                    .at_least(Severity::Unavailable)
             }
             1 => finding(format!("Group {group} has 1 unrepaired corruption.")),
             count => finding(format!("Group {group} has {count} unrepaired corruptions.")),

@@ -60,9 +60,7 @@ impl PoolInventory {
     /// The cause, for the operator.
     pub fn check_may_open(&self, group: &Group) -> Result<(), String> {
         let state = self.control.state();
-        if let Some(cause) =
-            state.catalog().group_by_id(group.id).and_then(|(name, _)| state.explain_divergence(name, group))
-        {
+        if let Some(cause) = state.explain_divergence(group) {
             return Err(cause);
         }
         // The owner does not use the server of its own pool, which holds such a lane back from other nodes.

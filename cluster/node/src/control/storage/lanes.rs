@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::{ControlHandle, LocalBoxFuture};
+use ashlar_control::service::{ControlHandle, DataFault, DataFaultKind, LocalBoxFuture};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane_set::{LanePlacement, ReplicaHolder, ShardNode, ShardRole, UnwrittenLane};
@@ -22,7 +22,7 @@ use futures_lite::future::or;
 
 use super::audit::audit_group;
 use super::dispatch::Dispatcher;
-use super::error::first_error;
+use super::error::{detail, first_error};
 use super::inventory::PoolInventory;
 use super::multi_lane;
 use super::placement::GroupLane;
@@ -47,7 +47,7 @@ pub(crate) enum Status {
     /// Its lanes have failed for this cause. Host I/O waits for the attempt to open them again.
     Reopening(String),
     /// The last attempt to open it has failed for this cause.
-    Offline(String),
+    Offline(DataFault),
 }
 
 impl Status {
@@ -126,7 +126,7 @@ impl<P: Platform> GroupLanes<P> {
     ///
     /// # Errors
     /// The cause, for the operator. No lane is open then.
-    pub async fn open(&self, id: GroupId, epoch: u64) -> Result<(), String> {
+    pub async fn open(&self, id: GroupId, epoch: u64) -> Result<(), DataFault> {
         let number = self.recovery_count.replace(self.recovery_count.get() + 1);
         self.recoveries.borrow_mut().insert(number);
         let opened = self.recover(id, epoch).await;
@@ -138,7 +138,7 @@ impl<P: Platform> GroupLanes<P> {
         opened
     }
 
-    async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
+    async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), DataFault> {
         let group = self.declare(id, epoch).await.map_err(|reason| reason.cause)?;
         self.inventory.check_may_open(&group)?;
         self.inventory.check_unwritten(&group).await?;
@@ -155,7 +155,7 @@ impl<P: Platform> GroupLanes<P> {
         if replayed == Err(LaneError::Full) {
             self.dispatcher.reclaim_space().await?;
         }
-        let replayed = replayed.map_err(|error| explain_open_error(&self.control.state(), id, &error))?;
+        let replayed = replayed.map_err(|error| open_fault(&self.control.state(), id, &error))?;
         let lanes = self.dispatcher.placement().lanes(id);
         for (lane, replayed) in lanes.iter().zip(replayed) {
             let reactor = self.dispatcher.placement().reactor_of(lane.key).map(|it| it.0);
@@ -167,7 +167,7 @@ impl<P: Platform> GroupLanes<P> {
         {
             multi_lane::finish_restore(&self.dispatcher, id).await?.map_err(|error| error.to_string())?;
         }
-        audit_group(&self.dispatcher, &self.control, id, epoch).await
+        Ok(audit_group(&self.dispatcher, &self.control, id, epoch).await?)
     }
 
     /// See [`Recorder::await_group`].
@@ -254,7 +254,7 @@ impl<P: Platform> GroupLanes<P> {
                     failure => failure.unwrap_or(LaneError::Closed),
                 }
             });
-            Box::pin(async move { Some(stopped.await.ok()?.to_string()) })
+            Box::pin(async move { Some(detail(&stopped.await.ok()?)) })
         };
         lanes.iter().map(|lane| watch(lane.key)).collect()
     }
@@ -368,16 +368,17 @@ impl<P: Platform> GroupLanes<P> {
     }
 
     /// Returns why a group is not served under `epoch` or a later one.
-    fn outage(&self, id: GroupId, epoch: u64) -> Option<String> {
+    fn outage(&self, id: GroupId, epoch: u64) -> Option<DataFault> {
         match self.status.borrow().get(&id) {
             Some(Status::Served(served)) if *served >= epoch => None,
-            Some(Status::Reopening(cause) | Status::Offline(cause)) => Some(cause.clone()),
-            Some(Status::Served(_)) | None => Some(OPENING.to_owned()),
+            Some(Status::Reopening(cause)) => Some(cause.as_str().into()),
+            Some(Status::Offline(fault)) => Some(fault.clone()),
+            Some(Status::Served(_)) | None => Some(OPENING.into()),
         }
     }
 
     /// Returns the cause for each group that this node owns but does not serve, among `only` or all.
-    pub(super) fn outages(&self, only: Option<&BTreeSet<GroupId>>) -> BTreeMap<GroupId, String> {
+    pub(super) fn outages(&self, only: Option<&BTreeSet<GroupId>>) -> BTreeMap<GroupId, DataFault> {
         let state = self.control.state();
         let outage = |(_, group): (&Name, &Group)| Some((group.id, self.outage(group.id, group.epoch)?));
         let Some(only) = only else { return state.log_groups().filter_map(outage).collect() };
@@ -430,25 +431,23 @@ impl<P: Platform> GroupLanes<P> {
     }
 }
 
-/// Tells the operator why a lane of group `id` was not opened.
-fn explain_open_error(state: &State, id: GroupId, error: &LaneError) -> String {
+/// Classifies the `error` with which a lane of group `id` was not opened.
+fn open_fault(state: &State, id: GroupId, error: &LaneError) -> DataFault {
     const NAMES_MAX: usize = 5;
     let (LaneError::Lacks(lacking), Some((name, group))) = (error, state.catalog().group_by_id(id)) else {
-        return error.to_string();
+        let kind = match error {
+            LaneError::Incomplete(_) | LaneError::Corrupt(_) => DataFaultKind::Incomplete,
+            LaneError::Lost => DataFaultKind::Lost,
+            _ => DataFaultKind::Waiting,
+        };
+        return kind.because(detail(error));
     };
     let volumes = lacking.volumes.iter().filter_map(|id| state.catalog().volumes().get(&VolumeId(id.0)));
     let snapshots = lacking.snapshots.iter().filter_map(|number| group.snapshots.get(&u64::from(*number)));
     let names =
         volumes.map(|it| it.name.to_string()).chain(snapshots.map(|it| format!("{name}@{}", it.name)));
-    let after_recovery = match group.is_unconfirmed {
-        true => "If they were deleted and the recovered control state predates that, delete them again. ",
-        false => "",
-    };
-    format!(
-        "{error}. They include {}. {after_recovery}If a disk was replaced by an older copy, bring back the original; to \
-         accept the loss, run `ashlar group salvage {name}`",
-        names.take(NAMES_MAX).collect::<Vec<_>>().join(", ")
-    )
+    let names = names.take(NAMES_MAX).collect::<Vec<_>>().join(", ");
+    DataFaultKind::Incomplete.because(format!("{error}. They include {names}"))
 }
 
 /// Returns the contents of `lane` if the control state records it as never written.

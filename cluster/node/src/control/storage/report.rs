@@ -4,15 +4,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_api::{DeviceSpaceView, ScrubView, SpaceView};
-use ashlar_control::service::{DeviceFault, DeviceFaultKind, LiveRedundancy, LiveStorage, Progress};
+use ashlar_control::service::{
+    DataFault, DataFaultKind, DeviceFault, DeviceFaultKind, LiveRedundancy, LiveStorage, Progress,
+};
 use ashlar_engine::ids::LaneKey;
-use ashlar_engine::lane::{LaneReport, ReplicationStatus, ScrubProgress, VolumeReport};
+use ashlar_engine::lane::{
+    LaneError, LaneReport, OtherCopies, ReplicationStatus, ScrubProgress, VolumeReport,
+};
 use ashlar_engine::store::StoreStatus;
 use ashlar_state::{GroupId, VolumeId};
 use uuid::Uuid;
 
 use super::devices::GONE;
 use super::dispatch::Dispatcher;
+use super::error::detail;
 use crate::control::slices;
 use crate::data::interface::{DynEngine, DynLane};
 
@@ -120,7 +125,7 @@ struct LaneStatus {
     redundancy: Option<LiveRedundancy>,
     outdated_stripes: u64,
     undersized_stripes: u64,
-    outage: Option<String>,
+    outage: Option<DataFault>,
 }
 
 impl LaneStatus {
@@ -163,7 +168,7 @@ impl LaneStatus {
             }),
             outdated_stripes: replication.map_or(0, |it| it.shards.outdated_stripes),
             undersized_stripes: replication.map_or(0, |it| it.shards.undersized_stripes),
-            outage: lane.and_then(outage).or(too_few).or(unreadable).or(unreachable),
+            outage: lane.and_then(outage).or(too_few.or(unreadable).or(unreachable).map(DataFault::from)),
         })
     }
 
@@ -202,6 +207,15 @@ impl LaneStatus {
         if !lane.scrub.corruptions.is_empty() {
             *live.corruptions.entry(group).or_default() += lane.scrub.corruptions.len() as u64;
         }
+        if let Some(corruption) =
+            lane.scrub.corruptions.iter().find(|it| matches!(it.other_copies, OtherCopies::Unusable))
+        {
+            let kind = match corruption.block {
+                Some(_) => DataFaultKind::BlocksCorrupt,
+                None => DataFaultKind::MetadataCorrupt,
+            };
+            live.unreadable.insert(group, kind.because("no intact replica is reachable"));
+        }
         if let Some(scrub) = self.scrub {
             add_scrub(&mut live.scrubs, group, scrub);
         }
@@ -227,14 +241,14 @@ impl LaneStatus {
 }
 
 /// Returns why an open lane cannot serve all reads and writes, if that is so.
-fn outage(lane: &dyn DynLane) -> Option<String> {
+fn outage(lane: &dyn DynLane) -> Option<DataFault> {
     match (lane.failure(), lane.lost_segments()) {
-        (Some(failure), _) => Some(format!("writes fail: {failure}")),
+        (Some(LaneError::Corrupt(defect)), _) => Some(DataFaultKind::MetadataCorrupt.because(defect)),
+        (Some(failure), _) => Some(format!("writes fail: {}", detail(&failure)).into()),
         (None, 0) => None,
-        (None, lost) => Some(format!(
-            "{lost} of its segments have no replica left. Reads of their blocks fail until the blocks are \
-             overwritten or deleted; all other data is available"
-        )),
+        (None, lost) => {
+            Some(DataFaultKind::BlocksCorrupt.because(format!("{lost} of its segments have no replica left")))
+        }
     }
 }
 

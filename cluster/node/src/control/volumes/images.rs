@@ -4,22 +4,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use ashlar_control::service::DataFault;
+use ashlar_control::service::DataFaultKind::{DiskFailed, DiskMissing, DiskReadOnly, DiskUnusable};
 use ashlar_env::DiskInfo;
 use ashlar_env::units::VolumeId;
 use ashlar_state::{self as state, ApiErrorKind, Backing, NewVolume, Reason, State, Volume};
 
 use crate::control::disks::{Disks, Wait};
-use crate::platform::{OpenDisk, Platform, is_pci_path};
-
-/// The advice for a disk that has failed or lost writes.
-const REOPEN_ADVICE: &str = "`ashlar volume reopen` brings the volume back online with its current contents; \
-    hosts that wrote to it must remount it or reboot, because they assume that all their writes are \
-    present";
-
-/// Returns the fault of a volume whose disk has failed for `cause`.
-pub(super) fn failure_fault(cause: &str) -> String {
-    format!("{cause}. {REOPEN_ADVICE}")
-}
+use crate::platform::{OpenDisk, OpenErrorKind, Platform, is_pci_path};
 
 /// The state of a pass-through volume's disk.
 enum Image<D> {
@@ -73,40 +65,46 @@ impl<P: Platform> Images<P> {
 
     /// Opens and verifies the disk of `volume` at `path`, or takes it over from [`Self::prepare`]. The caller
     /// reports the outcome by [`Self::set_open`] or [`Self::set_closed`].
-    pub async fn open(&self, state: &State, volume: &Volume, path: &str) -> Result<P::OpenDisk, String> {
+    pub async fn open(&self, state: &State, volume: &Volume, path: &str) -> Result<P::OpenDisk, DataFault> {
         if let Some(cause) = &volume.failure {
-            return Err(failure_fault(cause));
+            return Err(DiskFailed.because(cause));
         }
         let prepared = self.prepared.borrow_mut().take_if(|(id, _)| *id == volume.id);
-        let disk = match prepared {
-            Some((_, disk)) => disk,
-            None => {
-                let opened = self.disks.open_image(path, volume.read_only, Wait::ForPredecessor).await;
-                let (disk, read_only) = opened.map_err(|error| error.to_string())?;
-                self.disks.verify_image(state, volume, path, &disk).await?;
-                if read_only && !volume.read_only {
-                    return Err(format!("{path} is no longer writable"));
-                }
-                let size_bytes = disk.info().size_bytes;
-                if size_bytes < volume.size_bytes {
-                    let needed_bytes = volume.size_bytes;
-                    return Err(format!(
-                        "{path} has {size_bytes} bytes, but the volume needs {needed_bytes}"
-                    ));
-                }
-                disk
-            }
+        let Some((_, disk)) = prepared else {
+            return self.open_verified(state, volume, path, Wait::ForPredecessor).await;
         };
-        // The disk may end in a partial block, or the volume may have been shrunk.
+        // The disk may end in a partial block.
         disk.limit_size(volume.size_bytes);
         Ok(disk)
     }
 
     /// Opens and verifies the disk of a volume that is still open, but whose disk was released.
-    pub async fn reopen(&self, state: &State, volume: &Volume, path: &str) -> Result<P::OpenDisk, String> {
-        let opened = self.disks.open_image(path, volume.read_only, Wait::ForClose).await;
-        let (disk, _) = opened.map_err(|error| error.to_string())?;
-        self.disks.verify_image(state, volume, path, &disk).await?;
+    pub async fn reopen(&self, state: &State, volume: &Volume, path: &str) -> Result<P::OpenDisk, DataFault> {
+        self.open_verified(state, volume, path, Wait::ForClose).await
+    }
+
+    async fn open_verified(
+        &self,
+        state: &State,
+        volume: &Volume,
+        path: &str,
+        wait: Wait,
+    ) -> Result<P::OpenDisk, DataFault> {
+        let opened = self.disks.open_image(path, volume.read_only, wait).await;
+        let (disk, read_only) = opened.map_err(|error| match error.kind {
+            OpenErrorKind::NotFound => DiskMissing.because(error.to_string()),
+            _ => DiskUnusable.because(error.to_string()),
+        })?;
+        self.disks.verify_image(state, volume, path, &disk).await.map_err(|it| DiskMissing.because(it))?;
+        if (read_only || disk.info().read_only) && !volume.read_only {
+            return Err(DiskReadOnly.because(format!("{path} is no longer writable")));
+        }
+        let size_bytes = disk.info().size_bytes;
+        if size_bytes < volume.size_bytes {
+            let detail = format!("{path} has {size_bytes} bytes, but the volume needs {}", volume.size_bytes);
+            return Err(DiskUnusable.because(detail));
+        }
+        // The disk may end in a partial block, or the volume may have been shrunk.
         disk.limit_size(volume.size_bytes);
         Ok(disk)
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_api::DeviceBackend;
-use ashlar_control::service::ControlHandle;
+use ashlar_control::service::{ControlHandle, DataFault, DataFaultKind};
 use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
@@ -21,7 +21,7 @@ use ashlar_volume::striped::info_of;
 
 use super::disks::{Backoff, Disks, POLL_INTERVAL};
 use super::storage::NodeStorage;
-use super::volumes::images::{Images, failure_fault};
+use super::volumes::images::Images;
 use crate::data::hangs::LOCAL_DATA_FACTOR;
 use crate::data::interface::AnyDisk;
 use crate::data::{Part, Reactors, VolumeSpec};
@@ -62,7 +62,7 @@ pub(crate) struct Volumes<P: Platform> {
     image_timeout: Duration,
     open: RefCell<BTreeMap<VolumeId, OpenVolume>>,
     /// Why a volume cannot be served.
-    faults: RefCell<BTreeMap<VolumeId, String>>,
+    faults: RefCell<BTreeMap<VolumeId, DataFault>>,
     /// The open memory volumes.
     in_memory: RefCell<BTreeSet<VolumeId>>,
     /// The home reactor of the next volume that is not log-structured.
@@ -110,7 +110,7 @@ impl<P: Platform> Volumes<P> {
     }
 
     /// Returns the cause for each volume that cannot be served.
-    pub fn faults(&self) -> BTreeMap<state::VolumeId, String> {
+    pub fn faults(&self) -> BTreeMap<state::VolumeId, DataFault> {
         self.faults.borrow().iter().map(|(id, cause)| (state::VolumeId(id.0), cause.clone())).collect()
     }
 
@@ -153,13 +153,13 @@ impl<P: Platform> Volumes<P> {
             }
             Err(cause) => {
                 self.mark_offline(volume, cause.clone());
-                Err(cause)
+                Err(cause.detail)
             }
         }
     }
 
     /// Records that `volume` was not opened.
-    pub fn mark_offline(&self, volume: &Volume, cause: String) {
+    pub fn mark_offline(&self, volume: &Volume, cause: DataFault) {
         let id = VolumeId(volume.id.0);
         if matches!(volume.backing, Backing::Image { .. }) {
             self.images.set_closed(id, volume.failure.is_some());
@@ -168,10 +168,10 @@ impl<P: Platform> Volumes<P> {
     }
 
     /// Opens `volume` on its home reactors.
-    async fn open_parts(&self, state: &State, volume: &Volume) -> Result<Vec<Part>, String> {
+    async fn open_parts(&self, state: &State, volume: &Volume) -> Result<Vec<Part>, DataFault> {
         let (home, info) = match &volume.backing {
             Backing::Log { .. } => {
-                return self.storage.open_volume(state, volume).await;
+                return Ok(self.storage.open_volume(state, volume).await?);
             }
             Backing::Null => {
                 let (home, VolumeSpec { id, block_size, size_bytes, .. }) =
@@ -186,7 +186,8 @@ impl<P: Platform> Volumes<P> {
             Backing::Memory => {
                 let (home, spec) = (self.next_home(), VolumeSpec::of(state, volume)?);
                 // The node may have less memory than when the volume was created.
-                self.check_memory(spec.id, spec.size_bytes).map_err(|reason| reason.cause)?;
+                self.check_memory(spec.id, spec.size_bytes)
+                    .map_err(|reason| DataFaultKind::NoMemory.because(reason.cause))?;
                 (home, self.reactors.run(home, move |it| it.volumes().open_memory(&spec)).await??)
             }
             Backing::Image { path } => {
@@ -199,7 +200,8 @@ impl<P: Platform> Volumes<P> {
                 let info = self
                     .reactors
                     .run(home, move |it| it.volumes().open_image(&spec, AnyDisk::new(attached), timeout))
-                    .await??;
+                    .await?
+                    .map_err(|cause| DataFaultKind::DiskUnusable.because(cause))?;
                 self.images.set_open(info.id, disk);
                 (home, info)
             }
@@ -301,8 +303,9 @@ impl<P: Platform> Volumes<P> {
             self.reactors.run(self.home(id)?, move |it| it.volumes().remove_image(id)).await.ok().flatten();
         self.images.set_closed(id, failure.is_some());
         let fault = match &failure {
-            Some(cause) => failure_fault(cause),
-            None => "its disk was hot-removed; the volume comes back online when the disk returns".to_owned(),
+            Some(cause) => DataFaultKind::DiskFailed.because(cause),
+            None => DataFaultKind::DiskMissing
+                .because("its disk was hot-removed; the volume comes back online when the disk returns"),
         };
         tracing::error!(volume = %id.0, "pass-through volume is offline: {fault}");
         self.faults.borrow_mut().insert(id, fault);
@@ -316,7 +319,10 @@ impl<P: Platform> Volumes<P> {
         let Some(home) = self.home(id) else {
             // The disk was missing at startup.
             let volume = Volume { failure: None, ..volume.clone() };
-            return self.open(state, &volume).await.map_err(|cause| Reason::new(ApiErrorKind::Failed, cause));
+            return self.open(state, &volume).await.map_err(|cause| {
+                Reason::new(ApiErrorKind::Failed, cause)
+                    .hint("reconnect the volume's disk, or name another with `--image PATH`")
+            });
         };
         if self.images.is_open(id) {
             if self.reactors.run(home, move |it| it.volumes().image_failure(id)).await?.is_none() {
@@ -331,9 +337,11 @@ impl<P: Platform> Volumes<P> {
                 .reactors
                 .run(home, move |it| it.volumes().reinsert_image(id, AnyDisk::new(attached)))
                 .await?;
-            reinserted
-                .map_err(|cause| format!("{path} does not match the volume's original disk: {cause}"))?;
-            Ok::<_, String>(disk)
+            reinserted.map_err(|cause| {
+                DataFaultKind::DiskUnusable
+                    .because(format!("{path} does not match the volume's original disk: {cause}"))
+            })?;
+            Ok::<_, DataFault>(disk)
         };
         match reinsert.await {
             Ok(disk) => {
@@ -343,7 +351,7 @@ impl<P: Platform> Volumes<P> {
             }
             Err(cause) => {
                 self.faults.borrow_mut().insert(id, cause.clone());
-                Err(Reason::new(ApiErrorKind::Conflict, cause).hint(
+                Err(Reason::new(ApiErrorKind::Conflict, cause.detail).hint(
                     "reconnect the volume's disk; one with another size or block size needs `--image PATH` \
                      and a restart of the node",
                 ))
@@ -374,7 +382,7 @@ impl<P: Platform> Volumes<P> {
     /// Replaces the fault of a volume that waits for its disk.
     pub fn explain_fault(&self, id: VolumeId, cause: String) {
         if self.is_awaited(id) {
-            self.faults.borrow_mut().insert(id, cause);
+            self.faults.borrow_mut().insert(id, DataFaultKind::DiskMissing.because(cause));
         }
     }
 

@@ -4,11 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_api::codes;
-use ashlar_control::service::{ControlHandle, Scope, Startup, plan_salvage};
+use ashlar_control::service::Startup;
 use ashlar_engine::format::store::{SUPERBLOCK_BYTES, Superblock};
 use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, Report};
-use ashlar_state::NodeId;
 
 use super::procedure::{await_ready, begin, clean_up, join, power_off, resume, wipe};
 use crate::cluster::directed::{Script, group_plan, run, run_adjusted};
@@ -48,27 +47,6 @@ impl Script {
             self.ensure("command", matches!(added, Some(Ok(()))), format!("{added:?}")).await;
         }
     }
-
-    /// Salvages the group through `machine`, as the API does, once that is accepted.
-    async fn salvage(&self, machine: &Machine, keep: Option<NodeId>) {
-        loop {
-            let name = self.tenant.name().clone();
-            let salvage = async move |control: ControlHandle| {
-                let state = control.state();
-                let (_, actions) =
-                    plan_salvage(&state, &control.live(&state, Scope::All).await, &name, keep)?;
-                for action in actions {
-                    control.submit(action).await?;
-                }
-                Ok::<_, ashlar_state::ApiError>(())
-            };
-            match machine.call(salvage).await {
-                Some(Ok(())) => return,
-                refused => machine.log(format_args!("{refused:?}")),
-            }
-            self.bed.sleep(Duration::from_millis(500)).await;
-        }
-    }
 }
 
 /// Recovers from a node that has missed writes without knowing it. The group must stay closed until the others join, or
@@ -89,7 +67,8 @@ pub fn stale_survivor(test: &str, seed: u64, planted: Planted) -> Result<Report,
         let is_served = within(&bed.env, OBSERVATION_TIME, script.tenant.audit()).await.is_some();
         script.ensure("stale replica", !is_served, "the group was opened from a stale replica").await;
         if seed % 2 == 1 {
-            bed.in_time("the salvage", script.salvage(&stale, None)).await;
+            let remedy = bed.await_remedy(&stale, &codes::data::GROUP_INCOMPLETE, 2).await;
+            bed.follow(&stale, remedy, &[]).await;
             bed.in_time("writing", script.write_eventually(&stale)).await;
             return Duration::ZERO;
         }
@@ -195,7 +174,6 @@ pub fn rolled_back_replica(test: &str, seed: u64) -> Result<Report, Failure> {
         let (bed, mut pair) = (&script.bed, [script.owner(), script.replicas().remove(0)]);
         pair.rotate_left((seed % 2) as usize);
         let ([victim, intact], third) = (&pair, script.all_but(&pair).remove(0));
-        let node = intact.state().expect("the node is up").local_node();
         script.fill(&third, 20).await;
         let images: Vec<_> =
             victim.bays.disks().into_iter().map(|disk| (disk, bed.control.image(disk))).collect();
@@ -226,7 +204,8 @@ pub fn rolled_back_replica(test: &str, seed: u64) -> Result<Report, Failure> {
         let has_diverged = || third.state().is_some_and(|state| state.divergence(&script.group()).is_some());
         if within(&bed.env, OBSERVATION_TIME, bed.wait_until(has_diverged)).await.is_some() {
             bed.env.marks().hit("recovery: a group diverged");
-            bed.in_time("the salvage", script.salvage(&third, Some(node))).await;
+            let remedy = bed.await_remedy(&third, &codes::data::GROUP_DIVERGED, 1).await;
+            bed.follow(&third, remedy, &[("NODE", intact.name.as_str())]).await;
         }
         script.audit().await;
         drop(disruption);

@@ -3,7 +3,7 @@
 //! The simulator has no HTTP server. Each command therefore makes the one call of the control plane that its route makes,
 //! and has no logic of its own.
 
-use ashlar_control::service::ControlHandle;
+use ashlar_control::service::{ControlHandle, Scope, plan_salvage};
 use ashlar_state::{Action, ApiError, ApiErrorKind, Name, VolumeName};
 
 /// Runs the command that consists of `words`, starting with `ashlar`.
@@ -58,6 +58,15 @@ pub(super) async fn run(control: &ControlHandle, words: &[String]) -> Result<(),
                 failure_domain: None,
             };
             control.submit(action).await.map(drop)
+        }
+        ["group", "salvage", group] | ["group", "salvage", group, "--keep", _] => {
+            let group = Name::parse(group).expect("the remedy names a group");
+            let live = control.live(&state, Scope::All).await;
+            let (_, actions) = plan_salvage(&state, &live, &group, words.get(5).copied().map(node_id))?;
+            for action in actions {
+                control.submit(action).await?;
+            }
+            Ok(())
         }
         ["volume", "flatten", volume] => {
             let volume = VolumeName::parse(volume).expect("the remedy names a volume");

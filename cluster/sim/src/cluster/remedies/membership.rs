@@ -145,10 +145,14 @@ pub fn partitions(test: &str, seed: u64) -> Measured {
         let bed = &script.bed;
         let observer = script.arrange(Victim::Replica).await;
         let gateways = &bed.machines[3..];
-        bed.control.set_path_down(observer.id, gateways[0].id, None, true);
-        let remedy = bed.await_remedy(&observer, &codes::cluster::NODE_UNRESPONSIVE, 1).await;
-        bed.control.set_path_down(observer.id, gateways[0].id, None, false);
-        bed.follow(&observer, remedy, &[]).await;
+        // The connections survive the first outage. The second outlasts their timeouts, and the backoff of new ones.
+        for outage in [0, 180].map(Duration::from_secs) {
+            bed.control.set_path_down(observer.id, gateways[0].id, None, true);
+            bed.sleep(outage).await;
+            let remedy = bed.await_remedy(&observer, &codes::cluster::NODE_UNRESPONSIVE, 1).await;
+            bed.control.set_path_down(observer.id, gateways[0].id, None, false);
+            bed.follow(&observer, remedy, &[]).await;
+        }
 
         bed.set_cut(gateways, Some(Cut::Both));
         let remedy = bed.await_remedy(&observer, &codes::cluster::MANY_NODES_DOWN, 1).await;

@@ -26,7 +26,7 @@ const CANDIDATES_MAX: usize = 64;
 /// Changes no chunk.
 ///
 /// # Errors
-/// [`LaneError::Unavailable`] if the stores that respond may lack acknowledged writes. Otherwise as for a recovery.
+/// [`LaneError::Incomplete`] if the stores that respond may lack acknowledged writes. Otherwise as for a recovery.
 pub(super) async fn resolve_doubt<E: Env, C: Chunks>(
     env: &E,
     stores: &Stores<C>,
@@ -53,8 +53,8 @@ pub(super) async fn resolve_doubt<E: Env, C: Chunks>(
         }
         // Otherwise it would lose more than the operator has accepted.
         Doubt::Salvaged(accepted) if !accepted.and(segments.all()).without(segments.visible()).is_empty() => {
-            let cause = "a replica that its salvage needs does not respond; to do without it, repeat `ashlar group salvage`";
-            Err(LaneError::Unavailable(cause.to_owned()))
+            let cause = "a replica that its salvage needs does not respond";
+            Err(LaneError::Incomplete(cause.to_owned()))
         }
         _ => Ok(()),
     };
@@ -83,9 +83,9 @@ async fn check_answers<C: Chunks>(
     if answers >= needed {
         return Ok(());
     }
-    Err(LaneError::Unavailable(format!(
+    Err(LaneError::Incomplete(format!(
         "since the recovery, {answers} of its {all} replicas have answered with all their devices, and it takes {needed} \
-         to find its latest writes. If the others are lost for good, `ashlar group salvage` continues without them"
+         to find its latest writes"
     )))
 }
 
@@ -108,9 +108,13 @@ async fn choose_checkpoint<C: Chunks>(
             Err(LaneError::Corrupt(_)) if !candidates.is_empty() => break,
             Err(LaneError::Corrupt(_)) if known.is_none() => return Ok(None),
             Err(LaneError::Corrupt(_)) if !are_binding => {
-                let cause = "the replicas that its salvage has accepted have no state of it. Bring back another and repeat \
-                             `ashlar group salvage`, or delete its volumes";
-                return Err(LaneError::Unavailable(cause.to_owned()));
+                if segments.all().without(segments.visible()).is_empty()
+                    && segments.recovery_inventory() != Inventory::Partial
+                {
+                    return Err(LaneError::Lost);
+                }
+                let cause = "the replicas that its salvage has accepted have no state of it";
+                return Err(LaneError::Incomplete(cause.to_owned()));
             }
             Err(error) => return Err(error),
         };
@@ -122,9 +126,7 @@ async fn choose_checkpoint<C: Chunks>(
                 "found checkpoint {}, but checkpoint {} was committed",
                 record.sequence, known.sequence
             );
-            return Err(LaneError::Unavailable(format!(
-                "{cause}; `ashlar group salvage` accepts the older one"
-            )));
+            return Err(LaneError::Incomplete(cause));
         }
         let log = derive_log(segments, coordinator, record.position, are_binding).await?;
         let is_complete = count_missing(segments, &record) <= record.lost.into();
@@ -140,9 +142,8 @@ async fn choose_checkpoint<C: Chunks>(
     let best = candidates.into_iter().min_by_key(|(is_complete, _, log)| Reverse((log.tip(), *is_complete)));
     let (_, checkpoint, log) = best.expect("the search has found a checkpoint");
     match log.defect {
-        Some(RecoverError::Missing { segment }) if are_binding => Err(LaneError::Unavailable(format!(
-            "its log continues in segment {}, which no reachable replica has; `ashlar group salvage` accepts an earlier \
-             state",
+        Some(RecoverError::Missing { segment }) if are_binding => Err(LaneError::Incomplete(format!(
+            "its log continues in segment {}, which no reachable replica has",
             segment.0
         ))),
         Some(defect) if are_binding => Err(defect.into()),

@@ -242,7 +242,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// [`LaneError::Unavailable`] if a missing device may hold data that no present device has, or if the
     /// coordinator cannot commit. [`LaneError::Corrupt`] if there is no valid checkpoint, or if the log or a map page
-    /// is unreadable. Otherwise any error from the stores. Data in checkpoints and in the log is left unchanged.
+    /// is unreadable. [`LaneError::Incomplete`] if the stores lack the committed checkpoint. Otherwise any error from
+    /// the stores. Data in checkpoints and in the log is left unchanged.
     pub async fn open_with(
         env: E,
         stores: impl Into<Stores<C>>,
@@ -329,7 +330,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             match opened {
                 Err(error) if attempts == TAKEOVERS_MAX => return Err(error),
                 // The lane needs a store that may only be slow.
-                Err(LaneError::Unavailable(_)) if listings.has_timed_out && !is_patient => {
+                Err(LaneError::Unavailable(_) | LaneError::Incomplete(_))
+                    if listings.has_timed_out && !is_patient =>
+                {
                     fencing.log.fence_timeout = config.log.response_timeout;
                 }
                 Err(
@@ -364,6 +367,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             Err(LaneError::Corrupt(what)) if is_partial() => Err(LaneError::Unavailable(format!(
                 "the group cannot be recovered from the devices that are present ({what})"
             ))),
+            Err(LaneError::Incomplete(what)) if is_partial() => Err(LaneError::Unavailable(what)),
             Err(LaneError::Store(StoreError::NotFound)) if is_partial() => Err(unreachable_segments(1)),
             recovered => recovered,
         }
@@ -384,7 +388,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let may_fall_back = found.is_torn && !segments.is_replicated();
         if let Some(known) = superseding.filter(|_| !may_fall_back) {
             let (found, wanted) = (record.sequence, known.sequence);
-            return Err(LaneError::Unavailable(format!(
+            return Err(LaneError::Incomplete(format!(
                 "found checkpoint {found}, but checkpoint {wanted} was committed"
             )));
         }

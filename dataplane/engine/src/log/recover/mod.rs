@@ -86,16 +86,13 @@ pub enum RecoverError {
         fence: u64,
     },
     /// No reachable store has a valid replica of the segment.
-    #[error("no available device has segment {segment:?}. Reconnect the missing devices")]
+    #[error("no available device has segment {segment:?}")]
     Missing {
         /// The segment.
         segment: SegmentId,
     },
     /// On every replica, the valid records stop before the end of the segment.
-    #[error(
-        "segment {segment:?} is corrupt at byte {at} of {length} on every available replica. \
-         Reconnect any missing replica, or see `ashlar group salvage --dry-run`"
-    )]
+    #[error("segment {segment:?} is corrupt at byte {at} of {length} on every available replica")]
     Corrupt {
         /// The segment.
         segment: SegmentId,
@@ -105,7 +102,7 @@ pub enum RecoverError {
         length: u32,
     },
     /// Records that were read earlier in this recovery have become unreadable, or no replica could be read.
-    #[error("a store failed while segment {segment:?} was being recovered; try again")]
+    #[error("a store failed while segment {segment:?} was being recovered")]
     Interrupted {
         /// The segment.
         segment: SegmentId,

@@ -28,21 +28,24 @@ pub(super) fn master_key_findings(state: &State) -> Vec<Finding> {
 
 fn key_source_finding(state: &State, node: &Node) -> Option<Finding> {
     let keys = state.master_keys();
-    let cause = master_key_problem(state, node).map(|problem| format!("Node {} {problem}.", node.name));
+    let name = &node.name;
+    let problem = master_key_problem(state, node).map(|problem| format!("the node {problem}"));
     if keys.used().into_iter().all(|key| keys.has_key(node.node_id, Some(key))) {
-        return Some(Finding::new(&security::MASTER_KEY_SOURCE_FAULTY, &node.name, cause?));
+        let cause = format!("Node {name} would lack a master key after a restart.");
+        return Some(Finding::new(&security::MASTER_KEY_SOURCE_FAULTY, name, cause).detail(problem?));
     }
     let owned = state.catalog().groups_of(node.node_id);
     let locked: Vec<_> = owned
         .filter(|(name, group)| !keys.can_open(group.owner, group) && state.catalog().has_log_volume(name))
         .map(|(name, _)| name)
         .collect();
+    let mut finding =
+        Finding::new(&security::MASTER_KEY_MISSING, name, format!("Node {name} lacks a master key."));
     if locked.is_empty() {
-        return Some(Finding::new(&security::MASTER_KEY_MISSING, &node.name, cause?));
+        return Some(finding.detail(problem?));
     }
     // A node that is no gateway needs a key source only because it owns these groups.
-    let cause = cause.unwrap_or_else(|| format!("Node {} has no master key.", node.name));
-    let finding = Finding::new(&security::MASTER_KEY_MISSING, &node.name, cause);
+    finding.detail = problem;
     Some(
         finding
             .at_least(Severity::Unavailable)

@@ -49,11 +49,8 @@ pub(in crate::service) fn recovery_findings(state: &State) -> Vec<Finding> {
     }
     for (node, problem) in state.passed_over_disks() {
         let name = membership.node_name(node);
-        findings.push(Finding::new(
-            &protection::RECOVERY_DISK_PASSED_OVER,
-            &name,
-            format!("On node {name}, {problem}."),
-        ));
+        let cause = format!("The recovery cannot use a disk of node {name}.");
+        findings.push(Finding::new(&protection::RECOVERY_DISK_PASSED_OVER, &name, cause).detail(problem));
     }
     findings
 }
