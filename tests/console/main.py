@@ -436,7 +436,7 @@ class Cases(User):
             self.perform("Mirror a group", group="vm", interval="3600")
             self.perform(("db", "Change interval"), interval="3600")
             assert self.cluster.api("GET", "mirrors/db")["interval_ms"] == 3_600_000
-            assert self.cluster.names("groups", "without_copy=true") == []
+            wait("the first transfer", lambda: self.cluster.names("groups", "without_copy=true") == [])
             self.page.see(named("Paired clusters") + " tr:has(.good)", "west")
             wait(
                 "the lags",
