@@ -135,6 +135,13 @@ fn api_name(device: &str) -> Result<String, CliError> {
     }
 }
 
+/// Prints the `warning` of a reply, unless the output is the reply itself.
+fn warn(warning: Option<&str>, global: &Global) {
+    if let Some(warning) = warning.filter(|_| !matches!(global.output, output::Format::Json)) {
+        output::print_stderr(&output::printable(format!("warning: {warning}")));
+    }
+}
+
 impl Selector {
     fn find(&self, client: &Client) -> Result<DeviceView, CliError> {
         Ok(client.device_on(&api_name(&self.device)?, self.node.as_deref())?)
@@ -156,6 +163,7 @@ impl Add {
             node: self.node,
         };
         let device = global.client().add_device(&request)?;
+        warn(device.warning.as_deref(), global);
         output::show(global.output, &device, |device| {
             format!("added {}: {}", device.path, Bytes::new(device.size_bytes).rounded())
         })
@@ -176,6 +184,7 @@ impl Replace {
         };
         let plan = client.replace_device(&api_name(&self.old)?, &request)?;
         client.forget_changes();
+        warn(plan.warning.as_deref(), global);
         if self.dry_run {
             return output::show(global.output, &plan, |plan| {
                 output::printable(format!("{} {}", describe_replacement(plan), plan.loss.summary))

@@ -100,6 +100,9 @@ pub struct ReplacementView {
     pub old_path: String,
     /// Path of the new disk.
     pub new_path: String,
+    /// Why the new disk is unfit for data that must last; usually absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     /// How the old device leaves the pool.
     pub method: RemovalMethod,
     /// The data that is lost with the old device.

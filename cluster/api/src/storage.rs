@@ -120,6 +120,9 @@ pub struct DeviceView {
     /// Why the device failed or is currently unusable; absent if it is healthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
+    /// Why the disk is unfit for data that must last. Only in the reply to the request that has added it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     /// The drain operation, while the device is being drained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<u64>,

@@ -3,7 +3,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use ashlar_control::service::PathKind;
 use ashlar_runtime::{PCI_PREFIX, PciPath};
+
+/// The types that statfs(2) reports for tmpfs and ramfs. A devtmpfs has one of them.
+const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Returns the full form of `path` if it names an NVMe namespace by its PCI address.
 fn pci(path: &Path) -> Option<io::Result<PathBuf>> {
@@ -39,6 +43,26 @@ pub(super) fn canonical(path: &Path) -> io::Result<PathBuf> {
 pub(super) fn resolve(path: &str) -> String {
     let resolved = canonical(Path::new(path)).ok().and_then(|path| path.into_os_string().into_string().ok());
     resolved.unwrap_or_else(|| path.to_owned())
+}
+
+/// Returns how suitable `path` is for a new device. Blocks.
+pub(super) fn kind(path: &Path) -> PathKind {
+    let path = resolve_existing(path).components().collect::<PathBuf>();
+    match std::fs::metadata(&path) {
+        Ok(found) if found.is_dir() => return PathKind::Directory,
+        Ok(found) if !found.is_file() => return PathKind::Ordinary,
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return PathKind::Ordinary,
+        _ => {}
+    }
+    let file_system = path.ancestors().find_map(|part| rustix::fs::statfs(part).ok());
+    if !file_system.is_some_and(|it| MEMORY_FILE_SYSTEMS.contains(&(it.f_type as u32))) {
+        PathKind::Ordinary
+    } else if path.starts_with("/dev") && !path.starts_with("/dev/shm") {
+        // The path decides, because the /dev of a container is a plain tmpfs.
+        PathKind::NoSuchDisk
+    } else {
+        PathKind::InMemory
+    }
 }
 
 /// Returns the mount point above `path` that `/etc/fstab` lists and that is not mounted yet, if there is one.

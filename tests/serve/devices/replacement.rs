@@ -112,6 +112,28 @@ fn a_healthy_disk_is_replaced_and_stays_out() {
 }
 
 #[test]
+fn a_mistyped_disk_does_not_become_a_file_in_memory() {
+    let dir = NodeDir::new();
+    let old = dir.path("old");
+    configure(&dir, &[&old]);
+    let node = dir.start();
+    let typo = format!("/dev/ashlar-typo-{}", node.id());
+    let memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let file = memory.path().join("disk");
+    for command in [&["device", "replace", text(&old), "--dry-run"][..], &["device", "add"]] {
+        for size in [&[][..], &["--size", "1GiB"]] {
+            let (code, output) = node.cli(&[command, &[typo.as_str()], size].concat());
+            assert!(fs::remove_file(&typo).is_err(), "a file was created: {output}");
+            assert!(code != 0 && output.contains("lsblk") && !output.contains("--size"), "{output}");
+        }
+        assert_rejected(&node, &[command, &[text(memory.path())]].concat(), "is a directory");
+        let output = node.cli_command().args(command).args([text(&file), "--size", "1GiB"]).output().unwrap();
+        let has_warned = String::from_utf8_lossy(&output.stderr).contains("is in memory");
+        assert!(output.status.success() && has_warned, "{output:?}");
+    }
+}
+
+#[test]
 fn a_failed_disk_that_is_still_open_is_replaced_at_its_own_path() {
     let dir = NodeDir::new();
     let path = dir.path("disk");

@@ -14,8 +14,8 @@ use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::{operations, report};
 use ashlar_api::{
-    AddDeviceRequest, DataLossView, DeviceList, DeviceRemovalView, DeviceView, ErrorBody, OperationView,
-    ReopenDeviceRequest, ReplaceDeviceRequest, ReplacementView,
+    AddDeviceRequest, DataLossView, DeviceBackend, DeviceList, DeviceRemovalView, DeviceView, ErrorBody,
+    OperationView, ReopenDeviceRequest, ReplaceDeviceRequest, ReplacementView,
 };
 use ashlar_control::service::{ControlHandle, Scope, device_view, find_device};
 use ashlar_state::{ApiError, Device};
@@ -101,7 +101,11 @@ async fn add(
     let (id, state) = control.add_requested_device(node, request).await?;
     let live = report(&control, &state, Scope::NONE).await;
     let device = state.devices().all().get(&id).expect("the command's resulting state contains the device");
-    Ok((StatusCode::CREATED, Json(device_view(&state, &live, device))))
+    let mut view = device_view(&state, &live, device);
+    if view.backend == Some(DeviceBackend::File) {
+        view.warning = control.device_file_warning(device).await;
+    }
+    Ok((StatusCode::CREATED, Json(view)))
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]

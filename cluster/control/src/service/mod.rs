@@ -72,7 +72,7 @@ pub use salvage::plan_salvage;
 pub use space::last_known_usable_bytes;
 pub use startup::{NodeConfig, Startup};
 pub use storage::devices::{
-    DeviceFault, DeviceFaultKind, DeviceSurvey, DiskSurvey, LiveRedundancy, Presence,
+    DeviceFault, DeviceFaultKind, DeviceSurvey, DiskSurvey, LiveRedundancy, PathKind, Presence,
 };
 pub use storage::faults::{DataFault, DataFaultKind};
 pub use storage::transfer::{ChangesQuery, ImportWrite, SnapshotRead};

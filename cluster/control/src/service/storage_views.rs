@@ -18,6 +18,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
         io: live.storage.device_io.get(&device.id).copied(),
         state: device.state,
         added_ms: device.added_ms,
+        warning: None,
         space: live.storage.devices.get(&device.id).copied().unwrap_or_default(),
         last_known: live.last_known.as_ref().and_then(|last| last.device(&live.storage, device)),
         backend: selected.map(|selected| selected.backend),

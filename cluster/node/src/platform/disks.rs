@@ -9,6 +9,7 @@ use std::io;
 use std::path::PathBuf;
 
 use ashlar_api::SelectedBackend;
+use ashlar_control::service::PathKind;
 use ashlar_env::ipc::Ipc;
 use ashlar_env::{Disk, DiskInfo, Env};
 use ashlar_state::{ApiErrorKind, DiskIdentity, Reason};
@@ -90,6 +91,11 @@ pub trait DiskAccess {
     /// Returns true if the NVMe controller at the PCI path is present and bound to the userspace driver.
     fn is_controller_bound(&self, _path: &str) -> impl Future<Output = bool> {
         async { false }
+    }
+
+    /// Returns how suitable the path of a file or a block device is for a new device.
+    fn path_kind(&self, _path: &str) -> impl Future<Output = PathKind> {
+        async { PathKind::Ordinary }
     }
 
     /// Returns the mount point above the path that is configured but not mounted yet, if there is one.

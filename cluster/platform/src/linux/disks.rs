@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use ashlar_api::{DeviceBackend, SelectedBackend};
 use ashlar_config::Device as ConfiguredDevice;
+use ashlar_control::service::PathKind;
 use ashlar_env::DiskInfo;
 use ashlar_node::platform::{DiskAccess, DiskMetadata, OpenDisk, OpenError, OpenErrorKind, OpenMode};
 use ashlar_runtime::{
@@ -122,6 +123,10 @@ impl DiskAccess for Linux {
     async fn is_controller_bound(&self, path: &str) -> bool {
         let Ok(PciPath { address, .. }) = path.parse() else { return false };
         run_blocking(move || Sysfs::default().driver(address).as_deref() == Some("vfio-pci")).await
+    }
+
+    async fn path_kind(&self, path: &str) -> PathKind {
+        with_path(path, paths::kind).await
     }
 
     async fn pending_mount(&self, path: &str) -> Option<String> {

@@ -129,6 +129,7 @@ impl ControlHandle {
             .hint("repeat the command once `ashlar operation list` shows that the drain has ended"));
         }
         if !is_added {
+            disk.kind.check(&disk.path)?;
             check_size(&live, old, method, &disk, request.size_bytes)?;
         }
         let view = ReplacementView {
@@ -138,6 +139,7 @@ impl ControlHandle {
             method,
             loss,
             erasure: (request.force && !is_added).then(|| erasure_loss(&state, old.node, &disk, &contents)),
+            warning: disk.kind.warning(&disk.path),
             new_path: disk.path,
             operation: None,
         };
@@ -254,6 +256,12 @@ impl ControlHandle {
         self.submit(Action::ReopenDevice { device: device.id, clear_failure: true }).await.map(drop)
     }
 
+    /// Returns the warning for the operator who has added the file of `device`, if one is due.
+    pub async fn device_file_warning(&self, device: &Device) -> Option<String> {
+        let (disk, _) = self.survey_disk(device.node, &device.path).await.ok()?;
+        disk.kind.warning(&disk.path)
+    }
+
     pub(super) async fn survey_device(&self, device: &Device) -> Result<DeviceSurvey, Reason> {
         match self.ask(device.node, Request::SurveyDevice { device: device.id }).await? {
             Response::DeviceSurvey(survey) => Ok(survey),
@@ -294,6 +302,7 @@ fn completed(state: &State, name: &str, new: &Device) -> Option<Plan> {
         method: RemovalMethod::None,
         loss: no_loss(),
         erasure: None,
+        warning: None,
         operation: None,
     };
     (!state.devices().all().contains_key(&old.id)).then_some(Plan { node: new.node, is_added: true, view })

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use ashlar_state::{DiskIdentity, GroupId};
+use ashlar_state::{ApiErrorKind, DiskIdentity, GroupId, Reason};
 
 /// The ways in which a device can be unusable. Each has its own remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +75,42 @@ pub struct DeviceSurvey {
     pub is_undrainable: bool,
 }
 
+/// How suitable a path is for a new device.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PathKind {
+    /// A disk, or the place of a file on persistent storage.
+    #[default]
+    Ordinary,
+    /// A directory.
+    Directory,
+    /// A name in `/dev` that no disk has, such as a mistyped one. A file there would be in memory.
+    NoSuchDisk,
+    /// The place of a file on another file system in memory, which suits tests and benchmarks.
+    InMemory,
+}
+
+impl PathKind {
+    /// Checks that `path`, which is of this kind, can become a device.
+    ///
+    /// # Errors
+    /// If it cannot.
+    pub fn check(self, path: &str) -> Result<(), Reason> {
+        match self {
+            Self::Ordinary | Self::InMemory => Ok(()),
+            Self::Directory => Err(Reason::new(ApiErrorKind::Invalid, format!("{path} is a directory"))
+                .hint("name a disk or a file")),
+            Self::NoSuchDisk => Err(Reason::new(ApiErrorKind::NotFound, format!("the disk {path} does not exist"))
+                .hint("check the name with `lsblk` on the node. A file in /dev cannot be a device, because a reboot deletes it")),
+        }
+    }
+
+    /// Returns the warning for an operator who makes `path` a device, if one is due.
+    pub fn warning(self, path: &str) -> Option<String> {
+        (self == Self::InMemory)
+            .then(|| format!("{path} is in memory, so a reboot of its node erases all data on it."))
+    }
+}
+
 /// What a node finds at a path, apart from the contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskSurvey {
@@ -82,6 +118,8 @@ pub struct DiskSurvey {
     pub path: String,
     /// True if nothing is at the path.
     pub is_absent: bool,
+    /// How suitable the path is for a new device.
+    pub kind: PathKind,
     /// The size of the disk, if that is known.
     pub size_bytes: Option<u64>,
     /// How the disk is recognised.

@@ -31,7 +31,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_api::{DeviceBackend, SelectedBackend};
-use ashlar_control::service::{DiskContents, DiskSurvey};
+use ashlar_control::service::{DiskContents, DiskSurvey, PathKind};
 use ashlar_env::{Clock, Instant};
 use ashlar_state::{ApiErrorKind, Device, NewDevice, Reason, State, Volume, is_same_disk};
 use uuid::Uuid;
@@ -104,6 +104,7 @@ impl<P: Platform> Disks<P> {
             .normalize_path(&new.path)
             .map_err(|error| Reason::new(ApiErrorKind::NotFound, format!("{}: {error}", new.path)))?;
         let path = &new.path;
+        self.path_kind(path).await.ok_or_else(|| unresponsive(path))?.check(path)?;
         let exists = is_pci_path(path) || {
             let exists = self.with_timeout(self.platform.exists(path)).await;
             exists.ok_or_else(|| unresponsive(path))?.unwrap_or(false)
@@ -127,6 +128,14 @@ impl<P: Platform> Disks<P> {
         new.size_bytes = Some(disk.info().size_bytes);
         new.identity = disk.identity().await;
         Ok((disk, !exists))
+    }
+
+    /// Returns how suitable `path` is for a new device, or `None` after a timeout.
+    async fn path_kind(&self, path: &str) -> Option<PathKind> {
+        if is_pci_path(path) {
+            return Some(PathKind::Ordinary);
+        }
+        self.with_timeout(self.platform.path_kind(path)).await
     }
 
     /// Removes a file that [`Self::open_new_device`] created.
@@ -340,7 +349,8 @@ impl<P: Platform> Disks<P> {
         let is_absent = matches!(&found, Some(Err(error)) if error.kind() == io::ErrorKind::NotFound);
         let (size_bytes, identity) =
             found.and_then(Result::ok).map(|disk| (disk.size_bytes, disk.identity)).unzip();
-        DiskSurvey { path, is_absent, size_bytes, identity: identity.unwrap_or_default() }
+        let kind = self.path_kind(&path).await.unwrap_or_default();
+        DiskSurvey { path, is_absent, kind, size_bytes, identity: identity.unwrap_or_default() }
     }
 
     /// Returns the backend of each open disk, by the id of its device or volume.
