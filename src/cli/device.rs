@@ -199,7 +199,11 @@ impl Replace {
         request.dry_run = false;
         let replaced = client.replace_device(&plan.old_id.to_string(), &request)?;
         if let Some(drain) = replaced.operation.filter(|_| self.watch) {
-            return operation::wait_or_show(client.operation(drain)?, true, global);
+            operation::wait_or_show(client.operation(drain)?, true, global)?;
+            if !matches!(global.output, output::Format::Json) {
+                output::print_stderr("the old disk can be unplugged");
+            }
+            return Ok(());
         }
         output::show(
             global.output,

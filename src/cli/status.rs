@@ -91,9 +91,11 @@ fn progress(rebuild: &RebuildView) -> String {
     let mut parts = vec![format!("[{:20}] {percent} % of {total}", "=".repeat(percent / 5))];
     parts.extend(rebuild.remaining_ms.map(|ms| format!("{} left", age(ms))));
     if rebuild.groups > 0 {
-        parts.push(format!("{} ({})", count(rebuild.groups, "group"), rebuild.causes.join(", ")));
+        parts.push(count(rebuild.groups, "group"));
     }
-    parts.join(", ")
+    let mut text = parts.join(", ");
+    text.extend((!rebuild.causes.is_empty()).then(|| format!(" ({})", rebuild.causes.join(", "))));
+    text
 }
 
 fn table(status: &StatusView) -> String {
@@ -227,7 +229,7 @@ mod tests {
         let view =
             RebuildView { causes, groups: 3, done_bytes: 1 << 30, total_bytes, remaining_ms: Some(90_000) };
         assert_eq!(progress(&view), "[=====               ] 25 % of 4 GiB, 1 min 30 s left, 3 groups (heal)");
-        let empty = RebuildView { groups: 0, done_bytes: 0, total_bytes: 0, remaining_ms: None, ..view };
-        assert_eq!(progress(&empty), "[                    ] 0 % of 0 B");
+        let empty = RebuildView { groups: 1, ..RebuildView::default() };
+        assert_eq!(progress(&empty), "[                    ] 0 % of 0 B, 1 group");
     }
 }

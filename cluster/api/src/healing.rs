@@ -52,9 +52,9 @@ pub struct PinGroupRequest {
 }
 
 /// The progress of all rebuilds and moves of replicas.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RebuildView {
-    /// Why data is copied: `catch-up` of replicas that stay on their nodes, or the causes of the moves.
+    /// Why data is copied: `catch-up` of replicas that stay on their nodes, `device drain`, or the causes of the moves.
     pub causes: Vec<String>,
     /// Number of groups that are being rebuilt or moved.
     pub groups: u64,

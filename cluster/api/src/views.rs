@@ -75,7 +75,7 @@ pub struct StatusView {
     /// Scrub progress over all groups; absent if scrubbing is disabled or there is nothing to scrub.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubView>,
-    /// Progress of the rebuilds and moves of replicas; absent if there are none.
+    /// Progress of the rebuilds, the moves of replicas and the drains of devices; absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebuild: Option<RebuildView>,
     /// The nodes whose loss alone would make data unavailable, with one line for each reason. They do not affect
@@ -98,9 +98,12 @@ impl StatusView {
     }
 
     /// Returns true if the cluster is healthy, every group has its full redundancy, and no data is left to move.
-    /// `ashlar status --watch` waits for this, after which an operator may stop the next node.
+    /// `ashlar status --watch` waits for this, after which an operator may stop the next node or unplug a drained disk.
     pub fn is_settled(&self) -> bool {
-        self.health == Health::Ok && self.has_full_redundancy && self.rebuild.is_none()
+        self.health == Health::Ok
+            && self.has_full_redundancy
+            && self.rebuild.is_none()
+            && !self.findings.iter().any(|it| it.is(&crate::codes::devices::DEVICE_NOT_DRAINED))
     }
 }
 

@@ -156,6 +156,9 @@ impl Devices {
     /// Adds a device that [`Self::check_new`] has accepted. It replaces the record of a removed one at its path.
     pub(crate) fn add(&mut self, node: NodeId, new: &NewDevice, size_bytes: u64, time_ms: u64) -> Event {
         let replaces = new.replaces.map(|id| ReplacedDevice { id, path: self.devices[&id].path.clone() });
+        if let Some(old) = new.replaces {
+            self.mark(old, |old| old.is_leaving = true);
+        }
         if let Some(old) = replaces.as_ref().filter(|old| is_same_disk(&old.path, &new.path)) {
             self.mark(old.id, |old| old.displaced |= old.is_open());
         }
@@ -177,6 +180,7 @@ impl Devices {
             former_paths: Vec::new(),
             is_abandoned: false,
             is_ahead: false,
+            is_leaving: false,
             replaces,
         };
         self.insert(device);
@@ -188,6 +192,7 @@ impl Devices {
         self.update(id, |device| {
             assert!(matches!(device.state, DeviceState::Active | DeviceState::Failed));
             device.state = DeviceState::Draining;
+            device.is_leaving = true;
         });
     }
 
@@ -243,10 +248,13 @@ impl Devices {
         Ok(vec![Event::DeviceLost { device: id }])
     }
 
-    /// Brings a device back online. With `clear_failure`, a failed device becomes active.
+    /// Brings a device back online. With `clear_failure`, a failed device becomes active, and an active one stops leaving.
     pub(crate) fn reopen(&mut self, id: Uuid, clear_failure: bool) -> Outcome {
         if !self.find(id)?.is_open() {
             return Err(Reason::new(ApiErrorKind::Conflict, "it was removed and contains no data"));
+        }
+        if clear_failure && self.devices[&id].state == DeviceState::Active {
+            self.mark(id, |device| device.is_leaving = false);
         }
         if clear_failure && self.devices[&id].state == DeviceState::Failed {
             self.update(id, |device| (device.state, device.failure) = (DeviceState::Active, None));

@@ -38,7 +38,7 @@ export function backgroundWork({ rebuild, scrub }) {
   const rows = [
     rebuild && {
       ...rebuild,
-      name: [`Copying ${count(rebuild.groups, "group")}`, ...rebuild.causes].join(", "),
+      name: [`Copying ${rebuild.groups ? count(rebuild.groups, "group") : "data"}`, ...rebuild.causes].join(", "),
     },
     scrub?.running && { ...scrub, name: "Scrub" },
   ];

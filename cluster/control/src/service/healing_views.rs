@@ -18,8 +18,26 @@ use ashlar_state::{
 /// The rate of a node that estimates assume without a limit, in bytes per second.
 const UNLIMITED_BANDWIDTH_BYTES: u64 = 1 << 30;
 
-/// Returns the progress of all rebuilds and moves, or `None` if there are none.
+/// Returns the progress of all rebuilds, moves and drains of devices, or `None` if there are none.
 pub(super) fn rebuild_view(state: &State, live: &Live) -> Option<RebuildView> {
+    let replicas = (state.membership().nodes().len() > 1).then(|| replica_view(state, live)).flatten();
+    // A finished copy says nothing about the groups that still wait for a node.
+    let replicas = replicas.filter(|it| it.done_bytes < it.total_bytes || live.storage.degraded.is_empty());
+    let mut drains = state.operations().running().filter(|it| it.kind.drained_device().is_some()).peekable();
+    if drains.peek().is_none() {
+        return replicas;
+    }
+    let mut view = RebuildView { remaining_ms: None, ..replicas.unwrap_or_default() };
+    view.causes.push("device drain".to_owned());
+    for progress in drains.filter_map(|drain| live.storage.operations.get(&drain.id)) {
+        view.done_bytes = view.done_bytes.saturating_add(progress.done_bytes);
+        view.total_bytes = view.total_bytes.saturating_add(progress.total_bytes);
+    }
+    Some(view)
+}
+
+/// Returns the progress of the rebuilds and moves of replicas, or `None` if there are none.
+fn replica_view(state: &State, live: &Live) -> Option<RebuildView> {
     let leader = live.healing.as_ref();
     let mut groups: BTreeSet<_> = live.storage.rebuilds.keys().copied().collect();
     let (mut causes, mut left_bytes) = (Vec::new(), 0);

@@ -52,6 +52,7 @@ fn add_sets_every_field() {
         former_paths: Vec::new(),
         is_abandoned: false,
         is_ahead: false,
+        is_leaving: false,
     };
     assert_eq!(state.device_at("/dev/x"), Some(&expected));
     assert_eq!(state.active_devices().count(), 1);

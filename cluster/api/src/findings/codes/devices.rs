@@ -49,6 +49,14 @@ definitions! {
             list the disks in the configuration, and start `ashlar serve` with --recover." [],
     remedy "To delete the groups that only the device's state lists, start its node once with --drop-newer." [];
 
+    DEVICE_NOT_DRAINED = "device_not_drained", Warning, Device,
+    "The removal or the replacement of a device was interrupted, or its drain has failed. The device is still in use, so \
+     its disk must stay connected. If the disk cannot be read, `ashlar device remove --force` says which data would be \
+     lost without the disk.",
+    remedy "Leave the disk connected. Fix what has stopped the drain, and drain the device again."
+        ["ashlar device remove {device}"],
+    remedy "To keep the device instead, return it to service." ["ashlar device reopen {device}"];
+
     DEVICE_NOT_ADDED = "device_not_added", Warning, Node,
     "A node has not added a disk that its configuration lists. The disk is absent, holds data, or may belong to another \
      device or volume. The node has not modified the disk. `ashlar device add` can add a disk that the node does not \

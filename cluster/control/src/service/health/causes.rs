@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::dependencies::dependents_finding;
-use super::devices::device_finding;
+use super::devices::{device_finding, undrained_finding};
 use super::groups::{
     closed_volume_finding, decision_finding, degraded_finding, outage_finding, undersized_finding,
 };
@@ -255,6 +255,9 @@ impl<'a> Faults<'a> {
             let devices = || state.devices().of_node(node).filter(|device| device.is_open());
             // The report does not tell which device of a node has the data of a group, so the first claims all.
             let mut is_claimed = is_node_down(state, live, node);
+            if !is_claimed {
+                self.findings.extend(devices().filter_map(|device| undrained_finding(state, live, device)));
+            }
             for finding in devices().filter_map(|device| device_finding(state, live, device)) {
                 let consequences =
                     if is_claimed { Consequences::default() } else { self.claim(&[node], true) };

@@ -1,9 +1,9 @@
-//! The finding about a device that cannot be used.
+//! The findings about a device that cannot be used, or has not left its pool.
 
 use super::listing;
 use crate::service::{DeviceFaultKind, Live};
 use ashlar_api::{Finding, codes};
-use ashlar_state::{Device, State};
+use ashlar_state::{Device, DeviceState, State};
 
 /// Returns the finding about `device`, if it has a fault of its own. The caller adds the consequences for groups.
 pub(in crate::service) fn device_finding(state: &State, live: &Live, device: &Device) -> Option<Finding> {
@@ -33,4 +33,20 @@ pub(in crate::service) fn device_finding(state: &State, live: &Live, device: &De
         "Node {node} takes no writes for {}, because the device may have writes that the other replicas lack.",
         listing("group", &unchecked)
     )))
+}
+
+/// Returns a finding if `device` works and is to leave its pool, but no drain is running.
+pub(super) fn undrained_finding(state: &State, live: &Live, device: &Device) -> Option<Finding> {
+    if !device.is_leaving
+        || device.state != DeviceState::Active
+        || live.storage.faults.contains_key(&device.id)
+    {
+        return None;
+    }
+    let node = state.membership().node_name(device.node);
+    let cause = format!("Device {} of node {node} was not drained, and is still in use.", device.path);
+    let mut finding = Finding::new(&codes::devices::DEVICE_NOT_DRAINED, device.id, cause);
+    let drain = state.operations().all().values().rfind(|it| it.kind.drained_device() == Some(device.id));
+    finding.detail = drain.and_then(|drain| drain.failure()).map(str::to_owned);
+    Some(finding)
 }

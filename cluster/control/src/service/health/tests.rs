@@ -177,6 +177,34 @@ fn the_cluster_settles_only_once_every_owner_has_reported_and_the_state_agrees()
 }
 
 #[test]
+fn the_cluster_does_not_settle_during_any_step_of_a_replacement() {
+    let mut state = storage_cluster_of(1);
+    let live = Live::default();
+    let device = state.devices().of_node(N1).next().unwrap().id;
+    assert!(status(&state, &live).is_settled());
+    perform(&mut state, N1, Action::AddDevice(NewDevice { replaces: Some(device), ..device_on(N1, "/new") }));
+    for failure in [Some("no space".to_owned()), None] {
+        assert!(!status(&state, &live).is_settled());
+        perform(&mut state, N1, Action::DrainDevice { device });
+        assert!(!status(&state, &live).is_settled());
+        let operation = state.operations().running().next().unwrap().id;
+        perform(&mut state, N1, Action::Report(NodeReport::FinishOperation { operation, failure }));
+    }
+    assert!(status(&state, &live).is_settled());
+}
+
+#[test]
+fn a_finished_copy_is_not_shown_beside_degraded_groups() {
+    let state = cluster();
+    let healing =
+        HealingReport { elapsed_ms: Some(1000), started_bytes: 1 << 20, ..HealingReport::default() };
+    let mut live = Live { healing: Some(healing), ..Live::default() };
+    live.storage.degraded.insert(state.catalog().groups()[&name("db")].id, 1 << 20);
+    let status = status(&state, &live);
+    assert_eq!((status.health, status.rebuild), (Health::Degraded, None));
+}
+
+#[test]
 fn single_copy_is_named() {
     let mut state = storage_cluster_of(2);
     create(&mut state, N1, NewVolume { min_replicas: Some(1), ..replicated("db", 2) });

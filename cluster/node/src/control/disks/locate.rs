@@ -414,6 +414,7 @@ pub(super) mod tests {
             former_paths: Vec::new(),
             is_abandoned: false,
             is_ahead: false,
+            is_leaving: false,
             replaces: None,
         }
     }

@@ -15,6 +15,11 @@ pub(super) async fn run(control: &ControlHandle, words: &[String]) -> Result<(),
     };
     let words: Vec<_> = words.iter().map(String::as_str).collect();
     match words[1..] {
+        ["device", "remove", device] => {
+            let device = ashlar_control::service::find_device(&state, device, None)
+                .expect("the remedy names a device");
+            control.remove_device(device, false, None).await.map(drop)
+        }
         ["device", "replace", old, new] => {
             let request = ashlar_api::ReplaceDeviceRequest { path: new.into(), ..Default::default() };
             let new_id = uuid::Uuid::new_v5(&uuid::Uuid::nil(), old.as_bytes());

@@ -388,3 +388,31 @@ pub fn unreliable_disk(test: &str, seed: u64) -> Measured {
         scene.verify(path).await;
     })
 }
+
+/// Lets the drain of a replaced disk fail twice. The operator first keeps the device, and then drains it again.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn failed_drain(test: &str, seed: u64) -> Measured {
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        nodes[0].devices = 1;
+        (group.replicas, group.min_replicas, group.label) = (1, 1, Some("device"));
+    };
+    run_adjusted(test, seed, 1, Planted::default(), adjust, async move |script| {
+        let scene = Scene::new(script, Place::SingleNode).await;
+        let bed = &scene.script.bed;
+        let _disruption = bed.disrupt();
+        let path = scene.insert(Bay::Other);
+        bed.control.break_sectors(scene.disk, 0, scene.old.size_bytes);
+        scene.expect_success(scene.request(path)).await;
+        let keep = bed.await_remedy(&scene.api, &codes::devices::DEVICE_NOT_DRAINED, 2).await;
+        bed.follow(&scene.api, keep, &[]).await;
+
+        scene.expect_success(scene.request(path)).await;
+        let repeat = bed.await_remedy(&scene.api, &codes::devices::DEVICE_NOT_DRAINED, 1).await;
+        bed.control.heal_disk(scene.disk);
+        bed.follow(&scene.api, repeat, &[]).await;
+        scene.verify(path).await;
+        Duration::ZERO
+    })
+}

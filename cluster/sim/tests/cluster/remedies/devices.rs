@@ -43,6 +43,11 @@ fn the_last_current_replica_is_not_abandoned() {
 }
 
 #[test]
+fn a_failed_drain_is_taken_back_or_repeated() {
+    run_seeds(1, &[], |seed| Ok(devices::failed_drain("a_failed_drain_is", seed)?.0));
+}
+
+#[test]
 fn an_unreliable_disk_returns_until_it_is_replaced() {
     run_seeds(1, &[], |seed| Ok(devices::unreliable_disk("an_unreliable_disk", seed)?.0));
 }

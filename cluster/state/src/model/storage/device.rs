@@ -83,6 +83,9 @@ pub struct Device {
     /// True if its copy of the control state has changes that this state lacks. It is not used then.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_ahead: bool,
+    /// True if an operator has begun to remove or replace it, and has not taken that back.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_leaving: bool,
     /// The device that this one was added to replace. The replacement is complete once that device has no record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<ReplacedDevice>,
