@@ -102,6 +102,10 @@ fn a_healthy_disk_is_replaced_and_stays_out() {
     }
     node.stop();
     let node = dir.start();
+    let remedy = node.await_remedy(&codes::devices::DEVICE_ENTRY_OUTDATED, 1);
+    configure(&dir, &[&new, &dir.path("mistyped/disk")]);
+    node.signal("HUP");
+    remedy.follow(&node, &[]);
     let remedy = node.await_remedy(&codes::devices::DEVICE_NOT_ADDED, 2);
     configure(&dir, &[&new]);
     node.signal("HUP");
@@ -131,6 +135,34 @@ fn a_mistyped_disk_does_not_become_a_file_in_memory() {
         let has_warned = String::from_utf8_lossy(&output.stderr).contains("is in memory");
         assert!(output.status.success() && has_warned, "{output:?}");
     }
+}
+
+#[test]
+fn a_node_without_a_configuration_forgets_its_replaced_file() {
+    // Such a node has fixed ports, so it needs a network namespace.
+    const NAMESPACES: [&str; 4] = ["--net", "--pid", "--kill-child", "--mount-proc"];
+    const SCRIPT: &str = r#"
+        ip link set lo up
+        start() { "$0" serve & until "$0" status >/dev/null 2>&1; do sleep 0.1; done; }
+        start
+        "$0" device replace ashlar-data/disk0 new --size 1GiB --watch --yes
+        kill $!
+        wait
+        rm ashlar-data/disk0
+        start
+        "$0" status
+        test ! -e ashlar-data/disk0"#;
+    if !Command::new("unshare").args(NAMESPACES).arg("true").status().is_ok_and(|it| it.success()) {
+        assert!(std::env::var_os("ASHLAR_GATE").is_none(), "cannot create namespaces");
+        return println!("skipped: cannot create namespaces");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new("unshare");
+    command.args(NAMESPACES).args(["timeout", "120", "sh", "-ec", SCRIPT, crate::harness::binary::path()]);
+    let output = command.current_dir(&dir).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success() && !text.contains("was replaced"), "{text}");
+    assert!(text.contains("the old disk can be unplugged"), "{text}");
 }
 
 #[test]

@@ -57,6 +57,10 @@ definitions! {
         ["ashlar device remove {device}"],
     remedy "To keep the device instead, return it to service." ["ashlar device reopen {device}"];
 
+    DEVICE_ENTRY_OUTDATED = "device_entry_outdated", Warning, Node,
+    "The configuration of a node lists a disk that was replaced. The node does not add that disk again.",
+    remedy "Put the new disk into the old disk's [[device]] entry, and reload the node's configuration." [];
+
     DEVICE_NOT_ADDED = "device_not_added", Warning, Node,
     "A node has not added a disk that its configuration lists. The disk is absent, holds data, or may belong to another \
      device or volume. The node has not modified the disk. `ashlar device add` can add a disk that the node does not \

@@ -81,6 +81,13 @@ impl<P: Platform> ConfiguredDevices<P> {
         let finding = |entry: &Entry| {
             let failure = entry.failure.borrow().clone()?;
             let node = state.membership().node_name(state.local_node());
+            if let Some(new) = replacement_of(state, &entry.path) {
+                let cause = format!(
+                    "The configured device {} of node {node} was replaced by {}.",
+                    entry.path, new.path
+                );
+                return Some(Finding::new(&codes::devices::DEVICE_ENTRY_OUTDATED, node, cause));
+            }
             let cause =
                 format!("The configured device {} was not added to node {node}: {failure}.", entry.path);
             Some(Finding::new(&codes::devices::DEVICE_NOT_ADDED, node, cause))
@@ -184,10 +191,12 @@ impl<P: Platform> ConfiguredDevices<P> {
                 return Ok(false);
             }
         }
+        // An embedded node has no entry that an operator could delete, and needs its file only as a first device.
+        if self.embedded && devices().next().is_some() {
+            return Ok(false);
+        }
         // A drained disk is empty, so it would otherwise join the pool again.
-        if let Some(new) = devices()
-            .find(|new| new.replaces.as_ref().is_some_and(|old| ashlar_state::is_same_disk(&old.path, path)))
-        {
+        if let Some(new) = replacement_of(state, path) {
             return conflict(
                 format!("it was replaced by {}", new.path),
                 "correct the configuration".to_owned(),
@@ -255,6 +264,13 @@ impl<P: Platform> ConfiguredDevices<P> {
         }
         added
     }
+}
+
+/// Returns the local device that has replaced the one at `path`.
+fn replacement_of<'a>(state: &'a State, path: &str) -> Option<&'a ashlar_state::Device> {
+    state
+        .local_devices()
+        .find(|new| new.replaces.as_ref().is_some_and(|old| ashlar_state::is_same_disk(&old.path, path)))
 }
 
 /// Returns the [`WWID_MASK`] bits of a disk's name, if that is a hexadecimal WWID such as `wwid naa.6001...`.
