@@ -113,7 +113,7 @@ impl Restore {
         };
         if !global.yes {
             loss::check_group(&client.group(&snapshot.group)?)?;
-            let effect = loss::of_restore(&client, &snapshot.group, &volumes)?;
+            let effect = loss::of_restore(&client, &snapshot, &volumes)?;
             let age = time_ago(snapshot.created_ms);
             output::confirm(
                 false,

@@ -381,6 +381,9 @@ pub struct SnapshotView {
     /// Whether all projects may clone it. A template cannot be deleted.
     #[serde(default)]
     pub template: bool,
+    /// Whether the cluster will delete it: it belongs to a schedule, a backup, a mirror or a running command.
+    #[serde(default)]
+    pub expires: bool,
     /// The volumes it holds.
     pub volumes: Vec<SnapshotVolumeView>,
     /// Names of the volumes that were cloned from it.

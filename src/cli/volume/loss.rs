@@ -102,11 +102,16 @@ pub(crate) fn of_snapshot(client: &Client, snapshot: &SnapshotView) -> String {
     effect + &surviving(&snapshot.clones)
 }
 
-/// Returns sentences about the restore of `volumes` in `group`. A restore deletes no snapshot, so only the writes after
-/// the latest one are lost.
-pub(crate) fn of_restore(client: &Client, group: &str, volumes: &[&str]) -> Result<String, CliError> {
+/// Returns sentences about the restore of `volumes` from `source`. A restore deletes no snapshot, so only the writes after
+/// the latest one are lost. A later snapshot that expires does not count.
+pub(crate) fn of_restore(
+    client: &Client,
+    source: &SnapshotView,
+    volumes: &[&str],
+) -> Result<String, CliError> {
+    let group = source.group.as_str();
     let snapshots = client.snapshots(Some(group))?.snapshots;
-    let Some(latest) = snapshots.last() else { return Ok("All later writes are lost.".to_owned()) };
+    let latest = snapshots.iter().rfind(|it| it.id > source.id && !it.expires).unwrap_or(source);
     let changed = volumes
         .iter()
         .enumerate()
@@ -115,8 +120,10 @@ pub(crate) fn of_restore(client: &Client, group: &str, volumes: &[&str]) -> Resu
     if changed.is_empty() {
         return Ok(format!("No data is lost, because snapshot {} has the current contents.", latest.name));
     }
+    let has_later = snapshots.last().is_some_and(|it| it.id > latest.id);
+    let reason = if has_later { ", because the later snapshots expire" } else { "" };
     Ok(format!(
-        "The writes to {} since snapshot {} ({}) are lost; `ashlar snapshot create {group}` would keep them.",
+        "The writes to {} since snapshot {} ({}) are lost{reason}; `ashlar snapshot create {group}` would keep them.",
         listed(&changed),
         latest.name,
         time_ago(latest.created_ms)

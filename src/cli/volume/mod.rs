@@ -461,7 +461,11 @@ fn delete(name: &str, global: &Global) -> Result<(), CliError> {
         snapshots.iter().try_for_each(loss::check_snapshot)?;
     }
     let effect = loss::of_volume(&volume, &snapshots);
-    output::confirm(global.yes, &format!("Volume {name} will be deleted; {effect}."))?;
+    let mut action = format!("Volume {name} will be deleted; {effect}.");
+    if !global.yes && volume.backing.is_log() && client.group(&volume.group)?.volumes.len() == 1 {
+        action.push_str(" Its group goes too, with any snapshot and backup schedules.");
+    }
+    output::confirm(global.yes, &action)?;
     client.delete_volume(name)?;
     output::show(global.output, &volume, |_| format!("deleted {name}; {effect}"))
 }

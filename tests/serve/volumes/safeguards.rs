@@ -49,6 +49,27 @@ fn prompts_say_what_would_be_lost() {
 }
 
 #[test]
+fn the_prompt_of_a_restore_does_not_rely_on_a_snapshot_that_expires() {
+    let site = Site::new();
+    let mut contents = Contents::new();
+    site.create(&mut contents, "data", MIB);
+    site.run("snapshot create vm@first");
+    site.write(&mut contents, "data", 0, 8192, 1);
+    site.run(&format!("backup repository add r file://{} --create", site.dir.path("repository").display()));
+    site.run("backup create vm");
+    site.refuses("snapshot restore vm@first", "are lost, because the later snapshots expire");
+    site.run("schedule set vm --every 10s --keep-last 100");
+    let scheduled = || {
+        let snapshots = site.node().client.snapshots(None).unwrap().snapshots;
+        snapshots.into_iter().find(|it| it.name.starts_with("vm@auto-"))
+    };
+    site.node().wait_until("the schedule has run", || scheduled().is_some());
+    site.refuses("snapshot restore vm@first", "are lost, because the later snapshots expire");
+    site.run(&format!("snapshot protect {}", scheduled().unwrap().name));
+    site.refuses("snapshot restore vm@first", "No data is lost, because snapshot vm@auto-");
+}
+
+#[test]
 fn a_volume_is_cloned_and_snapshotted_without_a_snapshot_name() {
     let site = Site::new();
     let client = &site.node().client;

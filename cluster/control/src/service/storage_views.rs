@@ -95,6 +95,7 @@ pub fn snapshot_view(
     volumes.sort_by(|a, b| a.volume.cmp(&b.volume));
     SnapshotView {
         name: format!("{name}@{}", snapshot.name),
+        expires: state.is_expiring(snapshot),
         group: name.to_string(),
         id: snapshot.id,
         created_ms: snapshot.created_ms,

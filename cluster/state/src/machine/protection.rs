@@ -31,6 +31,16 @@ impl State {
         job.or_else(|| self.mirrors.holder_of(group, snapshot)).or_else(target).or_else(operator)
     }
 
+    /// Returns true if the cluster will delete `snapshot` by itself.
+    pub fn is_expiring(&self, snapshot: &Snapshot) -> bool {
+        let name = &snapshot.name;
+        let is_automatic = snapshot.is_scheduled
+            || name.as_str().starts_with(crate::RecoveryPoint::NAME_PREFIX)
+            || self.backups.repositories().values().any(|it| it.job_of_snapshot(name).is_some())
+            || self.temporaries().contains_key(name);
+        is_automatic && !snapshot.is_undeletable()
+    }
+
     /// Returns a target to which `snapshot` is attached, with the attachment.
     fn attachment_of<'a>(&'a self, group: &'a Name, snapshot: &Snapshot) -> Option<(&'a Name, &'a Volume)> {
         self.attached_snapshots(group).find(|(_, it)| it.origin.is_some_and(|it| it.snapshot == snapshot.id))
