@@ -252,10 +252,7 @@ fn an_export_shows_one_instant() {
     it.fails("volume export legacy fourth", 4, "--no-snapshot");
     it.run("volume export legacy fourth --no-snapshot");
     assert_eq!(it.read("fourth"), [1; 512]);
-
-    it.run("volume create db/db --size 512B");
-    it.fails("volume export db fifth", 4, "matches two volumes");
-    it.assert_only(&["db", "db/db", "legacy"]);
+    it.assert_only(&["db", "legacy"]);
 }
 
 #[test]

@@ -119,10 +119,25 @@ fn bad_input_is_refused() {
     site.run("target allow shared one two");
     assert_eq!(allowed(), ["one", "two"]);
 
-    for line in ["volume create db --size 1MiB", "volume create db/db --size 1MiB", "snapshot create db@s"] {
+    for line in ["volume create db --size 1MiB", "volume create db/twin --size 1MiB", "snapshot create db@s"]
+    {
         site.run(line);
     }
-    for line in ["volume clone db@s/db copy", "volume clone db copy", "snapshot restore db@s/db -y"] {
+    for line in [
+        "volume create db/db --size 1MiB",
+        "volume clone db@s/twin db/db",
+        "volume rename db/twin db/db",
+        "group rename db twin",
+    ] {
+        site.refuses(line, "would have the same name");
+    }
+    site.run(&format!("backup repository add r file://{} --create", site.dir.path("repository").display()));
+    for line in ["backup create db@s", "backup restore db@s --to twin", "snapshot create twin@t"] {
+        site.run(line);
+    }
+    site.refuses(&format!("volume export twin {}", site.dir.path("image").display()), "matches two volumes");
+    for line in ["volume clone twin@t/twin copy", "volume clone twin copy", "snapshot restore twin@t/twin -y"]
+    {
         site.refuses(line, "matches two volumes");
     }
 

@@ -12,7 +12,7 @@ use crate::model::storage::group::check_stripes;
 use crate::model::storage::volume::{BLOCK_SIZES_BYTES, check_backing, check_geometry};
 use crate::tombstones::Tombstones;
 use crate::{
-    ApiErrorKind, Backing, Event, Group, NewVolume, NodeId, QosChange, RESERVATION_BYTES_MAX, Reason,
+    Action, ApiErrorKind, Backing, Event, Group, NewVolume, NodeId, QosChange, RESERVATION_BYTES_MAX, Reason,
     Reservation, Target, VOLUMES_MAX, Volume, VolumeId, VolumeName, name_in_group, no_device,
 };
 
@@ -49,6 +49,32 @@ impl Catalog {
     /// Returns the volumes of the cluster that have QoS limits.
     pub fn limited_volumes(&self) -> impl Iterator<Item = &Volume> {
         self.index.limited_volumes.iter().map(|id| &self.volumes[id])
+    }
+
+    /// Checks that `action` does not give a group both the volumes `GROUP` and `GROUP/GROUP`, which have the same name within
+    /// a snapshot. The actions of an import pass, because a restore must not fail over a name.
+    pub(crate) fn check_unambiguous(&self, action: &Action) -> Result<(), Reason> {
+        let existing = |text: &str| VolumeName::parse(text).ok().filter(|name| self.volume(name).is_some());
+        let twin_of = |name: &VolumeName| {
+            let group = name.group();
+            if name.as_str() == group.as_str() {
+                existing(&format!("{group}/{group}"))
+            } else {
+                existing(group.as_str()).filter(|_| name_in_group(name) == group.as_str())
+            }
+        };
+        let twin = match action {
+            Action::CreateVolume(new) => twin_of(&new.name),
+            Action::CloneVolume(new) => twin_of(&new.name),
+            Action::RenameVolume { volume, to } => twin_of(to).filter(|twin| twin != volume),
+            Action::RenameGroup { group, to } => {
+                existing(group.as_str()).and(existing(&format!("{group}/{to}")))
+            }
+            _ => None,
+        };
+        let Some(twin) = twin else { return Ok(()) };
+        let cause = format!("within a snapshot, volume {twin} and another one would have the same name");
+        Err(Reason::new(ApiErrorKind::Conflict, cause).hint("choose another name"))
     }
 
     /// Checks that a volume of this name and identity can be added.

@@ -29,6 +29,7 @@ impl State {
         let Command { time_ms, action } = command;
         self.check_import_access(action)
             .and_then(|()| self.tenancy().admit(action))
+            .and_then(|()| self.catalog.check_unambiguous(action))
             .map_err(|reason| reason.into_error(action.describe()))?;
         let action = action.without_session();
         let node = self.placer().node_of(action).unwrap_or(self.local_node());
@@ -59,6 +60,7 @@ impl State {
                 .check_import_access(action)
                 .and_then(|()| self.check_wrapping(action))
                 .and_then(|()| self.tenancy().admit(action))
+                .and_then(|()| self.catalog.check_unambiguous(action))
                 .and_then(|()| self.placer().route(proposer, action.without_session(), *epoch, placement)),
             Change::Cancel { intent } => self.intents.find(*intent).map(|intent| intent.node),
             Change::Finish { .. } | Change::ClearTombstones { .. } => Ok(proposer),
