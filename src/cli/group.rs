@@ -1,7 +1,10 @@
 //! `ashlar group`: volume groups and their storage policy.
 
-use ashlar_api::{Compression, GroupList, GroupView, SalvageRequest, SalvageView, UpdateGroupRequest};
+use ashlar_api::{
+    Compression, GroupList, GroupView, RedundancyView, SalvageRequest, SalvageView, UpdateGroupRequest,
+};
 use ashlar_config::Bytes;
+use ashlar_state::ErasureCode;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 
@@ -231,6 +234,13 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
                 dedup,
                 ..Default::default()
             };
+            let changes_redundancy = changes_replication || changes_code;
+            if changes_redundancy
+                && !global.yes
+                && let Some(effect) = weakening(&client.group(&group)?, &request)
+            {
+                output::confirm(false, &effect)?;
+            }
             let group = client.update_group(&group, &request)?;
             output::show(global.output, &group, |group| {
                 let compression = format!("compression of {}: {}", group.name, group.compression.as_str());
@@ -240,6 +250,7 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
                     compress.map(|_| compression),
                     code.filter(|_| changes_code),
                     changes_replication.then_some(replicas),
+                    changes_redundancy.then(|| format!("redundancy: {}", RedundancyView::of_view(group))),
                     request.dedup.as_ref().map(|domain| format!("dedup domain of {}: {domain}", group.name)),
                 ];
                 lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
@@ -264,6 +275,34 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
             output::show(global.output, &client.unpin_group(&group)?, pin_summary)
         }
     }
+}
+
+/// Describes the failures that `group` would no longer survive after `request`, if there are any.
+fn weakening(group: &GroupView, request: &UpdateGroupRequest) -> Option<String> {
+    let before = RedundancyView::of_view(group);
+    let tolerated_failures = match (&request.erasure_code, request.replicas) {
+        // The cluster refuses an invalid code.
+        (Some(code), _) => ErasureCode::parse(code).ok()?.parity(),
+        (None, Some(replicas)) => replicas - 1,
+        (None, None) => before.tolerated_failures,
+    };
+    let old_domain = before.failure_domain.as_str();
+    let new_domain = request.failure_domain.as_deref().unwrap_or(old_domain);
+    // Every label spreads over nodes too, but two labels say nothing about each other.
+    let keeps_spread = new_domain == old_domain
+        || old_domain == "device"
+        || (old_domain == "node" && new_domain != "device");
+    let mut effects = Vec::new();
+    if tolerated_failures < before.tolerated_failures {
+        effects.push(match tolerated_failures {
+            0 => "Afterwards, the loss of one device loses data.".to_owned(),
+            count => format!("Afterwards, only {count} may be lost."),
+        });
+    }
+    if !keeps_spread && before.tolerated_failures > 0 {
+        effects.push(format!("The group may no longer survive the loss of one {old_domain}."));
+    }
+    (!effects.is_empty()).then(|| format!("Group {} has {before}. {}", group.name, effects.join(" ")))
 }
 
 fn pin_summary(group: &GroupView) -> String {

@@ -1,8 +1,9 @@
 //! The redundancy of a volume, and why a new group has less than its creator may expect.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use ashlar_state::{Group, NodeRole, REPLICAS_DEFAULT, State};
+use ashlar_state::{ErasureCode, Group, NodeRole, REPLICAS_DEFAULT, State};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -19,7 +20,7 @@ pub struct RedundancyView {
     pub min_replicas: u8,
     /// Number of replicas or shards that a healthy group can lose without losing data.
     pub tolerated_failures: u8,
-    /// Why the redundancy is lower than usual. Only in the reply to the request that has created the group.
+    /// Why the redundancy is lower than usual. Only in the reply to the request that has created the volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
@@ -35,6 +36,32 @@ impl RedundancyView {
             tolerated_failures: group.policy.tolerated_failures(),
             notes: Vec::new(),
         })
+    }
+
+    /// Returns the redundancy that the policy in the view of a group provides.
+    pub fn of_view(group: &crate::GroupView) -> Self {
+        let code = group.erasure_code.as_deref().and_then(|code| ErasureCode::parse(code).ok());
+        Self {
+            replicas: group.replicas,
+            erasure_code: group.erasure_code.clone(),
+            failure_domain: group.failure_domain.clone(),
+            min_replicas: group.min_replicas,
+            tolerated_failures: code.map_or(group.replicas.saturating_sub(1), ErasureCode::parity),
+            notes: Vec::new(),
+        }
+    }
+
+    /// Returns a note if some nodes of the group `name` cannot store their replicas or shards now.
+    pub fn note_on_outage(state: &State, name: &str, group: &Group) -> Option<String> {
+        let nodes = group.replica_nodes.iter().chain(&group.shard_nodes);
+        let absent = nodes.filter(|node| group.spans_nodes() && !state.placer().is_working(**node));
+        let absent: BTreeSet<_> = absent.map(|node| state.membership().node_name(*node)).collect();
+        let subject = match Vec::from_iter(absent).as_slice() {
+            [] => return None,
+            [node] => format!("node {node} is down or has"),
+            nodes => format!("nodes {} are down or have", nodes.join(", ")),
+        };
+        Some(format!("Group {name} survives fewer failures for now, because {subject} no working device."))
     }
 
     /// Returns the notes for the new group `name`, whose replica count was left to the default. `source` is the group of

@@ -58,7 +58,7 @@ fn a_seventh_node_takes_over_and_the_group_converts() {
     stopped.into_iter().for_each(|(name, dir)| bed.restart(name, dir));
     for policy in ["--ec 2+1", "--replicas 3"] {
         bed.wait_until_settled("the group is healthy", |_| true);
-        run_eventually(bed.api(), &format!("group set v0 {policy}"));
+        run_eventually(bed.api(), &format!("group set v0 {policy} --yes"));
         bed.wait_until_settled(policy, |bed| {
             group(bed).outdated_stripes == 0 && group(bed).draining_shard_nodes.is_empty()
         });

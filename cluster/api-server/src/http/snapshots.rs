@@ -17,7 +17,7 @@ use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
 use super::paging::{TotalCount, list_params};
 use super::security::tenant::Tenant;
-use super::volumes::{has_default_redundancy, report_low_redundancy};
+use super::volumes::{has_default_redundancy, report_low_redundancy, report_outage};
 use super::{optional, parse, report};
 use ashlar_api::{
     CloneVolumeRequest, CreateSnapshotRequest, DiffView, ErrorBody, RestoreSnapshotRequest, SnapshotList,
@@ -380,6 +380,7 @@ async fn clone(
     if is_default {
         report_low_redundancy(&control, &state, &mut view, Some(&source_group)).await;
     }
+    report_outage(&state, &mut view);
     Ok((StatusCode::CREATED, Json(view)))
 }
 

@@ -75,6 +75,13 @@ pub(super) async fn report_low_redundancy(
     }
 }
 
+/// Notes in the reply if the group of a new volume has less redundancy than its policy says.
+pub(super) fn report_outage(state: &ashlar_state::State, view: &mut VolumeView) {
+    let Some(redundancy) = &mut view.redundancy else { return };
+    let group = &state.catalog().groups()[&state.catalog().volumes()[&VolumeId(view.id)].group()];
+    redundancy.notes.extend(RedundancyView::note_on_outage(state, &view.group, group));
+}
+
 /// Notes in the reply that the volume is larger than requested, if it is.
 fn report_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -> Json<VolumeView> {
     let rounded_up_from_bytes = requested_bytes.filter(|requested| *requested < view.size_bytes);
@@ -216,6 +223,7 @@ async fn create(
     if is_default {
         report_low_redundancy(&control, &applied.state, &mut reply.0, None).await;
     }
+    report_outage(&applied.state, &mut reply.0);
     Ok((StatusCode::CREATED, reply))
 }
 

@@ -47,7 +47,7 @@ impl Placer<'_> {
     }
 
     /// Returns true if `node` is up and has a working device.
-    pub(crate) fn is_working(&self, node: NodeId) -> bool {
+    pub fn is_working(&self, node: NodeId) -> bool {
         self.membership.incarnation_of(node).is_some() && self.node_load(node).capacity_bytes > 0
     }
 

@@ -188,11 +188,14 @@ impl Job {
                         self.number
                     )
                 });
-                let redundancy =
-                    self.control.state().catalog().groups().get(to).and_then(ashlar_api::RedundancyView::of);
+                let state = self.control.state();
+                let group = state.catalog().groups().get(to);
+                let outage =
+                    group.and_then(|it| ashlar_api::RedundancyView::note_on_outage(&state, to.as_str(), it));
+                let redundancy = group.and_then(ashlar_api::RedundancyView::of);
                 let redundancy = redundancy.map(|redundancy| format!("the group has {redundancy}"));
                 let remarks: Vec<String> =
-                    lost.into_iter().chain(sink.remarks.take()).chain(redundancy).collect();
+                    lost.into_iter().chain(sink.remarks.take()).chain(redundancy).chain(outage).collect();
                 Ok((!remarks.is_empty()).then(|| remarks.join("; ")))
             }
             BackupTask::Verify { backup, id } => {
