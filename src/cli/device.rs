@@ -137,7 +137,7 @@ fn api_name(device: &str) -> Result<String, CliError> {
 
 /// Prints the `warning` of a reply, unless the output is the reply itself.
 fn warn(warning: Option<&str>, global: &Global) {
-    if let Some(warning) = warning.filter(|_| !matches!(global.output, output::Format::Json)) {
+    if let Some(warning) = warning.filter(|_| global.output != output::Format::Json) {
         output::print_stderr(&output::printable(format!("warning: {warning}")));
     }
 }
@@ -200,7 +200,7 @@ impl Replace {
         let replaced = client.replace_device(&plan.old_id.to_string(), &request)?;
         if let Some(drain) = replaced.operation.filter(|_| self.watch) {
             operation::wait_or_show(client.operation(drain)?, true, global)?;
-            if !matches!(global.output, output::Format::Json) {
+            if global.output != output::Format::Json {
                 output::print_stderr("the old disk can be unplugged");
             }
             return Ok(());

@@ -251,7 +251,12 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
             // All other refusals come first, so that a node is not drained in vain.
             Err(error) if error.detail.code == ErrorCode::NodeNotDrained => {
                 let hint = "  help: if the node is lost for good, use --force";
-                client.drain_node(name, true).map_err(|error| CliError::from(error).append(hint))?;
+                client.drain_node(name, true).map_err(|error| match client.node(name) {
+                    Ok(node) if node.state != MemberState::Up => {
+                        CliError::from(error).append(hint)
+                    }
+                    _ => error.into(),
+                })?;
                 await_drained(name, watch, global)?;
                 Ok(client.remove_node(name, None))
             }

@@ -101,7 +101,7 @@ impl Devices {
              {devices}"
         );
         Err(Reason::new(ApiErrorKind::Conflict, cause)
-            .hint("add nodes, add devices with `ashlar device add PATH`, or choose a code with fewer shards"))
+            .hint(format!("add nodes, add devices with `ashlar device add PATH --node {name}`, or choose a code with fewer shards")))
     }
 
     /// Checks that `node` has an active device for each of `replicas` replicas.
@@ -113,7 +113,7 @@ impl Devices {
         let cause =
             format!("each replica needs its own active device: {replicas} requested, {devices} available");
         Err(Reason::new(ErrorCode::NotEnoughDevices, cause)
-            .hint("add devices with `ashlar device add PATH`, or request fewer replicas"))
+            .hint("add devices with `ashlar device add PATH --node NODE`, or request fewer replicas"))
     }
 
     /// Checks that `node` can get the device `new`, and returns its size in bytes.

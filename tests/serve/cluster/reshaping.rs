@@ -68,11 +68,51 @@ fn a_mirrored_node_grows_into_a_cluster_and_back_under_load() {
 }
 
 #[test]
+fn prompts_and_advice_fit_the_state_of_the_cluster() {
+    let (dirs, [first, _second, third]) = replicated();
+    let name = name_of(&third);
+    let disk = dirs[2].path("disk");
+    write_block(&first, "db", 0xc1);
+    run(&first, &format!("volume create one --size 1MiB --replicas 1 --failure-domain node --node {name}"));
+    wait_until_healthy(&first);
+    let mut mistakes = Vec::new();
+    let mut expect = |line: &str, text: &str, is_expected: bool| {
+        let (_, output) = first.cli(&line.split(' ').collect::<Vec<_>>());
+        if output.contains(text) != is_expected {
+            mistakes.push(format!("`{line}`, regarding `{text}`: {output}"));
+        }
+    };
+    expect(&format!("node set {name} --roles gateway"), &format!("cannot change node {name}"), true);
+    expect(&format!("node set {name} --roles gateway"), &format!("`ashlar node drain {name}`"), true);
+    expect(&format!("device remove {} --yes", disk.display()), &format!("add PATH --node {name}"), true);
+    expect(&format!("node remove {name} --yes"), "--force", false);
+    expect(&format!("node maintenance {name}"), "`ashlar group set one --replicas 2`", true);
+    expect("group set one --replicas 2", "redundancy: 2 replicas spread by node", true);
+    expect("volume create other --size 1MiB", "warning", false);
+    expect("group set other --failure-domain device", "loss of one node. This needs confirmation", true);
+    expect("group set other --replicas 1", "loses data. This needs confirmation", true);
+    expect("group set other --ec 2+1", "only 1 may be lost. This needs confirmation", true);
+    wait_until_healthy(&first);
+
+    third.stop();
+    first.wait_until("the node is down", || {
+        first.client.node(&name).is_ok_and(|it| it.state != ashlar_api::MemberState::Up)
+    });
+    for line in ["volume create new --size 1MiB", "volume clone db copy"] {
+        expect(line, &format!("fewer failures for now, because node {name} is down"), true);
+    }
+    assert!(mistakes.is_empty(), "{}", mistakes.join("\n"));
+}
+
+#[test]
 fn a_new_node_takes_the_place_of_a_lost_one() {
     let (_dirs, [lost, second, third]) = replicated();
     write_block(&lost, "db", 0xb1);
     let name = name_of(&lost);
     lost.crash();
+    second.wait_until("the node is down", || {
+        second.client.node(&name).is_ok_and(|it| it.state != ashlar_api::MemberState::Up)
+    });
     assert_fails(&second, &format!("node remove {name} --yes"), 4, "--force");
     let dir = member("d");
     let new = join(&dir, &second);

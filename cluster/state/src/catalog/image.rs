@@ -29,7 +29,7 @@ impl Catalog {
         match volume.backing {
             Backing::Image { .. } => Ok(volume),
             _ => Err(Reason::new(ApiErrorKind::Conflict, "it is not a pass-through volume").hint(
-                "if a device with its data is missing, bring it back online with `ashlar device add PATH`",
+                "if a device with its data is missing, bring it back online with `ashlar device reopen`",
             )),
         }
     }

@@ -10,7 +10,7 @@ use crate::Severity::{Error, Info, Warning};
 use crate::error::list_names;
 use crate::{
     Action, BackupAction, BackupTask, Change, Event, ExportChange, Group, KeyAction, LogEntry, MirrorAction,
-    MirrorChange, Name, NodeId, Operation, OperationState, Proposal, RemoteChange, RotationAction,
+    MirrorChange, Name, NodeId, Operation, OperationState, Proposal, RemoteChange,
     ScheduleAction, Severity, TemporariesStep,
 };
 
@@ -88,14 +88,9 @@ impl<'a> Audit<'a> {
 
     /// Describes `action` with the names of nodes and devices, because their ids mean nothing once they are removed.
     fn describe_by_name(&self, action: &Action) -> String {
-        let (state, text) = (self.before, action.describe());
+        let state = self.before;
+        let text = action.describe_with(|node| state.membership().node_name(node));
         match action {
-            Action::DrainNode { node, .. }
-            | Action::SetMaintenance { node, .. }
-            | Action::Rotation(RotationAction::RequestKey(node))
-            | Action::UpdateNode { node, .. } => {
-                text.replace(&node.to_string(), &state.membership().node_name(*node))
-            }
             Action::MoveGroup { to, .. }
             | Action::PinGroup { node: Some(to), .. }
             | Action::ReplaceHolder { to, .. } => {

@@ -132,8 +132,11 @@ impl State {
         let groups = self.catalog.owned_count(id).max(self.catalog.stored_group_count(id));
         if !node.profile.roles.contains(&NodeRole::Storage) && devices + groups > 0 {
             let cause = format!("the node needs the storage role (devices: {devices}, groups: {groups})");
-            return Err(Reason::new(ApiErrorKind::InUse, cause)
-                .hint("delete its volumes and remove its devices first"));
+            let name = self.membership.node_name(id);
+            return Err(Reason::new(ApiErrorKind::InUse, cause).hint(format!(
+                "first move its data with `ashlar node drain {name}`, then remove each of its devices with \
+                 `ashlar device remove PATH --node {name}`"
+            )));
         }
         if node.profile.labels != self.membership.nodes()[&id].profile.labels {
             self.catalog.check_labels(&self.membership, &node)?;

@@ -92,7 +92,8 @@ impl State {
             let volumes = self.catalog.stored_volumes(self.local_node());
             let cause =
                 format!("there is no other device to move its data to (log-structured volumes: {volumes})");
-            let hint = "add another device first: ashlar device add PATH";
+            let node = self.membership.node_name(device.node);
+            let hint = format!("add another device first: ashlar device add PATH --node {node}");
             return Err(if device.state == DeviceState::Failed {
                 let cause = format!("{cause}, and {}", self.catalog.describe_data_at_risk(self.local_node()));
                 Reason::new(ApiErrorKind::InUse, cause)

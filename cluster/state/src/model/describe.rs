@@ -1,8 +1,20 @@
 //! The descriptions and labels of actions.
 
-use crate::{Action, JoinToken};
+use crate::{Action, JoinToken, NodeId, RotationAction};
 
 impl Action {
+    /// Like [`Self::describe`], but calls a node by the name that `name_of` returns.
+    pub fn describe_with(&self, name_of: impl FnOnce(NodeId) -> String) -> String {
+        let text = self.describe();
+        match self {
+            Action::DrainNode { node, .. }
+            | Action::SetMaintenance { node, .. }
+            | Action::Rotation(RotationAction::RequestKey(node))
+            | Action::UpdateNode { node, .. } => text.replace(&node.to_string(), &name_of(*node)),
+            _ => text,
+        }
+    }
+
     /// Returns a human-readable description of the action, used as the `request` of an error.
     pub fn describe(&self) -> String {
         match self {

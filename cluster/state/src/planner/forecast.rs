@@ -355,8 +355,14 @@ impl State {
             } else {
                 continue;
             };
-            return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                .hint("wait until `ashlar status` is ok, and no other node is in maintenance"));
+            let hint = match group.policy.replicas - 1 {
+                0 => format!("first add a replica with `ashlar group set {name} --replicas 2`"),
+                others if others < needed => format!(
+                    "first let writes continue without one replica: `ashlar group set {name} --min-replicas {others}`"
+                ),
+                _ => "wait until `ashlar status` is ok, and no other node is in maintenance".to_owned(),
+            };
+            return Err(Reason::new(ApiErrorKind::Conflict, cause).hint(hint));
         }
         Ok(())
     }

@@ -347,7 +347,8 @@ impl ControlHandle {
         node: Option<NodeId>,
         epoch: Option<u64>,
     ) -> Result<Applied, ApiError> {
-        let request = action.describe();
+        let request_by_id = action.describe();
+        let request = action.describe_with(|node| self.state().membership().node_name(node));
         self.confine(&action)?;
         let is_log_entry = matches!(action, Action::Log(_));
         let (reply, answer) = oneshot::channel();
@@ -358,7 +359,13 @@ impl ControlHandle {
             return Err(stopping().into_error(request));
         }
         let applied =
-            answer.await.map_err(|_| stopping().into_error(&request).outcome_unknown(OUTCOME_UNKNOWN))??;
+            answer.await.map_err(|_| stopping().into_error(&request).outcome_unknown(OUTCOME_UNKNOWN))?;
+        let applied = applied.map_err(|mut error| {
+            if error.request == request_by_id {
+                error.request.clone_from(&request);
+            }
+            error
+        })?;
         if applied.has_changed && !is_log_entry {
             self.record_step(&request);
         }

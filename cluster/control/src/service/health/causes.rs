@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::dependencies::dependents_finding;
 use super::devices::{device_finding, undrained_finding};
 use super::groups::{
-    closed_volume_finding, decision_finding, degraded_finding, outage_finding, undersized_finding,
+    closed_volume_finding, decision_finding, degraded_finding, is_rebuilding, outage_finding,
+    undersized_finding,
 };
 use super::nodes::{self, is_node_down, node_listing};
 use super::space::space_findings;
@@ -340,8 +341,7 @@ impl<'a> Faults<'a> {
         let mut by_reason = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (name, group) in reported.chain(spreading) {
             if !self.affected.contains(&group.id) && !self.blocked.contains(&group.id) {
-                let reason =
-                    (group.is_spreading(), group.is_spreading() || storage.rebuilds.contains_key(&group.id));
+                let reason = (group.is_spreading(), group.is_spreading() || is_rebuilding(live, group));
                 by_reason.entry(reason).or_default().insert(name, group);
             }
         }

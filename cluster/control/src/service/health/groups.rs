@@ -163,12 +163,20 @@ pub(super) fn closed_volume_finding(state: &State, volume: &Volume, fault: &Data
     finding.detail(volume.failure.as_ref().unwrap_or(&fault.detail))
 }
 
+/// Returns true if a degraded group is being rebuilt, or if nothing is missing but the replicas of its new policy.
+pub(super) fn is_rebuilding(live: &Live, group: &Group) -> bool {
+    live.storage.rebuilds.contains_key(&group.id)
+        || group.usage.converting_from.is_some()
+            && live.storage.faults.is_empty()
+            && group.nodes().all(|node| !live.unknown.contains_key(&node))
+}
+
 /// Describes a group that is degraded.
 pub(super) fn degraded_finding(live: &Live, name: &Name, group: &Group) -> Finding {
     if group.is_spreading() {
         let cause = format!("Group {name} is being copied into its new failure domain.");
         Finding::new(&data::GROUP_REBUILDING, name, cause)
-    } else if live.storage.rebuilds.contains_key(&group.id) {
+    } else if is_rebuilding(live, group) {
         Finding::new(&data::GROUP_REBUILDING, name, format!("Group {name} is being rebuilt."))
     } else {
         Finding::new(&data::GROUP_DEGRADED, name, format!("Group {name} lacks a replica or a shard."))

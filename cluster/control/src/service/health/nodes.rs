@@ -1,5 +1,6 @@
 //! The findings about the quorum, and about nodes that are down, draining or in maintenance.
 
+use super::devices::device_finding;
 use super::{has_failed_replicas, listing, own_health};
 use crate::service::data_plane::duration;
 use crate::service::{ClusterStatus, Live};
@@ -128,9 +129,11 @@ pub(super) fn membership_findings(state: &State, live: &Live) -> Vec<Finding> {
             findings.push(Finding::new(&cluster::NODE_IN_MAINTENANCE, name, cause));
         }
     }
-    // The space of a node that is full, drained or down does not count, and such a node has its own finding.
+    // The space of a node that is full, drained or down does not count, nor that of a faulty device. Each has its own
+    // finding.
     let is_explained = live.storage.pools.values().any(|pool| pool.is_low)
         || findings.iter().any(|it| it.is(&cluster::NODE_DRAINED))
+        || state.devices().all().values().any(|device| device_finding(state, live, device).is_some())
         || live.unknown.keys().any(|node| !live.is_replaced(*node) && !state.membership().is_removed(*node));
     if !is_explained && let Some((node, bytes)) = state.loss_shortfall() {
         let name = state.membership().node_name(node);

@@ -205,6 +205,30 @@ fn a_finished_copy_is_not_shown_beside_degraded_groups() {
 }
 
 #[test]
+fn a_new_replica_is_not_blamed_on_a_missing_node() {
+    let mut group = cluster().catalog().groups()[&name("db")].clone();
+    group.usage.converting_from = Some(2);
+    let finding = super::groups::degraded_finding(&Live::default(), &name("db"), &group);
+    assert!(finding.is(&codes::data::GROUP_REBUILDING), "{finding}");
+}
+
+#[test]
+fn a_missing_device_is_not_also_reported_as_a_lack_of_spare_capacity() {
+    let mut state = storage_cluster_of(3);
+    create(&mut state, N1, replicated("db", 2));
+    let group = state.catalog().groups()[&name("db")].clone();
+    let spare = if group.is_stored_on(N2) { N3 } else { N2 };
+    let usage = GroupUsage { bytes: 96 << 20, ..GroupUsage::default() };
+    let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
+    perform(&mut state, N1, Action::Report(NodeReport::ReportUsage { capacity_bytes: None, groups }));
+    perform(&mut state, spare, Action::Report(NodeReport::ReportUsage { capacity_bytes: Some(1), groups: Vec::new() }));
+    let mut live = Live::default();
+    assert!(status_text(&state, &live).contains("could not heal"));
+    live.storage.faults.insert(state.devices().of_node(spare).next().unwrap().id, "it is missing".into());
+    assert!(!status_text(&state, &live).contains("could not heal"));
+}
+
+#[test]
 fn single_copy_is_named() {
     let mut state = storage_cluster_of(2);
     create(&mut state, N1, NewVolume { min_replicas: Some(1), ..replicated("db", 2) });

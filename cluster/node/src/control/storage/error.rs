@@ -17,7 +17,9 @@ pub(super) fn reason(error: LaneError) -> Reason {
     let kind = match &error {
         LaneError::Store(StoreError::NoDevice) => {
             return Reason::new(ErrorCode::NotEnoughDevices, "there are fewer usable devices than replicas")
-                .hint("check `ashlar device list`, or add a device with `ashlar device add PATH`");
+                .hint(
+                    "check `ashlar device list`, or add a device with `ashlar device add PATH --node NODE`",
+                );
         }
         LaneError::ReservationRefused { what, bytes, bytes_max } => {
             let (needed, available) = (Bytes::new(*bytes).rounded(), Bytes::new(*bytes_max).rounded());
@@ -26,7 +28,7 @@ pub(super) fn reason(error: LaneError) -> Reason {
                  reserve"
             );
             return Reason::new(ApiErrorKind::NoSpace, cause)
-                .hint("delete or unmap data, or add a device with `ashlar device add PATH`");
+                .hint("delete or unmap data, or add a device with `ashlar device add PATH --node NODE`");
         }
         error if is_outage(error) => {
             return Reason::new(ApiErrorKind::Unavailable, error.to_string())

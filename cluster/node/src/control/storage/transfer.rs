@@ -244,7 +244,7 @@ fn write_reason(error: DiskError) -> Reason {
     match error {
         DiskError::Gone => not_open(),
         DiskError::NoSpace => Reason::new(ApiErrorKind::NoSpace, "the pool is full")
-            .hint("delete or unmap data, or add a device with `ashlar device add PATH`"),
+            .hint("delete or unmap data, or add a device with `ashlar device add PATH --node NODE`"),
         error => Reason::new(ApiErrorKind::Failed, error.to_string()).hint("see `ashlar status`"),
     }
 }

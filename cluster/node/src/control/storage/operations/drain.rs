@@ -118,8 +118,9 @@ impl<P: Platform> Drainer<P> {
             Some(LaneUsage { live_bytes, replicas: group.writable_count(state.local_node()) as u8 })
         };
         let usage: Vec<_> = lanes.into_iter().filter_map(usage_of).collect();
+        let node = state.membership().node_name(state.local_node());
         self.dispatcher
-            .on_pool(async move |pool| check_capacity(pool.chunks(), device, replicas, &usage))
+            .on_pool(async move |pool| check_capacity(pool.chunks(), device, &node, replicas, &usage))
             .await?
     }
 
@@ -276,6 +277,7 @@ async fn roll_segments(engine: &dyn DynEngine) -> Result<(), String> {
 fn check_capacity(
     pool: &dyn DynChunks,
     device: Uuid,
+    node: &str,
     replicas: usize,
     usage: &[LaneUsage],
 ) -> Result<(), Reason> {
@@ -290,7 +292,7 @@ fn check_capacity(
     if remaining < replicas {
         let cause = format!("groups need {replicas} replicas, but only {remaining} device(s) would remain");
         return Err(Reason::new(ApiErrorKind::Conflict, cause)
-            .hint("add another device first: ashlar device add PATH"));
+            .hint(format!("add another device first: ashlar device add PATH --node {node}")));
     }
     let others = pool.devices().into_iter().map(|store| store.info());
     let others: Vec<_> = others.filter(|info| info.device != device && !info.failed).collect();
@@ -305,7 +307,8 @@ fn check_capacity(
         let cause = format!(
             "stored data and reservations need {needed}, but the remaining devices hold only {capacity}"
         );
-        return Err(Reason::new(ApiErrorKind::NoSpace, cause).hint("add a device first, or delete data"));
+        return Err(Reason::new(ApiErrorKind::NoSpace, cause)
+            .hint(format!("add a device to node {node} first, or delete data")));
     }
     Ok(())
 }
