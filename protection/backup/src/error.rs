@@ -61,13 +61,35 @@ pub(crate) fn if_intact<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
+/// Returns the error code in the reply of an S3 server, if it has the form of one.
+fn code_of(error: &object_store::Error) -> Option<String> {
+    // Shorter than a secret access key.
+    const CODE_BYTES_MAX: usize = 39;
+    let text = error.to_string();
+    let (code, _) = text.split_once("<Code>")?.1.split_once('<')?;
+    (code.len() <= CODE_BYTES_MAX && code.bytes().all(|byte| byte.is_ascii_alphabetic()))
+        .then(|| code.to_owned())
+}
+
+/// Returns true if `error` says that an object does not exist. A missing bucket says nothing about the object.
+pub(crate) fn is_missing_object(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotFound { .. }) && code_of(error).as_deref() != Some("NoSuchBucket")
+}
+
 impl From<object_store::Error> for Error {
     fn from(error: object_store::Error) -> Self {
         use object_store::Error::{Generic, PermissionDenied, Unauthenticated};
         // The server's reply may quote the request's credentials.
         if matches!(error, PermissionDenied { .. } | Unauthenticated { .. }) {
-            let cause = "the store denied access: check the credentials, their permissions and the clock";
-            return Self::Refused(ApiErrorKind::Failed, cause.into());
+            let code = code_of(&error);
+            let advice = match code.as_deref() {
+                Some("InvalidObjectState") => {
+                    "an object is archived, so restore the repository to a readable storage class"
+                }
+                _ => "check the credentials, their permissions and the clock",
+            };
+            let code = code.map(|code| format!(" ({code})")).unwrap_or_default();
+            return Self::Refused(ApiErrorKind::Failed, format!("the store denied access{code}: {advice}"));
         }
         // Only the innermost error has the cause, such as a refused connection.
         let mut cause: &(dyn std::error::Error + 'static) = &error;

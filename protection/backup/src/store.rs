@@ -180,7 +180,7 @@ impl Store {
 
     async fn get_once(&self, path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
         let reply = match self.objects.get(path).await {
-            Err(object_store::Error::NotFound { .. }) => return Ok(None),
+            Err(error) if crate::error::is_missing_object(&error) => return Ok(None),
             other => other?,
         };
         let size_bytes = reply.meta.size;
@@ -243,7 +243,7 @@ impl Store {
             return Err(Error::invalid("the repository is append-only"));
         }
         match self.objects.delete(path).await {
-            Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) if crate::error::is_missing_object(&error) => Ok(()),
             other => Ok(other?),
         }
     }

@@ -1,5 +1,8 @@
 //! Defaults, prompts and refusals that guard against an operator's mistakes.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+
 use crate::harness::node::{NodeDir, cli_ok};
 use crate::protection::mirror::site::{Contents, MIB, Site};
 
@@ -93,6 +96,40 @@ fn a_volume_is_cloned_and_snapshotted_without_a_snapshot_name() {
 }
 
 #[test]
+fn the_error_code_of_a_store_is_quoted() {
+    let dir = NodeDir::new();
+    let mut command = dir.command();
+    let environment =
+        [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret"), ("NO_PROXY", "127.0.0.1")];
+    command.envs(environment);
+    let node = dir.start_with(command);
+    for (status, code, text) in [
+        (404, "NoSuchBucket", "NoSuchBucket"),
+        (403, "InvalidObjectState", "(InvalidObjectState): an object is archived"),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            while let Ok((mut stream, _)) = listener.accept() {
+                let head: Vec<_> = BufReader::new(&stream)
+                    .lines()
+                    .map_while(Result::ok)
+                    .take_while(|it| !it.is_empty())
+                    .collect();
+                // Only the read of an object fails, so the code cannot come from a listing.
+                let _ = match head.concat().contains("list-type") {
+                    true => write!(stream, "HTTP/1.0 200 -\r\n\r\n<ListBucketResult></ListBucketResult>"),
+                    false => write!(stream, "HTTP/1.0 {status} -\r\n\r\n<Error><Code>{code}</Code></Error>"),
+                };
+            }
+        });
+        let add = ["backup", "repository", "add", "r", "s3://bucket/r", "--endpoint", &endpoint];
+        let output = node.cli_command().envs(environment).args(add).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains(text), "{output:?}");
+    }
+}
+
+#[test]
 fn bad_input_is_refused() {
     let site = Site::new();
     for option in [
@@ -132,6 +169,9 @@ fn bad_input_is_refused() {
         site.refuses(line, "would have the same name");
     }
     site.run(&format!("backup repository add r file://{} --create", site.dir.path("repository").display()));
+    let other = site.dir.path("other");
+    site.refuses(&format!("backup repository add r file://{} --create", other.display()), "has that name");
+    assert!(!other.exists());
     for line in ["backup create db@s", "backup restore db@s --to twin", "snapshot create twin@t"] {
         site.run(line);
     }

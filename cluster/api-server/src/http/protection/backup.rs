@@ -105,6 +105,14 @@ async fn add_repository(
 ) -> Result<Json<RepositoryView>, HttpError> {
     let name = parse(Name::parse(&name), "add a backup repository")?;
     let (state, what) = (control.state(), format!("add backup repository {name}"));
+    if let Some(old) = state.backups().repositories().get(&name)
+        && create
+        && old.location.url.trim_end_matches('/') != location.url.trim_end_matches('/')
+    {
+        let cause = format!("the repository at {} has that name", old.location.url);
+        let hint = "choose another name. If that repository has moved to the new URL, omit --create";
+        return Err(ApiError::new(ApiErrorKind::Exists, what, cause).hint(hint).into());
+    }
     let unchecked_nodes = ask_store(&what, check_shared(&control, &location, create)).await?;
     let (repository, created) = match state.backups().repositories().contains_key(&name) {
         true => (
