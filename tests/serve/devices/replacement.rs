@@ -166,6 +166,26 @@ fn a_node_without_a_configuration_forgets_its_replaced_file() {
 }
 
 #[test]
+fn an_overwritten_disk_is_reused_as_the_refusal_of_its_replacement_advises() {
+    let dir = NodeDir::new();
+    let wiped = dir.path("wiped");
+    configure(&dir, &[&wiped, &dir.path("intact")]);
+    let node = dir.start();
+    create_mirror(&node);
+    let punch = Command::new("fallocate").args(["--punch-hole", "--length", "1TiB", text(&wiped)]).status();
+    assert!(punch.unwrap().success());
+    node.await_finding(&codes::devices::DEVICE_FAILED);
+    let (_, refusal) = node.cli(&["device", "replace", text(&wiped), text(&wiped), "--yes"]);
+    let commands: Vec<_> = refusal.split('`').filter(|it| it.starts_with("ashlar device ")).collect();
+    assert_eq!(commands.len(), 2, "{refusal}");
+    for command in commands {
+        cli_ok(&node, &command.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>());
+    }
+    await_health(&node);
+    assert_filled(&node, 1);
+}
+
+#[test]
 fn a_failed_disk_that_is_still_open_is_replaced_at_its_own_path() {
     let dir = NodeDir::new();
     let path = dir.path("disk");

@@ -228,6 +228,31 @@ fn check_repairs_from_another_replica() {
     node.stop();
 }
 
+#[test]
+fn a_missing_disk_is_not_given_up_while_the_other_replica_is_corrupt() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let paths = ["corrupt", "intact", "away", "new"].map(|name| dir.path(name));
+    let [corrupt, intact, away, new] = paths.each_ref().map(|path| path.to_str().unwrap());
+    for disk in [corrupt, intact] {
+        cli_ok(&node, &["device", "add", disk, "--size", "1GiB"]);
+    }
+    cli_ok(&node, &["volume", "create", "db", "--size", "64MiB", "--replicas", "2"]);
+    node.target("vm", &["db"]);
+    write(&mut node.connect("vm"), 0, 0xD7);
+    node.stop();
+    std::fs::rename(intact, away).unwrap();
+    let node = dir.start();
+    flip(&paths[0], find(&paths[0], 0xD7));
+    let (_, check) = node.cli(&["debug", "check", "db"]);
+    let (code, output) = node.cli(&["device", "replace", intact, new, "--size", "1GiB", "--yes"]);
+    assert!(code != 0 && output.contains("may be lost: a corruption is unrepaired"), "{output}");
+    assert!(check.contains("First bring back any missing node or device"), "{check}");
+    cli_ok(&node, &["device", "reopen", intact, "--path", away, "--yes"]);
+    node.wait_until("the block is repaired", || node.cli(&["debug", "check", "db"]).0 == 0);
+    assert_eq!(node.connect("vm").read(1, 0, BLOCK_BYTES as u32), [0xD7; BLOCK_BYTES as usize]);
+}
+
 /// Each device is missing in turn, so in one of the runs the remaining device holds all of the group's data.
 #[test]
 fn unverifiable_data_is_not_reported_healthy() {

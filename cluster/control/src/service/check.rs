@@ -86,7 +86,7 @@ fn corruption_view(state: &State, name: &Name, group: &Group, corruption: &Corru
         .map(|volume| volume.name.to_string());
     let snapshot = corruption.snapshot.map(|id| match group.snapshots.get(&id) {
         Some(snapshot) => format!("{name}@{}", snapshot.name),
-        None => format!("{name}@ (deleted)"),
+        None => format!("number {id} of {name} (deleted)"),
     });
     let mut view = CorruptionView {
         description: String::new(),
@@ -134,13 +134,19 @@ fn describe(state: &State, view: &CorruptionView, corruption: &Corruption) -> St
     if let (Some(segment), Some(byte)) = (view.segment, view.offset_bytes) {
         text += &format!(" (segment {segment}, byte {byte})");
     }
+    let device = view.device.and_then(|id| state.devices().all().get(&id));
+    let has_failed = device.is_some_and(|device| device.failure.is_some());
     text += match (view.repaired, view.first_block.is_some(), view.in_volume) {
         (true, ..) => "; repaired from another replica",
+        _ if corruption.has_intact_replica && has_failed => {
+            ". No data is lost, because another replica is intact. Replace this failed device"
+        }
         _ if corruption.has_intact_replica => {
             ". No data is lost, because another replica is intact. Repeat the check to repair this one"
         }
         (_, true, true) => {
-            ". Overwrite it, or restore it from a snapshot or a backup; other data is unaffected"
+            ". First bring back any missing node or device, which may have an intact replica. Overwrite the block only \
+             after that, or restore it from a snapshot or a backup; other data is unaffected"
         }
         (_, true, false) => ". The live volume is not affected",
         _ => "",
@@ -150,6 +156,9 @@ fn describe(state: &State, view: &CorruptionView, corruption: &Corruption) -> St
 
 #[cfg(test)]
 mod tests {
+    use ashlar_state::testing::{N1, perform, storage_cluster_of};
+    use ashlar_state::{Action, NodeReport};
+
     use super::*;
 
     #[test]
@@ -172,5 +181,16 @@ mod tests {
         let text = describe(&state, &view, &Corruption { has_intact_replica: true, ..Corruption::default() });
         assert!(text.contains("No data is lost") && !text.contains("Overwrite"), "{text}");
         assert!(describe(&state, &view, &Corruption::default()).contains("Overwrite"));
+
+        let mut state = storage_cluster_of(1);
+        let device = state.devices().of_node(N1).next().unwrap().id;
+        perform(
+            &mut state,
+            N1,
+            Action::Report(NodeReport::FailDevice { device, cause: "overwritten".into() }),
+        );
+        let view = CorruptionView { device: Some(device), ..view };
+        let text = describe(&state, &view, &Corruption { has_intact_replica: true, ..Corruption::default() });
+        assert!(text.ends_with("Replace this failed device"), "{text}");
     }
 }

@@ -130,6 +130,9 @@ impl ControlHandle {
         }
         if !is_added {
             disk.kind.check(&disk.path)?;
+            if old.is_open() && survey.presence == Presence::Present {
+                check_other_disk(&state, old, &disk)?;
+            }
             check_size(&live, old, method, &disk, request.size_bytes)?;
         }
         let view = ReplacementView {
@@ -345,6 +348,22 @@ fn check_successor(
         true => "name a blank disk. If this device was added as the replacement, --force uses it without erasing it",
         false => "name a blank disk",
     }))
+}
+
+/// Checks that `disk`, which lacks the superblock of the open device `old`, is not the disk of that device.
+fn check_other_disk(state: &State, old: &Device, disk: &DiskSurvey) -> Result<(), Reason> {
+    // Some adapters give all their disks one serial number.
+    let is_in_place = is_same_disk(&old.path, &disk.path) || old.identity.is_same_attachment(&disk.identity);
+    if !is_in_place || old.identity.matches(&disk.identity) != Some(true) {
+        return Ok(());
+    }
+    let node = state.membership().node_name(old.node);
+    let cause = format!("{} is still the old disk, which was overwritten or cannot be read", disk.path);
+    Err(Reason::new(ApiErrorKind::InUse, cause).hint(format!(
+        "name another disk. To reuse this one, run `ashlar device remove {} --force`, which first says what would be \
+         lost, and then `ashlar device add {} --node {node}`",
+        old.id, disk.path
+    )))
 }
 
 fn absent(disk: &DiskSurvey) -> Reason {

@@ -20,6 +20,7 @@ enum Risk {
     NoCompleteCopy,
     Unreported,
     UncomparedWrites,
+    Corruption,
     OutdatedCopy,
     SharedBlocks,
 }
@@ -39,6 +40,9 @@ impl Risk {
             Self::NoCompleteCopy => "the other replicas or shards are incomplete, or cannot be reached",
             Self::Unreported => "no owner has the data open, so the other replicas cannot be verified",
             Self::UncomparedWrites => "this replica may have writes that a recovery of the others has missed",
+            Self::Corruption => {
+                "a corruption is unrepaired, and this may be the only intact copy; run `ashlar debug check`"
+            }
             Self::OutdatedCopy => {
                 "the disk may be an outdated copy, and no other replica is known to have the later writes"
             }
@@ -146,14 +150,14 @@ fn device_risks<'a>(
     };
     let may_hold = |group: &Group| survey.groups.as_ref().is_none_or(|groups| groups.contains(&group.id));
     let stored = state.catalog().stored_groups_of(node).filter(|(_, group)| may_hold(group));
-    risks_of(state, node, stored, risk)
+    risks_of(state, live, node, stored, risk)
 }
 
 /// Returns the data that the forced removal of `node` would lose. `live` must cover all groups.
 pub(in crate::service) fn node_loss(state: &State, live: &Live, node: NodeId) -> DataLossView {
     let catalog = state.catalog();
     let risk = |group: &Group| risk_without(state, live, group, node);
-    let mut risks = risks_of(state, node, catalog.stored_groups_of(node), risk);
+    let mut risks = risks_of(state, live, node, catalog.stored_groups_of(node), risk);
     for (name, _) in catalog.groups_of(node) {
         if catalog.volumes_of(name).any(|volume| !volume.backing.is_log()) {
             risks.entry(name).or_insert(Risk::LocalVolume);
@@ -203,9 +207,10 @@ pub(in crate::service) fn erasure_loss(
     DataLossView { verdict, summary, groups: Vec::new(), token }
 }
 
-/// Applies `risk` to `groups`, and adds the risk that only `node` has some acknowledged writes.
+/// Applies `risk` to `groups`, and adds the risk that only `node` has some acknowledged writes, or has them intact.
 fn risks_of<'a>(
     state: &State,
+    live: &Live,
     node: NodeId,
     groups: impl Iterator<Item = (&'a Name, &'a Group)>,
     risk: impl Fn(&Group) -> Option<Risk>,
@@ -213,7 +218,8 @@ fn risks_of<'a>(
     let unchecked = state.groups_with_unchecked_cuts(node);
     let risks = groups.filter_map(|(name, group)| {
         let may_differ = unchecked.contains(name) || state.divergence(group).is_some();
-        Some((name, risk(group).or(may_differ.then_some(Risk::UncomparedWrites))?))
+        let corruption = live.storage.corruptions.contains_key(&group.id).then_some(Risk::Corruption);
+        Some((name, risk(group).or(may_differ.then_some(Risk::UncomparedWrites)).or(corruption)?))
     });
     risks.collect()
 }
@@ -354,6 +360,14 @@ mod tests {
         );
         let empty = DeviceSurvey { groups: Some([].into()), ..DeviceSurvey::default() };
         assert_eq!(device_loss(&state, &live, device, &empty).verdict, LossVerdict::None);
+    }
+
+    #[test]
+    fn a_group_with_an_unrepaired_corruption_may_need_every_node() {
+        let (state, group) = cluster(Some(3), None);
+        let mut live = report(&group, 0, 0);
+        live.storage.corruptions.insert(group.id, 2);
+        assert_eq!(node_loss(&state, &live, N3).verdict, LossVerdict::Unknown);
     }
 
     #[test]
