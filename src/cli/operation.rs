@@ -89,7 +89,11 @@ pub(crate) fn ensure_succeeded(view: &OperationView) -> Result<(), CliError> {
         _ => return ensure_complete(view.loss.as_ref()),
     };
     let summary = printable(format!("operation {} failed to {}: {why}", view.id, view.description));
-    Err(CliError::new(Exit::Failed, summary, "data that the operation did not reach is unchanged"))
+    let help = match view.kind.as_str() {
+        "restore" => "the backup is unchanged; remove the cause, and repeat the restore",
+        _ => "data that the operation did not reach is unchanged",
+    };
+    Err(CliError::new(Exit::Failed, summary, help))
 }
 
 /// Returns an error if a restore has skipped damaged data.

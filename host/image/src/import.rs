@@ -1,14 +1,15 @@
 //! Creates a volume from an image.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use ashlar_api::{CreateVolumeRequest, UpdateVolumeRequest, VolumeView};
+use ashlar_api::{CreateVolumeRequest, UpdateGroupRequest, UpdateVolumeRequest, VolumeView};
 use ashlar_client::{Client, Reply};
-use ashlar_state::{ApiErrorKind, Backing, ErrorEffect, VolumeName};
+use ashlar_state::{ApiErrorKind, Backing, ErrorEffect, Labels, VolumeName};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
 
@@ -57,11 +58,16 @@ fn run(client: &Client, options: &ImportOptions, monitor: &dyn Monitor) -> Reply
         return Err(error(ApiErrorKind::Invalid, cause, "increase or omit --size"));
     }
 
+    // A group that exists outlives a failed import, and its labels select backup schedules.
+    let labels = &options.volume.labels;
+    let defers_labels = !labels.is_empty() && check_existing_group(client, &name, labels)?;
+
     // A volume cannot join a group later, so it starts in its final one.
     let mut objects = Registration::new(client, &name.group(), "import", options.cleanup_after, monitor)?;
     let request = CreateVolumeRequest {
         name: format!("{}/{}.partial", name.group(), objects.tag),
         size_bytes: options.volume.size_bytes.or(Some(file_bytes)),
+        labels: if defers_labels { BTreeMap::new() } else { labels.clone() },
         ..options.volume.clone()
     };
     let volume = client.create_volume(&request)?;
@@ -82,7 +88,10 @@ fn run(client: &Client, options: &ImportOptions, monitor: &dyn Monitor) -> Reply
     check_cancelled(monitor)?;
 
     objects.keeps_volume = true;
-    let volume = rename(client, &volume, &name)?;
+    let mut volume = rename(client, &volume, &name)?;
+    if defers_labels {
+        add_labels(client, &mut volume, labels)?;
+    }
     if volume.snapshots > 0 {
         monitor.warn(format!("snapshots taken during the import contain only a part of {name}"));
     }
@@ -97,6 +106,44 @@ fn unused_name(client: &Client, name: &str) -> Reply<VolumeName> {
         Err(error) if error.detail.kind == ApiErrorKind::NotFound => Ok(parsed),
         Err(error) => Err(error),
     }
+}
+
+/// Returns whether the group of `volume` exists. Fails if that group cannot get `labels` in addition to its own.
+fn check_existing_group(
+    client: &Client,
+    volume: &VolumeName,
+    labels: &BTreeMap<String, String>,
+) -> Reply<bool> {
+    let mut group = match client.group(volume.group().as_str()) {
+        Err(error) if error.detail.kind == ApiErrorKind::NotFound => return Ok(false),
+        reply => reply?,
+    };
+    for (key, value) in labels {
+        if let Some(own) = group.labels.insert(key.clone(), value.clone()).filter(|own| own != value) {
+            let cause = format!("group {} has the label {key}={own}", group.name);
+            return Err(error(
+                ApiErrorKind::Conflict,
+                cause,
+                "omit the label, or change it with `ashlar group label`",
+            ));
+        }
+    }
+    Labels::try_from(group.labels).map_err(|cause| error(ApiErrorKind::Invalid, cause.to_string(), ""))?;
+    Ok(true)
+}
+
+/// Adds `labels` to the group of the complete `volume`.
+fn add_labels(client: &Client, volume: &mut VolumeView, labels: &BTreeMap<String, String>) -> Reply<()> {
+    let labels = labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+    let request = UpdateGroupRequest { labels, ..Default::default() };
+    let group = client.update_group(&volume.group, &request).map_err(|mut error| {
+        error.detail.effect = error.detail.effect.max(ErrorEffect::Partial);
+        error.detail.impact = format!("the complete image is in volume {}", volume.name);
+        error.detail.hint = "set the labels with `ashlar group label`".into();
+        error
+    })?;
+    volume.labels = group.labels;
+    Ok(())
 }
 
 /// Gives a complete volume its name. It is retained on failure, because the copy may have taken hours.

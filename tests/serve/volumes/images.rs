@@ -280,6 +280,32 @@ fn an_interrupted_transfer_leaves_nothing() {
 }
 
 #[test]
+fn only_a_complete_import_labels_an_existing_group() {
+    let it = Fixture::without_device();
+    it.run("device add disk0 --size 1GiB");
+    it.run("volume create db --size 1MiB --label old=1");
+    it.write("in.raw", 0, &noise(4096));
+    it.qemu_img("convert -O qcow2 in.raw in.qcow2");
+    let labels = || it.node.client.group("db").unwrap().labels.len();
+    let image = it.dir.path("in.qcow2");
+    // The conversion fails after the temporary volume was created.
+    let (code, output) = it.node.cli(&[
+        "volume",
+        "import",
+        image.to_str().unwrap(),
+        "db/a",
+        "--label",
+        "new=1",
+        "--scratch-dir",
+        "/proc/none",
+    ]);
+    assert!(code != 0 && labels() == 1, "{output}");
+    it.fails("volume import in.raw db/a --label old=2", 4, "has the label old=1");
+    it.run("volume import in.raw db/a --label new=1");
+    assert_eq!(labels(), 2);
+}
+
+#[test]
 fn a_full_pool_or_file_system_leaves_nothing() {
     let it = Fixture::without_device();
     let Some(small) = ScratchFs::mount(it.dir.path("small"), "24m") else { return };

@@ -24,7 +24,7 @@ impl ControlHandle {
         node: Option<NodeId>,
     ) -> Result<Applied, ApiError> {
         let request = format!("clone {from} to volume {}", new.name);
-        let cloned = self.clone_in_steps(from, new, node, &request).await;
+        let cloned = self.clone_in_steps(from, new, node, &request, false).await;
         cloned.map_err(|error| ApiError { request, ..error })
     }
 
@@ -67,7 +67,7 @@ impl ControlHandle {
         let begin = TemporariesStep::Begin { lifetime_seconds: TEMPORARY_SNAPSHOT_SECONDS };
         internal.submit(temporaries(begin)).await.map_err(as_request)?;
         let cloned = match internal.submit(take_snapshot).await {
-            Ok(_) => self.clone_volume(from, new, node).await,
+            Ok(_) => self.clone_in_steps(from, new, node, &request, true).await,
             Err(error) => Err(error),
         };
         // If this fails, the snapshot expires.
@@ -100,6 +100,7 @@ impl ControlHandle {
         new: NewVolume,
         node: Option<NodeId>,
         request: &str,
+        is_snapshot_temporary: bool,
     ) -> Result<Applied, ApiError> {
         let state = self.state();
         let (snapshot, source) =
@@ -136,6 +137,9 @@ impl ControlHandle {
         let deleted = || ApiError::new(ApiErrorKind::NotFound, request, "the snapshot has been deleted");
         let base = with_base.catalog().base_of(&from).ok_or_else(deleted)?;
         let cloned = self.submit_on(Action::CreateVolume(clone_of(base.id)), node).await;
+        if is_snapshot_temporary {
+            return cloned;
+        }
         cloned.map_err(|error| {
             error.partial("the snapshot has a hidden base for clones now, which is deleted with the snapshot")
         })
