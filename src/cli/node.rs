@@ -252,9 +252,7 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
             Err(error) if error.detail.code == ErrorCode::NodeNotDrained => {
                 let hint = "  help: if the node is lost for good, use --force";
                 client.drain_node(name, true).map_err(|error| match client.node(name) {
-                    Ok(node) if node.state != MemberState::Up => {
-                        CliError::from(error).append(hint)
-                    }
+                    Ok(node) if node.state != MemberState::Up => CliError::from(error).append(hint),
                     _ => error.into(),
                 })?;
                 await_drained(name, watch, global)?;

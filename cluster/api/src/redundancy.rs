@@ -82,15 +82,19 @@ impl RedundancyView {
                  `ashlar group set {name} --replicas {usual}`."
             ));
         }
+        notes.extend(Self::note_on_source(name, group, source));
+        notes
+    }
+
+    /// Returns a note if the group `name` is less redundant than the `source` of its new clone.
+    pub fn note_on_source(name: &str, group: &Group, source: Option<&Group>) -> Option<String> {
         let is_stronger = |source: &&Group| {
             source.policy.tolerated_failures() > group.policy.tolerated_failures()
                 || (matches!(source.failure_domain, ashlar_state::FailureDomain::Label(_))
                     && source.failure_domain != group.failure_domain)
         };
-        if let Some(source) = source.filter(is_stronger).and_then(Self::of) {
-            notes.push(format!("Group {name} is less redundant than its source, which has {source}."));
-        }
-        notes
+        let source = source.filter(is_stronger).and_then(Self::of)?;
+        Some(format!("Group {name} is less redundant than its source, which has {source}."))
     }
 }
 

@@ -177,6 +177,7 @@ impl<'a> Source<'a> {
             volumes: volumes.collect(),
             compression: policy.compression,
             lanes: policy.lanes,
+            tolerated_failures: self.group.policy.tolerated_failures(),
             encrypted: self.group.is_encrypted(),
         })
     }

@@ -465,6 +465,12 @@ fn delete(name: &str, global: &Global) -> Result<(), CliError> {
     if !global.yes && volume.backing.is_log() && client.group(&volume.group)?.volumes.len() == 1 {
         action.push_str(" Its group goes too, with any snapshot and backup schedules.");
     }
+    if !global.yes
+        && let Ok(mirror) = client.mirror(&volume.group)
+        && mirror.role == ashlar_state::MirrorRole::Primary
+    {
+        action.push_str(&format!(" The mirror deletes the copy in cluster {} too.", mirror.remote));
+    }
     output::confirm(global.yes, &action)?;
     client.delete_volume(name)?;
     output::show(global.output, &volume, |_| format!("deleted {name}; {effect}"))

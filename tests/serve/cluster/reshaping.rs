@@ -87,6 +87,7 @@ fn prompts_and_advice_fit_the_state_of_the_cluster() {
     expect(&format!("device remove {} --yes", disk.display()), &format!("add PATH --node {name}"), true);
     expect(&format!("node remove {name} --yes"), "--force", false);
     expect(&format!("node maintenance {name}"), "`ashlar group set one --replicas 2`", true);
+    expect("volume clone db one/copy", "less redundant than its source", true);
     expect("group set one --replicas 2", "redundancy: 2 replicas spread by node", true);
     expect("volume create other --size 1MiB", "warning", false);
     expect("group set other --failure-domain device", "loss of one node. This needs confirmation", true);

@@ -130,6 +130,41 @@ fn the_error_code_of_a_store_is_quoted() {
 }
 
 #[test]
+fn a_mirror_warns_of_a_weaker_replica_and_of_a_deletion_that_spreads() {
+    let (a, b) = Site::pair();
+    a.run(&format!("device add {} --size 1GiB", a.dir.path("second").display()));
+    for line in [
+        "volume create vm/a --size 1MiB --replicas 2",
+        "volume create vm/b --size 1MiB",
+        "mirror enable vm --to b",
+        "mirror sync vm",
+    ] {
+        a.run(line);
+    }
+    assert!(b.run("events").contains("less redundant than its primary"));
+    a.refuses("volume delete vm/b", "deletes the copy in cluster b too");
+}
+
+#[test]
+fn a_full_pool_refuses_a_clone_and_a_restore_without_an_effect() {
+    let site = Site::with_device("1GiB");
+    let mut contents = Contents::new();
+    site.create(&mut contents, "data", MIB);
+    site.write(&mut contents, "data", 0, 8192, 1);
+    site.run(&format!("backup repository add r file://{} --create", site.dir.path("repository").display()));
+    site.run("backup create vm");
+    let mut clones = (0..100).map(|number| {
+        let clone = site.node().cli(&["volume", "clone", "vm/data", &format!("copy{number}")]);
+        // A snapshot makes the group take its slots.
+        site.node().cli(&["snapshot", "create", &format!("copy{number}")]);
+        clone
+    });
+    let (_, refusal) = clones.find(|(code, _)| *code != 0).expect("the pool fills up");
+    assert!(refusal.contains("nothing was changed") && !refusal.contains("hidden base"), "{refusal}");
+    site.refuses("backup restore vm@latest --to restored", "repeat the restore");
+}
+
+#[test]
 fn bad_input_is_refused() {
     let site = Site::new();
     for option in [

@@ -20,8 +20,8 @@ use super::security::tenant::Tenant;
 use super::volumes::{has_default_redundancy, report_low_redundancy, report_outage};
 use super::{optional, parse, report};
 use ashlar_api::{
-    CloneVolumeRequest, CreateSnapshotRequest, DiffView, ErrorBody, RestoreSnapshotRequest, SnapshotList,
-    SnapshotView, VolumeView,
+    CloneVolumeRequest, CreateSnapshotRequest, DiffView, ErrorBody, RedundancyView, RestoreSnapshotRequest,
+    SnapshotList, SnapshotView, VolumeView,
 };
 use ashlar_control::service::{
     Applied, ControlHandle, DiffQuery, Scope, SnapshotSpace, snapshot_view, volume_view,
@@ -368,6 +368,7 @@ async fn clone(
     let new = NewVolume { encrypt: request.encrypt || is_encrypted == Some(true), ..new };
     let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);
     let is_default = has_default_redundancy(&control, &new);
+    let joins_group = control.state().catalog().groups().contains_key(&new.name.group());
     let Applied { state, .. } = match from {
         CloneSource::Snapshot(from) => control.clone_volume(from, new, node).await?,
         CloneSource::Volume(from) => control.clone_current(&from, new, node).await?,
@@ -379,6 +380,13 @@ async fn clone(
     let mut view = volume_view(&state, &live, volume);
     if is_default {
         report_low_redundancy(&control, &state, &mut view, Some(&source_group)).await;
+    } else if joins_group && let Some(redundancy) = &mut view.redundancy {
+        let groups = state.catalog().groups();
+        redundancy.notes.extend(RedundancyView::note_on_source(
+            &view.group,
+            &groups[&volume.group()],
+            groups.get(&source_group),
+        ));
     }
     report_outage(&state, &mut view);
     Ok((StatusCode::CREATED, Json(view)))

@@ -10,8 +10,8 @@ use crate::Severity::{Error, Info, Warning};
 use crate::error::list_names;
 use crate::{
     Action, BackupAction, BackupTask, Change, Event, ExportChange, Group, KeyAction, LogEntry, MirrorAction,
-    MirrorChange, Name, NodeId, Operation, OperationState, Proposal, RemoteChange,
-    ScheduleAction, Severity, TemporariesStep,
+    MirrorChange, Name, NodeId, Operation, OperationState, Proposal, RemoteChange, ScheduleAction, Severity,
+    TemporariesStep,
 };
 
 /// Returns the value of [`LogEntry::is_destructive`] for `action`.

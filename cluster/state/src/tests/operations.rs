@@ -31,8 +31,13 @@ fn receiving(point: &str) -> MirrorProgress {
         read_only: false,
         is_incremental: false,
     };
-    let layout =
-        PointLayout { volumes: vec![volume], compression: Compression::None, lanes: 1, encrypted: false };
+    let layout = PointLayout {
+        volumes: vec![volume],
+        compression: Compression::None,
+        lanes: 1,
+        tolerated_failures: 0,
+        encrypted: false,
+    };
     let cursor = Some(TransferCursor { volumes: 0, offset_bytes: 4096, received_bytes: 512 });
     let incoming = Some(IncomingPoint { name: name(point), time_ms: 0, base: None, layout, cursor });
     MirrorProgress { incoming, ..MirrorProgress::default() }

@@ -138,6 +138,17 @@ impl Worker<'_> {
         self.service.control.state().catalog().visible_volumes_of(self.group).cloned().collect()
     }
 
+    /// Logs an event if the new group survives fewer than the `tolerated_failures` of its primary.
+    async fn warn_of_low_redundancy(&self, tolerated_failures: u8) {
+        let control = &self.service.control;
+        let own = control.state().catalog().groups().get(self.group).and_then(ashlar_api::RedundancyView::of);
+        if let Some(own) = own.filter(|own| own.tolerated_failures < tolerated_failures) {
+            let note =
+                format!("Group {} is less redundant than its primary. The group has {own}.", self.group);
+            control.log_event(ashlar_state::Severity::Warning, "low_redundancy", note).await;
+        }
+    }
+
     /// Returns a name that only the volume `id` can have.
     fn spare_name(&self, prefix: &str, id: VolumeId) -> VolumeName {
         VolumeName::parse(&format!("{}/{prefix}-{}", self.group, id.0.simple())).expect("it is a valid name")
@@ -166,6 +177,9 @@ impl Worker<'_> {
                     ..NewVolume::thin(id, name)
                 };
                 self.submit(Action::CreateVolume(new)).await?;
+                if is_first {
+                    self.warn_of_low_redundancy(layout.tolerated_failures).await;
+                }
                 continue;
             };
             if volume.size_bytes != size_bytes {

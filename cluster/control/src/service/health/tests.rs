@@ -221,7 +221,11 @@ fn a_missing_device_is_not_also_reported_as_a_lack_of_spare_capacity() {
     let usage = GroupUsage { bytes: 96 << 20, ..GroupUsage::default() };
     let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
     perform(&mut state, N1, Action::Report(NodeReport::ReportUsage { capacity_bytes: None, groups }));
-    perform(&mut state, spare, Action::Report(NodeReport::ReportUsage { capacity_bytes: Some(1), groups: Vec::new() }));
+    perform(
+        &mut state,
+        spare,
+        Action::Report(NodeReport::ReportUsage { capacity_bytes: Some(1), groups: Vec::new() }),
+    );
     let mut live = Live::default();
     assert!(status_text(&state, &live).contains("could not heal"));
     live.storage.faults.insert(state.devices().of_node(spare).next().unwrap().id, "it is missing".into());

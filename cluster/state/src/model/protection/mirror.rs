@@ -121,6 +121,9 @@ pub struct PointLayout {
     pub compression: Compression,
     /// The lane count for a new group.
     pub lanes: u8,
+    /// The number of replicas or shards that the primary may lose. A new group that tolerates fewer causes a warning.
+    #[serde(default)]
+    pub tolerated_failures: u8,
     /// Whether the group must be encrypted. A release without encryption rejects a layout that has this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
