@@ -97,7 +97,7 @@ fn prompts_and_advice_fit_the_state_of_the_cluster() {
 
     third.stop();
     first.wait_until("the node is down", || {
-        first.client.node(&name).is_ok_and(|it| it.state != ashlar_api::MemberState::Up)
+        first.client.node(&name).is_ok_and(|it| it.state != MemberState::Up)
     });
     for line in ["volume create new --size 1MiB", "volume clone db copy"] {
         expect(line, &format!("fewer failures for now, because node {name} is down"), true);
@@ -112,7 +112,7 @@ fn a_new_node_takes_the_place_of_a_lost_one() {
     let name = name_of(&lost);
     lost.crash();
     second.wait_until("the node is down", || {
-        second.client.node(&name).is_ok_and(|it| it.state != ashlar_api::MemberState::Up)
+        second.client.node(&name).is_ok_and(|it| it.state != MemberState::Up)
     });
     assert_fails(&second, &format!("node remove {name} --yes"), 4, "--force");
     let dir = member("d");

@@ -208,7 +208,7 @@ fn a_finished_copy_is_not_shown_beside_degraded_groups() {
 fn a_new_replica_is_not_blamed_on_a_missing_node() {
     let mut group = cluster().catalog().groups()[&name("db")].clone();
     group.usage.converting_from = Some(2);
-    let finding = super::groups::degraded_finding(&Live::default(), &name("db"), &group);
+    let finding = groups::degraded_finding(&Live::default(), &name("db"), &group);
     assert!(finding.is(&codes::data::GROUP_REBUILDING), "{finding}");
 }
 
