@@ -172,6 +172,8 @@ function confirmLosses(title, node, losses, run, show) {
   });
 }
 
+const withWarning = (message, warning) => (warning ? `${message}. ${warning}` : message);
+
 export function addDevice({ name }) {
   openDialog({
     title: `Add a disk to node ${name}`,
@@ -181,7 +183,8 @@ export function addDevice({ name }) {
       const disk = diskOf(name, values);
       const erasure = disk.force && (await request("GET", url`/v1/disks/${disk.path}/loss?node=${name}`));
       const body = { ...disk, accept_loss: erasure ? erasure.token : null };
-      const add = () => request("POST", "/v1/devices", body).then((it) => `Added ${it.path}: ${bytes(it.size_bytes)}`);
+      const add = () =>
+        request("POST", "/v1/devices", body).then((it) => withWarning(`Added ${it.path}: ${bytes(it.size_bytes)}`, it.warning));
       return confirmLosses(`Erase ${disk.path}`, name, [erasure], add);
     },
   });
@@ -236,11 +239,11 @@ export function replaceDevice({ id, node, path }) {
     confirm: "Replace",
     async submit(values, show) {
       const disk = diskOf(node, values);
-      const { loss, erasure } = await send({ ...disk, dry_run: true });
+      const { loss, erasure, warning } = await send({ ...disk, dry_run: true });
       async function replace(showProgress) {
         const { operation } = await send({ ...disk, accept_loss: loss.token, accept_erasure: erasure?.token });
         if (operation != null) await followOperation({ id: operation }, showProgress);
-        return `Replaced ${path} by ${disk.path}`;
+        return withWarning(`Replaced ${path} by ${disk.path}`, warning);
       }
       return confirmLosses(title, node, [loss, erasure], replace, show);
     },
