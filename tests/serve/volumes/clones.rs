@@ -120,6 +120,50 @@ fn a_deleted_template_is_released_by_overwrites_and_copied_only_by_its_last_clon
 }
 
 #[test]
+fn a_cancelled_flattening_frees_its_copies_and_does_not_restart() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    run(&node, &format!("device add {} --size 4GiB", dir.path("disk0").display()));
+    run(&node, "volume create template --size 64MiB --block-size 4096 --lanes 2");
+    node.target("t", &["template"]);
+    let mut host = node.connect("t");
+    test_lbas().for_each(|lba| fill(&mut host, 1, lba, 0xA1));
+    run(&node, "snapshot create template@v1");
+    run(&node, "volume clone template@v1 vm");
+    run(&node, "target attach t vm --nsid 2");
+    let first = test_lbas().next().unwrap();
+    fill(&mut host, 2, first, 0xB2);
+    let own_bytes = || node.client.volume("vm").unwrap().space.logical_bytes.unwrap();
+    let before = own_bytes();
+    // The snapshot keeps the operation from ending.
+    run(&node, "snapshot create vm@early");
+    run(&node, "volume flatten vm --watch");
+    assert!(own_bytes() > before);
+    fill(&mut host, 2, first, 0xC3);
+    run(&node, &format!("operation cancel {}", node.client.volume("vm").unwrap().operation.unwrap()));
+    assert_eq!(own_bytes(), before);
+    assert_clone(&mut host, 2, 0xC3);
+    run(&node, "debug check");
+
+    // Both clones become the last of their sources. The flattening of the second shows that the owner has searched.
+    for line in [
+        "snapshot delete vm@early -y",
+        "group delete template --force -y",
+        "volume create old --size 1MiB",
+        "snapshot create old@v1",
+        "volume clone old@v1 witness",
+        "group delete old --force -y",
+    ] {
+        run(&node, line);
+    }
+    node.wait_until("the witness is independent", || node.client.volume("witness").unwrap().origin.is_none());
+    let clone = node.client.volume("vm").unwrap();
+    assert!(clone.origin.is_some() && clone.operation.is_none(), "{clone:?}");
+    assert_eq!(run(&node, "volume flatten vm --watch"), "vm is independent\n");
+    assert_clone(&mut host, 2, 0xC3);
+}
+
+#[test]
 fn an_attached_snapshot_is_read_only_and_held_until_its_group_is_deleted() {
     const DATA_PROTECT: u8 = 7;
     let dir = NodeDir::new();

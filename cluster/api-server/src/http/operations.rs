@@ -100,8 +100,8 @@ async fn show_operation(
 
 /// Cancel an operation
 ///
-/// A backup ends once it has deleted its snapshot, and a restore once it has deleted its volumes. Rebuilds, drains of
-/// devices and the transfers of mirrors cannot be cancelled.
+/// A backup ends once it has deleted its snapshot, a restore once it has deleted its volumes, and a flattening once it has
+/// freed its copies. Rebuilds, drains of devices and the transfers of mirrors cannot be cancelled.
 #[utoipa::path(
     delete, path = "/v1/operations/{number}", tag = "operations",
     params(("number" = u64, Path, description = "Number of the operation")),

@@ -310,7 +310,11 @@ async fn flatten(Caller(control): Caller, ApiPath(name): ApiPath<String>) -> Res
     let what = format!("flatten volume {name}");
     let volume = parse(VolumeName::parse(&name), &what)?;
     let state = control.state();
-    if let Some(clone) = state.catalog().volume(&volume).filter(|it| state.flattening_of(it.id).is_none()) {
+    if let Some(clone) = state
+        .catalog()
+        .volume(&volume)
+        .filter(|it| state.flattening_of(it.id).is_none_or(|it| it.is_cleaning_up()))
+    {
         control.admit_flattening(clone).await.map_err(|reason| reason.into_error(what.clone()))?;
     }
     let applied = control.submit(Action::FlattenVolume { volume: volume.clone() }).await?;

@@ -298,8 +298,10 @@ fn clones_outlive_their_snapshot() {
     let flattening = client.flatten_volume("other/x").unwrap().unwrap();
     assert_eq!((flattening.kind.as_str(), flattening.state), ("flatten", OperationState::Running));
     assert_eq!(client.volume("other/x").unwrap().operation, Some(flattening.id));
-    assert_eq!(client.cancel_operation(flattening.id).unwrap().state, OperationState::Cancelled);
-    assert_eq!(client.volume("other/x").unwrap().operation, None);
+    // This node has no task that would free the copies.
+    assert_eq!(client.cancel_operation(flattening.id).unwrap().state, OperationState::Running);
+    assert_ne!(client.flatten_volume("other/x").unwrap().unwrap().id, flattening.id);
+    assert_eq!(client.operation(flattening.id).unwrap().state, OperationState::Cancelled);
     assert_eq!(client.flatten_volume("vm/data").unwrap(), None);
 
     // The name of a group that only holds the data of clones is free.

@@ -25,6 +25,7 @@ pub const MARKS: &[&str] = &[
     "clones: parent group deleted",
     "clones: with other lanes",
     "nemesis: failover",
+    "operator: cancel_operation",
     "operator: flatten_volume",
 ];
 

@@ -41,13 +41,23 @@ fn import_leaves_the_host_reserve() {
 }
 
 #[test]
-fn flattening_waits_for_space() {
+fn flattening_is_refused_beside_another_or_without_a_report() {
+    run_seeds(1, &[], space::flattening_admission);
+}
+
+#[test]
+fn stopped_flattening_frees_its_copies() {
     run_seeds(1, &[], space::flattening);
 }
 
 #[test]
 fn further_replica_waits_for_space_but_a_repair_does_not() {
     run_seeds(1, &[], space::further_replica);
+}
+
+#[test]
+fn encoding_waits_at_the_host_reserve() {
+    run_seeds(1, &[], space::encoding_in_a_large_pool);
 }
 
 #[test]

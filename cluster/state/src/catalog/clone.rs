@@ -142,9 +142,7 @@ impl Catalog {
     /// Returns true if `clone`, which may be a base, is the only remaining clone of a deleted volume of its own group.
     fn is_last_of_its_source(&self, clone: &Volume) -> bool {
         let Some(Origin { volume: source, .. }) = clone.origin else { return false };
-        let is_sibling =
-            |other: &Volume| other.id != clone.id && other.origin.is_some_and(|it| it.volume == source);
-        !self.volumes.contains_key(&source) && !self.volumes_of(&clone.group()).any(is_sibling)
+        !self.volumes.contains_key(&source) && self.index.clones.count(&source) == 1
     }
 
     /// Checks that a new volume can inherit from its parent, if it has one.
@@ -221,6 +219,7 @@ impl Catalog {
             base_of: new.is_base.then(|| snapshot.name.clone()),
             is_attachment,
             flattened_from: None,
+            is_flattening_stopped: false,
             is_found_base: false,
             limits: QosLimits::default(),
             failure: None,
@@ -237,6 +236,11 @@ impl Catalog {
         self.update_volume(id, |it| {
             (it.origin, it.parent, it.flattened_from) = (None, None, source.map(Box::from))
         });
+    }
+
+    /// Sets [`Volume::is_flattening_stopped`].
+    pub(crate) fn set_flattening_stopped(&mut self, id: VolumeId, is_stopped: bool) {
+        self.update_volume(id, |it| it.is_flattening_stopped = is_stopped);
     }
 
     /// Checks the references of clones.

@@ -56,6 +56,7 @@ impl Catalog {
                 base_of: None,
                 is_attachment: false,
                 flattened_from: None,
+                is_flattening_stopped: false,
                 is_found_base: unlisted.bases.contains(&id),
                 limits: Default::default(),
                 failure: None,

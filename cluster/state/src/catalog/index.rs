@@ -61,6 +61,8 @@ pub(super) struct Index {
     pub bases: MultiMap<NodeId, VolumeId>,
     /// The volumes that inherit from each base.
     pub children: MultiMap<VolumeId, VolumeId>,
+    /// The clones and bases of each volume within its group, also after the deletion of that volume.
+    pub clones: MultiMap<VolumeId, VolumeId>,
     pub images: MultiMap<NodeId, VolumeId>,
     /// Images that are not displaced, by node and [`disk_key`].
     pub image_paths: MultiMap<(NodeId, String), VolumeId>,
@@ -113,6 +115,9 @@ impl Index {
         self.volume_names.set(volume.name.clone(), volume.id, present);
         if !volume.limits.is_none() {
             self.limited_volumes.set(volume.id, present);
+        }
+        if let Some(origin) = volume.origin {
+            self.clones.set(origin.volume, volume.id, present);
         }
         if let Some(parent) = volume.parent {
             self.children.set(parent, volume.id, present);

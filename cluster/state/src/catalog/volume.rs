@@ -163,6 +163,7 @@ impl Catalog {
             base_of: None,
             is_attachment: false,
             flattened_from: None,
+            is_flattening_stopped: false,
             is_found_base: false,
             limits: new.limits,
             failure: None,

@@ -141,9 +141,12 @@ impl State {
     }
 
     /// Starts to flatten a clone. If that is waiting for the deletion of snapshots, has its runner look again.
+    /// A stopped flattening that is still freeing its copies ends, and leaves them to the new one.
     pub(super) fn flatten_volume(&mut self, name: &VolumeName, time_ms: u64) -> Outcome {
         let volume = self.catalog.find_volume(name)?;
-        if let Some(operation) = self.flattening_of(volume.id).map(|it| it.id) {
+        let id = volume.id;
+        let previous = self.flattening_of(id).map(|it| (it.id, it.is_cleaning_up()));
+        if let Some((operation, false)) = previous {
             return Ok(Vec::from_iter(self.operations.set_state(operation, OperationState::Running, None)));
         }
         if volume.origin.is_none() && volume.parent.is_none() {
@@ -153,8 +156,11 @@ impl State {
             return Err(Reason::new(ApiErrorKind::Limit, format!("{RUNNING_MAX} operations are running"))
                 .hint("wait for some of those in `ashlar operation list --running`, or cancel them"));
         }
-        let kind = OperationKind::FlattenVolume { volume: name.clone(), id: volume.id };
-        Ok(vec![Event::OperationChanged { operation: self.start_operation(kind, time_ms) }])
+        let ended = previous.map(|(it, _)| self.operations.end(it, OperationState::Cancelled, None, time_ms));
+        self.catalog.set_flattening_stopped(id, false);
+        let operation =
+            self.start_operation(OperationKind::FlattenVolume { volume: name.clone(), id }, time_ms);
+        Ok(ended.into_iter().chain([Event::OperationChanged { operation }]).collect())
     }
 
     /// Starts, updates or ends the transfer into `group` after a change of its mirror, whose epoch fences the worker.
@@ -194,10 +200,12 @@ impl State {
     /// Records the report of the local node, unless it is a former runner or the operation has an outcome.
     pub(super) fn report_operation(&mut self, id: u64, epoch: u64, report: &OperationReport) -> Outcome {
         let operation = self.operations.find(id)?;
-        // Only a backup job has a cleanup. The other kinds get their outcome when they finish.
+        // Only a backup job and a stopped flattening have a cleanup. The other kinds get their outcome when they finish.
         let is_expected = match operation.kind {
             OperationKind::Backup(_) => true,
-            OperationKind::FlattenVolume { .. } => !report.state.is_outcome(),
+            OperationKind::FlattenVolume { .. } => {
+                !report.state.is_outcome() || report.state == OperationState::Failed
+            }
             _ => false,
         };
         let is_current = operation.runner() == self.local_node() && operation.epoch == epoch;
@@ -229,7 +237,14 @@ impl State {
                 events.extend(self.devices.finish_drain(*device, failure.is_some()));
                 self.rerank(node);
             }
-            OperationKind::FlattenVolume { id, .. } if failure.is_none() => self.catalog.release_source(*id),
+            OperationKind::FlattenVolume { id, .. } if failure.is_some() => {
+                self.catalog.set_flattening_stopped(*id, true)
+            }
+            // The cleanup may have made the clone depend on its source again.
+            OperationKind::FlattenVolume { .. } if operation.is_cleaning_up() => {
+                return Err(Reason::new(ApiErrorKind::Conflict, "the flattening has been stopped"));
+            }
+            OperationKind::FlattenVolume { id, .. } => self.catalog.release_source(*id),
             OperationKind::Backup(job) => events = self.end_backup_job(&operation, job)?,
             _ => {}
         }
@@ -249,12 +264,10 @@ impl State {
             OperationKind::MirrorTransfer { group, .. } => Err(refusal("its mirror would start it again")
                 .hint(format!("run `ashlar mirror pause {group}` instead"))),
             OperationKind::DrainNode { .. } => self.drain_node(operation.runner(), false, time_ms),
-            OperationKind::Backup(_) => {
+            OperationKind::Backup(_) | OperationKind::FlattenVolume { .. } => {
                 Ok(Vec::from_iter(self.operations.set_state(id, OperationState::Cancelled, None)))
             }
-            OperationKind::CheckGroups { .. }
-            | OperationKind::OptimizeGroup { .. }
-            | OperationKind::FlattenVolume { .. } => {
+            OperationKind::CheckGroups { .. } | OperationKind::OptimizeGroup { .. } => {
                 Ok(vec![self.operations.end(id, OperationState::Cancelled, None, time_ms)])
             }
         }

@@ -244,10 +244,14 @@ impl Operation {
         self.ended_ms.is_none()
     }
 
+    /// Returns true if the operation has its outcome, but has not ended.
+    pub fn is_cleaning_up(&self) -> bool {
+        self.is_running() && self.report.state.is_outcome()
+    }
+
     /// Returns the state that operators see, which is an outcome only after the end.
     pub fn state(&self) -> OperationState {
-        let is_cleaning_up = self.is_running() && self.report.state.is_outcome();
-        if is_cleaning_up { OperationState::Running } else { self.report.state }
+        if self.is_cleaning_up() { OperationState::Running } else { self.report.state }
     }
 
     /// Returns why it has failed or is retrying.

@@ -23,13 +23,29 @@ impl Group {
     /// Returns the demands of the copies that a change of the group's policy has yet to make. Returns none while a
     /// replica moves for another cause, because one rebuild makes all copies, and a repair or a drain must not wait.
     pub fn conversion_demands(&self) -> Vec<SpaceDemand> {
-        let mut holders = self.holders.iter().chain(&self.draining_shards);
-        let has_other_move =
-            holders.any(|it| it.role == HolderRole::Draining && it.cause != MoveCause::Convert);
-        let Some(before) = self.usage.converting_from.filter(|_| !has_other_move) else { return Vec::new() };
+        let Some(before) = self.usage.converting_from.filter(|_| !self.has_other_move()) else {
+            return Vec::new();
+        };
         let is_new =
             |index: &usize| *index >= usize::from(before) || self.draining_nodes(*index).next().is_some();
         (0..self.replica_nodes.len()).filter(is_new).map(|index| self.replica_demand(index, 0)).collect()
+    }
+
+    /// Returns the demands of a conversion between replicas and stripes: those for replicas, and those for shards. Returns
+    /// none during a repair or a drain, which may depend on that conversion.
+    pub fn erasure_demands(&self) -> (Vec<SpaceDemand>, Vec<SpaceDemand>) {
+        if self.has_other_move() || self.usage.incomplete_shards != 0 {
+            return Default::default();
+        }
+        let mut replicas: Vec<_> = self.write_demands(0).collect();
+        let shards = replicas.split_off(self.replica_nodes.len());
+        (replicas, shards)
+    }
+
+    /// Returns true if a replica or shard moves for another cause than a change of policy.
+    fn has_other_move(&self) -> bool {
+        let mut holders = self.holders.iter().chain(&self.draining_shards);
+        holders.any(|it| it.role == HolderRole::Draining && it.cause != MoveCause::Convert)
     }
 
     fn replica_demand(&self, index: usize, bytes: u64) -> SpaceDemand {

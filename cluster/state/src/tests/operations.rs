@@ -164,12 +164,12 @@ fn work_leaves_a_dead_runner_unless_it_needs_that_node() {
 }
 
 #[test]
-fn cancellation_waits_only_for_the_cleanup_of_a_backup_job() {
+fn cancellation_waits_only_for_the_cleanup_of_a_backup_job_or_a_flattening() {
     let mut state = busy_cluster();
     for label in ["drain_device", "rebuild", "mirror"] {
         assert_eq!(cancel(&mut state, label), Err(ApiErrorKind::Conflict), "{label}");
     }
-    for label in ["drain_node", "check", "optimize", "flatten"] {
+    for label in ["drain_node", "check", "optimize"] {
         assert_eq!(cancel(&mut state, label), Ok(OperationState::Cancelled), "{label}");
     }
     assert!(!state.membership().nodes()[&N3].draining);
@@ -178,11 +178,21 @@ fn cancellation_waits_only_for_the_cleanup_of_a_backup_job() {
         perform(state, N1, Action::Report(NodeReport::FinishOperation { operation, failure: None }));
         state.operations().all()[&operation].state()
     };
+    assert_eq!(cancel(&mut state, "flatten"), Ok(OperationState::Running));
+    let operation = newest(&state, "flatten").id;
+    let end = |failure| Action::Report(NodeReport::FinishOperation { operation, failure });
+    assert!(submit(&mut state, N1, end(None)).is_err(), "a late success must release nothing");
+    perform(&mut state, N1, end(Some("stopped".to_owned())));
     assert_eq!(finish(&mut state, "flatten"), OperationState::Cancelled);
-    assert!(
-        state.catalog().volumes()[&VolumeId(id_of("clone"))].origin.is_some(),
-        "a late report releases nothing"
-    );
+    let clone = |state: &State| state.catalog().volumes()[&VolumeId(id_of("clone"))].clone();
+    assert!(clone(&state).origin.is_some() && clone(&state).is_flattening_stopped);
+    // The second request replaces a flattening that is cleaning up.
+    for _ in 0..2 {
+        perform(&mut state, N1, Action::FlattenVolume { volume: volume_name("db/clone") });
+        assert!(!clone(&state).is_flattening_stopped && !newest(&state, "flatten").is_cleaning_up());
+        assert_eq!(cancel(&mut state, "flatten"), Ok(OperationState::Running));
+    }
+    assert_eq!(state.check(), Ok(()));
     assert_eq!(cancel(&mut state, "restore"), Ok(OperationState::Running));
     assert_eq!(finish(&mut state, "restore"), OperationState::Cancelled);
     assert!(state.imports().get(&name("new")).is_none());

@@ -56,6 +56,7 @@ fn create_sets_every_field() {
         base_of: None,
         is_attachment: false,
         flattened_from: None,
+        is_flattening_stopped: false,
         is_found_base: false,
         limits: QosLimits::default(),
         failure: None,

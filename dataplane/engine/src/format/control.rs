@@ -129,6 +129,15 @@ pub enum Control {
         /// The blocks and their new contents.
         references: Rc<[StoreReference]>,
     },
+    /// Code 22: makes a clone share blocks with its origin or parent again. Their contents do not change.
+    Reshare {
+        /// The clone's number.
+        volume: u32,
+        /// The first block.
+        first: u64,
+        /// For each block: the origin's map entry, an inherited entry, or an empty one.
+        entries: Rc<[Entry]>,
+    },
 }
 
 /// A block of a volume whose data is in the block store.
@@ -158,8 +167,9 @@ impl Control {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::default();
         match *self {
-            Self::Reflink { volume, first, ref entries } => {
-                out.u8(9).u32(volume).u64(first).u32(entries.len() as u32);
+            Self::Reflink { volume, first, ref entries } | Self::Reshare { volume, first, ref entries } => {
+                let code = if matches!(self, Self::Reflink { .. }) { 9 } else { 22 };
+                out.u8(code).u32(volume).u64(first).u32(entries.len() as u32);
                 entries.iter().fold(&mut out, |out, entry| out.bytes(&entry.encode()))
             }
             Self::Create { volume, id, size_bytes, thick } => {
@@ -250,6 +260,13 @@ impl Control {
                 });
                 Self::Deduplicate { volume, references: references.collect::<Option<_>>()? }
             }
+            22 => {
+                let (volume, first) = (fields.u32()?, fields.u64()?);
+                let count = fields.count(ENTRY_BYTES).filter(|count| is_range(first, *count as u64))?;
+                let is_valid = |entry: &Entry| !entry.is_local() || is_block(entry);
+                let entries = (0..count).map(|_| Entry::decode(&fields.array()?).filter(is_valid));
+                Self::Reshare { volume, first, entries: entries.collect::<Option<_>>()? }
+            }
             _ => return None,
         })
     }
@@ -292,6 +309,7 @@ mod tests {
             Control::Compress { method: Compression::Lz4 },
             Control::Compress { method: Compression::Zstd },
             Control::Noop,
+            Control::Reshare { volume: 3, first: 7, entries: [entry, Entry::INHERITED].into() },
             Control::RestoreIntent,
             Control::Reflink { volume: 3, first: 7, entries: [entry, Entry::EMPTY].into() },
         ] {

@@ -147,6 +147,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &committer,
             &segment_reader,
             &reservation,
+            coordinator,
         ));
         let checkpointer = Rc::new(Checkpointer::new(
             &base,

@@ -115,6 +115,7 @@ fn changed_blocks(op: &Op) -> Option<(Option<VolumeNumber>, Range<u64>)> {
             | Control::Create { .. }
             | Control::CreateInherited { .. }
             | Control::Clone { .. }
+            | Control::Reshare { .. }
             | Control::Detach { .. }
             | Control::Delete { .. }
             | Control::Snapshot { .. }
@@ -169,9 +170,12 @@ impl Shared {
         self.logged_bytes.set(self.logged_bytes.get() + data_bytes + OPERATION_BYTES);
         let control = if let Applied::Control(bytes) = op.op { Control::decode(bytes) } else { None };
         self.changes.set(self.changes.get() + u64::from(control != Some(Control::Noop)));
-        if let Some(Control::Deduplicate { references, .. }) = &control {
-            self.logged_bytes.set(self.logged_bytes.get() + references.len() as u64 * REFERENCE_BYTES);
-        }
+        let references = match &control {
+            Some(Control::Deduplicate { references, .. }) => references.len(),
+            Some(Control::Reshare { entries, .. }) => entries.len(),
+            _ => 0,
+        };
+        self.logged_bytes.set(self.logged_bytes.get() + references as u64 * REFERENCE_BYTES);
         match op.op {
             Applied::Data { volume, first, checksums, place } => {
                 let birth = state.birth;

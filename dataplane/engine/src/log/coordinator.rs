@@ -96,6 +96,15 @@ pub struct Objects {
 #[error("{0}")]
 pub struct CommitError(pub String);
 
+/// Background work that changes the form in which a lane stores its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Conversion {
+    /// Replaces replicas by stripes.
+    Encode,
+    /// Replaces stripes with an outdated code by replicas.
+    Dissolve,
+}
+
 /// The future of a request to a [`Coordinator`].
 pub type Commit<T> = Pin<Box<dyn Future<Output = Result<T, CommitError>>>>;
 
@@ -132,6 +141,12 @@ pub trait Coordinator: 'static {
     /// Returns the committed decision for `segment`. Recovery calls this after obtaining its epoch, when no
     /// older writer can commit.
     fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision>;
+
+    /// Returns false if `conversion` must leave the remaining space to hosts. A lane cannot tell by itself, because it does
+    /// not see the garbage of other lanes.
+    fn has_space_for(&self, _lane: LaneId, _conversion: Conversion) -> Pin<Box<dyn Future<Output = bool>>> {
+        Box::pin(ready(true))
+    }
 
     /// Commits that a lane's checkpoints numbered below `sequence` are invalid on every device, because the
     /// data they refer to may now be deleted. Recovery never starts before `segment` again, so decisions for

@@ -66,8 +66,8 @@ pub use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
 pub use crate::format::record::BlockChecksum;
 pub use config::{LogConfig, Planted};
 pub use coordinator::{
-    CheckpointMin, Commit, CommitError, Coordinator, Cut, Decision, Doubt, LocalCoordinator, Objects, Remedy,
-    fencing,
+    CheckpointMin, Commit, CommitError, Conversion, Coordinator, Cut, Decision, Doubt, LocalCoordinator,
+    Objects, Remedy, fencing,
 };
 pub use op::{LogError, Op, Sink};
 pub use recover::{RecoverError, Recovered, recover};

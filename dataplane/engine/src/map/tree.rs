@@ -195,7 +195,7 @@ impl Tree {
             self.shape.index(0, block) + entries.len() <= self.shape.fanout(),
             "the entries span several leaves"
         );
-        if entries.clone().all(Entry::is_empty) && self.is_empty_at(block) {
+        if entries.clone().all(Entry::is_zero) && self.is_empty_at(block) {
             return Ok(0);
         }
         let shape = self.shape;
@@ -216,7 +216,10 @@ impl Tree {
             slot = &mut children.get_mut()[shape.index(level, block)];
             level -= 1;
         }
-        if matches!(slot, Slot::Inherited) && filled == 0 && entries.len() == shape.fanout() {
+        if matches!(slot, Slot::Inherited)
+            && entries.len() == shape.fanout()
+            && entries.clone().all(Entry::is_zero)
+        {
             // Unmapping a whole clone would otherwise take a node per leaf.
             *slot = Slot::Empty;
             return Ok(added_bytes as u64);

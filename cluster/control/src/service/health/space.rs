@@ -89,12 +89,8 @@ fn waiting_work(state: &State, node: NodeId) -> Vec<String> {
     let catalog = state.catalog();
     let operations =
         state.operations().running().filter(|it| it.failure().is_some()).filter_map(|operation| {
-            let group = match &operation.kind {
-                OperationKind::FlattenVolume { id, .. } => catalog.volumes().get(id)?.group(),
-                OperationKind::MirrorTransfer { group, .. } => group.clone(),
-                _ => return None,
-            };
-            catalog.groups().get(&group)?.is_stored_on(node).then(|| operation.id.to_string())
+            let OperationKind::MirrorTransfer { group, .. } = &operation.kind else { return None };
+            catalog.groups().get(group)?.is_stored_on(node).then(|| operation.id.to_string())
         });
     let is_converting =
         |group: &Group| group.conversion_demands().iter().any(|demand| demand.nodes == [node]);

@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use ashlar_state::{ApiErrorKind, Compression, GroupId, Reason, SpaceDemand, State, Volume};
+use ashlar_env::spawn::yield_now;
+use ashlar_state::{
+    ApiErrorKind, Compression, GroupId, OperationKind, OperationState, Reason, SpaceDemand, State, Volume,
+};
 
 use crate::service::message::{Request, Response};
 use crate::service::{ControlHandle, Live, PoolSpace, Scope};
@@ -16,6 +19,8 @@ const FILL_MS_MIN: u64 = 100;
 const RECHECK_MS_MIN: u64 = 2;
 /// The longest time between two checks of running work.
 const RECHECK_MS_MAX: u64 = 1000;
+/// The most running flattenings that one admission estimates. Only the checks of running work limit the others.
+const COMPETITORS_MAX: usize = 256;
 
 impl ControlHandle {
     /// Checks that the pools can meet `demands` without their host reserve. Returns the time for which the work may
@@ -70,18 +75,57 @@ impl ControlHandle {
         self.check_space(group, if is_reduced { 0 } else { logical_bytes }).await.map(drop)
     }
 
-    /// Checks that the flattening of `volume` may start.
+    /// Checks that the flattening of `volume` fits, together with the running ones that write to the same nodes.
     ///
     /// # Errors
     /// As for [`Self::check_host_reserve`].
     pub async fn admit_flattening(&self, volume: &Volume) -> Result<(), Reason> {
         let state = self.state();
         let Some(volume) = state.catalog().volumes().get(&volume.id) else { return Ok(()) };
-        let live = self.live(&state, Scope::volume(volume.id)).await;
-        match flattening_bytes(&state, &live, volume) {
-            0 => Ok(()),
-            bytes => self.check_space(state.catalog().groups()[&volume.group()].id, bytes).await.map(drop),
+        let group_of = |volume: &Volume| &state.catalog().groups()[&volume.group()];
+        let pools = state.placer().space_demands(group_of(volume).id, 0);
+        let copying = state.operations().running().filter(|it| it.report.state == OperationState::Running);
+        let others = copying.filter_map(|operation| match operation.kind {
+            OperationKind::FlattenVolume { id, .. } if id != volume.id => state.catalog().volumes().get(&id),
+            _ => None,
+        });
+        let competes = |other: &&Volume| {
+            let group = group_of(other);
+            pools.iter().any(|pool| pool.nodes.iter().any(|node| group.is_stored_on(*node)))
+        };
+        let others: Vec<_> = others.filter(competes).take(COMPETITORS_MAX).collect();
+        let volumes = others.iter().map(|it| it.id).chain([volume.id]).collect();
+        let live = self.live(&state, Scope::Objects { volumes, groups: Vec::new() }).await;
+        if flattening_bytes(&state, &live, volume) == 0 {
+            return Ok(());
         }
+        let demands_of =
+            |it: &Volume| state.placer().space_demands(group_of(it).id, flattening_bytes(&state, &live, it));
+        let mut demands = demands_of(volume);
+        self.check_host_reserve(&demands).await?;
+        if others.is_empty() {
+            return Ok(());
+        }
+        for other in others {
+            for taken in demands_of(other) {
+                for demand in
+                    demands.iter_mut().filter(|it| it.nodes.iter().any(|node| taken.nodes.contains(node)))
+                {
+                    let bytes =
+                        taken.bytes.saturating_mul(taken.devices.into()) / u64::from(demand.devices.max(1));
+                    demand.bytes = demand.bytes.saturating_add(bytes);
+                }
+            }
+            yield_now().await;
+        }
+        // The sum would tell a project about the volumes of others.
+        self.check_host_reserve(&demands).await.map(drop).map_err(|_| {
+            Reason::new(
+                ApiErrorKind::NoSpace,
+                "other volumes are being flattened, and may need the free space",
+            )
+            .hint("retry when those operations have ended")
+        })
     }
 
     /// Returns the sums over the pools of `demand`, or `None` if one pool is unknown.
@@ -122,7 +166,7 @@ fn shortage(state: &State, demand: &SpaceDemand) -> Reason {
 }
 
 /// Estimates the space that flattening adds to one copy of `volume`, in bytes. The estimate errs upwards, because the
-/// counters do not tell which blocks of its ancestors a clone has overwritten.
+/// counters do not tell which blocks of its ancestors a clone has overwritten. A volume without a report counts as full.
 fn flattening_bytes(state: &State, live: &Live, volume: &Volume) -> u64 {
     let group_of = |volume: &Volume| &state.catalog().groups()[&volume.group()];
     let space_of = |volume: &Volume| live.storage.volumes.get(&volume.id).copied().unwrap_or_default();
@@ -132,10 +176,14 @@ fn flattening_bytes(state: &State, live: &Live, volume: &Volume) -> u64 {
         let compressed =
             space.compression_saved_bytes.filter(|_| group.policy.compression != Compression::None);
         let deduplicated = space.deduplicated_bytes.filter(|_| group.dedup == group_of(base).dedup);
-        compressed.into_iter().chain(deduplicated).fold(space.logical_bytes.unwrap_or(0), u64::saturating_sub)
+        compressed
+            .into_iter()
+            .chain(deduplicated)
+            .fold(space.logical_bytes.unwrap_or(base.size_bytes), u64::saturating_sub)
     });
     let own = space_of(volume);
     let unwritten_bytes = volume.size_bytes.saturating_sub(own.logical_bytes.unwrap_or(0));
-    let shared_bytes = volume.origin.and(own.shared_bytes.or(own.stored_bytes)).unwrap_or(0);
+    let shared_bytes =
+        volume.origin.map_or(0, |_| own.shared_bytes.or(own.stored_bytes).unwrap_or(volume.size_bytes));
     copies.fold(0, u64::saturating_add).min(unwritten_bytes).saturating_add(shared_bytes)
 }

@@ -434,6 +434,7 @@ pub(super) mod tests {
             base_of: None,
             is_attachment: false,
             flattened_from: None,
+            is_flattening_stopped: false,
             is_found_base: false,
             limits: QosLimits::default(),
             failure: None,

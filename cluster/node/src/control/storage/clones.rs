@@ -3,8 +3,8 @@
 //! All of that follows from the control state alone, so the next owner continues after a crash or a failover.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use ashlar_state::{
 use futures_lite::future::or;
 
 use super::dispatch::Dispatcher;
-use super::operations::{outside_host_reserve, released};
+use super::operations::outside_host_reserve;
 use crate::control::slices;
 use crate::platform::Platform;
 use crate::settings::Planted;
@@ -48,10 +48,33 @@ const AWAITING_SNAPSHOTS: &str = "copied; its earlier snapshots depend on the or
 /// The last attempt to flatten a volume.
 #[derive(Clone, Copy)]
 struct Attempt {
+    volume: VolumeId,
+    /// True if it frees the copies of a stopped flattening.
+    is_cleanup: bool,
     /// `None` while it is running.
     ended_at: Option<Instant>,
     /// If it has copied everything: the group's latest snapshot at its start, and the number of its snapshots.
     snapshots: Option<(u64, usize)>,
+}
+
+/// A call to all lanes of a clone.
+#[derive(Clone, Copy)]
+enum Step {
+    Copy,
+    /// Returns true if nothing is left to copy.
+    IsCopied,
+    /// Returns false if something is left to copy.
+    Detach,
+    /// Returns true if no version of the clone depends on its source.
+    IsIndependent,
+    Reshare {
+        has_parent: bool,
+    },
+}
+
+/// Returns true if the owner may start to flatten `volume` without a request.
+fn is_eligible(state: &State, volume: &Volume) -> bool {
+    !volume.is_flattening_stopped && state.flattening_of(volume.id).is_none()
 }
 
 /// Returns the operations that flatten a volume on this node, with that volume and its group.
@@ -73,20 +96,11 @@ async fn candidates(state: &State) -> Vec<(&Volume, bool)> {
     let mut found = Vec::new();
     slices::for_each(groups.flat_map(|(name, _)| catalog.visible_volumes_of(name)), |volume| {
         let is_worth_copying = catalog.should_flatten(volume);
-        if is_worth_copying || catalog.pins_deleted_snapshot(volume) {
+        if (is_worth_copying || catalog.pins_deleted_snapshot(volume)) && is_eligible(state, volume) {
             found.push((volume, is_worth_copying));
         }
     })
     .await;
-    if !found.is_empty() {
-        // The node does not repeat a flattening that has failed, or that an operator has cancelled.
-        let tried = state.operations().all().values().filter_map(|operation| match operation.kind {
-            OperationKind::FlattenVolume { id, .. } => Some(id),
-            _ => None,
-        });
-        let tried: BTreeSet<_> = tried.collect();
-        found.retain(|(volume, _)| !tried.contains(&volume.id));
-    }
     found
 }
 
@@ -139,11 +153,20 @@ impl<P: Platform> CloneMonitor<P> {
             }
             let state = self.control.state();
             not_before.retain(|_, time: &mut Instant| self.env.now() < *time);
+            let mut pacer = slices::Pacer::default();
+            // An admission would be outdated by the time that its operation leaves a queue. The end of an operation
+            // changes the state, and thus starts the next search.
+            let mut is_busy = self.is_busy().await;
             for (volume, is_worth_copying) in candidates(&state).await {
+                if is_busy {
+                    break;
+                }
                 if let Entry::Vacant(entry) = not_before.entry((volume.id, is_worth_copying)) {
                     let delay = self.consider(&state, volume, is_worth_copying).await;
                     entry.insert(self.env.now().plus(delay));
+                    is_busy = self.control.state().flattening_of(volume.id).is_some() && self.is_busy().await;
                 }
+                pacer.step().await;
             }
             let seen = state.applied();
             drop(state);
@@ -155,14 +178,24 @@ impl<P: Platform> CloneMonitor<P> {
         }
     }
 
+    /// Returns true if another flattening would have to wait for its turn.
+    async fn is_busy(&self) -> bool {
+        let state = self.control.state();
+        let mut copying = 0;
+        slices::for_each(flattenings(&state), |(it, ..)| {
+            copying += usize::from(it.report.state == OperationState::Running)
+        })
+        .await;
+        copying >= RUNNING_MAX
+    }
+
     /// Starts to flatten `volume` if that copies nothing, or is worth the copy and fits. Returns the delay before the next try.
     async fn consider(&self, state: &State, volume: &Volume, is_worth_copying: bool) -> Duration {
-        let is_copying = |it: &Operation| it.state() == OperationState::Running && it.failure().is_none();
-        // An admission would be outdated by the time that its operation leaves a queue.
-        if flattenings(&self.control.state()).filter(|(it, ..)| is_copying(it)).count() >= RUNNING_MAX {
-            return RETRY_DELAY;
-        }
-        match self.is_independent(volume.id, &state.catalog().groups()[&volume.group()]).await {
+        match self
+            .on_lanes(Step::IsIndependent, volume.id, &state.catalog().groups()[&volume.group()])
+            .await
+            .ok()
+        {
             None => return RETRY_DELAY,
             Some(false) if !is_worth_copying => return RECHECK_INTERVAL,
             Some(false) if self.control.admit_flattening(volume).await.is_err() => {
@@ -171,7 +204,13 @@ impl<P: Platform> CloneMonitor<P> {
             Some(_) => {}
         }
         // Drivers rename a clone right after its creation.
-        let name = self.control.state().catalog().volumes().get(&volume.id).map(|it| it.name.clone());
+        let state = self.control.state();
+        let name = state
+            .catalog()
+            .volumes()
+            .get(&volume.id)
+            .filter(|it| is_eligible(&state, it))
+            .map(|it| it.name.clone());
         if let Some(volume) = name {
             // The control plane logs a failure.
             let _ = self.control.submit(Action::FlattenVolume { volume }).await;
@@ -196,26 +235,46 @@ impl<P: Platform> CloneMonitor<P> {
             state.operations().all().get(id).is_some_and(|it| it.pending.contains(&state.local_node()))
         };
         attempts.retain(|id, attempt| attempt.ended_at.is_none() || is_wanted(id));
-        let running = attempts.values().filter(|attempt| attempt.ended_at.is_none()).count();
+        let running: Vec<_> = attempts.values().filter(|it| it.ended_at.is_none()).copied().collect();
         let mut due: Vec<_> = flattenings(state)
+            // The cleanup of an earlier operation must not reshare blocks after this one has found none.
+            .filter(|(_, volume, _)| running.iter().all(|it| it.volume != *volume))
             .filter(|(it, _, group)| self.is_due(state, it, group, attempts.get(&it.id)))
             .collect();
         // Volumes whose parents are unreachable must not starve the others.
         due.sort_by_key(|(it, ..)| attempts.get(&it.id).and_then(|attempt| attempt.ended_at));
-        for (&Operation { id, epoch, .. }, volume, group) in
-            due.into_iter().take(RUNNING_MAX.saturating_sub(running))
-        {
-            attempts.insert(id, Attempt { ended_at: None, snapshots: None });
+        // Cleanups have their own limit, so that they do not wait for long copies.
+        let next = |is_cleanup: bool| {
+            let count = running.iter().filter(|it| it.is_cleanup == is_cleanup).count();
+            due.iter()
+                .filter(move |(it, ..)| it.is_cleaning_up() == is_cleanup)
+                .take(RUNNING_MAX.saturating_sub(count))
+        };
+        for &(operation, volume, group) in next(true).chain(next(false)) {
+            let &Operation { id, epoch, .. } = operation;
+            let is_cleanup = operation.is_cleaning_up();
+            let has_parent = state.catalog().volumes()[&volume].parent.is_some();
+            attempts.insert(id, Attempt { volume, is_cleanup, ended_at: None, snapshots: None });
             let (this, group) = (Rc::clone(self), group.clone());
             self.env.spawn(async move {
                 let latest = group.snapshots.last_key_value().map_or(0, |(latest, _)| *latest);
-                let stopped = async {
-                    released(&this.control, id).await;
-                    false
+                let is_current =
+                    |it: &Operation| (it.id, it.epoch, it.is_cleaning_up()) == (id, epoch, is_cleanup);
+                let stopped = this.control.wait_for_state(|state| {
+                    (!state.flattening_of(volume).is_some_and(is_current)).then_some(false)
+                });
+                let work = async {
+                    if is_cleanup {
+                        this.free_copies(id, volume, has_parent, &group).await;
+                        return false;
+                    }
+                    this.flatten(id, epoch, volume, &group).await
                 };
-                let is_copied = or(stopped, this.flatten(id, epoch, volume, &group)).await;
+                let is_copied = or(stopped, work).await;
                 let snapshots = is_copied.then_some((latest, group.snapshots.len()));
-                this.attempts.borrow_mut().insert(id, Attempt { ended_at: Some(this.env.now()), snapshots });
+                this.attempts
+                    .borrow_mut()
+                    .insert(id, Attempt { volume, is_cleanup, ended_at: Some(this.env.now()), snapshots });
             });
         }
     }
@@ -228,10 +287,10 @@ impl<P: Platform> CloneMonitor<P> {
         if group.is_unconfirmed || state.tombstones().of(state.local_node()).any(is_pending) {
             return false;
         }
-        let Some(&Attempt { ended_at, snapshots }) = last else { return true };
+        let Some(&Attempt { is_cleanup, ended_at, snapshots, .. }) = last else { return true };
         let Some(waited) = ended_at.map(|at| self.env.now().since(at)) else { return false };
         match snapshots {
-            None => waited >= RETRY_DELAY,
+            None => waited >= RETRY_DELAY || is_cleanup != operation.is_cleaning_up(),
             Some((latest, count)) => {
                 operation.state() == OperationState::Running
                     || group.snapshots.range(..=latest).count() < count
@@ -245,34 +304,28 @@ impl<P: Platform> CloneMonitor<P> {
         group.lanes().all(|lane| self.dispatcher.placement().reactor_of(LaneKey(lane.0)).is_some())
     }
 
-    /// Returns whether no version of `volume` depends on its source, or `None` if a lane cannot tell.
-    async fn is_independent(&self, volume: VolumeId, group: &Group) -> Option<bool> {
-        if !self.is_placed(group) {
-            return None;
-        }
-        let lanes = self.dispatcher.on_group(group.id, async move |engine, part| {
-            let lane = engine.lanes().lane(part.key)?;
-            lane.is_independent(lane.number_of(units::VolumeId(volume.0))?).await.ok()
-        });
-        let lanes: Vec<_> = lanes.await.ok()?.into_iter().collect::<Option<_>>()?;
-        (lanes.len() == usize::from(group.policy.lanes)).then(|| !lanes.contains(&false))
-    }
-
-    /// Copies the shared blocks of `volume`, and returns whether the volume is independent then. Dropping the future stops
-    /// the lanes.
-    async fn copy(&self, volume: VolumeId, group: &Group) -> Result<bool, LaneError> {
+    /// Performs `step` on all lanes of `volume`, and returns true if all of them do. Dropping the future stops the lanes.
+    async fn on_lanes(&self, step: Step, volume: VolumeId, group: &Group) -> Result<bool, LaneError> {
         if !self.is_placed(group) {
             return Err(LaneError::Closed);
         }
-        let ignores_snapshots = self.planted.release_pin_early();
         let (_attempt, dropped) = async_channel::bounded::<()>(1);
         let results = self.dispatcher.on_group(group.id, async move |engine, part| {
             let lane = engine.lanes().lane(part.key).ok_or(LaneError::Closed)?;
             let number = lane.number_of(units::VolumeId(volume.0)).ok_or(LaneError::NoVolume)?;
-            or(lane.flatten(number), async { dropped.recv().await.map_err(|_| LaneError::Closed) }).await?;
-            // A page that a concurrent checkpoint has freed reads as corrupt, so an error proves nothing.
-            let is_independent = lane.is_independent(number).await.map_err(|_| LaneError::Closed)?;
-            Ok::<_, LaneError>(is_independent || ignores_snapshots)
+            let work = async {
+                match step {
+                    Step::Copy => lane.flatten(number).await.map(|()| true),
+                    Step::IsCopied => lane.shares_blocks(number).await.map(|shares| !shares),
+                    Step::Detach => lane.detach(number).await,
+                    // A page that a concurrent checkpoint has freed reads as corrupt, so an error proves nothing.
+                    Step::IsIndependent => lane.is_independent(number).await.map_err(|_| LaneError::Closed),
+                    Step::Reshare { has_parent } => lane.reshare(number, has_parent).await.map(|()| true),
+                }
+            };
+            // Polled first, so that a dropped step cannot start after a later one.
+            let stopped = async { dropped.recv().await.map(|()| false).map_err(|_| LaneError::Closed) };
+            or(stopped, work).await
         });
         let lanes =
             results.await.map_err(|_| LaneError::Closed)?.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -283,50 +336,66 @@ impl<P: Platform> CloneMonitor<P> {
         }
     }
 
+    /// Copies the shared blocks of `volume`, and returns the next state of its operation with the message.
+    async fn copy(
+        &self,
+        volume: VolumeId,
+        group: &Group,
+    ) -> Result<(OperationState, Option<String>), LaneError> {
+        let on_lanes = |step| self.on_lanes(step, volume, group);
+        let demands = || self.control.state().placer().space_demands(group.id, 0);
+        match outside_host_reserve(&self.env, &self.control, &demands, on_lanes(Step::Copy)).await {
+            Ok(copied) => _ = copied?,
+            // A release without a copy only frees space.
+            Err(_) if on_lanes(Step::IsCopied).await? => {}
+            Err(shortage) => return Ok((OperationState::Failed, Some(shortage.cause))),
+        }
+        // A lane that has released its origin cannot free its copies, so all lanes copy first.
+        if !on_lanes(Step::Detach).await? {
+            return Err(LaneError::InUse("the volume has been restored".to_owned()));
+        }
+        Ok(match on_lanes(Step::IsIndependent).await? || self.planted.release_pin_early() {
+            true => (OperationState::Done, None),
+            false => (OperationState::Waiting, Some(AWAITING_SNAPSHOTS.to_owned())),
+        })
+    }
+
     /// Flattens a volume, and commits the outcome. Returns false if another attempt is needed. Dropping the future
     /// stops the lanes.
     async fn flatten(&self, operation: u64, epoch: u64, volume: VolumeId, group: &Group) -> bool {
-        let demands = || self.control.state().placer().space_demands(group.id, 0);
-        let copy = async {
-            self.report_shortage(operation, epoch, None).await;
-            self.copy(volume, group).await
-        };
-        let copied = match outside_host_reserve(&self.env, &self.control, &demands, copy).await {
-            Ok(copied) => copied,
-            // A release without a copy only frees space.
-            Err(_) if self.is_independent(volume, group).await == Some(true) => Ok(true),
-            Err(shortage) => {
-                self.report_shortage(operation, epoch, Some(shortage.cause)).await;
-                return false;
-            }
-        };
-        let action = match copied {
-            Ok(false) => {
-                let (state, message) = (OperationState::Waiting, Some(AWAITING_SNAPSHOTS.to_owned()));
-                let report = OperationReport { state, message, ..OperationReport::default() };
-                Action::ReportOperation { operation, epoch, report }
-            }
-            Ok(true) => Action::Report(NodeReport::FinishOperation { operation, failure: None }),
+        let (state, message) = match self.copy(volume, group).await {
+            Ok(next) => next,
             Err(error) if error.is_data_error() || error == LaneError::Full => {
-                Action::Report(NodeReport::FinishOperation { operation, failure: Some(error.to_string()) })
+                (OperationState::Failed, Some(error.to_string()))
             }
             Err(error) => {
                 tracing::debug!(%volume, "cannot flatten the volume, will retry: {error}");
                 return false;
             }
         };
+        let action = if state == OperationState::Done {
+            Action::Report(NodeReport::FinishOperation { operation, failure: None })
+        } else {
+            let report = OperationReport { state, message, ..OperationReport::default() };
+            Action::ReportOperation { operation, epoch, report }
+        };
         self.control.submit(action).await.is_ok()
     }
 
-    /// Records that a running operation has started or stopped to wait for space.
-    async fn report_shortage(&self, operation: u64, epoch: u64, message: Option<String>) {
-        let is_news = |it: &Operation| {
-            it.state() == OperationState::Running && it.failure().is_some() != message.is_some()
-        };
-        if self.control.state().operations().all().get(&operation).is_some_and(is_news) {
-            let report = OperationReport { message, ..OperationReport::default() };
-            // The next attempt reports again.
-            let _ = self.control.submit(Action::ReportOperation { operation, epoch, report }).await;
+    /// Frees the copies of a flattening that has failed or was cancelled, and then ends its operation.
+    async fn free_copies(&self, operation: u64, volume: VolumeId, has_parent: bool, group: &Group) {
+        match self.on_lanes(Step::Reshare { has_parent }, volume, group).await {
+            Ok(_) => {}
+            Err(error) if error.is_data_error() => {
+                tracing::warn!(%volume, "cannot free all copies of a stopped flattening: {error}");
+            }
+            Err(error) => {
+                tracing::debug!(%volume, "cannot free the copies of a stopped flattening, will retry: {error}");
+                return;
+            }
         }
+        // The operation retains its outcome and message. If this report is lost, the next attempt repeats it.
+        let failure = Some("the flattening was stopped".to_owned());
+        let _ = self.control.submit(Action::Report(NodeReport::FinishOperation { operation, failure })).await;
     }
 }

@@ -11,7 +11,7 @@ use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::log::{
-    CheckpointMin, CommitError, Coordinator, Cut, Decision, Doubt, Inventory, Objects, Remedy,
+    CheckpointMin, CommitError, Conversion, Coordinator, Cut, Decision, Doubt, Inventory, Objects, Remedy,
 };
 use ashlar_engine::segment::Sites;
 use ashlar_env::Env;
@@ -142,6 +142,23 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
         let issued = self.control.state().lanes().writer(GroupId(lane.key.0), lane.index).epoch;
         self.read_record(lane, |record| record.epoch).max((issued > 0).then_some(issued)).map(Epoch)
+    }
+
+    fn has_space_for(&self, lane: LaneId, conversion: Conversion) -> LocalBoxFuture<'static, bool> {
+        let control = self.control.clone();
+        let state = control.state();
+        let group = state.catalog().group_of_lane(GroupId(lane.key.0));
+        let (replicas, shards) = group.map(|(_, group)| group.erasure_demands()).unwrap_or_default();
+        Box::pin(async move {
+            let replicas_have_space = async || control.check_host_reserve(&replicas).await.is_ok();
+            match conversion {
+                // Encoding frees space on the nodes of the replicas.
+                Conversion::Encode => {
+                    control.check_host_reserve(&shards).await.is_ok() || !replicas_have_space().await
+                }
+                Conversion::Dissolve => replicas_have_space().await,
+            }
+        })
     }
 
     fn commit_seal(&self, decision: Decision) -> Commit {

@@ -134,6 +134,9 @@ interface! {
         async fn resize_volume(&self, volume: VolumeNumber, size_bytes: u64) -> LaneResult;
         async fn delete_volume(&self, volume: VolumeNumber) -> LaneResult;
         async fn flatten(&self, volume: VolumeNumber) -> LaneResult;
+        async fn shares_blocks(&self, volume: VolumeNumber) -> LaneResult<bool>;
+        async fn detach(&self, volume: VolumeNumber) -> LaneResult<bool>;
+        async fn reshare(&self, volume: VolumeNumber, has_parent: bool) -> LaneResult;
         async fn is_independent(&self, volume: VolumeNumber) -> LaneResult<bool>;
 
         async fn snapshot(&self) -> LaneResult<SnapshotNumber>;

@@ -7,7 +7,8 @@ use ashlar_api::codes;
 use ashlar_control::service::{PoolSpace, Scope};
 use ashlar_sim::{Crash, Failure, Report};
 use ashlar_state::{
-    Action, ApiErrorKind, ErasureCode, FailureDomain, NewVolume, SnapshotVolumeName, VolumeId, VolumeName,
+    Action, ApiErrorKind, Backing, ErasureCode, FailureDomain, NewVolume, OperationState, SnapshotVolumeName,
+    VolumeId, VolumeName,
 };
 
 use super::{Importer, extent};
@@ -138,38 +139,108 @@ pub fn import(seed: u64) -> Result<Report, Failure> {
     })
 }
 
-/// Flattens a clone that does not fit, until a disk is added.
+/// Creates `new` as a clone of the snapshot `g@s`, on `owner`.
+async fn create_clone(owner: &Machine, new: &NewVolume) {
+    let from = SnapshotVolumeName::parse("g@s/v1").expect("a valid name");
+    let new = new.clone();
+    let cloned = owner.call(async move |control| {
+        let owner = control.read_barrier().await.map(|_| control.state().local_node()).ok();
+        control.clone_volume(from, new, owner).await.expect("a clone needs little space");
+    });
+    cloned.await.expect("the node stays up");
+}
+
+async fn create_snapshot(script: &Script) {
+    let snapshot = SnapshotVolumeName::parse("g@s/v1").expect("a valid name").snapshot;
+    script.submit(Action::CreateSnapshot { snapshot, id: None }).await;
+}
+
+/// Checks whether the small node admits the flattening of `id`.
+async fn ensure_admission(script: &Script, id: VolumeId, should_fit: bool, when: &str) {
+    let admitted = small_node(script).call(async move |control| {
+        let state =
+            control.wait_for_state(|it| it.catalog().volumes().contains_key(&id).then(|| it.clone())).await;
+        control.admit_flattening(&state.catalog().volumes()[&id]).await.map_err(|reason| reason.kind)
+    });
+    let admitted = admitted.await;
+    let expected = if should_fit { Ok(()) } else { Err(ApiErrorKind::NoSpace) };
+    script.ensure("space", admitted == Some(expected), format!("{when}: {admitted:?}")).await;
+}
+
+/// Starts to flatten `clone` through the small node, and returns the operation.
+async fn start_flattening(script: &Script, clone: &NewVolume) -> u64 {
+    let action = Action::FlattenVolume { volume: clone.name.clone() };
+    let applied = small_node(script).call(async move |control| control.submit(action).await);
+    let state = applied.await.expect("the node stays up").expect("the cluster is healthy").state;
+    state.flattening_of(clone.id).expect("it has just started").id
+}
+
+/// Flattens a clone that does not fit. Its owner crashes when that fails, and the copies must be freed nevertheless.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn flattening(seed: u64) -> Result<Report, Failure> {
-    run("flattening_waits", seed, 2, 96, async |script| {
+    run("stopped_flattening", seed, 2, 128, async |script| {
         let bed = &script.bed;
         set_policy(script, Some(3), None).await;
         bed.await_health().await;
-        let mut filler = script.filler(11 * MIB).await;
-        let from = SnapshotVolumeName::parse("g@s/v1").expect("a valid name");
-        script.submit(Action::CreateSnapshot { snapshot: from.snapshot.clone(), id: None }).await;
-        let new = new_volume(script, "copy/v1");
-        let NewVolume { id, name, .. } = new.clone();
-        let admitted = bed.machines[0].call(async move |control| {
-            let owner = control.read_barrier().await.map(|_| control.state().local_node()).ok();
-            let cloned = control.clone_volume(from, new, owner).await.expect("a clone needs little space");
-            control
-                .admit_flattening(&cloned.state.catalog().volumes()[&id])
-                .await
-                .map_err(|reason| reason.kind)
-        });
-        let admitted = admitted.await;
-        script.ensure("space", admitted == Some(Err(ApiErrorKind::NoSpace)), format!("{admitted:?}")).await;
+        let mut filler = script.filler(14 * MIB).await;
+        create_snapshot(script).await;
+        let clone = new_volume(script, "copy/v1");
+        create_clone(&bed.machines[0], &clone).await;
+        ensure_admission(script, clone.id, false, "in a small pool").await;
+        let before = small_pool(script).await;
 
-        script.submit(Action::FlattenVolume { volume: name }).await;
-        ensure_stopped(script, "flattening").await;
-        filler.append(MIB / 2, Duration::ZERO).await;
-        add_disk(script).await;
-        let is_flat = || bed.state().is_some_and(|state| state.catalog().volumes()[&id].parent.is_none());
-        bed.in_time("flattening", bed.wait_until(is_flat)).await;
+        let id = start_flattening(script, &clone).await;
+        let stopped = small_node(script).call(async move |control| {
+            control.wait_for_state(|state| state.operations().all()[&id].failure().map(drop)).await;
+        });
+        bed.in_time("the failure", stopped).await;
+        bed.sleep_below(Duration::from_millis(300)).await;
+        bed.machines[0].crash(Crash::Process);
+        let has_ended = || {
+            small_node(script)
+                .state()
+                .is_some_and(|state| state.operations().all()[&id].state() == OperationState::Failed)
+        };
+        bed.in_time("the cleanup", bed.wait_until(has_ended)).await;
+        bed.machines[0].start();
+        let is_freed = async {
+            while small_pool(script).await.free_bytes + 3 * MIB < before.free_bytes {
+                bed.sleep(Duration::from_millis(500)).await;
+            }
+        };
+        bed.in_time("the return of the space", is_freed).await;
+        bed.await_health().await;
+        filler.append(5 * MIB, Duration::ZERO).await;
         filler.verify().await;
+    })
+}
+
+/// Asks to flatten a clone that fits alone: while another one is being flattened, and while its parent does not report.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn flattening_admission(seed: u64) -> Result<Report, Failure> {
+    run("flattening_is_refused", seed, 2, 96, async |script| {
+        let bed = &script.bed;
+        script.filler(10 * MIB).await;
+        create_snapshot(script).await;
+        let first = new_volume(script, "copy/v1");
+        let second = new_volume(script, "other/v1");
+        create_clone(small_node(script), &first).await;
+        create_clone(small_node(script), &second).await;
+        ensure_admission(script, second.id, true, "alone").await;
+        let operation = start_flattening(script, &first).await;
+        ensure_admission(script, second.id, false, "beside another flattening").await;
+
+        script.submit(Action::CancelOperation { operation }).await;
+        bed.sleep(SETTLING_TIME).await;
+        ensure_admission(script, second.id, true, "after the cancellation").await;
+        let owner = script.owner();
+        owner.crash(Crash::Process);
+        ensure_admission(script, second.id, false, "without the owner of the parent").await;
+        owner.start();
     })
 }
 
@@ -210,6 +281,52 @@ pub fn encoding(seed: u64) -> Result<Report, Failure> {
         set_policy(script, None, ErasureCode::parse("3+1").ok()).await;
         ensure_stopped(script, "encoding").await;
         add_disk(script).await;
+        let is_encoded = || script.group().usage.shard_bytes > 6 * MIB;
+        script.bed.in_time("encoding", script.bed.wait_until(is_encoded)).await;
+        filler.verify().await;
+    })
+}
+
+/// Converts a group to an erasure code with a shard in a nearly full pool, whose host reserve is far above the watermarks.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn encoding_in_a_large_pool(seed: u64) -> Result<Report, Failure> {
+    run("encoding_waits_at", seed, 3, 600, async |script| {
+        let filler = script.filler(24 * MIB).await;
+        let free_permille = async || {
+            let pool = small_pool(script).await;
+            pool.free_bytes * 1000 / pool.total_bytes
+        };
+        let mut size_bytes = 64 * MIB;
+        let ballast = NewVolume {
+            backing: Backing::Log { thick: true },
+            size_bytes: Some(size_bytes),
+            replicas: Some(1),
+            failure_domain: Some(FailureDomain::Device),
+            ..new_volume(script, "ballast")
+        };
+        let volume = ballast.name.clone();
+        let created = small_node(script).call(async move |control| {
+            control
+                .submit_on(Action::CreateVolume(ballast), Some(control.state().local_node()))
+                .await
+                .map(drop)
+        });
+        created.await.expect("the node stays up").expect("the ballast fits");
+        while free_permille().await > 115 {
+            size_bytes += MIB;
+            script
+                .submit(Action::ResizeVolume { volume: volume.clone(), size_bytes, allow_shrink: false })
+                .await;
+        }
+        set_policy(script, None, ErasureCode::parse("3+1").ok()).await;
+        script.bed.sleep(2 * SETTLING_TIME).await;
+        let permille = free_permille().await;
+        script
+            .ensure("space", (88..=100).contains(&permille), format!("encoding has left {permille} permille"))
+            .await;
+        script.submit(Action::DeleteVolume { volume }).await;
         let is_encoded = || script.group().usage.shard_bytes > 6 * MIB;
         script.bed.in_time("encoding", script.bed.wait_until(is_encoded)).await;
         filler.verify().await;

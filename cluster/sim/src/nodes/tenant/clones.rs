@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
+use ashlar_sim::conformance::sleep;
 use ashlar_state::{Action, Name, NewVolume, SnapshotName, SnapshotVolumeName, VolumeName};
 
 use super::{Tenant, TenantVolume};
@@ -48,6 +50,9 @@ impl Tenant {
                 let clones = self.volumes.iter().filter(|(_, volume)| volume.origin.is_some());
                 if let Some((name, _)) = self.choose(clones) {
                     self.flatten(name).await;
+                    if self.random_below(2) == 0 {
+                        self.cancel_flattening(name).await;
+                    }
                 }
             }
             _ => self.grow_volume().await,
@@ -62,6 +67,9 @@ impl Tenant {
         let clone = self.clone_volume(&first, &volume, &group).await;
         self.start_hosts().await;
         let second = self.create_snapshot(group.clone()).await;
+        // The snapshot keeps this flattening from ending.
+        self.flatten(&clone).await;
+        self.cancel_flattening(&clone).await;
         let nested = self.clone_volume(&second, &clone, &first.group).await;
         self.start_hosts().await;
         self.create_snapshot(group.clone()).await;
@@ -139,6 +147,17 @@ impl Tenant {
     /// Starts to flatten `volume`.
     pub async fn flatten(&self, volume: &VolumeName) {
         self.operator.repeat(Vec::new(), Action::FlattenVolume { volume: volume.clone() }).await;
+    }
+
+    /// Cancels the flattening of `volume` after a random time, unless it has ended by then.
+    async fn cancel_flattening(&self, volume: &VolumeName) {
+        sleep(self.env(), Duration::from_millis(1 << self.random_below(10))).await;
+        let mut states = self.operator.machines().iter().filter_map(|machine| machine.state());
+        let running =
+            states.find_map(|state| Some(state.flattening_of(state.catalog().volume(volume)?.id)?.id));
+        if let Some(operation) = running {
+            self.operator.repeat(Vec::new(), Action::CancelOperation { operation }).await;
+        }
     }
 
     /// Deletes all snapshots and volumes of `group`, unless it is the last one.

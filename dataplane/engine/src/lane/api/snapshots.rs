@@ -5,6 +5,7 @@ use ashlar_env::units::{ByteRange, VolumeId};
 
 use crate::chunks::Chunks;
 use crate::ids::SnapshotNumber;
+use crate::lane::requests::Request;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Lane, LaneError, RestorePoint};
 
@@ -48,13 +49,41 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// use it. The future can safely be dropped.
     ///
     /// # Errors
-    /// [`LaneError::NoVolume`], or any error from a read or a write. The blocks copied so far stay.
+    /// [`LaneError::NoVolume`], or any error from a read or a write. The blocks copied so far stay until [`Self::reshare`].
     pub async fn flatten(&self, volume: VolumeNumber) -> Result<(), LaneError> {
         self.0.flattener.flatten(volume).await
     }
 
-    /// Returns true if neither `volume` nor any of its snapshots has an origin or an inherited block. That is
-    /// permanent, because every later version derives from one of these. Reads up to all of their maps.
+    /// Returns true if [`Self::flatten`] has something to copy.
+    ///
+    /// # Errors
+    /// [`LaneError::NoVolume`], or any error from reading the map.
+    pub async fn shares_blocks(&self, volume: VolumeNumber) -> Result<bool, LaneError> {
+        self.0.flattener.shares_blocks(volume).await
+    }
+
+    /// Completes a flattening: the current version of `volume` releases its origin for good. Returns false, and changes
+    /// nothing, if that version still shares or inherits a block.
+    ///
+    /// # Errors
+    /// [`LaneError::NoVolume`], or any error from reading the map or from the log.
+    pub async fn detach(&self, volume: VolumeNumber) -> Result<bool, LaneError> {
+        self.0.flattener.detach(volume).await
+    }
+
+    /// Undoes a flattening while hosts use `volume`: frees the blocks that equal those of its origin, or else of its parent.
+    /// With `has_parent`, the caller promises to keep that parent. Skips unreadable data. The future can safely be dropped.
+    ///
+    /// # Errors
+    /// [`LaneError::NoVolume`], an unreachable parent, or any error from reading the map or from the log.
+    pub async fn reshare(&self, volume: VolumeNumber, has_parent: bool) -> Result<(), LaneError> {
+        self.0.flattener.reshare(volume, has_parent).await?;
+        // The replaced blocks count as garbage only once a checkpoint has merged their leaves.
+        self.0.requests.execute(Request::Checkpoint).await
+    }
+
+    /// Returns true if neither `volume` nor any of its snapshots has an origin or an inherited block. That holds until
+    /// [`Self::reshare`], because every later version derives from one of these. Reads up to all of their maps.
     ///
     /// # Errors
     /// [`LaneError::NoVolume`], or any error from reading the maps, which may be caused by concurrent changes.

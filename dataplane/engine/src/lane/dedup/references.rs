@@ -7,7 +7,7 @@
 //! | Event | Why the reference is found |
 //! |---|---|
 //! | a snapshot | A volume's snapshots are listed again after its current version has been visited. |
-//! | a clone | It has a higher number than its source, so it is visited later. |
+//! | a clone, or its reshared block | The clone has a higher number than its source, so it is visited later. |
 //! | a restore | The volume is visited again. |
 //!
 //! A copy does not reflink deduplicated blocks, but writes them again.

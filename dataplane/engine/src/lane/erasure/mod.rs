@@ -24,6 +24,7 @@ use crate::lane::integrity::segment_reader::SegmentReader;
 use crate::lane::requests::{Request, Requests};
 use crate::lane::space::reservation::SpaceReservation;
 use crate::lane::space::watermarks::FreeSpace;
+use crate::log::{Conversion, Coordinator};
 use crate::stripe::{Code, Stripe};
 
 /// The form in which a lane should store its sealed segments.
@@ -45,6 +46,7 @@ pub(crate) struct Encoder<E: Env, C: Chunks> {
     committer: Rc<Committer<E, C>>,
     segment_reader: Rc<SegmentReader<E, C>>,
     reservation: Rc<SpaceReservation<E, C>>,
+    coordinator: Rc<dyn Coordinator>,
 
     layout: Cell<Layout>,
     /// True while a task writes stripes.
@@ -66,6 +68,7 @@ pub(crate) struct Encoder<E: Env, C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Encoder<E, C> {
+    #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
     pub(crate) fn new(
         base: &Rc<Base<E, C>>,
         requests: &Rc<Requests<E, C>>,
@@ -74,6 +77,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         committer: &Rc<Committer<E, C>>,
         segment_reader: &Rc<SegmentReader<E, C>>,
         reservation: &Rc<SpaceReservation<E, C>>,
+        coordinator: &Rc<dyn Coordinator>,
     ) -> Self {
         Self {
             base: Rc::clone(base),
@@ -83,6 +87,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             committer: Rc::clone(committer),
             segment_reader: Rc::clone(segment_reader),
             reservation: Rc::clone(reservation),
+            coordinator: Rc::clone(coordinator),
             layout: Cell::default(),
             is_busy: Cell::default(),
             may_have_work: Cell::default(),
@@ -144,7 +149,10 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             true if !self.can_reach_layout() => {
                 Err(LaneError::Unavailable("a store for the group's shards is unavailable".into()))
             }
-            true if !self.has_room_to_encode() => Err(LaneError::Full),
+            true if !self.may_run(Conversion::Encode).await => Err(LaneError::Full),
+            true if self.outdated_stripes() > 0 && !self.may_run(Conversion::Dissolve).await => {
+                Err(LaneError::Full)
+            }
             _ => Ok(()),
         }
     }
@@ -183,7 +191,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     /// Encodes the segments below `horizon` and converts stripes, for as long as that makes progress.
     async fn encode_and_convert(&self, mut horizon: SegmentId) -> Result<(), LaneError> {
         loop {
-            if self.has_room_to_encode() && self.encode_some(horizon).await? > 0 {
+            if self.may_run(Conversion::Encode).await && self.encode_some(horizon).await? > 0 {
                 self.requests.execute(Request::Log).await?;
                 continue;
             }
@@ -192,7 +200,10 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             let width = self.code().map_or(0, Code::shards);
             let pins_nodes =
                 self.base.segments.stripes().codes().iter().any(|(code, _)| code.shards() > width);
-            if before == 0 || !(pins_nodes || self.can_reach_layout()) || !self.has_room_to_convert() {
+            if before == 0
+                || !(pins_nodes || self.can_reach_layout())
+                || !self.may_run(Conversion::Dissolve).await
+            {
                 return Ok(());
             }
             self.wants_conversion.set(true);
@@ -249,6 +260,15 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
 
     async fn outdated_sources(&self) -> usize {
         self.outdated_victims().await.len()
+    }
+
+    /// Returns true if the next step of `conversion` has free slots, and respects the host reserve.
+    async fn may_run(&self, conversion: Conversion) -> bool {
+        let has_slots = match conversion {
+            Conversion::Encode => self.has_room_to_encode(),
+            Conversion::Dissolve => self.has_room_to_convert(),
+        };
+        has_slots && self.coordinator.has_space_for(self.base.id, conversion).await
     }
 
     /// Returns false if new stripes would take the last slots of a store for shards. Encoding frees space on the stores

@@ -246,7 +246,10 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
         }
         let mut versions = Vec::new();
         let mut floors: FxHashMap<VolumeNumber, Birth> = FxHashMap::default();
-        let mut add = |volume: VolumeNumber, snapshot: Option<SnapshotNumber>, tree: &Tree| {
+        let mut add = |volume: VolumeNumber,
+                       snapshot: Option<SnapshotNumber>,
+                       tree: &Tree,
+                       origin: Option<(SnapshotNumber, VolumeNumber)>| {
             let empty = || Tree::at_level(state.shape, 0, Entry::EMPTY);
             let before = last.insert(volume, tree.clone()).unwrap_or_else(empty);
             let name = match snapshot {
@@ -255,15 +258,17 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
             };
             let floor = floors.insert(volume, snapshot.map_or(Birth::MAX, SnapshotNumber::birth));
             let floor = floor.filter(|_| state.has_branches()).unwrap_or(Birth::NONE);
+            // The origin counts a reshared block, which the version before this one may lack.
+            let floor = origin.map_or(floor, |(origin, _)| floor.max(origin.birth()));
             versions.push(Version { volume, snapshot, name, tree: tree.clone(), before, floor });
         };
         for (number, snapshot) in &state.snapshots {
             for (volume, member) in &snapshot.volumes {
-                add(*volume, Some(*number), &member.tree);
+                add(*volume, Some(*number), &member.tree, member.origin);
             }
         }
         for (number, volume) in &state.volumes {
-            add(*number, None, &volume.tree);
+            add(*number, None, &volume.tree, volume.origin);
         }
         versions
     }

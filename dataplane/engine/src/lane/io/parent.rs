@@ -26,8 +26,7 @@ use crate::map::Entry;
 pub type ParentReply<T> = Pin<Box<dyn Future<Output = Result<T, DiskError>>>>;
 
 /// The immutable contents that a volume inherits. Offsets are those of the inheriting volume, and are multiples
-/// of 512 bytes. A range may end after the parent's last byte, up to the next multiple of 4 KiB; the excess
-/// reads as zeros.
+/// of 512 bytes. A range may end after the parent's last byte; the excess reads as zeros.
 pub trait Parent {
     /// Returns the verified contents of a non-empty prefix of `range`, which has at most 1 MiB.
     fn read(&self, range: ByteRange) -> ParentReply<Buf>;

@@ -124,6 +124,28 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         Ok(entries)
     }
 
+    /// Looks up the entries of `blocks` in `tree`, an immutable version of `volume`. Those beyond its end are empty.
+    pub(super) async fn lookup_in(
+        &self,
+        volume: VolumeNumber,
+        mut tree: Tree,
+        mut blocks: Range<u64>,
+    ) -> Result<Vec<Entry>, LaneError> {
+        let mut entries = Vec::new();
+        while !blocks.is_empty() {
+            let found =
+                if tree.covers(blocks.start + 1) { tree.find(blocks.start) } else { Ok(Entry::EMPTY) };
+            match found {
+                Ok(entry) => {
+                    entries.push(entry);
+                    blocks.start += 1;
+                }
+                Err(missing) => self.load_version(volume, &mut tree, missing).await?,
+            }
+        }
+        Ok(entries)
+    }
+
     /// Loads a missing page into the map of `volume`.
     pub(super) async fn load_page(&self, volume: VolumeNumber, missing: Missing) -> Result<(), LaneError> {
         let page = match self.fetcher.read_page(missing.page).await {

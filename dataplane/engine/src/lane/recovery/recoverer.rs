@@ -38,9 +38,9 @@ fn changed_blocks(event: &DeltaEvent) -> impl Iterator<Item = (VolumeNumber, Ran
     let (whole, references) = match event {
         DeltaEvent::Data { volume, first, checksums, .. } => (range(volume, first, checksums.len()), None),
         DeltaEvent::Clear { volume, first, count } => (range(volume, first, *count as usize), None),
-        DeltaEvent::Control(Control::Reflink { volume, first, entries }) => {
-            (range(volume, first, entries.len()), None)
-        }
+        DeltaEvent::Control(
+            Control::Reflink { volume, first, entries } | Control::Reshare { volume, first, entries },
+        ) => (range(volume, first, entries.len()), None),
         DeltaEvent::Control(Control::Deduplicate { volume, references }) => {
             (None, Some(references.iter().filter_map(move |it| range(volume, &it.block, 1))))
         }

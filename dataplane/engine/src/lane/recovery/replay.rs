@@ -140,6 +140,17 @@ impl LaneState {
                     |entry: &Entry| entry.is_empty() || self.table.get(entry.address().segment).is_some();
                 check(entries.iter().all(exists), || "a reflink refers to an unknown segment".into())
             }
+            Control::Reshare { volume, ref entries, .. } => {
+                self.check_volume(volume)?;
+                let Some(clone) = self.volumes.get(&volume) else { return Ok(()) };
+                let is_shared = |entry: &Entry| {
+                    entry.is_empty()
+                        || clone.origin.is_some_and(|(origin, _)| entry.birth() <= origin.birth())
+                };
+                check(entries.iter().all(is_shared), || {
+                    format!("volume {volume} shares a block that its origin lacks")
+                })
+            }
             Control::Compress { .. } | Control::Noop | Control::RestoreIntent => Ok(()),
         }
     }

@@ -3,6 +3,9 @@
 //!
 //! The copies are ordinary writes, so there is no state to recover: a second attempt finds fewer shared blocks.
 //! Snapshots of the clone are immutable, and continue to depend on the origin or parent.
+//!
+//! *Resharing* undoes a flattening. It needs no record of the copies either: it frees every block that has the same bytes
+//! as the source, and thus never changes what the clone reads.
 
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -10,6 +13,7 @@ use std::rc::Rc;
 use ashlar_env::Env;
 use ashlar_env::buf::Buf;
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::{LockMode, LockRange, RangeLock};
 use ashlar_env::units::ByteRange;
 
 use crate::chunks::Chunks;
@@ -47,6 +51,10 @@ impl Pass {
     fn is_shared(self, entry: Entry) -> bool {
         entry.is_inherited() || (!entry.is_empty() && entry.birth() <= self.floor)
     }
+
+    fn is_own(self, entry: Entry) -> bool {
+        !entry.is_empty() && entry.birth() > self.floor
+    }
 }
 
 /// Makes clones independent of their origins and parents.
@@ -58,6 +66,9 @@ pub(crate) struct Flattener<E: Env, C: Chunks> {
     reader: Rc<Reader<E, C>>,
     appender: Rc<Appender<E, C>>,
     writer: Rc<Writer<E, C>>,
+
+    /// Serializes the flattening, detaching and resharing of each volume.
+    turns: RangeLock,
 }
 
 impl<E: Env, C: Chunks> Flattener<E, C> {
@@ -78,32 +89,144 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
             reader: Rc::clone(reader),
             appender: Rc::clone(appender),
             writer: Rc::clone(writer),
+            turns: RangeLock::default(),
         }
     }
 
     /// Copies all blocks that the current version of `volume` shares with its origin or inherits, while hosts
     /// use it. See [`crate::lane::Lane::flatten`].
     pub(crate) async fn flatten(&self, volume: VolumeNumber) -> Result<(), LaneError> {
+        let _turn = self.take_turn(volume).await?;
         loop {
             let pass = self.begin_pass(volume)?;
             let mut block = 0;
-            while let Some(first) = self.next_shared(pass, block).await? {
+            while let Some(first) = self.find(pass, block, Pass::is_shared).await? {
                 block = match self.flatten_from(pass, first).await {
                     // The volume has shrunk.
                     Err(LaneError::OutOfRange) => first,
                     next => next?,
                 };
             }
+            if self.begin_pass(volume)? == pass {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns true if [`Self::flatten`] has something to copy.
+    pub(crate) async fn shares_blocks(&self, volume: VolumeNumber) -> Result<bool, LaneError> {
+        Ok(self.find(self.begin_pass(volume)?, 0, Pass::is_shared).await?.is_some())
+    }
+
+    /// Releases the origin of a flattened volume. See [`crate::lane::Lane::detach`].
+    pub(crate) async fn detach(&self, volume: VolumeNumber) -> Result<bool, LaneError> {
+        let _turn = self.take_turn(volume).await?;
+        let pass = self.begin_pass(volume)?;
+        let shares_blocks = self.shares_blocks(volume).await?;
+        let _admitted = self.appender.admit_write().await?;
+        if shares_blocks || self.begin_pass(volume)? != pass {
+            return Ok(false);
+        }
+        if pass.floor != Birth::NONE {
+            self.appender.log_control_locked(Control::Detach { volume }).await?;
+            self.base.shared.work.notify();
+        }
+        Ok(true)
+    }
+
+    /// Frees the blocks of `volume` that equal those of its source. See [`crate::lane::Lane::reshare`].
+    pub(crate) async fn reshare(&self, volume: VolumeNumber, has_parent: bool) -> Result<(), LaneError> {
+        let _turn = self.take_turn(volume).await?;
+        loop {
+            let pass = self.begin_pass(volume)?;
+            if pass.floor == Birth::NONE && !has_parent {
+                return Ok(());
+            }
+            let mut block = 0;
+            while let Some(first) = self.find(pass, block, Pass::is_own).await? {
+                block = self.own_run_end(pass, first).await?;
+                match self.reshare_run(pass, first, block).await {
+                    // The volume has shrunk.
+                    Err(LaneError::OutOfRange) => block = first,
+                    // The clone may have the only readable copy.
+                    Err(error) if error.is_data_error() => {}
+                    reshared => reshared?,
+                }
+                yield_now().await;
+            }
+            if self.begin_pass(volume)? == pass {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits for the other calls that change what `volume` shares, and for the log records of those that were dropped.
+    async fn take_turn(&self, volume: VolumeNumber) -> Result<impl Sized, LaneError> {
+        let range = [LockRange { volume, first: 0, end: 1, mode: LockMode::Exclusive }];
+        let turn = self.turns.acquire(&range, ()).await;
+        self.appender.log_control(Control::Noop).await?;
+        Ok(turn)
+    }
+
+    /// Returns the end of the volume's own blocks that start at `first`, up to the size of one copy.
+    async fn own_run_end(&self, pass: Pass, first: u64) -> Result<u64, LaneError> {
+        let limit = first + (self.writer.data_bytes() >> BLOCK_SHIFT);
+        let mut end = first + 1;
+        while end < limit.min(self.blocks_in(pass.volume))
+            && pass.is_own(self.maps.extent(pass.volume, end).await?.0)
+        {
+            end += 1;
+        }
+        Ok(end)
+    }
+
+    /// Returns the entries with which `volume` would share the blocks `first..end`.
+    async fn source_entries(
+        &self,
+        volume: VolumeNumber,
+        first: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, LaneError> {
+        let origin = self.base.state().volumes.get(&volume).ok_or(LaneError::NoVolume)?.origin;
+        let Some((snapshot, source)) = origin else {
+            return Ok(vec![Entry::INHERITED; (end - first) as usize]);
+        };
+        let tree = self.base.state().version(source, Some(snapshot)).ok_or(LaneError::NoSnapshot)?;
+        self.maps.lookup_in(source, tree, first..end).await
+    }
+
+    /// Shares those of the blocks `first..end` again that have the contents of the source.
+    async fn reshare_run(&self, pass: Pass, first: u64, end: u64) -> Result<(), LaneError> {
+        let volume = pass.volume;
+        // The source is immutable, so hosts need not wait for this read. The vector avoids holding two pooled buffers.
+        let entries = self.source_entries(volume, first, end).await?;
+        let source = self.reader.read_immutable(volume, first, &entries).await?.to_vec();
+        let buf = self.pools.alloc_for_copy(source.len()).await;
+        let guard = self.range_locks.lock(volume, (first, end), true).await;
+        let replace_equal = async {
+            let own = self.reader.read_blocks(volume, first, buf).await?;
+            let pairs = own.chunks_exact(BLOCK_BYTES).zip(source.chunks_exact(BLOCK_BYTES));
+            let mut equal = Vec::new();
+            for ((block, entry), (own, source)) in (first..).zip(entries).zip(pairs) {
+                if own == source {
+                    // Zeros may lie beyond the end of the parent.
+                    equal.push((block, if own.iter().all(|byte| *byte == 0) { Entry::EMPTY } else { entry }));
+                }
+            }
+            drop(own);
             let _admitted = self.appender.admit_write().await?;
             if self.begin_pass(volume)? != pass {
-                continue;
+                return Ok(());
             }
-            if pass.floor != Birth::NONE {
-                self.appender.log_control_locked(Control::Detach { volume }).await?;
-                self.base.shared.work.notify();
-            }
-            return Ok(());
-        }
+            self.maps.load_inner_pages(volume, first..end).await?;
+            let appends = equal.chunk_by(|one, next| one.0 + 1 == next.0).map(|run| {
+                let entries = run.iter().map(|(_, entry)| *entry).collect();
+                self.appender.log_control_locked(Control::Reshare { volume, first: run[0].0, entries })
+            });
+            ashlar_env::join::join(appends).await.into_iter().collect::<Result<(), LaneError>>()
+        };
+        let replaced = replace_equal.await;
+        guard.end(replaced)
     }
 
     /// Returns true if neither `volume` nor any of its snapshots has an origin or an inherited block. See
@@ -145,15 +268,20 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
         self.base.state().volumes.get(&volume).map_or(0, |found| blocks_of(found.size_bytes))
     }
 
-    /// Returns the first shared block from `block` on. Returns `None` if there is none, or after a restore.
-    async fn next_shared(&self, pass: Pass, mut block: u64) -> Result<Option<u64>, LaneError> {
+    /// Returns the first block from `block` on that `is_wanted`. Returns `None` if there is none, or after a restore.
+    async fn find(
+        &self,
+        pass: Pass,
+        mut block: u64,
+        is_wanted: fn(Pass, Entry) -> bool,
+    ) -> Result<Option<u64>, LaneError> {
         loop {
             for _ in 0..LOOKUPS_PER_YIELD {
                 if block >= self.blocks_in(pass.volume) || self.begin_pass(pass.volume)? != pass {
                     return Ok(None);
                 }
                 match self.maps.extent(pass.volume, block).await? {
-                    (entry, _) if pass.is_shared(entry) => return Ok(Some(block)),
+                    (entry, _) if is_wanted(pass, entry) => return Ok(Some(block)),
                     (_, end) => block = end,
                 }
             }

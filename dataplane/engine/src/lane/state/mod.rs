@@ -209,6 +209,12 @@ impl Accounting<'_> {
         latest.map_or(self.floor, |(number, _)| self.floor.max(number.birth()))
     }
 
+    /// Returns a birth that follows exactly those snapshots that precede the changes of `generation`.
+    fn birth_in(&self, generation: Generation) -> Birth {
+        let latest = self.snapshots.iter().rev().find(|(_, snapshot)| snapshot.generation < generation);
+        latest.map_or(Birth::FIRST, |(number, _)| number.next().birth())
+    }
+
     /// Releases `old`, which an entry born at `birth` has replaced, unless a snapshot still references it.
     pub fn release(&mut self, old: Entry, birth: Birth, generation: Generation) {
         if old.is_empty() || old.birth() <= self.floor {
@@ -261,12 +267,16 @@ impl MapAccounting for Accounting<'_> {
             let floor = self.shared_up_to();
             self.thick.iter_mut().for_each(|thick| thick.replaced(old, new, floor, generation));
         }
-        self.release(old, new.birth(), generation);
+        // A reshared entry does not have the birth of its change.
+        let birth = if new.birth() > self.floor { new.birth() } else { self.birth_in(generation) };
+        self.release(old, birth, generation);
     }
 
     fn dropped(&mut self, old: Entry, generation: Generation) {
         let before_barrier = self.is_before_barrier(generation);
-        self.table.release(old, before_barrier);
+        if old.birth() > self.floor {
+            self.table.release(old, before_barrier);
+        }
     }
 
     fn leaf_in_memory(&mut self, block: u64) {
@@ -430,7 +440,10 @@ impl LaneState {
             evictable_before,
         };
         *dirty_map_bytes += volume.tree.set(block, entries.clone(), *birth, *generation, &mut accounting)?;
-        table.add_references(entries.filter(|entry| !entry.is_reflink()), before_barrier);
+        table.add_references(
+            entries.filter(|entry| !entry.is_reflink() && entry.birth() > floor),
+            before_barrier,
+        );
         Ok(())
     }
 
@@ -506,6 +519,7 @@ impl LaneState {
                     self.write(volume, run[0].block, &entries.collect::<Vec<_>>())?;
                 }
             }
+            Control::Reshare { volume, first, ref entries } => self.write(volume, first, entries)?,
             Control::Noop => {}
         }
         Ok(())

@@ -242,7 +242,7 @@ fn control_operations() {
         (Control::DeleteSnapshot { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
         (Control::Restore { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
         (Control::Compress { method: Compression::Lz4 }, vec![("method", 1)]),
-        (Control::Reflink { volume: 1, first: 2, entries: [entry].into() }, copied),
+        (Control::Reflink { volume: 1, first: 2, entries: [entry].into() }, copied.clone()),
         (Control::Noop, Vec::new()),
         (create(true), created.clone()),
         (Control::RestoreIntent, Vec::new()),
@@ -271,6 +271,7 @@ fn control_operations() {
             Control::RestoreVolumeIntent { number: SnapshotNumber(2), volume: 1 },
             vec![("snapshot", 2), ("volume", 1)],
         ),
+        (Control::Reshare { volume: 1, first: 2, entries: [entry].into() }, copied),
     ];
     let codes = document.codes("Control operation");
     assert_eq!(codes.len(), all.len());

@@ -293,11 +293,21 @@ impl Admin {
         host.release();
     }
 
-    /// Flattens the newest volume that has a host, while that writes.
+    /// Flattens the newest volume that has a host, while that writes, and completes or undoes the flattening.
     async fn flatten(&self, lane: &SimLane, env: &SimEnv) {
         self.clone_host(lane, env).await;
         let Some(host) = self.hosts().into_iter().skip(2).next_back() else { return };
-        if self.expect_ok("flatten", lane.flatten(host.number).await).is_some() {
+        if self.expect_ok("flatten", lane.flatten(host.number).await).is_none() {
+            return;
+        }
+        if env.random_below(2) == 0 {
+            if env.random_below(2) == 0 {
+                self.snapshot(lane).await;
+            }
+            if self.expect_ok("reshare", lane.reshare(host.number, false).await).is_some() {
+                self.mark("a flattening was undone");
+            }
+        } else if self.expect_ok("detach", lane.detach(host.number).await) == Some(true) {
             self.mark("a clone was flattened");
         }
     }

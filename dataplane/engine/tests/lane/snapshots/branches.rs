@@ -50,7 +50,6 @@ impl Template {
 
 impl Parent for Template {
     fn read(&self, range: ByteRange) -> ParentReply<Buf> {
-        assert!(range.end() <= BYTES.next_multiple_of(4096) as u64, "{range:?}");
         let len = (1 + self.env.random_below(2 * range.len / 512)).min(range.len / 512) * 512;
         let byte = |at: u64| self.bytes.get(at as usize).copied().unwrap_or(0);
         self.reply(Buf::from_heap((range.start..range.start + len).map(byte).collect()))
@@ -114,6 +113,13 @@ impl Model {
         clone
     }
 
+    async fn restart(&mut self) {
+        self.world.restart(Crash::Power);
+        self.lane = self.world.open().await.unwrap().0;
+        self.template = Template::new(self.world.env());
+        self.volumes.keys().for_each(|volume| self.lane.set_parent(*volume, self.template.clone()));
+    }
+
     async fn step(&mut self) {
         let (lane, volume) = (self.lane.clone(), self.pick(&self.volumes).unwrap());
         match (self.env.random_below(24), self.pick(&self.snapshots)) {
@@ -165,19 +171,23 @@ impl Model {
                 lane.copy(volume, &[from], volume, at).await.unwrap();
                 self.volumes.get_mut(&volume).unwrap().copy_within(..32 << 10, at as usize);
             }
-            (13, _) if self.env.random_below(2) == 0 => {
+            (13 | 19, _) => {
                 // Later steps, including restores and crashes, race with it.
-                self.world.control.spawn_on(self.world.node, 0, move |_| async move {
-                    let flattened = lane.flatten(volume).await;
+                self.world.control.spawn_on(self.world.node, 0, move |env| async move {
+                    let flatten = async {
+                        if env.random_below(4) == 0 {
+                            lane.flatten(volume).await?;
+                            return lane.detach(volume).await.map(drop);
+                        }
+                        let time = Duration::from_micros(env.random_below(20_000));
+                        within(&env, time, lane.flatten(volume)).await.transpose()?;
+                        lane.reshare(volume, true).await
+                    };
+                    let flattened = flatten.await;
                     assert!(matches!(flattened, Ok(()) | Err(LaneError::NoVolume)), "{flattened:?}");
                 });
             }
-            (14, _) => {
-                self.world.restart(Crash::Power);
-                self.lane = self.world.open().await.unwrap().0;
-                self.template = Template::new(self.world.env());
-                self.volumes.keys().for_each(|volume| self.lane.set_parent(*volume, self.template.clone()));
-            }
+            (14, _) => self.restart().await,
             (15, Some(number)) => self.compare_snapshot(number).await,
             _ => self.write(volume).await,
         }
@@ -215,8 +225,12 @@ impl Model {
 
     /// Compares all versions, then deletes the snapshots and flattens the volumes, which must leave nothing else.
     async fn finish(mut self) {
+        // This ends the tasks that flatten and reshare.
+        self.restart().await;
+        self.check().await;
         for volume in self.volumes.keys() {
             self.lane.flatten(*volume).await.unwrap();
+            assert_eq!(self.lane.detach(*volume).await, Ok(true));
         }
         self.check().await;
         while let Some(number) = self.pick(&self.snapshots) {
@@ -276,6 +290,7 @@ fn branches_survive_concurrent_writes_and_crashes() {
         assert_eq!(
             stats.marks.missing(&[
                 "a clone was flattened",
+                "a flattening was undone",
                 "volumes were restored",
                 "one volume was restored"
             ]),
@@ -393,6 +408,7 @@ fn a_flattened_clone_of_a_shrunk_volume_shares_no_block_beyond_its_end() {
         let origin = lane.snapshot().await.unwrap();
         let clone = lane.clone_volume(id(2), origin, volume).await.unwrap();
         lane.flatten(clone).await.unwrap();
+        assert_eq!(lane.detach(clone).await, Ok(true));
         lane.delete_volume(volume).await.unwrap();
         lane.retire_snapshot(origin).await.unwrap();
         let report = lane.check().await.unwrap();
@@ -400,6 +416,42 @@ fn a_flattened_clone_of_a_shrunk_volume_shares_no_block_beyond_its_end() {
         lane.resize_volume(clone, 8192).await.unwrap();
         assert!(read(&lane, clone, 0, 8192).await == [&filled(1024, 7)[..], &[0; 7168]].concat());
     });
+}
+
+#[test]
+fn resharing_frees_the_copies_and_retains_writes_discards_and_snapshots() {
+    for has_origin in [false, true] {
+        run(move |world| async move {
+            let lane = world.create(&world.format().await).await;
+            let template = Template::new(world.env());
+            let mut clone = lane.create_inherited(id(1), BYTES as u64).await.unwrap();
+            lane.set_parent(clone, template.clone());
+            if has_origin {
+                lane.flatten(clone).await.unwrap();
+                clone = lane.clone_volume(id(2), lane.snapshot().await.unwrap(), clone).await.unwrap();
+            }
+            let stored_blocks = async || {
+                let report = lane.check().await.unwrap();
+                assert!(report.is_valid(), "{report:?}");
+                report.blocks
+            };
+            let before = stored_blocks().await;
+            lane.flatten(clone).await.unwrap();
+            let snapshot = lane.snapshot().await.unwrap();
+            write(&lane, clone, 512, 512, 7).await;
+            lane.disk(clone, 512).discard(ByteRange { start: 8192, len: 4096 }).await.unwrap();
+            let expected = read(&lane, clone, 0, BYTES).await;
+
+            lane.reshare(clone, !has_origin).await.unwrap();
+            assert_eq!(lane.detach(clone).await, Ok(false));
+            assert_eq!(stored_blocks().await, before + 25 + 1, "the snapshot has the copies");
+            let all = [ByteRange { start: 0, len: BYTES as u64 }];
+            assert!(lane.read_snapshot(clone, snapshot, &all).await.unwrap() == template.bytes);
+            lane.retire_snapshot(snapshot).await.unwrap();
+            assert_eq!(stored_blocks().await, before + 1);
+            assert!(read(&lane, clone, 0, BYTES).await == expected);
+        });
+    }
 }
 
 /// Returns the live data after all reclamation, in units of 64 KiB. The maps take less than one.

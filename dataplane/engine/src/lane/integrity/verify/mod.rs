@@ -370,6 +370,9 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 }
             };
             self.verify_items(version, &items).await?;
+            // The origin counts a reshared block, which the version before this one may lack.
+            let floor = self.verifier.base.state().origin_floor(version.volume);
+            items.retain(|item| item.entry.birth() > floor);
             self.counted.add(&items);
             match next {
                 Some(next) if next < u64::MAX => (from, attempts, ignore_predecessor) = (next, 0, false),
