@@ -264,6 +264,13 @@ impl State {
             OperationKind::MirrorTransfer { group, .. } => Err(refusal("its mirror would start it again")
                 .hint(format!("run `ashlar mirror pause {group}` instead"))),
             OperationKind::DrainNode { .. } => self.drain_node(operation.runner(), false, time_ms),
+            // A second cancellation abandons the cleanup, which cannot end if the parent is gone.
+            &OperationKind::FlattenVolume { id: volume, .. }
+                if operation.report.state == OperationState::Cancelled =>
+            {
+                self.catalog.set_flattening_stopped(volume, true);
+                Ok(vec![self.operations.end(id, OperationState::Cancelled, None, time_ms)])
+            }
             OperationKind::Backup(_) | OperationKind::FlattenVolume { .. } => {
                 Ok(Vec::from_iter(self.operations.set_state(id, OperationState::Cancelled, None)))
             }

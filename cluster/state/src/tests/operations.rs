@@ -193,6 +193,8 @@ fn cancellation_waits_only_for_the_cleanup_of_a_backup_job_or_a_flattening() {
         assert_eq!(cancel(&mut state, "flatten"), Ok(OperationState::Running));
     }
     assert_eq!(state.check(), Ok(()));
+    assert_eq!(cancel(&mut state, "flatten"), Ok(OperationState::Cancelled));
+    assert!(clone(&state).is_flattening_stopped);
     assert_eq!(cancel(&mut state, "restore"), Ok(OperationState::Running));
     assert_eq!(finish(&mut state, "restore"), OperationState::Cancelled);
     assert!(state.imports().get(&name("new")).is_none());

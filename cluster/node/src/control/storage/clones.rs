@@ -72,11 +72,6 @@ enum Step {
     },
 }
 
-/// Returns true if the owner may start to flatten `volume` without a request.
-fn is_eligible(state: &State, volume: &Volume) -> bool {
-    !volume.is_flattening_stopped && state.flattening_of(volume.id).is_none()
-}
-
 /// Returns the operations that flatten a volume on this node, with that volume and its group.
 fn flattenings(state: &State) -> impl Iterator<Item = (&Operation, VolumeId, &Group)> {
     state.local_operations().filter_map(|operation| match operation.kind {
@@ -95,8 +90,10 @@ async fn candidates(state: &State) -> Vec<(&Volume, bool)> {
         state.log_groups().filter(|(name, it)| !it.is_unconfirmed && state.imports().get(name).is_none());
     let mut found = Vec::new();
     slices::for_each(groups.flat_map(|(name, _)| catalog.visible_volumes_of(name)), |volume| {
-        let is_worth_copying = catalog.should_flatten(volume);
-        if (is_worth_copying || catalog.pins_deleted_snapshot(volume)) && is_eligible(state, volume) {
+        let is_worth_copying = !volume.is_flattening_stopped && catalog.should_flatten(volume);
+        if (is_worth_copying || catalog.pins_deleted_snapshot(volume))
+            && state.flattening_of(volume.id).is_none()
+        {
             found.push((volume, is_worth_copying));
         }
     })
@@ -209,7 +206,10 @@ impl<P: Platform> CloneMonitor<P> {
             .catalog()
             .volumes()
             .get(&volume.id)
-            .filter(|it| is_eligible(&state, it))
+            .filter(|it| {
+                it.is_flattening_stopped == volume.is_flattening_stopped
+                    && state.flattening_of(it.id).is_none()
+            })
             .map(|it| it.name.clone());
         if let Some(volume) = name {
             // The control plane logs a failure.
@@ -344,11 +344,16 @@ impl<P: Platform> CloneMonitor<P> {
     ) -> Result<(OperationState, Option<String>), LaneError> {
         let on_lanes = |step| self.on_lanes(step, volume, group);
         let demands = || self.control.state().placer().space_demands(group.id, 0);
-        match outside_host_reserve(&self.env, &self.control, &demands, on_lanes(Step::Copy)).await {
-            Ok(copied) => _ = copied?,
-            // A release without a copy only frees space.
-            Err(_) if on_lanes(Step::IsCopied).await? => {}
-            Err(shortage) => return Ok((OperationState::Failed, Some(shortage.cause))),
+        let shortage =
+            match outside_host_reserve(&self.env, &self.control, &demands, on_lanes(Step::Copy)).await {
+                Ok(Ok(_)) => None,
+                Ok(Err(LaneError::Full)) => Some(LaneError::Full.to_string()),
+                Ok(Err(error)) => return Err(error),
+                Err(shortage) => Some(shortage.cause),
+            };
+        // A release without a copy only frees space.
+        if shortage.is_some() && !on_lanes(Step::IsCopied).await? {
+            return Ok((OperationState::Failed, shortage));
         }
         // A lane that has released its origin cannot free its copies, so all lanes copy first.
         if !on_lanes(Step::Detach).await? {
@@ -365,8 +370,10 @@ impl<P: Platform> CloneMonitor<P> {
     async fn flatten(&self, operation: u64, epoch: u64, volume: VolumeId, group: &Group) -> bool {
         let (state, message) = match self.copy(volume, group).await {
             Ok(next) => next,
-            Err(error) if error.is_data_error() || error == LaneError::Full => {
-                (OperationState::Failed, Some(error.to_string()))
+            // The source may be on a dying disk, so the clone retains what it has rescued.
+            Err(error) if error.is_data_error() => {
+                let report = NodeReport::FinishOperation { operation, failure: Some(error.to_string()) };
+                return self.control.submit(Action::Report(report)).await.is_ok();
             }
             Err(error) => {
                 tracing::debug!(%volume, "cannot flatten the volume, will retry: {error}");

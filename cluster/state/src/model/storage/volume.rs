@@ -110,7 +110,7 @@ pub struct Volume {
     /// For a clone that has been flattened: its source, as `group@snapshot`, at that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flattened_from: Option<Box<str>>,
-    /// True if its last flattening has failed or was cancelled. Only a request then starts another one.
+    /// True if its last flattening has failed or was cancelled. Only a request then starts another copy.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_flattening_stopped: bool,
     /// QoS limits, shared by all hosts.

@@ -63,7 +63,7 @@ impl<E: Env, C: Chunks> Reader<E, C> {
     ///
     /// A write that must read them calls this before it is admitted. It would otherwise delay the next barrier, and
     /// with it all writes of the lane, for as long as the other lane is unreachable.
-    pub(super) async fn await_other_lanes(
+    pub(crate) async fn await_other_lanes(
         &self,
         volume: VolumeNumber,
         (first, end): (u64, u64),

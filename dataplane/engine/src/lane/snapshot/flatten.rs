@@ -201,6 +201,7 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
         // The source is immutable, so hosts need not wait for this read. The vector avoids holding two pooled buffers.
         let entries = self.source_entries(volume, first, end).await?;
         let source = self.reader.read_immutable(volume, first, &entries).await?.to_vec();
+        self.reader.await_other_lanes(volume, (first, end)).await?;
         let buf = self.pools.alloc_for_copy(source.len()).await;
         let guard = self.range_locks.lock(volume, (first, end), true).await;
         let replace_equal = async {
