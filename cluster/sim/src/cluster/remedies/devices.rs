@@ -325,7 +325,8 @@ pub fn unreadable_disk(test: &str, seed: u64, fails_writes: bool) -> Measured {
         let write_error = Rate::percent(if fails_writes { 100 } else { 0 });
         bed.control
             .set_disk_faults(scene.disk, Some(DiskFaults { write_error, ..Profile::fault_free().disk }));
-        bed.control.break_sectors(scene.disk, 0, scene.old.size_bytes);
+        // The superblocks stay readable, so that only failed writes can fail the device.
+        bed.control.break_sectors(scene.disk, 4096, scene.old.size_bytes - 2 * 4096);
         let path = scene.insert(Bay::Other);
         scene.expect_success(scene.request(path)).await;
         let expected = (scene.old.id, if fails_writes { DeviceState::Failed } else { DeviceState::Active });

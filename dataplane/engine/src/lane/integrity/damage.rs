@@ -20,7 +20,7 @@ pub(crate) const READS: usize = 3;
 
 impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Assembles a sealed segment of `len` bytes despite damage. Returns `None` if a replica that may lack the damage is
-    /// unreachable.
+    /// unreachable, or if nothing can be read.
     pub(super) async fn assemble_damaged(
         &self,
         segment: SegmentId,
@@ -68,18 +68,22 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         }
         let (align, cipher) = (segments.align_bytes(), (segments.cipher(), segment));
         let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
+        let mut has_read_any = false;
         for replica in std::iter::repeat_n(segments.replicas(segment), READS).flatten() {
             let mut copy = Vec::with_capacity(len as usize);
             for at in (0..len).step_by(PIECE_BYTES) {
                 let range = (at, (len - at).min(PIECE_BYTES as u32).next_multiple_of(align));
                 let read = read_skipping_bad_sectors(&replica.chunk, cipher, &pool, range, align, &mut copy);
-                segments.read_unless_unresponsive(segment, replica.replica_index, read).await?.ok()?;
+                let unreadable_bytes =
+                    segments.read_unless_unresponsive(segment, replica.replica_index, read).await?.ok()?;
+                has_read_any |= unreadable_bytes < range.1;
             }
             if !copies.contains(&copy) {
                 copies.push(copy);
             }
         }
-        (!copies.is_empty() && !segments.has_unreachable_source(segment)).then_some(copies)
+        // A disk that fails every read may only have a bad cable. A copy of zeros would save nothing, and replace its data.
+        (has_read_any && !segments.has_unreachable_source(segment)).then_some(copies)
     }
 }
 
