@@ -361,7 +361,7 @@ fn check_other_disk(state: &State, old: &Device, disk: &DiskSurvey) -> Result<()
     let cause = format!("{} is still the old disk, which was overwritten or cannot be read", disk.path);
     Err(Reason::new(ApiErrorKind::InUse, cause).hint(format!(
         "name another disk. To reuse this one, run `ashlar device remove {} --force`, which first says what would be \
-         lost, and then `ashlar device add {} --node {node}`",
+         lost. If no other program uses the disk, then run `ashlar device add {} --node {node} --force`, which erases the disk",
         old.id, disk.path
     )))
 }

@@ -390,7 +390,7 @@ pub fn unreliable_disk(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Lets the drain of a replaced disk fail twice. The operator first keeps the device, and then drains it again.
+/// Restarts a node twice without the disk that it is draining. The operator first keeps the device, and then drains it again.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -404,14 +404,24 @@ pub fn failed_drain(test: &str, seed: u64) -> Measured {
         let bed = &scene.script.bed;
         let _disruption = bed.disrupt();
         let path = scene.insert(Bay::Other);
-        bed.control.break_sectors(scene.disk, 0, scene.old.size_bytes);
-        scene.expect_success(scene.request(path)).await;
+        let fail_drain = async || {
+            scene.expect_success(scene.request(path)).await;
+            scene.machine.crash(Crash::Power);
+            scene.unplug();
+            scene.machine.start();
+            bed.in_time("the restart", bed.wait_until(|| scene.machine.is_ready())).await;
+            let undrained = (scene.old.id, DeviceState::Active);
+            bed.in_time("the failure of the drain", bed.wait_until(|| scene.devices().contains(&undrained)))
+                .await;
+            scene.machine.bays.plug(&scene.old.path, scene.disk);
+            bed.await_health().await;
+        };
+        fail_drain().await;
         let keep = bed.await_remedy(&scene.api, &codes::devices::DEVICE_NOT_DRAINED, 2).await;
         bed.follow(&scene.api, keep, &[]).await;
 
-        scene.expect_success(scene.request(path)).await;
+        fail_drain().await;
         let repeat = bed.await_remedy(&scene.api, &codes::devices::DEVICE_NOT_DRAINED, 1).await;
-        bed.control.heal_disk(scene.disk);
         bed.follow(&scene.api, repeat, &[]).await;
         scene.verify(path).await;
         Duration::ZERO
