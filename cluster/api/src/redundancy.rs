@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use ashlar_state::{ErasureCode, Group, NodeRole, REPLICAS_DEFAULT, State};
+use ashlar_state::{ErasureCode, Group, NodeId, NodeRole, REPLICAS_DEFAULT, State};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -51,10 +51,18 @@ impl RedundancyView {
         }
     }
 
-    /// Returns a note if some nodes of the group `name` cannot store their replicas or shards now.
-    pub fn note_on_outage(state: &State, name: &str, group: &Group) -> Option<String> {
+    /// Returns a note if some nodes of the group `name` cannot store their replicas or shards now. The `unreachable` nodes
+    /// count even while they have a lease.
+    pub fn note_on_outage(
+        state: &State,
+        name: &str,
+        group: &Group,
+        unreachable: &[NodeId],
+    ) -> Option<String> {
         let nodes = group.replica_nodes.iter().chain(&group.shard_nodes);
-        let absent = nodes.filter(|node| group.spans_nodes() && !state.placer().is_working(**node));
+        let absent = nodes.filter(|node| {
+            group.spans_nodes() && (unreachable.contains(*node) || !state.placer().is_working(**node))
+        });
         let absent: BTreeSet<_> = absent.map(|node| state.membership().node_name(*node)).collect();
         let subject = match Vec::from_iter(absent).as_slice() {
             [] => return None,

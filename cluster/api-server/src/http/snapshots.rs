@@ -388,7 +388,7 @@ async fn clone(
             groups.get(&source_group),
         ));
     }
-    report_outage(&state, &mut view);
+    report_outage(&control, &state, &mut view).await;
     Ok((StatusCode::CREATED, Json(view)))
 }
 

@@ -76,10 +76,17 @@ pub(super) async fn report_low_redundancy(
 }
 
 /// Notes in the reply if the group of a new volume has less redundancy than its policy says.
-pub(super) fn report_outage(state: &ashlar_state::State, view: &mut VolumeView) {
+pub(super) async fn report_outage(
+    control: &ControlHandle,
+    state: &ashlar_state::State,
+    view: &mut VolumeView,
+) {
     let Some(redundancy) = &mut view.redundancy else { return };
+    let members = control.cluster_status().await.map(|status| status.members).unwrap_or_default();
+    let unreachable: Vec<_> =
+        members.iter().filter(|(_, it)| it.unreachable.is_some()).map(|(node, _)| *node).collect();
     let group = &state.catalog().groups()[&state.catalog().volumes()[&VolumeId(view.id)].group()];
-    redundancy.notes.extend(RedundancyView::note_on_outage(state, &view.group, group));
+    redundancy.notes.extend(RedundancyView::note_on_outage(state, &view.group, group, &unreachable));
 }
 
 /// Notes in the reply that the volume is larger than requested, if it is.
@@ -223,7 +230,7 @@ async fn create(
     if is_default {
         report_low_redundancy(&control, &applied.state, &mut reply.0, None).await;
     }
-    report_outage(&applied.state, &mut reply.0);
+    report_outage(&control, &applied.state, &mut reply.0).await;
     Ok((StatusCode::CREATED, reply))
 }
 

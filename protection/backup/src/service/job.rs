@@ -190,8 +190,8 @@ impl Job {
                 });
                 let state = self.control.state();
                 let group = state.catalog().groups().get(to);
-                let outage =
-                    group.and_then(|it| ashlar_api::RedundancyView::note_on_outage(&state, to.as_str(), it));
+                let outage = group
+                    .and_then(|it| ashlar_api::RedundancyView::note_on_outage(&state, to.as_str(), it, &[]));
                 let redundancy = group.and_then(ashlar_api::RedundancyView::of);
                 let redundancy = redundancy.map(|redundancy| format!("the group has {redundancy}"));
                 let remarks: Vec<String> =
