@@ -133,7 +133,24 @@ pub fn import(seed: u64) -> Result<Report, Failure> {
             }
         };
         script.ensure("space", reason.kind == ApiErrorKind::NoSpace, reason.cause).await;
-        ensure_stopped(script, "the import").await;
+        // Measured at once, because the next usage report adds the garbage that the import itself has made.
+        let pool = small_pool(script).await;
+        script
+            .ensure(
+                "space",
+                pool.free_bytes * 100 / pool.total_bytes < 15,
+                format!("the import has stopped at {pool:?}"),
+            )
+            .await;
+        script.bed.sleep(SETTLING_TIME).await;
+        let pool = small_pool(script).await;
+        script
+            .ensure(
+                "space",
+                pool.free_bytes * 100 / pool.total_bytes >= 3,
+                format!("the import has left {pool:?}"),
+            )
+            .await;
         filler.append(MIB / 2, Duration::ZERO).await;
         filler.verify().await;
     })

@@ -184,7 +184,9 @@ impl Model {
                         lane.reshare(volume, true).await
                     };
                     let flattened = flatten.await;
-                    assert!(matches!(flattened, Ok(()) | Err(LaneError::NoVolume)), "{flattened:?}");
+                    // A deletion also takes the parent from a read in flight.
+                    let is_deleted = lane.report().volumes.iter().all(|it| it.number != volume);
+                    assert!(flattened.is_ok() || is_deleted, "{flattened:?}");
                 });
             }
             (14, _) => self.restart().await,
