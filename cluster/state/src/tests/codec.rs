@@ -70,8 +70,8 @@ fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.limited_to(LAST_CHANGED_IN).hash().to_string()),
         [
-            "3d35c751bdb73111c82c0dd7df8b0935634e4e13494a4d210760a4d69627a7c0",
-            "c5e7d4e2c548f3e932730f534164098ff255320a4c317014144ae7f4edd17f93",
+            "d342527eb89125ad36dcac1072421203c1f3afec09a2af5f59bb2640e5db1349",
+            "f4c32ce1631aac34c43bcbb36ab88e5c357125d8c08b07e3b929e6c55f1ab0d6",
         ]
     );
 }
