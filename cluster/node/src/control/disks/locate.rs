@@ -507,7 +507,7 @@ pub(super) mod tests {
         };
         assert_eq!(locate("A", &[("/dev/sda", "A"), ("/dev/sdb", "B")]), "at /dev/sda");
         assert_eq!(locate("A", &[("/dev/sda", "B"), ("/dev/sdb", "A")]), "at /dev/sdb");
-        assert!(locate("A", &[("/dev/sda", "B")]).contains("volume reopen lab --image"));
+        assert!(locate("A", &[("/dev/sda", "B")]).contains("kind: Missing"));
         assert!(locate("A", &[("/dev/sda", "A"), ("/dev/sdb", "A")]).contains("cannot be distinguished"));
         assert!(locate("", &[("/dev/sda", "")]).contains("no serial number"));
     }
@@ -529,7 +529,7 @@ pub(super) mod tests {
             {
                 let outcome = locate(recorded, "before", found);
                 assert!(
-                    outcome.contains("may be the disk of") && outcome.contains("lab --image"),
+                    outcome.contains("may be the disk of") && outcome.contains("kind: Unconfirmed"),
                     "{outcome}"
                 );
             }
