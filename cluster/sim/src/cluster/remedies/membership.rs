@@ -146,7 +146,7 @@ pub fn partitions(test: &str, seed: u64) -> Measured {
         let observer = script.arrange(Victim::Replica).await;
         let gateways = &bed.machines[3..];
         // The connections survive the first outage. The second outlasts their timeouts, and the backoff of new ones.
-        for outage in [0, 180].map(Duration::from_secs) {
+        for outage in [0, 20].map(Duration::from_secs) {
             bed.control.set_path_down(observer.id, gateways[0].id, None, true);
             bed.sleep(outage).await;
             let remedy = bed.await_remedy(&observer, &codes::cluster::NODE_UNRESPONSIVE, 1).await;
