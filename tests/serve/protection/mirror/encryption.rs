@@ -68,7 +68,7 @@ fn backups_and_restores_are_unencrypted_only_on_request() {
     a.run(&format!("{add} --allow-plaintext"));
     a.run("backup create vm@s");
     a.run("backup schedule vm --every 1s");
-    a.run(&add);
+    a.run(&format!("{add} --allow-plaintext=false"));
     a.node().await_finding(&ashlar_api::codes::backups::BACKUP_FAILED);
     a.run("backup unschedule vm");
 
