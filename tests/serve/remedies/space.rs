@@ -109,7 +109,7 @@ fn a_mirror_that_does_not_fit_frees_its_data_and_waits() {
     // The first transfer is admitted, because the group compresses.
     b.node().wait_until("the second transfer is refused", || {
         // architecture: allows wording, because the wait is the assertion
-        b.view().finding.is_some_and(|it| it.cause.contains(REFUSED))
+        b.view().finding.and_then(|it| it.detail).is_some_and(|detail| detail.contains(REFUSED))
     });
     assert_eq!(b.view().state, MirrorState::Failed);
     write(&b, 1, 400..600);
