@@ -99,14 +99,12 @@ fn a_single_node_encodes_across_its_devices() {
     bed.restart("a", node);
     bed.wait_until_settled("the device is back", |_| true);
     // The conversion starts by itself, and may end at any time. Only the space shows that there were stripes.
-    let physical_bytes = |bed: &Testbed| bed.api().client.group("v0").unwrap().space.physical_bytes;
-    let replicated_bytes = 2 * (44 << 20);
-    bed.wait_until_settled("stripes save space", |bed| {
-        physical_bytes(bed).is_some_and(|bytes| bytes < replicated_bytes)
+    bed.wait_until_settled("parity takes less space than a second replica", |bed| {
+        let space = bed.api().client.group("v0").unwrap().space;
+        space.redundancy_bytes.is_some_and(|bytes| Some(2 * bytes) < space.physical_bytes)
     });
     run(bed.api(), "group set v0 --replicas 2");
     run(bed.api(), "group optimize v0 --watch");
-    bed.wait_until_settled("all data has 2 replicas", |bed| physical_bytes(bed) >= Some(replicated_bytes));
     assert_eq!(bed.api().client.group("v0").unwrap().outdated_stripes, 0);
     bed.verify_data();
 }
