@@ -4,7 +4,8 @@
    has one write or one marker. A run has one record in flight, except for its tail and its first marker. log.pml shows that
    a takeover is safe against a deposed owner, so here an owner stops when the next one starts. Its requests still arrive.
 
-   OWNERS, RUNS, CHECKPOINTS, RECORDS   the most of each during one execution */
+   OWNERS, RUNS, CHECKPOINTS, RECORDS   the most of each during one execution
+   FAULTS                               1 if a recovery may find any one record unreadable */
 #include "common.pml"
 
 #ifndef OWNERS
@@ -16,13 +17,16 @@
 #ifndef CHECKPOINTS
 #define CHECKPOINTS 1
 #endif
+#ifndef FAULTS
+#define FAULTS 0
+#endif
 #ifndef RECORDS
 #define RECORDS 4
 #endif
 
 mtype = {
     checkpoint_without_marker, commit_before_marker, sweep_before_switch, sweep_marked_checkpoint, marker_without_tail,
-    switch_names_old_root, too_few_nodes, state_copy_wins
+    switch_names_old_root, too_few_nodes, state_copy_wins, ignore_newer_run, commit_recovered_marker, end_with_new_root
 };
 
 #define NONE 255
@@ -41,6 +45,7 @@ typedef Record {
     byte write;         /* a set with one write, or 0 in a marker */
     LaneRecord marker;
     byte tail;          /* the records that precede a run's first marker */
+    bool is_proof;      /* it was sent after its run was committed, and all earlier records were acknowledged */
     byte stored_on;
     byte in_flight_to
 };
@@ -48,6 +53,7 @@ typedef Record {
 Record records[RECORDS];
 byte record_count;
 byte run_devices[RUNS];
+byte run_version[RUNS];
 byte run_count;
 
 /* A checkpoint stands for all chunks that only it lists. They are complete before any marker names the checkpoint. */
@@ -56,6 +62,7 @@ byte checkpoint_count;
 byte swept_checkpoints;
 
 LaneRecord raft;
+bool is_in_doubt;       /* the control state was lost, and no owner has committed a run since */
 LaneRecord state_copy;  /* in the devices' copy of the control state, which lags */
 byte version_last;
 byte acknowledged;      /* a set of writes */
@@ -70,8 +77,10 @@ bool is_marked;         /* `wanted` is in an acknowledged marker */
 byte applied;           /* the writes in the owner's maps */
 byte pending = NONE;    /* the record in flight */
 byte tail_write;
+byte tail_start;
+byte barrier = NONE;    /* the position of the checkpoint in progress */
 
-hidden byte i, absent, best, found, is_refused, visible, newest;
+hidden byte i, absent, best, found, is_refused, visible, newest, damaged, has_proof;
 hidden LaneRecord chosen;
 
 inline assign(to, from) {
@@ -83,6 +92,7 @@ inline send(new_write) {
     record_count++;
     records[pending].of_run = wanted.open;
     records[pending].write = new_write;
+    records[pending].is_proof = phase == writing;
     records[pending].in_flight_to = run_devices[wanted.open]
 }
 
@@ -94,18 +104,44 @@ inline send_marker() { send(0); next_version(); assign(records[pending].marker, 
 #define LISTS(lane, n) (HAS(lane.closed, n) || IS_IN_OPEN_RUN(lane, n))
 #define IS_ON_ALL(n) (records[n].stored_on == run_devices[records[n].of_run])
 
-/* Replays `lane` from the devices `from`, and its open run from `open_from`.
-   Sets `found` to its writes, and `newest` to the last record of its open run. */
-inline replay(lane, from, open_from) {
+/* Replays `lane` from the `visible` records. Sets `found` to its writes, and `newest` to the last record of its open run. */
+inline replay(lane) {
     found = contents[lane.root];
-    is_refused = HAS(swept_checkpoints, lane.root);
+    is_refused = HAS(swept_checkpoints, lane.root) || !IS_SUBSET(lane.closed, visible);
     newest = NONE;
     for (i : 0 .. RECORDS - 1) {
         if
-        :: LISTS(lane, i) && (records[i].stored_on & (HAS(lane.closed, i) -> from : open_from)) ->
+        :: HAS(lane.closed, i) -> found = found | records[i].write
+        :: IS_IN_OPEN_RUN(lane, i) && HAS(visible, i) && (i == lane.start || newest == i - 1) ->
             found = found | records[i].write;
-            newest = (HAS(lane.closed, i) -> newest : i)
-        :: else -> is_refused = is_refused || HAS(lane.closed, i)
+            newest = i
+        :: else -> is_refused = is_refused || (IS_IN_OPEN_RUN(lane, i) && HAS(visible, i))
+        fi
+    }
+}
+
+/* Chooses and replays a lane record without the control state, the devices `absent` and the record `damaged`. */
+inline recover() {
+    assign(chosen, state_copy);
+    visible = 0;
+    for (best : 0 .. RECORDS - 1) {
+        visible = visible | ((records[best].stored_on & ~absent) && best != damaged -> BIT(best) : 0);
+        if
+        :: HAS(visible, best) && records[best].marker.version > chosen.version &&
+           (IS_SUBSET(records[best].tail, visible) || PLANTED(marker_without_tail)) &&
+           !(PLANTED(state_copy_wins) && state_copy.version) ->
+            assign(chosen, records[best].marker)
+        :: else
+        fi
+    }
+    replay(chosen);
+    has_proof = false;
+    for (i : 0 .. RECORDS - 1) {
+        if
+        :: HAS(visible, i) && records[i].is_proof ->
+            has_proof = has_proof || i > damaged;
+            is_refused = is_refused || (run_version[records[i].of_run] > chosen.version && !PLANTED(ignore_newer_run))
+        :: else
         fi
     }
 }
@@ -115,6 +151,7 @@ inline stop_run(first) {
     for (i : 0 .. RECORDS - 1) {
         wanted.closed = wanted.closed | (IS_IN_OPEN_RUN(wanted, i) && i < first -> BIT(i) : 0)
     }
+    tail_start = first;
     tail_write = (first == NONE -> 0 : records[first].write);
     wanted.open = NONE;
     wanted.start = 0;
@@ -135,23 +172,47 @@ inline begin_run(devices) {
         :: else
         fi;
         send_marker();
+        run_version[wanted.open] = wanted.version;
         records[pending].marker.root = (PLANTED(switch_names_old_root) -> raft.root : wanted.root);
         phase = switching
     }
 }
 
+inline open_lane(fenced) {
+    owner_count++;
+    for (i : 0 .. RECORDS - 1) { records[i].in_flight_to = records[i].in_flight_to & ~fenced }
+    applied = found;
+    has_switched = false;
+    barrier = NONE;
+    /* A run's first marker does not prove that the tail before it was acknowledged. */
+    newest = (newest != NONE && records[newest].tail -> newest - 1 : newest);
+    stop_run(newest)
+}
+
 inline take_over(device) {
     d_step {
-        owner_count < OWNERS && (raft.open == NONE || (run_devices[raft.open] & device)) ->
-        owner_count++;
-        for (i : 0 .. RECORDS - 1) { records[i].in_flight_to = records[i].in_flight_to & ~device }
+        owner_count < OWNERS && !is_in_doubt && (raft.open == NONE || (run_devices[raft.open] & device)) ->
+        visible = 0;
+        for (i : 0 .. RECORDS - 1) {
+            visible = visible | (records[i].stored_on & (HAS(raft.closed, i) -> ABC : device) -> BIT(i) : 0)
+        }
+        replay(raft);
+        REQUIRE(6, !is_refused && IS_SUBSET(acknowledged, found));
         assign(wanted, raft);
-        replay(raft, ABC, device);
-        REQUIRE(5, !is_refused);
-        REQUIRE(2, IS_SUBSET(acknowledged, found));
-        applied = found;
-        has_switched = false;
-        stop_run(newest)
+        open_lane(device)
+    }
+}
+
+inline take_over_from_disks(present) {
+    d_step {
+        owner_count < OWNERS ->
+        absent = ABC & ~present;
+        damaged = RECORDS;
+        recover();
+        assign(wanted, chosen);
+        assign(raft, chosen);
+        is_in_doubt = !PLANTED(commit_recovered_marker);
+        open_lane(present)
     }
 }
 
@@ -167,10 +228,12 @@ active proctype owner() {
         acknowledged = acknowledged | applied;
         tail_write = 0;
         pending = NONE;
+        tail_start = 0;
         has_switched = true;
+        is_in_doubt = false;
         phase = writing
        }
-    :: d_step { MAY_SEND -> send(BIT(pending)) }
+    :: d_step { MAY_SEND -> found = BIT(record_count); send(found) }
     :: d_step {
         phase == writing && pending != NONE && IS_ON_ALL(pending) ->
         applied = applied | records[pending].write;
@@ -179,12 +242,18 @@ active proctype owner() {
         pending = NONE
        }
     :: d_step {
-        MAY_SEND && checkpoint_count < CHECKPOINTS && wanted.root == raft.root ->
+        MAY_SEND && checkpoint_count < CHECKPOINTS && barrier == NONE && wanted.root == raft.root ->
         checkpoint_count++;
         contents[checkpoint_count] = applied;
+        barrier = record_count
+       }
+    /* Writes and switches may lie between the barrier and the marker. */
+    :: d_step {
+        MAY_SEND && barrier != NONE ->
         wanted.root = checkpoint_count;
-        wanted.closed = 0;
-        wanted.start = record_count;
+        wanted.closed = wanted.closed & ~(BIT(barrier) - 1);
+        wanted.start = MAX(wanted.start, barrier);
+        barrier = NONE;
         is_marked = PLANTED(checkpoint_without_marker) || PLANTED(commit_before_marker);
         if
         :: PLANTED(checkpoint_without_marker) -> next_version()
@@ -193,23 +262,31 @@ active proctype owner() {
        }
     :: d_step { is_marked -> assign(raft, wanted); is_marked = false }
     :: d_step { phase == writing -> stop_run(pending) }
-    /* End the run without a successor. No marker can say so. This commit must not bring in a new root either. */
+    /* End the run without a successor. No marker can say so, and therefore this commit keeps the committed root. */
     :: d_step {
-        phase != writing && has_switched && raft.open != NONE && wanted.root == raft.root ->
+        phase != writing && has_switched && raft.open != NONE ->
         wanted.open = NONE;
         wanted.start = 0;
         next_version();
-        assign(raft, wanted);
+        for (i : 0 .. RECORDS - 1) { raft.closed = raft.closed | (IS_IN_OPEN_RUN(raft, i) && i < tail_start -> BIT(i) : 0) }
+        raft.open = NONE;
+        raft.start = 0;
+        raft.version = wanted.version;
+        if
+        :: PLANTED(end_with_new_root) -> assign(raft, wanted)
+        :: else
+        fi;
         tail_write = 0;
         pending = NONE;
         phase = stopped
        }
     :: take_over(A) :: take_over(B) :: take_over(C)
-    :: d_step { !state_copy.version -> assign(state_copy, raft) }
+    :: take_over_from_disks(AB) :: take_over_from_disks(AC) :: take_over_from_disks(BC)
+    :: d_step { !state_copy.version && !is_in_doubt -> assign(state_copy, raft) }
     /* Until an owner has committed a run, a marker of its predecessor is the newest, and may name any checkpoint. */
     :: d_step {
         has_switched || PLANTED(sweep_before_switch) ->
-        for (i : 1 .. checkpoint_count) {
+        for (i : 1 .. checkpoint_count - (barrier != NONE)) {
             if
             :: i != raft.root && (i != wanted.root || PLANTED(sweep_marked_checkpoint)) ->
                 swept_checkpoints = swept_checkpoints | BIT(i)
@@ -235,7 +312,7 @@ active [RECORDS] proctype segment() {
     :: store(A) :: store(B) :: store(C)
     /* An unlisted segment of the log may be swept even before the owner's first switch. A recovery reads all devices
        together, so a partial deletion looks like a complete one or like none. */
-    :: d_step { records[n].stored_on && !LISTS(raft, n) && !LISTS(wanted, n) -> records[n].stored_on = 0 }
+    :: d_step { records[n].stored_on && !is_in_doubt && !LISTS(raft, n) && !LISTS(wanted, n) -> records[n].stored_on = 0 }
     od
 }
 
@@ -244,26 +321,17 @@ active proctype checker() {
     do
     :: d_step {
         record_count > 0 ->
+        for (i : 0 .. RECORDS - 1) { REQUIRE(1, !HAS(raft.closed, i) || IS_ON_ALL(i)) }
         for (absent : 0 .. ABC) {
-            if
-            :: COUNT(absent) <= 1 + PLANTED(too_few_nodes) ->
-                assign(chosen, state_copy);
-                visible = 0;
-                for (best : 0 .. RECORDS - 1) {
-                    visible = visible | (records[best].stored_on & ~absent -> BIT(best) : 0);
-                    if
-                    :: HAS(visible, best) && records[best].marker.version > chosen.version &&
-                       (IS_SUBSET(records[best].tail, visible) || PLANTED(marker_without_tail)) &&
-                       !(PLANTED(state_copy_wins) && state_copy.version) ->
-                        assign(chosen, records[best].marker)
-                    :: else
-                    fi
-                }
-                replay(chosen, ~absent, ~absent);
-                /* Invariant 7 allows a refusal, but nothing is damaged here that would justify one. */
-                REQUIRE(7, !is_refused && IS_SUBSET(acknowledged, found))
-            :: else
-            fi
+            for (damaged : (FAULTS -> 0 : RECORDS) .. RECORDS) {
+                if
+                :: COUNT(absent) <= 1 + PLANTED(too_few_nodes) ->
+                    recover();
+                    /* Only damage justifies a refusal. Damage that no later record follows passes for a crash. */
+                    REQUIRE(7, (damaged < RECORDS && (is_refused || !has_proof)) || (!is_refused && IS_SUBSET(acknowledged, found)))
+                :: else
+                fi
+            }
         }
         skip
        }

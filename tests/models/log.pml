@@ -2,6 +2,7 @@
 
    An owner may stop after any step, and a deposed owner may go on for ever. There are no leases and no clocks.
    Records reach a device in any order. Markers matter only to disks.pml, and are left out.
+   An owner starts no commit while another is in doubt, so a commit is one step, and its reply is the owner's next step.
 
    OWNERS, RUNS   how many there are during one execution
    WRITES         the hosts' writes, at most 3
@@ -40,7 +41,7 @@
 mtype = {
     no_fence, no_epoch_check, commit_before_tail, end_at_longest, fail_before_commit, end_by_successor,
     lost_reply_is_refusal, refused_repeat_is_refusal, acknowledge_one_copy, ignore_domains, no_limit, no_floor,
-    next_before_creation, ignore_next_segment, absent_chunk_is_end, forget_unseen
+    next_before_creation, ignore_next_segment, absent_chunk_is_end, forget_unseen, end_below_floor, second_commit_in_doubt
 };
 
 #define IN_FLIGHT_MAX 2
@@ -73,7 +74,9 @@ typedef Run {
     bool has_ended;
     byte length;
 
-    byte promised       /* only for the checks: the records that a commit has relied on */
+    /* Only for the checks. */
+    byte promised;      /* the records that a commit has relied on */
+    bool was_cut        /* a takeover has committed a fault as the end, because the devices that it saw had no sign of it */
 };
 
 Run runs[RUNS];
@@ -89,14 +92,12 @@ bool is_stopped;
 byte faulty_run = NO_RUN;
 byte faulty_device;
 byte lost_records;
-bool is_chunk_absent;
+bool is_fault_visible;  /* an absent chunk or a read error, and not only wrong bytes */
 
 /* What hosts have seen: the longest history, and the writes that have failed or that a read has shown to be absent. */
 byte issued;
 byte shown;
 byte failed;
-/* A takeover has taken the fault for the end of the log, because the devices that it saw had no sign of it. */
-bool was_misled;
 
 /* The temporary values of one step. */
 hidden byte i, each, some, history, chain, proven, witnesses, is_refused, is_misled, skips_second;
@@ -138,10 +139,10 @@ inline find_end(r, seen) {
     find_proof(r, seen);
     skips_second = false;
 
-    /* Only a device that has the chunk in which the chain ends can show that no record follows. */
+    /* Only a device that can read the place at which the chain ends can show that no record follows. */
     witnesses = seen & (IS_IN_SECOND(r, chain) -> runs[r].second_on : seen);
     if
-    :: r == faulty_run && is_chunk_absent && HAS(lost_records, chain) && !PLANTED(absent_chunk_is_end) ->
+    :: r == faulty_run && is_fault_visible && HAS(lost_records, chain) && !PLANTED(absent_chunk_is_end) ->
         witnesses = witnesses & ~faulty_device
     :: else
     fi;
@@ -151,8 +152,12 @@ inline find_end(r, seen) {
 
 inline expose(r, count) {
     replay(r, count);
-    REQUIRE(2, was_misled || IS_PREFIX(shown, history) || IS_PREFIX(history, shown));
-    shown = MAX(shown, history)
+    if
+    :: runs[r].was_cut && count > runs[r].limit
+    :: else ->
+        REQUIRE(2, IS_PREFIX(shown, history) || IS_PREFIX(history, shown));
+        shown = MAX(shown, history)
+    fi
 }
 
 inline fail_from(r, first) {
@@ -173,7 +178,15 @@ inline commit_bounds() {
     runs[old].limit = (PLANTED(no_limit) -> RECORDS : tail_end);
     runs[old].floor = (PLANTED(no_floor) -> 0 : MAX(runs[old].floor, tail_start));
     runs[old].promised = MAX(runs[old].promised, tail_start);
-    runs[old].unseen = (PLANTED(forget_unseen) -> 0 : runs[old].devices & ~fenced)
+    runs[old].unseen = (PLANTED(forget_unseen) -> 0 : runs[old].devices & ~fenced);
+    /* The exception to invariant 2 excuses only the records that this commit cuts off. */
+    if
+    :: was_misled ->
+        runs[old].was_cut = true;
+        replay(old, tail_end);
+        shown = (IS_PREFIX(history, shown) -> history : shown)
+    :: else
+    fi
 }
 
 inline take_over(seen) {
@@ -189,7 +202,7 @@ inline take_over(seen) {
             fenced = seen;
             tail_start = (PLANTED(end_at_longest) -> chain : proven);
             tail_end = chain;
-            was_misled = was_misled || is_misled
+            was_misled = is_misled
         fi
     }
 }
@@ -222,7 +235,8 @@ inline begin_run(chosen) {
 }
 
 #define IS_ON_ALL(n) (STORED(mine, n) == runs[mine].devices)
-#define IS_TAIL_ON_ALL ((runs[mine].sent < 1 || IS_ON_ALL(0)) && (runs[mine].sent < 2 || IS_ON_ALL(1)))
+#define IS_MISSING(n) (n < runs[mine].sent && !IS_ON_ALL(n))
+#define IS_TAIL_ON_ALL !(IS_MISSING(0) || IS_MISSING(1) || IS_MISSING(2))
 
 active [OWNERS] proctype owner() {
     byte my_epoch;
@@ -230,6 +244,7 @@ active [OWNERS] proctype owner() {
     byte tail_start;
     byte tail_end;
     byte fenced;        /* the devices of `old` that a takeover has seen; 0 if this owner wrote `old` */
+    bool was_misled;    /* only for the checks */
     byte mine;
     byte acked;
 
@@ -274,7 +289,8 @@ without_run:
         :: else -> end_run(old, tail_start)
         fi;
         fail_from(old, tail_start);
-        tail_end = tail_start
+        /* With the bug, a switch has taken the tail along before the reply to this commit fails the tail. */
+        tail_end = (PLANTED(second_commit_in_doubt) -> tail_end : tail_start)
        }
     od;
 
@@ -283,7 +299,6 @@ without_run:
     /* Step 4. */
     :: d_step {
         MAY_COMMIT && (IS_TAIL_ON_ALL || PLANTED(commit_before_tail)) ->
-        assert(runs[mine].sent <= IN_FLIGHT_MAX);
         if
         :: fenced -> commit_bounds()
         :: else
@@ -301,7 +316,12 @@ without_run:
 
     /* The reply may be lost, and a repetition is refused once there is a newer owner. A correct owner then does nothing. */
     do
-    :: d_step { acked = runs[mine].sent; expose(mine, acked) }; break
+    :: d_step {
+        acked = runs[mine].sent;
+        for (i : 0 .. acked - 1) { REQUIRE(4, DOMAIN_COUNT(STORED(mine, i)) >= 2) }
+        expose(mine, acked)
+       }; break
+    :: d_step { PLANTED(end_below_floor) && MAY_COMMIT -> end_run(mine, acked) }
     :: d_step {
         PLANTED(lost_reply_is_refusal) || (PLANTED(refused_repeat_is_refusal) && epoch != my_epoch) ->
         for (each : 0 .. DEVICES - 1) {
@@ -355,6 +375,7 @@ inline damage(n) {
         fail_here();
         if
         :: lost_records = BIT(n)
+        :: lost_records = BIT(n); is_fault_visible = true
         :: lost_records = FROM(n)
         fi
     }
@@ -368,8 +389,8 @@ active [RUNS * DEVICES] proctype chunks() {
     :: deliver(0) :: deliver(1) :: deliver(2) :: deliver(3)
     :: d_step { ROLLS && r == last && ADMITS(r, d) -> runs[r].second_on = runs[r].second_on | BIT(d) }
     :: damage(0) :: damage(1) :: damage(2) :: damage(3)
-    :: d_step { MAY_FAIL -> fail_here(); lost_records = FROM(0); is_chunk_absent = true }
-    :: d_step { MAY_FAIL && runs[r].roll -> fail_here(); lost_records = FROM(runs[r].roll); is_chunk_absent = true }
+    :: d_step { MAY_FAIL -> fail_here(); lost_records = FROM(0); is_fault_visible = true }
+    :: d_step { MAY_FAIL && runs[r].roll -> fail_here(); lost_records = FROM(runs[r].roll); is_fault_visible = true }
     /* The current owner reads a device that a takeover has not seen. */
     :: d_step {
         FAULTS && HAS(runs[r].unseen, d) ->
@@ -384,7 +405,7 @@ active [RUNS * DEVICES] proctype chunks() {
 
 inline check_log(count) {
     replay(last, count);
-    REQUIRE(2, was_misled || IS_PREFIX(shown, history));
+    REQUIRE(2, is_misled || IS_PREFIX(shown, history));
     REQUIRE(3, (WRITES_OF(history) & failed) == 0)
 }
 
@@ -399,26 +420,27 @@ active proctype checker() {
             some = ABC & ~runs[each].unseen;
             find_proof(each, some);
             REQUIRE(2, is_stopped || proven <= runs[each].limit);
-            REQUIRE(8, was_misled || !is_stopped)
+            REQUIRE(8, !is_stopped || runs[faulty_run].was_cut)
         }
         for (some : 1 .. ABC) {
             if
             :: IS_OPEN(last) && IS_SUBSET(some, runs[last].devices) ->
                 find_end(last, some);
                 if
-                :: is_refused -> REQUIRE(6, was_misled || (last == faulty_run && some == faulty_device))
+                :: is_refused -> REQUIRE(6, runs[last].was_cut || (last == faulty_run && some == faulty_device))
                 :: !is_refused && is_misled ->
                     /* No design can tell this device from one that the record never reached, unless there is a sign. */
                     find_proof(last, some);
-                    REQUIRE(2, some == faulty_device && !is_chunk_absent);
-                    REQUIRE(2, proven <= chain && runs[last].promised <= chain)
+                    REQUIRE(2, some == faulty_device && !is_fault_visible);
+                    REQUIRE(2, proven <= chain && runs[last].promised <= chain);
+                    check_log(chain)
                 :: else -> check_log(chain)
                 fi
             :: else
             fi
         }
         if
-        :: runs[last].has_ended -> chain = runs[last].length; check_log(chain)
+        :: runs[last].has_ended -> is_misled = false; chain = runs[last].length; check_log(chain)
         :: else
         fi
        }

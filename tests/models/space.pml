@@ -4,11 +4,15 @@
    same data, so a checkpoint frees all older segments of the log. One device stands for all devices of the lane.
 
    SLOTS     the slots of the device
-   RESERVE   the free slots that hosts must leave */
+   RESERVE   the free slots that hosts must leave
+   SWITCHES  the free slots that further map pages, compaction and copies must leave */
 #include "common.pml"
 
 #ifndef SLOTS
 #define SLOTS 8
+#endif
+#ifndef SWITCHES
+#define SWITCHES 3
 #endif
 #ifndef RESERVE
 #define RESERVE 4
@@ -62,6 +66,8 @@ active proctype owner() {
     /* A write, and a roll. */
     :: d_step { HAS_SWITCHED && FREE >= RESERVE -> is_needed = is_needed || has_tail; has_tail = true }
     :: d_step { !is_calm && HAS_SWITCHED && FREE > RESERVE -> ended_log++ }
+    /* Any amount of work that no committed checkpoint lists yet. */
+    :: d_step { !is_calm && HAS_SWITCHED && FREE > SWITCHES -> garbage_checkpoints++ }
     /* A crash. */
     :: d_step {
         !is_calm ->

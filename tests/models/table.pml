@@ -26,15 +26,14 @@
 mtype = {
     list_before_copy, sweep_before_commit, sweep_own_work, sweep_unloaded, lost_reply_is_refusal, no_revision_check,
     deletion_without_creation, deletion_without_fence, adopt_chunk, sweep_last_copy, leave_without_lane, any_mark_counts,
-    join_before_deletion
+    join_before_deletion, replace_before_seal, older_creation_wins
 };
 mtype:Membership = { member, leaving, removed, emptied };
 
 #define REPLICAS 2
 
-/* On the devices. A device numbers each creation of a chunk; 0 is no chunk. A copy appears only once it is complete. */
+/* On the devices. The owner numbers each creation of a chunk, by its epoch and a counter; 0 is no chunk. */
 byte creation[DEVICES] = { 1, 1, 0 };
-byte creation_last[DEVICES] = { 1, 1, 0 };
 byte fence[DEVICES];
 byte lost;
 #define HOLDERS ((creation[0] -> A : 0) | (creation[1] -> B : 0) | (creation[2] -> C : 0))
@@ -50,7 +49,7 @@ byte released_mark;     /* the mark that the root names */
 /* One request of each kind can linger in the network for ever. Its epoch is 0 until then. */
 typedef Commit { byte sender; byte number; byte list; byte release };
 typedef Deletion { byte sender; byte device; byte chunk; byte lost_then };
-typedef Copy { byte sender; byte device };
+typedef Copy { byte sender; byte device; byte chunk };
 Commit late_commit;
 Deletion late_deletion;
 Copy late_copy;
@@ -86,23 +85,32 @@ inline apply_deletion(from, target, named, lost_before) {
     fi
 }
 
-/* Any chunk that matches the segment's checksum is a source. The copy replaces a chunk that the device has already. */
-#define CAN_COPY(from, d) (copy_count < COPIES && HOLDERS && !HAS(lost, d) && fence[d] <= from)
-inline apply_copy(from, target) {
-    copy_count++;
+/* The seal of a copy. Until then the copy has a slot of its own, and changes nothing. Any chunk that matches the segment's
+   checksum is a source. */
+#define CAN_COPY(from, d) (HOLDERS && !HAS(lost, d) && fence[d] <= from)
+inline apply_copy(from, target, named) {
     fence[target] = from;
     if
     :: creation[target] && PLANTED(adopt_chunk)
-    :: else -> creation_last[target]++; creation[target] = creation_last[target]
+    :: else -> creation[target] = (PLANTED(older_creation_wins) -> named : MAX(creation[target], named))
     fi
 }
+#define NEW_CREATION my_epoch * 10 + copy_count
 
-#define MAY_USE(d) (table && !HAS(table, d) && (BIT(d) != C || !seen_mark))
+/* The target may be listed already: that repairs a damaged chunk in place. */
+#define MAY_USE(d) (table && copy_count < COPIES && (BIT(d) != C || !seen_mark))
 inline repair(d) {
     if
-    :: d_step { MAY_USE(d) && CAN_COPY(my_epoch, d) -> apply_copy(my_epoch, d); table = table | BIT(d) }
     :: d_step {
-        MAY_USE(d) && !late_copy.sender && copy_count < COPIES ->
+        MAY_USE(d) && CAN_COPY(my_epoch, d) ->
+        copy_count++;
+        apply_copy(my_epoch, d, NEW_CREATION);
+        table = table | BIT(d)
+       }
+    :: d_step {
+        MAY_USE(d) && !late_copy.sender ->
+        copy_count++;
+        late_copy.chunk = NEW_CREATION;
         late_copy.sender = my_epoch;
         late_copy.device = d;
         table = table | (PLANTED(list_before_copy) -> BIT(d) : 0)
@@ -178,7 +186,11 @@ active proctype network() {
         late_deletion.sender ->
         apply_deletion(late_deletion.sender, late_deletion.device, late_deletion.chunk, late_deletion.lost_then)
        }
-    :: d_step { late_copy.sender && CAN_COPY(late_copy.sender, late_copy.device) -> apply_copy(late_copy.sender, late_copy.device) }
+    :: d_step {
+        late_copy.sender && CAN_COPY(late_copy.sender, late_copy.device) ->
+        apply_copy(late_copy.sender, late_copy.device, late_copy.chunk)
+       }
+    :: d_step { late_copy.sender && PLANTED(replace_before_seal) -> creation[late_copy.device] = 0 }
     od
 }
 
