@@ -593,7 +593,7 @@ class Cases(User):
         spare.unlink()
         unplugged = loose.rename(loose.with_suffix(".unplugged"))
         self.cluster.control("start", "c")
-        self.page.see(".device", "loose.disk", "missing")
+        self.page.see(".device", "loose.disk", "unavailable")
         returned = unplugged.rename(loose.with_name("returned.disk"))
         self.perform((str(loose), "Reopen"), path=str(returned))
         self.page.see(".device", "returned.disk", "active")

@@ -27,7 +27,7 @@ impl Fixture {
 
     fn new() -> Self {
         let fixture = Self::without_device();
-        fixture.run("device add disk0 --size 4GiB");
+        fixture.add_device("disk0 --size 4GiB");
         fixture
     }
 
@@ -39,6 +39,11 @@ impl Fixture {
             return None;
         }
         Some(Self::new())
+    }
+
+    /// Adds a device file. The command warns if the directory is in memory.
+    fn add_device(&self, arguments: &str) {
+        finish(start(&self.node, &self.dir.path(""), &format!("device add {arguments}")), 0, "");
     }
 
     /// Runs a command that must succeed without a warning.
@@ -282,7 +287,7 @@ fn an_interrupted_transfer_leaves_nothing() {
 #[test]
 fn only_a_complete_import_labels_an_existing_group() {
     let it = Fixture::without_device();
-    it.run("device add disk0 --size 1GiB");
+    it.add_device("disk0 --size 1GiB");
     it.run("volume create db --size 1MiB --label old=1");
     it.write("in.raw", 0, &noise(4096));
     it.qemu_img("convert -O qcow2 in.raw in.qcow2");
@@ -313,7 +318,7 @@ fn a_full_pool_or_file_system_leaves_nothing() {
     it.run("volume create legacy --image in");
     it.fails("volume export legacy small/out --no-snapshot", 1, "No space left");
     assert_eq!(fs::read_dir(&small.0).unwrap().count(), 0);
-    it.run("device add small/disk0 --size 1GiB");
+    it.add_device("small/disk0 --size 1GiB");
     it.fails("volume import in db", 1, "the pool is full");
     it.assert_only(&["legacy"]);
 }
