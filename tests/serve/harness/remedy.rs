@@ -48,10 +48,9 @@ impl Node {
     #[track_caller]
     pub fn await_remedy(&self, definition: &Definition, number: usize) -> PendingRemedy {
         let finding = self.await_finding(definition);
-        // A colon introduces a nested error, and a backtick a command. The findings about devices still quote errors.
-        let quotes_errors = definition.code.starts_with("device_");
+        // A colon introduces a nested error, and a backtick a command.
         assert!(
-            quotes_errors || (!finding.cause.contains(": ") && !finding.cause.contains('`')),
+            !finding.cause.contains(": ") && !finding.cause.contains('`'),
             "the cause is not plain: {finding}"
         );
         PendingRemedy { commands: Some(finding.remedies[number - 1].commands.clone()), finding }

@@ -11,7 +11,7 @@ pub(in crate::service) fn device_finding(state: &State, live: &Live, device: &De
         return None;
     }
     // If a failed device has gone missing since, the current fault has the remedy that still applies.
-    let (kind, cause) = match live.storage.faults.get(&device.id) {
+    let (kind, detail) = match live.storage.faults.get(&device.id) {
         Some(fault) => (fault.kind, &fault.cause),
         None => (DeviceFaultKind::Failed, device.failure.as_ref()?),
     };
@@ -23,8 +23,8 @@ pub(in crate::service) fn device_finding(state: &State, live: &Live, device: &De
         DeviceFaultKind::Ahead => (&codes::devices::DEVICE_AHEAD, "is not in use"),
     };
     let node = state.membership().node_name(device.node);
-    let cause = format!("Device {} of node {node} {condition}: {cause}.", device.path);
-    let finding = Finding::new(definition, device.id, cause);
+    let cause = format!("Device {} of node {node} {condition}.", device.path);
+    let finding = Finding::new(definition, device.id, cause).detail(detail);
     let unchecked = state.groups_with_unchecked_cuts(device.node);
     if unchecked.is_empty() || kind == DeviceFaultKind::Failed {
         return Some(finding);

@@ -88,9 +88,8 @@ impl<P: Platform> ConfiguredDevices<P> {
                 );
                 return Some(Finding::new(&codes::devices::DEVICE_ENTRY_OUTDATED, node, cause));
             }
-            let cause =
-                format!("The configured device {} was not added to node {node}: {failure}.", entry.path);
-            Some(Finding::new(&codes::devices::DEVICE_NOT_ADDED, node, cause))
+            let cause = format!("The configured device {} was not added to node {node}.", entry.path);
+            Some(Finding::new(&codes::devices::DEVICE_NOT_ADDED, node, cause).detail(failure))
         };
         self.pending().filter_map(finding).collect()
     }
