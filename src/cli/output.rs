@@ -154,7 +154,7 @@ pub(crate) fn findings(findings: &[ashlar_api::Finding]) -> String {
         // A line break in a quoted path must not pass for the start of a remedy.
         let mut finding = finding.clone();
         let words = finding.remedies.iter_mut().flat_map(|remedy| &mut remedy.commands).flatten();
-        for text in words.chain(&mut finding.impact).chain([&mut finding.cause]) {
+        for text in words.chain(&mut finding.impact).chain(&mut finding.detail).chain([&mut finding.cause]) {
             *text = printable(std::mem::take(text));
         }
         finding.to_string().lines().map(|line| printable(line.to_owned())).collect::<Vec<_>>()
@@ -314,6 +314,13 @@ mod tests {
     fn table_columns_are_aligned() {
         let rows = vec![["db".to_owned(), "10 GiB".to_owned()], ["logs\u{7}".to_owned(), "1 TB".to_owned()]];
         assert_eq!(table(["NAME", "SIZE"], &[1], rows), "NAME     SIZE\ndb     10 GiB\nlogs     1 TB");
+    }
+
+    #[test]
+    fn a_quoted_error_cannot_pass_for_a_remedy() {
+        let finding = ashlar_api::Finding::new(&ashlar_api::codes::node::LINK_SLOW, "b", "A link is slow.");
+        let text = findings(&[finding.detail("refused\nRemedy: erase")]);
+        assert!(text.contains("refused Remedy: erase"), "{text}");
     }
 
     #[test]
