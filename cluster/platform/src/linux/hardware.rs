@@ -83,12 +83,14 @@ fn of_block_device(directory: PathBuf, reports: &Path) -> HardwareView {
     let grandchildren: Vec<_> = controllers.flat_map(|it| entries(it)).collect();
     let mut sensors = children.iter().chain(&grandchildren).filter(|it| has_prefix(it, "hwmon"));
     let millidegrees = sensors.find_map(|sensor| text(sensor.join("temp1_input"))?.parse::<i64>().ok());
+    // NVMe counts whole kelvins. The kernel gives 323 K as 49.85 degrees, where smartctl and nvme-cli show 50.
+    let degrees = millidegrees.map(|it| it.saturating_add(500).div_euclid(1000));
     let serial =
         smart.serial.or_else(|| text(disk.join("device/serial"))).or_else(|| text(disk.join("serial")));
     HardwareView {
         model: smart.model.or_else(|| text(disk.join("device/model"))),
         serial: serial.or_else(scsi_serial),
-        temperature_celsius: millidegrees.map(|it| it / 1000).or(smart.temperature_celsius),
+        temperature_celsius: degrees.or(smart.temperature_celsius),
         ..smart
     }
 }
@@ -221,7 +223,7 @@ mod tests {
         let from_sysfs = HardwareView {
             model: Some("Fast 3000".into()),
             serial: Some("S1".into()),
-            temperature_celsius: Some(41),
+            temperature_celsius: Some(42),
             ..HardwareView::default()
         };
         assert_eq!(read(), HardwareView { wear_percent: Some(95), ..from_sysfs.clone() });
