@@ -7,7 +7,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use crate::service::health::{check_accepted, copy_loss, device_loss, erasure_loss, no_loss, node_loss};
-use crate::service::{ControlHandle, DeviceSurvey, DiskContents, DiskSurvey, Presence, Scope};
+use crate::service::{ControlHandle, DiskContents, DiskSurvey, Presence, Scope};
 use ashlar_api::{AddDeviceRequest, DataLossView, DeviceRemovalView, RemovalMethod};
 use ashlar_state::{ApiError, Device, DeviceState, NodeId, Reason, State, is_same_disk};
 
@@ -25,7 +25,7 @@ impl ControlHandle {
             // The removal of a failed device does not need its node.
             DeviceState::Failed => self.survey_device(device).await.unwrap_or_default(),
             DeviceState::Active => match self.survey_device(device).await? {
-                DeviceSurvey { presence: Presence::Present, is_undrainable: false, .. } => {
+                survey if survey.presence == Presence::Present && survey.defect().is_none() => {
                     return harmless(RemovalMethod::Drain);
                 }
                 survey => survey,

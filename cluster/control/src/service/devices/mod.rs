@@ -15,8 +15,8 @@ use ashlar_state::{
     Action, ApiError, ApiErrorKind, Device, DeviceState, DiskIdentity, NewDevice, NodeReport, State,
 };
 
-/// Marks `device` as failed if its disk is missing or cannot be drained, and returns it in that case. Closes an unplugged
-/// device first.
+/// Marks `device` as failed if its disk is missing, rejects writes or cannot be drained, and returns it in that case. Closes
+/// an unplugged device first.
 pub(super) async fn fail_if_missing(
     control: &ControlHandle,
     storage: &dyn Storage,
@@ -28,10 +28,10 @@ pub(super) async fn fail_if_missing(
         control.submit(Action::Report(NodeReport::FailDevice { device, cause })).await.map(|_| Some(device))
     };
     match survey.presence {
-        Presence::Present if survey.is_undrainable => {
-            return fail("some of its data cannot be read".into()).await;
+        Presence::Present => {
+            let Some(cause) = survey.defect() else { return Ok(None) };
+            return fail(cause.to_owned()).await;
         }
-        Presence::Present => return Ok(None),
         Presence::Unplugged => drop(control.submit(Action::Report(NodeReport::LoseDevice { device })).await?),
         Presence::Missing => {}
     }

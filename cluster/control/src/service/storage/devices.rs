@@ -73,6 +73,16 @@ pub struct DeviceSurvey {
     pub groups: Option<BTreeSet<GroupId>>,
     /// True if the last drain since the device was opened has failed because of the disk, and not for lack of space.
     pub is_undrainable: bool,
+    /// Why the open device rejects writes, if it does. The status shows a failure before the control state records it.
+    pub failure: Option<String>,
+}
+
+impl DeviceSurvey {
+    /// Returns why the device may be abandoned even if its disk is present.
+    #[must_use]
+    pub fn defect(&self) -> Option<&str> {
+        self.failure.as_deref().or(self.is_undrainable.then_some("some of its data cannot be read"))
+    }
 }
 
 /// How suitable a path is for a new device.

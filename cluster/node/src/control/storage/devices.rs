@@ -539,10 +539,11 @@ impl<P: Platform> Devices<P> {
         let device = state.devices().find(id)?;
         let groups = self.groups_on(&state, id).await?.iter().map(|group| group.id).collect();
         // After the listing, which is incomplete if the device has left the pool meanwhile.
-        let is_gone = self.dispatcher.on_pool(async move |pool| {
-            pool.devices().iter().find(|store| store.device() == id).map(|store| store.status().is_gone)
+        let status = self.dispatcher.on_pool(async move |pool| {
+            pool.devices().iter().find(|store| store.device() == id).map(|store| store.status())
         });
-        let (presence, groups) = match is_gone.await? {
+        let status = status.await?;
+        let (presence, groups) = match status.as_ref().map(|status| status.is_gone) {
             Some(false) if !self.disks.is_unplugged(device).await => (Presence::Present, Some(groups)),
             Some(_) => (Presence::Unplugged, Some(groups)),
             None => {
@@ -551,7 +552,12 @@ impl<P: Platform> Devices<P> {
                 (presence, self.last_groups.borrow().get(&id).cloned())
             }
         };
-        Ok(DeviceSurvey { presence, groups, is_undrainable })
+        Ok(DeviceSurvey {
+            presence,
+            groups,
+            is_undrainable,
+            failure: status.and_then(|status| status.failure),
+        })
     }
 
     /// Returns the groups that have chunks on a device.
