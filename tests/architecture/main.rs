@@ -67,6 +67,12 @@ fn modules_of_the_control_service_form_no_import_cycle() {
 }
 
 #[test]
+fn modules_of_a_lane_form_no_import_cycle() {
+    let files = Workspace::load().rust_texts();
+    assert_no_violations(cycles::check("dataplane/engine/src/lane/mod.rs", &files));
+}
+
+#[test]
 fn release_build_has_no_planted_bugs_and_no_simulator() {
     assert_no_violations(release::check(&release::PACKAGES));
 }

@@ -2,7 +2,7 @@
 //!
 //! A block that occurs more than once is stored in the domain's *block store*, which is a volume of a lane of
 //! its own. The maps of the *participant* lanes refer to it by its block number in that volume. This module
-//! is the store's side; `lane::dedup` is the participants'.
+//! is the store's side; `lane::dedup` and `lane::io::dedup_client` are the participants'.
 //!
 //! * `store`: lookups, insertions and the sweep of unreferenced blocks.
 //! * `index`, `candidates`: bounded samples of the stored blocks, and of the participants' private blocks.

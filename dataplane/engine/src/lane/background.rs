@@ -10,7 +10,6 @@ use super::LaneError;
 use crate::chunks::{Chunks, StoreError};
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
-use crate::lane::checkpoint::headroom::Headroom;
 use crate::lane::compaction::address_rewrite::Readdresser;
 use crate::lane::compaction::garbage_collection::Compactor;
 use crate::lane::compaction::victims::{VictimSelector, Victims};
@@ -18,9 +17,10 @@ use crate::lane::defragmentation::Defragmenter;
 use crate::lane::erasure::Encoder;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::lane::requests::{Request, Requests};
+use crate::lane::reservation::SpaceReservation;
 use crate::lane::snapshot::deletion::Reclaimer;
 use crate::lane::space::budget::Budget;
-use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::space::headroom::Headroom;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::log::LogError;
@@ -94,7 +94,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         self.requests.execute(Request::Checkpoint).await?;
         self.defragmenter.defragment_all().await?;
         // Hosts may produce garbage as fast as it is reclaimed.
-        let rounds_max = self.base.state().table.len();
+        let rounds_max = self.base.state().table().len();
         for _ in 0..rounds_max {
             let before = self.space.reclaimed_bytes();
             self.requests.execute(Request::Space).await?;
@@ -227,8 +227,8 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
     async fn checkpoint_and_reclaim(&self) -> Result<(), LaneError> {
         // The first checkpoint gives the pages of the deleted versions their addresses. The second one makes
         // the release durable, and frees the segments that it has emptied.
-        self.base.state().begin_reclamation();
-        let members = self.base.state().deletions.members().to_vec();
+        self.base.state_mut().begin_reclamation();
+        let members = self.base.state().deletions().members().to_vec();
         self.checkpointer.checkpoint().await?;
         if self.reclaimer.reclaim_batch(&members).await? {
             self.checkpointer.checkpoint().await?;

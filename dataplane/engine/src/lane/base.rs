@@ -1,7 +1,7 @@
 //! What all components of a lane have in common: its identity, configuration, segments, log and in-memory
 //! state, and whether it is still running.
 
-use std::cell::{Cell, OnceCell, RefCell, RefMut};
+use std::cell::{Cell, OnceCell, Ref, RefCell, RefMut};
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::rc::Rc;
@@ -67,8 +67,8 @@ pub(crate) struct Base<E: Env, C: Chunks> {
 
 impl<E: Env, C: Chunks> Drop for Base<E, C> {
     fn drop(&mut self) {
-        let (table, segments) = (std::mem::take(&mut self.state().table), self.segments.clear());
-        let trees = self.state().take_trees();
+        let (table, segments) = (self.state_mut().take_table(), self.segments.clear());
+        let trees = self.state_mut().take_trees();
         slices::dispose(&self.detacher, async move {
             drain_trees(trees).await;
             table.drain().await;
@@ -109,7 +109,12 @@ impl<E: Env, C: Chunks> Base<E, C> {
     }
 
     /// Borrows the in-memory state. The borrow must end before the next await.
-    pub(super) fn state(&self) -> RefMut<'_, LaneState> {
+    pub(super) fn state(&self) -> Ref<'_, LaneState> {
+        self.shared.state.borrow()
+    }
+
+    /// Borrows the in-memory state exclusively, to change it. The borrow must end before the next await.
+    pub(super) fn state_mut(&self) -> RefMut<'_, LaneState> {
         self.shared.state.borrow_mut()
     }
 
@@ -228,7 +233,7 @@ impl<E: Env, C: Chunks> Base<E, C> {
     /// Returns the kind and the length in bytes of `segment`, if it is sealed and has chunks.
     pub(super) fn sealed_at(&self, segment: SegmentId) -> Option<(SegmentKind, u32)> {
         let state = self.state();
-        let found = state.table.get(segment).filter(|_| state.table.has_chunks(segment))?;
+        let found = state.table().get(segment).filter(|_| state.table().has_chunks(segment))?;
         Some((found.kind, found.sealed?))
     }
 
@@ -244,7 +249,7 @@ impl<E: Env, C: Chunks> Base<E, C> {
     }
 
     /// Returns what `select` makes of the entries of the segment table, which it gets in ascending order and in
-    /// slices. It must not borrow the state.
+    /// slices. It must not change the state.
     pub(super) async fn select_segments<T>(
         &self,
         mut select: impl FnMut(&Table, SegmentId, &Segment) -> Option<T>,
@@ -253,7 +258,8 @@ impl<E: Env, C: Chunks> Base<E, C> {
         loop {
             let mut visited = 0;
             {
-                let table = &self.state().table;
+                let state = self.state();
+                let table = state.table();
                 for (id, segment) in table.after(last).take(count) {
                     selected.extend(select(table, id, segment));
                     (last, visited) = (Some(id), visited + 1);

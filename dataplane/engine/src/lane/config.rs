@@ -8,6 +8,9 @@ use crate::map::Shape;
 use crate::planted::Planted;
 use crate::slices::SLICE_ITEMS;
 
+/// Maximum number of relocation streams.
+pub(super) const RELOCATION_STREAMS_MAX: usize = 3;
+
 /// The time for which a store on another node may lag behind the others.
 const LAG_TIMEOUT: Duration = Duration::from_millis(150);
 

@@ -87,7 +87,7 @@ impl<E: Env, C: Chunks> Requests<E, C> {
     /// Writes the checkpoint of a lane that is closing. Does not wait for stores to return.
     pub(super) async fn final_checkpoint(&self) -> Result<(), LaneError> {
         // Hosts wait for it, and a full one writes the whole segment table.
-        let is_large = self.base.state().table.len() > SLICE_ITEMS;
+        let is_large = self.base.state().table().len() > SLICE_ITEMS;
         self.execute_optional(if is_large { Request::Log } else { Request::Checkpoint }).await
     }
 

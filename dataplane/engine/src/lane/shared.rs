@@ -46,7 +46,7 @@ impl Sink for Rc<Shared> {
     /// each cache miss; back-to-back lookups let the CPU overlap the misses.
     fn prefetch(&self, op: &Op) {
         if let Op::Data { volume, first, .. } = op
-            && let Some(volume) = self.state.borrow().volumes.get(volume)
+            && let Some(volume) = self.state.borrow().volumes().get(volume)
         {
             let _ = std::hint::black_box(volume.tree.find(*first));
         }
@@ -67,9 +67,8 @@ impl Sink for Rc<Shared> {
     fn segment_opened(&self, segment: SegmentId) {
         self.delta.borrow_mut().add(Event::Opened(segment));
         let mut state = self.state.borrow_mut();
-        let birth = state.birth;
-        if state.table.get(segment).is_none() {
-            state.table.add(segment, crate::ids::SegmentKind::Log, birth);
+        if state.table().get(segment).is_none() {
+            state.add_segment(segment, crate::ids::SegmentKind::Log);
         }
         drop(state);
         // The new segment took a free slot, so compaction may be due.
@@ -78,7 +77,7 @@ impl Sink for Rc<Shared> {
 
     fn segment_sealed(&self, segment: SegmentId, length: u32) {
         self.delta.borrow_mut().add(Event::Sealed(segment, length));
-        self.state.borrow_mut().table.seal(segment, length);
+        self.state.borrow_mut().seal_segment(segment, length);
     }
 
     fn in_doubt(&self, op: &Op) {
@@ -178,7 +177,7 @@ impl Shared {
         self.logged_bytes.set(self.logged_bytes.get() + references as u64 * REFERENCE_BYTES);
         match op.op {
             Applied::Data { volume, first, checksums, place } => {
-                let birth = state.birth;
+                let birth = state.birth();
                 let mut position = place.granule;
                 let mut entries = smallvec::SmallVec::<[Entry; 16]>::new();
                 for sum in checksums {

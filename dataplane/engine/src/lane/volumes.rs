@@ -14,7 +14,7 @@ use crate::lane::io::append::Appender;
 use crate::lane::io::parent::Parents;
 use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::io::write::{Clear, Writer};
-use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::reservation::SpaceReservation;
 use crate::lane::state::{VolumeNumber, blocks_of};
 
 /// Creates, resizes and deletes the volumes of a lane.
@@ -72,7 +72,7 @@ impl<E: Env, C: Chunks> Volumes<E, C> {
 
     /// Returns `volume`, or [`LaneError::Exists`] if a concurrent request with the same UUID won the race.
     pub(super) fn check_created(&self, volume: VolumeNumber) -> Result<VolumeNumber, LaneError> {
-        if self.base.state().volumes.contains_key(&volume) { Ok(volume) } else { Err(LaneError::Exists) }
+        if self.base.state().volumes().contains_key(&volume) { Ok(volume) } else { Err(LaneError::Exists) }
     }
 
     /// Creates an empty thick volume, with space reserved for all of its `size_bytes` bytes. See
@@ -95,12 +95,7 @@ impl<E: Env, C: Chunks> Volumes<E, C> {
 
     /// Allocates a volume number for `id`.
     pub(super) fn allocate_volume_number(&self, id: VolumeId) -> Result<VolumeNumber, LaneError> {
-        let mut state = self.base.state();
-        if state.number_of(id).is_some() {
-            return Err(LaneError::Exists);
-        }
-        state.next_volume += 1;
-        Ok(state.next_volume - 1)
+        self.base.state_mut().allocate_volume_number(id).ok_or(LaneError::Exists)
     }
 
     /// Resizes a volume to `size_bytes` bytes. See [`crate::lane::Lane::resize_volume`].
@@ -116,7 +111,7 @@ impl<E: Env, C: Chunks> Volumes<E, C> {
         let _admitted = self.appender.admit_write().await?;
         let (before, is_thick) = {
             let state = self.base.state();
-            let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+            let found = state.volumes().get(&volume).ok_or(LaneError::NoVolume)?;
             (found.size_bytes, found.thick.is_some())
         };
         let more = if is_thick { size_bytes.saturating_sub(before) } else { 0 };
@@ -143,7 +138,7 @@ impl<E: Env, C: Chunks> Volumes<E, C> {
     }
 
     async fn delete_locked(&self, volume: VolumeNumber) -> Result<(), LaneError> {
-        if !self.base.state().volumes.contains_key(&volume) {
+        if !self.base.state().volumes().contains_key(&volume) {
             return Err(LaneError::NoVolume);
         }
         self.appender.log_control(Control::Delete { volume }).await?;

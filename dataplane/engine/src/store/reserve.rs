@@ -104,7 +104,7 @@ impl<E, D> StoreInner<E, D> {
 
 /// Returns the GC reserve, in slots, of a store with `slots` slots. 12 slots cover one round of compaction
 /// and checkpointing before it frees space; 1/128 of the store covers the maps, which grow with the data. See
-/// `lane/checkpoint/headroom.rs`.
+/// `lane/space/headroom.rs`.
 #[must_use]
 pub fn reserve_slots(slots: u32) -> u32 {
     12 + slots / 128

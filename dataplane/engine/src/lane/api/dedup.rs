@@ -10,7 +10,7 @@ use crate::dedup::message::{Reply, Request, Status};
 use crate::dedup::{CallError, Domains};
 use crate::ids::BLOCK_BYTES;
 use crate::lane::Lane;
-use crate::lane::components::Components;
+use crate::lane::handle::components::Components;
 
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Connects the lane to the dedup domains. Only the first call has an effect.

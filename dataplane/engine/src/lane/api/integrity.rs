@@ -6,11 +6,11 @@ use std::time::Duration;
 use ashlar_env::Env;
 
 use crate::chunks::{ChunkStat, Chunks, Inventory};
-use crate::lane::integrity::budget::RebuildBudget;
 use crate::lane::integrity::health::ReplicationStatus;
 use crate::lane::integrity::offline_check::{CheckReport, MapReport};
 use crate::lane::integrity::scrub::ScrubProgress;
 use crate::lane::integrity::verify::VerifyReport;
+use crate::lane::pacing::rebuild_budget::RebuildBudget;
 use crate::lane::{Lane, LaneError};
 use crate::stripe::Code;
 
@@ -204,10 +204,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[doc(hidden)]
     #[must_use]
     pub fn miscount(&self, granules: i64) -> Option<crate::ids::SegmentId> {
-        let mut state = self.0.base.state();
-        let complete = state.table.after(None).find(|(_, segment)| segment.sealed.is_some())?.0;
-        state.table.count(complete, granules, true);
-        Some(complete)
+        self.0.base.state_mut().miscount(granules)
     }
 
     /// Verifies the data of all volumes and snapshots while they are in use, and repairs corruption from

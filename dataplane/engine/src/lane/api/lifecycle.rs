@@ -9,7 +9,7 @@ use ashlar_env::{DiskError, Env};
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::Epoch;
 use crate::lane::activity::Activity;
-use crate::lane::components::Components;
+use crate::lane::handle::components::Components;
 use crate::lane::recovery::Deferred;
 use crate::lane::requests::Request;
 use crate::lane::{Lane, LaneError};

@@ -3,6 +3,7 @@
 mod dedup;
 mod integrity;
 mod lifecycle;
+pub mod multi_lane;
 mod snapshots;
 pub(super) mod space;
 mod volumes;

@@ -10,7 +10,7 @@ use crate::chunks::Chunks;
 use crate::format::compression::Compression;
 use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SnapshotNumber};
 use crate::lane::compaction::victims::Garbage;
-use crate::lane::components::Components;
+use crate::lane::handle::components::Components;
 use crate::lane::integrity::scrub::ScrubReport;
 use crate::lane::space::budget::Usage;
 use crate::lane::state::{VolumeNumber, blocks_of};
@@ -137,7 +137,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
         let state = self.0.base.state();
-        let members = state.snapshots.values().flat_map(|snapshot| snapshot.volumes.values());
+        let members = state.snapshots().values().flat_map(|snapshot| snapshot.volumes.values());
         members.map(|member| member.size_bytes).fold(0, u64::saturating_add)
     }
 
@@ -145,12 +145,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     pub fn map_memory(&self) -> MapMemory {
         let state = self.0.base.state();
-        let member = state.snapshots.values().flat_map(|snapshot| snapshot.volumes.values());
+        let member = state.snapshots().values().flat_map(|snapshot| snapshot.volumes.values());
         let trees =
-            state.volumes.values().map(|volume| &volume.tree).chain(member.map(|member| &member.tree));
+            state.volumes().values().map(|volume| &volume.tree).chain(member.map(|member| &member.tree));
         let (mut memory, mut seen) = (MapMemory::default(), BTreeSet::new());
         trees.for_each(|tree| memory.add(tree.root(), tree.level(), &mut seen));
-        MapMemory { translation_bytes: state.table.translation_bytes(), ..memory }
+        MapMemory { translation_bytes: state.table().translation_bytes(), ..memory }
     }
 
     /// Returns the lane's current status. Counts reflect only changes that are merged into the maps, so a
@@ -166,11 +166,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let (shards, codes) = (base.segments.stripes().chunk_count() as u64, base.segments.stripes().codes());
         let parity = shards.min(codes.iter().map(|(code, stripes)| code.parity() as u64 * stripes).sum());
         let state = base.state();
-        let volumes = state.volumes.iter().map(|(&number, volume)| {
+        let volumes = state.volumes().iter().map(|(&number, volume)| {
             let (mapped_bytes, stored_bytes) = volume.space.bytes();
             let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
-            let in_snapshot = state.snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&number));
-            let may_share = in_snapshot || origin.is_some() || state.table.reflinks.len() > 0;
+            let in_snapshot =
+                state.snapshots().values().any(|snapshot| snapshot.volumes.contains_key(&number));
+            let may_share = in_snapshot || origin.is_some() || state.table().reflinks.len() > 0;
             let reserved_bytes = volume.thick.map_or(0, |thick| {
                 let exclusive = thick.exclusive.max(0) as u64 * GRANULE_BYTES as u64;
                 (blocks_of(size_bytes) * BLOCK_BYTES as u64).saturating_sub(exclusive)
@@ -183,13 +184,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 stored_bytes,
                 deduplicated_bytes: volume.space.deduplicated.now().max(0) as u64 * BLOCK_BYTES as u64,
                 origin,
-                is_base: state.lineage.bases.contains(&number),
+                is_base: state.lineage().bases.contains(&number),
                 may_share,
                 thick: volume.thick.is_some(),
                 reserved_bytes,
             }
         });
-        let snapshots = state.snapshots.iter().map(|(&number, snapshot)| {
+        let snapshots = state.snapshots().iter().map(|(&number, snapshot)| {
             let spaces = || snapshot.volumes.values().map(|member| member.space.bytes());
             SnapshotReport {
                 number,
@@ -206,7 +207,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         LaneReport {
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
-            live_bytes: state.table.live().max(0) as u64 * GRANULE_BYTES as u64,
+            live_bytes: state.table().live().max(0) as u64 * GRANULE_BYTES as u64,
             redundancy_bytes: (chunks - segments + parity) * segment_bytes,
             physical_bytes: (chunks + shards) * segment_bytes,
             shard_bytes: shards * segment_bytes,
@@ -214,10 +215,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             reclaimable_bytes: reclaimable_chunks * segment_bytes,
             replicas: base.segments.stores().len() as u8,
             reserved_segments: reservation.segments(),
-            known_segments: state.table.len(),
+            known_segments: state.table().len(),
             logged_bytes: base.shared.logged_bytes.get(),
             backlog: base.log().backlog(),
-            compression: state.compression,
+            compression: state.compression(),
             scrub: scrubber.report(),
         }
     }
@@ -235,8 +236,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     pub fn snapshot_numbers(&self) -> (Vec<SnapshotNumber>, bool) {
         let state = self.0.base.state();
-        let may_change = state.table.reflinks.len() > 0 || !state.deletions.members().is_empty();
-        (state.snapshots.keys().copied().collect(), may_change)
+        let may_change = state.table().reflinks.len() > 0 || !state.deletions().members().is_empty();
+        (state.snapshots().keys().copied().collect(), may_change)
     }
 
     /// Returns the bytes that deleting snapshot `number` would free. Reads the map pages in which it differs

@@ -8,8 +8,8 @@ use ashlar_env::units::{ByteRange, VolumeId};
 use crate::chunks::Chunks;
 use crate::format::compression::Compression;
 use crate::format::control::Control;
+use crate::lane::handle::volume_disk::VolumeDisk;
 use crate::lane::io::parent::Parent;
-use crate::lane::io::volume_disk::VolumeDisk;
 use crate::lane::state::{VolumeNumber, blocks_of};
 use crate::lane::{Lane, LaneError};
 
@@ -107,6 +107,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the size of `volume` in 4 KiB blocks, if it exists.
     #[must_use]
     pub fn blocks(&self, volume: VolumeNumber) -> Option<u64> {
-        self.0.base.state().volumes.get(&volume).map(|volume| blocks_of(volume.size_bytes))
+        self.0.base.state().volumes().get(&volume).map(|volume| blocks_of(volume.size_bytes))
     }
 }

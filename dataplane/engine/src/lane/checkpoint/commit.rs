@@ -20,7 +20,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         record: &mut Checkpoint,
     ) -> Result<(CheckpointAddress, usize), LaneError> {
         // Live counts are unreliable now. Refusing the checkpoint ensures that no segment is deleted.
-        if let Some(what) = self.base.state().table.corruption() {
+        if let Some(what) = self.base.state().table().corruption() {
             return Err(LaneError::Corrupt(what.to_owned()));
         }
         if !self.base.segments.below_minimum().is_empty() {
@@ -116,11 +116,11 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());
         }
-        self.base.state().checkpoint_committed();
+        self.base.state_mut().checkpoint_committed();
         self.relocations.checkpoint_committed();
         let mut unneeded = self.take_obsolete_segments();
         let frees_log = !self.base.state().is_reclaiming_snapshots();
-        let dead = self.take_dead_segments();
+        let dead = self.base.state_mut().take_dead_segments();
         let reclaimed_bytes = dead.len() as i64 * i64::from(self.base.segments.segment_bytes());
         let is_replayed =
             |id: &SegmentId| *id >= replay_start && self.base.segments.kind(*id) == Some(SegmentKind::Log);
@@ -133,11 +133,5 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             self.base.log().set_replay_start(replay_start);
         }
         self.encoder.free_encoded(&dead).await
-    }
-
-    /// Takes the dead segments for deletion; none while snapshot reclamation may still read their pages.
-    fn take_dead_segments(&self) -> Vec<SegmentId> {
-        let mut state = self.base.state();
-        if state.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut state.dead) }
     }
 }

@@ -23,9 +23,9 @@ use crate::format::lineage::Lineage;
 use crate::format::translation::Targets;
 use crate::ids::{Birth, GRANULE_BYTES, Generation, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::LaneError;
+use crate::lane::batch_stream::Stream;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::checkpoint::interim::Interim;
-use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::segment_table::{Location, Segment};
 use crate::lane::state::{Space, VolumeNumber};
 use crate::log::Position;
@@ -130,13 +130,13 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         if self.base.config.planted.position_ahead() {
             position.sequence += 1;
         }
-        let mut state = self.base.state();
+        let mut state = self.base.state_mut();
         let address = Address { segment: position.segment, position: position.offset / GRANULE_BYTES as u32 };
         let dirty_map_bytes = state.begin_checkpoint(address);
         let before = self.base.shared.delta.borrow_mut().begin();
         *self.interim.borrow_mut() = Interim::after(position, before);
         let state = &*state;
-        let volumes = state.volumes.iter().map(|(&number, volume)| FrozenVolume {
+        let volumes = state.volumes().iter().map(|(&number, volume)| FrozenVolume {
             number,
             id: volume.id,
             size_bytes: volume.size_bytes,
@@ -144,7 +144,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             thick: volume.thick.is_some(),
             tree: volume.tree.clone(),
         });
-        let snapshots = state.snapshots.iter().map(|(&number, snapshot)| {
+        let snapshots = state.snapshots().iter().map(|(&number, snapshot)| {
             let member = snapshot
                 .volumes
                 .iter()
@@ -153,11 +153,11 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         });
         Frozen {
             position,
-            birth: state.birth,
-            restoring: state.restoring,
-            lineage: state.lineage.clone(),
-            compression: state.compression,
-            next_volume: state.next_volume,
+            birth: state.birth(),
+            restoring: state.is_restoring(),
+            lineage: state.lineage().clone(),
+            compression: state.compression(),
+            next_volume: state.next_volume(),
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             discarded: state.discarded_versions(),
@@ -182,12 +182,11 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             }
             None => self.batches.open_stream(SegmentKind::Map).await?,
         };
-        // Leaves that are saved from here on must stay cached until their pages are durable. After a failure,
-        // the earlier bound remains.
-        self.base.state().volatile_from.get_or_insert(stream.end());
+        // Leaves that are saved from here on must stay cached until their pages are durable.
+        self.base.state_mut().begin_page_writes(stream.end());
         let saved = self.save_all(frozen, &mut stream).await;
         if saved.is_ok() {
-            self.base.state().volatile_from = None;
+            self.base.state_mut().mark_all_pages_durable();
         }
         *self.pages.borrow_mut() = Some(stream);
         saved?;
@@ -229,15 +228,14 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Only the log and the encoder change entries meanwhile. A recovery replays the former, and each source of a
     /// stripe is valid whether or not its entry names that yet.
     async fn save_table(&self, record: &mut Checkpoint, bytes_max: usize) -> Result<(), LaneError> {
-        self.base.state().table.begin_save();
+        self.base.state_mut().begin_table_save();
         self.encoder.checkpoint_built();
         let (mut last, mut bytes) = (None, 0);
         for at in 1.. {
             let entry = {
-                let table = &mut self.base.state().table;
-                let Some((id, _)) = table.after(last).next() else { break };
-                table.save(id);
-                self.segment_record((id, table.get(id).expect("it was just found")), false)
+                let mut state = self.base.state_mut();
+                let Some(saved) = state.save_segment_after(last) else { break };
+                self.segment_record(saved, false)
             };
             (last, bytes) = (Some(entry.id), bytes + entry.bytes());
             if bytes > bytes_max && !record.segments.is_empty() {
@@ -259,7 +257,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let pages = self.pages.borrow_mut().take();
         if let Some(mut pages) = pages {
             self.batches.finish_stream(&mut pages).await?;
-            self.base.state().volatile_from = None;
+            self.base.state_mut().mark_all_pages_durable();
             self.batches.seal_stream(pages).await?;
         }
         self.relocations.seal_streams().await
@@ -301,7 +299,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let interim = self.interim.borrow();
         let state = self.base.state();
         let member = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
-            let member = state.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
+            let member = state.snapshots().get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
             let (mapped, stored, deduplicated) = at_barrier(member.map(|member| member.space));
             // The snapshot cannot have been reclaimed since the barrier: the same task does both.
             let origin = member.and_then(|member| member.origin);
@@ -323,7 +321,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         });
         let volumes = frozen.volumes.iter().map(|volume| {
             let (mapped, stored, deduplicated) =
-                at_barrier(state.volumes.get(&volume.number).map(|volume| volume.space));
+                at_barrier(state.volumes().get(&volume.number).map(|volume| volume.space));
             let (number, id, size_bytes) = (volume.number, volume.id, volume.size_bytes);
             let (origin, root) = (volume.origin, root_of(&volume.tree));
             VolumeRecord { number, id, size_bytes, origin, mapped, stored, deduplicated, root }
@@ -351,13 +349,13 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             next_volume: frozen.next_volume,
             compression: frozen.compression,
             restoring: frozen.restoring,
-            fanout_bits: state.shape.bits() as u8,
-            scrub: state.scrub,
+            fanout_bits: state.shape().bits() as u8,
+            scrub: state.scrub_cursor(),
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             discarded: discarded.collect(),
             segments: Vec::new(),
-            reflinks: state.table.reflinks.at_barrier().collect(),
+            reflinks: state.table().reflinks.at_barrier().collect(),
             thick: frozen.volumes.iter().filter(|volume| volume.thick).map(|volume| volume.number).collect(),
             open: self.unsealed_segments(),
             earlier_deltas: interim.since.clone(),
@@ -402,13 +400,13 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Updates the in-memory state after the checkpoint has become durable, and queues the segments that it does not
     /// need for deletion.
     async fn complete_checkpoint(&self, frozen: &Frozen) {
-        let following = |last: Option<&_>, count| self.base.state().table.dead_after(last, count);
+        let following = |last: Option<&_>, count| self.base.state().table().dead_after(last, count);
         let mut remove = |id: &SegmentId| {
-            self.base.state().remove_if_dead(*id, frozen.position.segment);
+            self.base.state_mut().remove_if_dead(*id, frozen.position.segment);
             None::<()>
         };
         walk(self.base.segments.slice_items(), &following, &mut remove).await;
-        self.base.state().finish_checkpoint();
+        self.base.state_mut().finish_checkpoint();
         // An interim checkpoint, if there was one, has already subtracted these bytes.
         if self.interim.borrow().since.is_empty() {
             self.base.shared.logged_bytes.set(self.base.shared.logged_bytes.get() - frozen.logged_bytes);
@@ -417,7 +415,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
 
     /// Rolls back a failed checkpoint, so that the next one includes its changes.
     fn abort_checkpoint(&self, frozen: &Frozen) {
-        self.base.state().abort_checkpoint(frozen.dirty_map_bytes);
+        self.base.state_mut().abort_checkpoint(frozen.dirty_map_bytes);
         // Some pages of the last full checkpoint may already have been superseded.
         self.invalidate_base();
     }

@@ -65,9 +65,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// amount of memory again.
     fn snapshots_hold_maps(&self) -> bool {
         let state = self.base.state();
-        let leaves_bytes = self.budget.leaves_max() * state.shape.fanout() * size_of::<Entry>();
-        state.dirty_map_bytes > leaves_bytes as u64
-            && state.snapshots.values().next_back().is_some_and(|latest| !latest.is_checkpointed)
+        let leaves_bytes = self.budget.leaves_max() * state.shape().fanout() * size_of::<Entry>();
+        state.dirty_map_bytes() > leaves_bytes as u64
+            && state.snapshots().values().next_back().is_some_and(|latest| !latest.is_checkpointed)
     }
 
     /// Returns a conservative estimate of how many more incremental checkpoints fit on the current base, if
@@ -95,8 +95,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// deltas than of maps.
     pub(super) fn delta_bytes_max(&self) -> usize {
         let state = self.base.state();
-        let mapped: i64 = state.volumes.values().map(|volume| volume.space.mapped.now()).sum();
-        let (mapped, fanout) = (mapped.max(0) as usize, state.shape.fanout());
+        let mapped: i64 = state.volumes().values().map(|volume| volume.space.mapped.now()).sum();
+        let (mapped, fanout) = (mapped.max(0) as usize, state.shape().fanout());
         let memory = self.budget.leaves_max() * fanout * size_of::<Entry>() / 2;
         let sparse_changes = memory / (CHANGED_LEAF_BYTES + Changes::CHANGE_BYTES);
         let dense_changes =
@@ -135,7 +135,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             return self.checkpoint().await;
         }
         let logged_bytes = self.base.shared.logged_bytes.get();
-        self.base.state().free_empty_chunks(position.segment);
+        self.base.state_mut().free_empty_chunks(position.segment);
         let delta = self.base.shared.delta.borrow_mut().take();
         self.write_incremental(position, delta, None).await?;
         self.base.shared.logged_bytes.set(self.base.shared.logged_bytes.get() - logged_bytes);
@@ -187,7 +187,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         // Deltas omit readdressing. Only an interim checkpoint can follow it, and that frees no segment.
         let has_old_addresses = self.relocations.has_uncommitted_addresses();
         let (mut segments, mut removed_segments) = (Vec::new(), Vec::new());
-        for (id, segment) in state.table.changed() {
+        for (id, segment) in state.table().changed() {
             match segment {
                 // Record the base's live count: recovery accounts for the deltas when it applies them.
                 Some(segment) => segments.push(self.segment_record((id, segment), has_old_addresses)),
@@ -199,7 +199,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             epoch: self.base.epoch,
             position,
             next_segment: self.base.segments.next_number(),
-            scrub: state.scrub,
+            scrub: state.scrub_cursor(),
             segments,
             removed_segments,
             open: self.unsealed_segments(),

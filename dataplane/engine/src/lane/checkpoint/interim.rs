@@ -13,9 +13,9 @@ use crate::chunks::Chunks;
 use crate::format::checkpoint::CheckpointAddress;
 use crate::ids::BLOCK_BYTES;
 use crate::lane::LaneError;
+use crate::lane::batch_stream::Stream;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::checkpoint::incremental::DELTA_BYTES_PER_WRITE;
-use crate::lane::io::batch_stream::Stream;
 use crate::log::Position;
 
 /// Tracks the interim checkpoints written since the barrier of the running full checkpoint.

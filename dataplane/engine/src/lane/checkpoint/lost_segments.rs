@@ -28,7 +28,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Returns the number of segments that [`Self::find_lost_segments`] has found and that are needed, capped at
     /// [`u16::MAX`]: they have live data, or had relocated data at the barrier of the last full checkpoint.
     pub(crate) fn lost_segment_count(&self) -> u16 {
-        let (lost, table) = (self.lost.borrow(), &self.base.state().table);
+        let state = self.base.state();
+        let (lost, table) = (self.lost.borrow(), state.table());
         let was_live = |source: &SegmentId| table.get(*source).is_some_and(|it| it.saved > 0);
         let is_needed = |id: &&SegmentId| {
             table.has_chunks(**id) && (!table.is_empty(**id) || table.sources(**id).iter().any(was_live))

@@ -8,8 +8,8 @@ use crate::format::batch::{Item, ItemKind};
 use crate::format::translation::granules;
 use crate::ids::SegmentId;
 use crate::lane::LaneError;
+use crate::lane::batch_stream::Stream;
 use crate::lane::checkpoint::Checkpointer;
-use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::VolumeNumber;
 use crate::map::save::{Unsaved, encode, unsaved, unsaved_leaves};
 use crate::map::{Address, Entry, Tree};
@@ -77,14 +77,14 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         saved: Vec<u64>,
         stream: &mut Stream<C>,
     ) -> Result<(), LaneError> {
-        if self.base.state().leaves.len() <= self.budget.leaves_max() {
+        if self.base.state().cached_leaf_count() <= self.budget.leaves_max() {
             return Ok(());
         }
         self.batches.finish_stream(stream).await?;
-        self.base.state().volatile_from = Some(stream.end());
+        self.base.state_mut().mark_pages_durable_before(stream.end());
         for group in saved.chunks(EVICTED_PER_YIELD) {
             group.iter().for_each(|block| tree.release_leaf(*block));
-            self.base.state().evict_leaves(self.budget.leaves_max(), 2 * group.len());
+            self.base.state_mut().evict_leaves(self.budget.leaves_max(), 2 * group.len());
             yield_now().await;
         }
         Ok(())
@@ -92,10 +92,10 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
 
     /// Evicts saved leaves until the cache is within its limit.
     pub(super) async fn evict_all_excess(&self) {
-        let attempts = 2 * self.base.state().leaves.len();
+        let attempts = 2 * self.base.state().cached_leaf_count();
         for _ in 0..=attempts / EVICTED_PER_YIELD {
-            self.base.state().evict_leaves(self.budget.leaves_max(), EVICTED_PER_YIELD);
-            if !self.base.state().is_leaf_cache_over_limit {
+            self.base.state_mut().evict_leaves(self.budget.leaves_max(), EVICTED_PER_YIELD);
+            if !self.base.state().is_leaf_cache_over_limit() {
                 break;
             }
             yield_now().await;
@@ -129,13 +129,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             let address = self.batches.push_item(stream, item, bytes).await?;
             page = Entry::new(address, item.granules, checksum, item.birth);
         }
-        let old = node.set_saved(page);
-        let mut state = self.base.state();
-        if level == 0 && node.list() {
-            state.leaves.push_back((volume, unsaved.first));
-        }
-        state.table.add_references(std::iter::once(page), true);
-        state.accounting_for(volume).release(old, node.birth(), node.generation());
+        self.base.state_mut().record_saved_page(volume, level, unsaved, page);
         Ok(())
     }
 }

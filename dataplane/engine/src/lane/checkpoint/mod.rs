@@ -1,14 +1,12 @@
 //! Checkpoints, which bound the log that recovery must replay.
 //!
 //! A `full` checkpoint saves the dirty `map_pages`. An `incremental` one adds a metadata delta to the last
-//! full one, also while the next is in progress (`interim`). Both end with a `commit`, which the `committer`
-//! records. They are due after enough writes, after a delay (`timer`), or before the dirty pages outgrow the
-//! free space (`headroom`).
+//! full one, also while the next is in progress (`interim`). Both end with a `commit`, which
+//! [`super::committer`] records. They are due after enough writes, after a delay (`timer`), or before the dirty
+//! pages outgrow the free space ([`super::space::headroom`]).
 
 mod commit;
-pub(super) mod committer;
 mod full;
-pub(super) mod headroom;
 mod incremental;
 mod interim;
 mod lost_segments;
@@ -21,20 +19,20 @@ use std::rc::Rc;
 
 use ashlar_env::Env;
 
-use self::headroom::Headroom;
 use self::interim::Interim;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::SegmentId;
 use crate::lane::base::Base;
-use crate::lane::checkpoint::committer::Committer;
-use crate::lane::compaction::relocations::Relocations;
+use crate::lane::batch_stream::{BatchWriter, Stream, StreamStatus};
+use crate::lane::committer::Committer;
 use crate::lane::erasure::Encoder;
-use crate::lane::io::batch_stream::{BatchWriter, Stream, StreamStatus};
 use crate::lane::maps::Maps;
+use crate::lane::relocations::Relocations;
 use crate::lane::requests::Requests;
+use crate::lane::reservation::SpaceReservation;
 use crate::lane::space::budget::Budget;
-use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::space::headroom::Headroom;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::segment::SegmentWriter;

@@ -21,7 +21,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// starts a new segment, so an idle lane would otherwise grow by a slot with every crash.
     pub(crate) fn should_release_empty_log_segments(&self) -> bool {
         let state = self.base.state();
-        let mut log = state.table.emptied().filter(|(_, segment)| segment.kind == SegmentKind::Log);
+        let mut log = state.table().emptied().filter(|(_, segment)| segment.kind == SegmentKind::Log);
         // A pending deletion ends with a checkpoint, and may take too long to wait for.
         log.any(|(_, segment)| segment.sealed == Some(0))
             && !state.has_pending_deletions()

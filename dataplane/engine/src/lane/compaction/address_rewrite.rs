@@ -25,11 +25,11 @@ use crate::chunks::Chunks;
 use crate::ids::Birth;
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::compaction::relocations::Relocations;
-use crate::lane::io::fetch::Fetcher;
+use crate::lane::fetch::Fetcher;
 use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::maps::Maps;
 use crate::lane::maps::diff::Visit;
+use crate::lane::relocations::Relocations;
 use crate::lane::space::budget::Budget;
 use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
 use crate::map::{Address, Entry, Missing, Tree};
@@ -103,7 +103,7 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
             let next = self
                 .base
                 .state()
-                .volumes
+                .volumes()
                 .range(from..)
                 .next()
                 .map(|(number, volume)| (*number, volume.tree.clone()));
@@ -156,7 +156,7 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
                 // Only this task relocates blocks, so the location stays valid.
                 let Some(location) = self.fetcher.locate(*entry).await else { continue };
                 loop {
-                    let done = self.base.state().readdress(volume, *block, *entry, location, |range| {
+                    let done = self.base.state_mut().readdress(volume, *block, *entry, location, |range| {
                         self.range_locks.is_available(range)
                     });
                     match done {
@@ -178,19 +178,20 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
 
 impl LaneState {
     fn may_readdress(&self, relocated_ratio_max: usize) -> bool {
-        !self.has_pending_deletions() && self.table.has_excess_relocated(relocated_ratio_max)
+        !self.has_pending_deletions() && self.table().has_excess_relocated(relocated_ratio_max)
     }
 
     /// Returns true if `entry` has been relocated, and `volume` owns it exclusively.
     fn is_readdressable(&self, volume: VolumeNumber, entry: Entry) -> bool {
-        let is_relocated = || self.table.get(entry.address().segment).is_some_and(|it| !it.has_chunks());
+        let is_relocated = || self.table().get(entry.address().segment).is_some_and(|it| !it.has_chunks());
         if !entry.is_local() || entry.is_reflink() || !is_relocated() {
             return false;
         }
-        let latest = self.snapshots.iter().rev().find(|(_, snapshot)| snapshot.volumes.contains_key(&volume));
-        let floor = self.origins.get(&volume).map_or(Birth::NONE, |origin| origin.birth());
+        let latest =
+            self.snapshots().iter().rev().find(|(_, snapshot)| snapshot.volumes.contains_key(&volume));
+        let floor = self.origin_floor(volume);
         let is_own = entry.birth() > floor.max(latest.map_or(Birth::NONE, |(number, _)| number.birth()));
-        is_own && !self.table.reflinks.contains(entry.address())
+        is_own && !self.table().reflinks.contains(entry.address())
     }
 
     /// Gives `block` the address `location` if it still maps to `entry`. Returns true if the map changed.
@@ -205,7 +206,7 @@ impl LaneState {
         location: Address,
         is_unlocked: impl FnOnce(LockRange) -> bool,
     ) -> Result<bool, Missing> {
-        let Some(volume) = self.volumes.get(&number) else { return Ok(false) };
+        let Some(volume) = self.volumes().get(&number) else { return Ok(false) };
         if block >= blocks_of(volume.size_bytes)
             || self.has_pending_deletions()
             || volume.tree.find(block)? != entry

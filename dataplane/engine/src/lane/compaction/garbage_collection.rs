@@ -21,15 +21,16 @@ use crate::format::batch::Item;
 use crate::format::translation::Run;
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::base::Base;
-use crate::lane::compaction::relocations::{Relocations, STREAMS_MAX, Streams};
+use crate::lane::batch_stream::BatchWriter;
 use crate::lane::compaction::victims::{VictimSelector, Victims};
+use crate::lane::config::RELOCATION_STREAMS_MAX;
 use crate::lane::erasure::repair::ShardRepair;
-use crate::lane::integrity::findings::Findings;
-use crate::lane::integrity::segment_reader::SegmentReader;
-use crate::lane::io::Pools;
-use crate::lane::io::batch_stream::BatchWriter;
+use crate::lane::findings::Findings;
 use crate::lane::maps::Maps;
 use crate::lane::maps::liveness::Versions;
+use crate::lane::pools::Pools;
+use crate::lane::relocations::{Relocations, Streams};
+use crate::lane::segment_reader::SegmentReader;
 use crate::lane::space::budget::Budget;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
@@ -112,7 +113,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
             return Ok(false);
         }
         let gain_bytes = |victim: &SegmentId| {
-            let live_bytes = self.base.state().table.live_in(*victim).max(0) as u64 * GRANULE_BYTES as u64;
+            let live_bytes = self.base.state().table().live_in(*victim).max(0) as u64 * GRANULE_BYTES as u64;
             u64::from(self.base.segments.segment_bytes()).saturating_sub(live_bytes)
         };
         if let Some(budget) = self.space.round_budget(victims.iter().map(gain_bytes).sum()) {
@@ -160,13 +161,13 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         let streams = (slots / self.base.config.slots_per_stream.max(1)) as usize;
         let age = self.base.segments.next_number() - item.address.segment.0;
         let by_age = usize::from(age > u64::from(slots) / 2) + usize::from(age > u64::from(slots) * 2);
-        by_age.min(streams).min(STREAMS_MAX - 1)
+        by_age.min(streams).min(RELOCATION_STREAMS_MAX - 1)
     }
 
     /// Reads `victim` into `bytes` and returns its live items, with checksums verified. Skips the read if the
     /// segment has no live data.
     async fn read_live(&self, victim: SegmentId, bytes: &mut Vec<u8>) -> Result<Vec<Item>, LaneError> {
-        if self.base.state().table.live_in(victim) == 0 {
+        if self.base.state().table().live_in(victim) == 0 {
             return Ok(Vec::new());
         }
         self.read_segment(victim, bytes).await?;
@@ -209,17 +210,17 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         for stream in streams.iter_mut().flatten() {
             self.batches.finish_stream(stream).await?;
         }
-        let relocated = !self.base.state().table.sources(victim).is_empty();
+        let relocated = !self.base.state().table().sources(victim).is_empty();
         self.base.activity.update(|activity| {
             activity.relocated += live.len() as u64;
             activity.victims += u64::from(!live.is_empty());
             activity.empty_victims += u64::from(live.is_empty());
             activity.relocated_again += u64::from(relocated && !live.is_empty());
         });
-        self.base.state().record_relocation(victim, moves);
+        self.base.state_mut().record_relocation(victim, moves);
         self.budget.limit_translations();
         if self.base.config.planted.delete_early() {
-            self.base.state().dead.retain(|segment| *segment != victim);
+            self.base.state_mut().forget_dead_segment(victim);
             self.base.segments.delete(victim, self.base.epoch).await?;
         }
         yield_now().await;
@@ -255,7 +256,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         // In this order, each map page is read once. Of two copies of a block, the first suffices.
         let mut sorted: Vec<_> = items.iter().collect();
         sorted.sort_by_key(|item| (item.volume, item.block, item.address));
-        let is_direct = self.base.state().table.get(victim).is_some_and(|segment| segment.live > 0);
+        let is_direct = self.base.state().table().get(victim).is_some_and(|segment| segment.live > 0);
         sorted.dedup_by(|next, last| !is_direct && next.address == last.address);
         let (mut live, mut versions, count) = (Vec::new(), Versions::new(), self.maps.prefetch_items());
         for (at, group) in sorted.chunks(count).enumerate() {
@@ -279,7 +280,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
     /// The caller reuses `bytes`, because a segment is large and fresh memory is expensive.
     async fn read_segment(&self, segment: SegmentId, bytes: &mut Vec<u8>) -> Result<(), LaneError> {
         let segments = &self.base.segments;
-        let sealed = self.base.state().table.get(segment).and_then(|segment| segment.sealed);
+        let sealed = self.base.state().table().get(segment).and_then(|segment| segment.sealed);
         let len = sealed.unwrap_or_else(|| segments.segment_bytes()) as usize;
         let verified = match segments.stripes().of(segment) {
             Some(shard) => self.read_encoded_segment(segment, &shard).await,

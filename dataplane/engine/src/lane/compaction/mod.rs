@@ -1,11 +1,11 @@
 //! Compaction, the garbage collection of segments.
 //!
 //! `victims` and `stripe_victims` choose the segments, and `garbage_collection` relocates their live items.
-//! `address_rewrite` keeps the resulting address translations from growing without bound. `relocations` has
-//! the state that both share with checkpoints. [`super::space::watermarks`] decides when to compact.
+//! `address_rewrite` keeps the resulting address translations from growing without bound.
+//! [`super::relocations`] has the state that both share with checkpoints. [`super::space::watermarks`] decides
+//! when to compact.
 
 pub(super) mod address_rewrite;
 pub(super) mod garbage_collection;
-pub(super) mod relocations;
 mod stripe_victims;
 pub(super) mod victims;

@@ -30,7 +30,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
 
     /// Returns the average live granules of the k data shards of `stripe`, or `None` if compaction cannot free it.
     pub(super) fn live_per_source(&self, state: &LaneState, stripe: &Stripe<C::Chunk>) -> Option<i64> {
-        let live: i64 = stripe.sources().iter().map(|source| state.table.live_in(*source).max(0)).sum();
+        let live: i64 = stripe.sources().iter().map(|source| state.table().live_in(*source).max(0)).sum();
         // Until it is encoded again, the live data takes more slots on each replica's store than the stripe did.
         let gains_space = live * GRANULE_BYTES as i64 <= i64::from(self.base.segments.segment_bytes())
             || self.encoder.available_shards().is_some() && self.can_relocate(live)
@@ -61,7 +61,7 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
             match self.base.segments.stripes().of(victim) {
                 _ if chosen.contains(&victim) => {}
                 Some((stripe, _)) => {
-                    chosen.extend(stripe.sources().iter().filter(|id| state.table.has_chunks(**id)))
+                    chosen.extend(stripe.sources().iter().filter(|id| state.table().has_chunks(**id)))
                 }
                 None => chosen.push(victim),
             }

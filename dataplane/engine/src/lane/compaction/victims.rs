@@ -12,7 +12,7 @@ use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::Encoder;
-use crate::lane::integrity::findings::Findings;
+use crate::lane::findings::Findings;
 use crate::lane::space::watermarks::{FreeSpace, GARBAGE_SHARE_MIN, WHOLE};
 use crate::stripe::Stripe;
 
@@ -175,14 +175,14 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         let pages = self.checkpointer.page_stream().map(|stream| stream.segment);
         let capacity = i64::from(self.base.segments.segment_bytes()) / GRANULE_BYTES as i64;
         for id in segments.iter().copied() {
-            let Some(segment) = state.table.get(id) else { continue };
+            let Some(segment) = state.table().get(id) else { continue };
             let replayed = segment.kind == SegmentKind::Log && id >= position;
-            if segment.sealed.is_none() || !state.table.has_chunks(id) || replayed || pages == Some(id) {
+            if segment.sealed.is_none() || !state.table().has_chunks(id) || replayed || pages == Some(id) {
                 continue;
             }
             let live = match self.base.segments.stripes().of(id) {
                 Some((stripe, _)) => self.live_per_victim(&state, &stripe),
-                None => (!self.findings.is_excluded(id)).then(|| state.table.live_in(id).max(0)),
+                None => (!self.findings.is_excluded(id)).then(|| state.table().live_in(id).max(0)),
             };
             let Some(live) = live.and_then(|live| self.size_as_victim(live, Some(share_min))) else {
                 continue;

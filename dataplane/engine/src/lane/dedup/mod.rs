@@ -1,10 +1,10 @@
 //! A lane's part in [deduplication](crate::dedup), as a participant in a domain or as its block store.
 //!
-//! * `client`: inline deduplication of writes, and reads of deduplicated blocks.
+//! Inline deduplication is part of host I/O: see [`super::io::dedup_client`].
+//!
 //! * `scan`: background deduplication of private blocks.
 //! * `references`: the report of all references, for a collection of the store.
 
-pub(super) mod client;
 mod references;
 mod scan;
 
@@ -12,6 +12,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 
 use ashlar_env::buf::{BufPool, PoolPlan};
+use ashlar_env::disk::Disk;
 use ashlar_env::{Buf, Env};
 
 use self::references::Walk;
@@ -19,17 +20,15 @@ use crate::chunks::Chunks;
 use crate::dedup::{BlockStore, CallError, Rounds};
 use crate::ids::BLOCK_BYTES;
 use crate::lane::base::Base;
-use crate::lane::dedup::client::DedupClient;
+use crate::lane::fetch::Fetcher;
 use crate::lane::io::append::Appender;
-use crate::lane::io::fetch::Fetcher;
+use crate::lane::io::dedup_client::DedupClient;
 use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::io::read::Reader;
 use crate::lane::maps::Maps;
 use crate::lane::requests::Requests;
 use crate::lane::state::VolumeNumber;
-use crate::lane::{LaneError, VolumeDisk, disk_error};
-
-type Store<E, C> = Rounds<E, VolumeDisk<E, C>>;
+use crate::lane::{LaneError, disk_error};
 
 impl From<LaneError> for CallError {
     fn from(error: LaneError) -> Self {
@@ -38,7 +37,8 @@ impl From<LaneError> for CallError {
 }
 
 /// Does the work that other lanes of the dedup domain request, and runs the block store if this lane has it.
-pub(crate) struct DedupService<E: Env, C: Chunks> {
+/// `D` is the disk through which the block store accesses its volume.
+pub(crate) struct DedupService<E: Env, C: Chunks, D: Disk> {
     base: Rc<Base<E, C>>,
     requests: Rc<Requests<E, C>>,
     range_locks: Rc<RangeLocks<E, C>>,
@@ -51,12 +51,12 @@ pub(crate) struct DedupService<E: Env, C: Chunks> {
     /// The walk that the store's running collection continues.
     walk: Cell<Option<Walk>>,
     /// The running block store. It refers to the lane, so only its task owns it.
-    store: RefCell<Weak<Store<E, C>>>,
+    store: RefCell<Weak<Rounds<E, D>>>,
     /// The buffers for the participants' reads of the block store. They are held until the reply is sent.
     replies: OnceCell<BufPool>,
 }
 
-impl<E: Env, C: Chunks> DedupService<E, C> {
+impl<E: Env, C: Chunks, D: Disk> DedupService<E, C, D> {
     #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
     pub(crate) fn new(
         base: &Rc<Base<E, C>>,
@@ -84,7 +84,7 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
     }
 
     /// Starts the block store if the lane has one that is not running. `disk_of` opens its volume.
-    pub(super) fn start_block_store(&self, disk_of: impl FnOnce(VolumeNumber) -> VolumeDisk<E, C>) {
+    pub(super) fn start_block_store(&self, disk_of: impl FnOnce(VolumeNumber) -> D) {
         if self.store.borrow().strong_count() > 0 || self.base.check().is_err() {
             return;
         }
@@ -105,7 +105,7 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
     }
 
     /// Returns the block store, if it is running.
-    pub(super) fn running_block_store(&self) -> Option<Rc<Store<E, C>>> {
+    pub(super) fn running_block_store(&self) -> Option<Rc<Rounds<E, D>>> {
         self.store.borrow().upgrade()
     }
 

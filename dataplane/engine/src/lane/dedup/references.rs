@@ -16,6 +16,7 @@ use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
 
 use ashlar_env::Env;
+use ashlar_env::disk::Disk;
 
 use crate::chunks::Chunks;
 use crate::dedup::CallError;
@@ -61,7 +62,7 @@ struct Position {
     is_current_visited: bool,
 }
 
-impl<E: Env, C: Chunks> DedupService<E, C> {
+impl<E: Env, C: Chunks, D: Disk> DedupService<E, C, D> {
     /// Serves one step of walk `id`.
     pub(crate) async fn report_references(&self, id: u64, step: u64) -> Result<Reply, CallError> {
         let position = if step == 0 {
@@ -92,7 +93,7 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
             if let Ok(visited) = self.visit(position).await {
                 return Ok(visited);
             }
-            if self.base.state().volatile_from.is_some() {
+            if self.base.state().volatile_from().is_some() {
                 // The pages that a checkpoint is writing cannot be read before it completes.
                 self.requests.execute(Request::Checkpoint).await?;
             }
@@ -139,8 +140,9 @@ impl LaneState {
     /// Returns the start of the first volume from `start` on, which may exist only in snapshots.
     fn enter_volume(&self, start: Bound<VolumeNumber>) -> Option<Position> {
         let range = (start, Bound::Unbounded);
-        let members = self.snapshots.values().filter_map(|it| it.volumes.range(range).next().map(|it| *it.0));
-        let volume = members.chain(self.volumes.range(range).next().map(|it| *it.0)).min()?;
+        let members =
+            self.snapshots().values().filter_map(|it| it.volumes.range(range).next().map(|it| *it.0));
+        let volume = members.chain(self.volumes().range(range).next().map(|it| *it.0)).min()?;
         self.next_version(Position {
             volume,
             restored_in: self.restored_in(volume),
@@ -163,7 +165,7 @@ impl LaneState {
 
     fn next_version(&self, position: Position) -> Option<Position> {
         let Position { volume, last, newest, .. } = position;
-        let later = self.snapshots.range(last.next()..).take_while(|(number, _)| **number <= newest);
+        let later = self.snapshots().range(last.next()..).take_while(|(number, _)| **number <= newest);
         let snapshot =
             later.filter(|(_, it)| it.volumes.contains_key(&volume)).map(|(number, _)| *number).next();
         if snapshot.is_some() || !position.is_current_visited {

@@ -6,6 +6,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use ashlar_env::disk::Disk;
 use ashlar_env::{Buf, Env};
 
 use crate::chunks::Chunks;
@@ -14,9 +15,9 @@ use crate::dedup::{CallError, fingerprints_of};
 use crate::format::control::{Control, StoreReference};
 use crate::ids::{BLOCK_BYTES, Birth, SegmentId};
 use crate::lane::LaneError;
+use crate::lane::compression::is_zero;
 use crate::lane::dedup::DedupService;
-use crate::lane::io::compression::is_zero;
-use crate::lane::io::fetch::Form;
+use crate::lane::fetch::Form;
 use crate::lane::maps::diff::Visit;
 use crate::lane::state::VolumeNumber;
 use crate::map::{Entry, Tree};
@@ -31,7 +32,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A block of a volume, and its entry when it was selected.
 type Selected = (u64, Entry);
 
-impl<E: Env, C: Chunks> DedupService<E, C> {
+impl<E: Env, C: Chunks, D: Disk> DedupService<E, C, D> {
     /// Deduplicates the next private blocks at or after `from` whose segments are selected.
     pub(crate) async fn scan(
         &self,
@@ -40,7 +41,7 @@ impl<E: Env, C: Chunks> DedupService<E, C> {
     ) -> Result<Reply, CallError> {
         let next = {
             let state = self.base.state();
-            let mut thin = state.volumes.range(from.0..).filter(|(_, volume)| volume.thick.is_none());
+            let mut thin = state.volumes().range(from.0..).filter(|(_, volume)| volume.thick.is_none());
             thin.next().map(|(number, volume)| (*number, volume.tree.clone()))
         };
         let Some((volume, tree)) = next else { return Ok(Reply::Scanned { next: None, replaced: 0 }) };

@@ -21,7 +21,7 @@ use crate::chunks::Chunks;
 use crate::ids::BLOCK_BYTES;
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::dedup::client::DedupClient;
+use crate::lane::io::dedup_client::DedupClient;
 use crate::lane::maps::Maps;
 use crate::lane::maps::diff::Visit;
 use crate::lane::requests::{Request, Requests};
@@ -178,7 +178,7 @@ impl<E: Env, C: Chunks> Defragmenter<E, C> {
     /// Compacts until there is space for a rewrite. Returns false if that fails.
     async fn make_space(&self) -> Result<bool, LaneError> {
         // Hosts may take the space as fast as it is reclaimed.
-        let rounds_max = self.base.state().table.len();
+        let rounds_max = self.base.state().table().len();
         for _ in 0..rounds_max {
             let before = self.space.reclaimed_bytes();
             if !self.space.has_spare_slots() {
@@ -196,7 +196,7 @@ impl<E: Env, C: Chunks> Defragmenter<E, C> {
     async fn find_candidates(&self, from: RangeId, candidates: &mut Vec<RangeId>) -> Option<RangeId> {
         let (volume, tree, floor) = {
             let state = self.base.state();
-            let (number, volume) = state.volumes.range(from.0..).next()?;
+            let (number, volume) = state.volumes().range(from.0..).next()?;
             (*number, volume.tree.clone(), state.snapshot_floor(*number))
         };
         if !self.is_eligible(volume) {

@@ -13,11 +13,11 @@ use crate::chunks::Chunks;
 use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, ReplicaSet};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
+use crate::lane::fetch::{Fetcher, Form};
 use crate::lane::io::append::Appender;
-use crate::lane::io::fetch::{Fetcher, Form};
-use crate::lane::io::object_pools::PooledVec;
 use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::maps::Maps;
+use crate::lane::pools::objects::PooledVec;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::lane::state::{LaneState, blocks_of};
 use crate::log::{BlockChecksum, Op};
@@ -87,7 +87,7 @@ impl<E: Env, C: Chunks> Rewriter<E, C> {
         blocks_per_read: usize,
     ) -> Option<PooledVec<Entry>> {
         let config = self.base.config.defragmentation;
-        let left = blocks_of(self.base.state().volumes.get(&volume)?.size_bytes).saturating_sub(first);
+        let left = blocks_of(self.base.state().volumes().get(&volume)?.size_bytes).saturating_sub(first);
         let mut entries =
             self.maps.lookup(volume, first, left.min(config.range_blocks) as usize).await.ok()?;
         {
@@ -137,7 +137,7 @@ impl<E: Env, C: Chunks> Rewriter<E, C> {
     /// Turns the `entries` into holes whose blocks have been overwritten or shared since they were selected.
     fn retain_unchanged(&self, (volume, first): RangeId, entries: &mut [Entry]) {
         let state = self.base.state();
-        let (found, floor) = (state.volumes.get(&volume), state.snapshot_floor(volume));
+        let (found, floor) = (state.volumes().get(&volume), state.snapshot_floor(volume));
         for (block, entry) in (first..).zip(entries) {
             let is_current =
                 found.is_some_and(|it| block < blocks_of(it.size_bytes) && it.tree.find(block) == Ok(*entry));
@@ -155,7 +155,7 @@ pub(super) fn is_exclusive(state: &LaneState, floor: Birth, entry: Entry) -> boo
     entry.is_local()
         && entry.birth() > floor
         && !entry.is_reflink()
-        && !state.table.reflinks.contains(entry.address())
+        && !state.table().reflinks.contains(entry.address())
 }
 
 fn stored_bytes(entries: &[Entry]) -> usize {

@@ -19,8 +19,8 @@ use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::format::stripe::StripeRecord;
 use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::LaneError;
-use crate::lane::integrity::segment_reader::StreamVerifier;
 use crate::lane::io::join_two;
+use crate::lane::segment_reader::StreamVerifier;
 use crate::stripe::{Code, is_outage};
 
 /// Maximum number of stripes that are written before a checkpoint frees the replicas of their sources.
@@ -120,14 +120,14 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let live_min = (capacity * i64::from(self.base.config.encode_live_percent_min) / 100).max(1);
         let is_encodable = |id: &SegmentId| {
             let (state, failures) = (self.base.state(), self.read_failures.borrow());
-            let is_final = state.table.get(*id).is_some_and(|segment| match segment.kind {
+            let is_final = state.table().get(*id).is_some_and(|segment| match segment.kind {
                 SegmentKind::Log => segment.sealed.is_some() && *id < self.committer.replay_start(),
                 kind => segment.sealed.is_some() && kind == SegmentKind::Relocated,
             });
             *id < horizon
                 && is_final
-                && state.table.has_chunks(*id)
-                && state.table.live_in(*id) >= live_min
+                && state.table().has_chunks(*id)
+                && state.table().live_in(*id) >= live_min
                 && segments.stripes().of(*id).is_none()
                 && !segments.replica_set(*id).is_empty()
                 && failures.get(id).is_none_or(|count| *count < READ_FAILURES_MAX)
@@ -218,7 +218,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let record = StripeRecord { number, code, length, checksums };
         self.base.segments.stripes().insert(record, claims.into_iter().zip(chunks).collect(), &left);
         for (_, segment, _) in &left {
-            self.base.state().table.mark_changed(*segment);
+            self.base.state_mut().mark_segment_changed(*segment);
             self.unrecorded.borrow_mut().push(*segment);
         }
         Ok(!left.is_empty())

@@ -18,10 +18,10 @@ use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::ids::{ChunkId, REPLICAS_MAX, SegmentId};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::integrity::budget::{Direction, RebuildBudget};
-use crate::lane::integrity::damage::READS;
-use crate::lane::integrity::findings::Findings;
-use crate::lane::io::Pools;
+use crate::lane::findings::Findings;
+use crate::lane::pacing::rebuild_budget::{Direction, RebuildBudget};
+use crate::lane::pools::Pools;
+use crate::lane::segment_reader::damage::READS;
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 use crate::timeout::pause_tolerant_sleep;
 

@@ -140,7 +140,7 @@ impl<E: Env, C: Chunks> Census<E, C> {
     }
 
     fn note_changes(&self) {
-        let changed = self.base.state().table.take_changed_ranges();
+        let changed = self.base.state().table().take_changed_ranges();
         for range in self.base.segments.take_changed_ranges().chain(changed) {
             self.summaries.borrow_mut().entry(range).or_default();
             self.outdated.borrow_mut().insert(range);
@@ -177,7 +177,7 @@ impl<E: Env, C: Chunks> Census<E, C> {
         let (registered, stripes) = (segments.in_range(range), segments.stripes().in_range(range));
         let (mut summary, mut stored) = (Summary::default(), Vec::new());
         let mut count = registered.len().max(stripes.len());
-        for (id, segment) in self.base.state().table.in_range(range) {
+        for (id, segment) in self.base.state().table().in_range(range) {
             stored.extend(segment.has_chunks().then_some(id));
             count += 1;
         }
@@ -220,7 +220,8 @@ impl<E: Env, C: Chunks> Census<E, C> {
             return;
         }
         // Checkpoint segments are not in the segment table.
-        let table = &self.base.state().table;
+        let state = self.base.state();
+        let table = state.table();
         let Some(segment) = table.get(id) else { return };
         let (len, is_stored) = (u64::from(segment.sealed.unwrap_or(0)), !segments.replica_set(id).is_empty());
         if !lacking.is_empty() {
@@ -255,6 +256,6 @@ impl<E: Env, C: Chunks> Census<E, C> {
         segments.healthy_replicas(id).is_empty()
             && !segments.replica_set(id).iter().any(is_present)
             && (segments.stripes().of(id).is_none() || segments.is_undecodable(id))
-            && !self.base.state().table.is_empty(id)
+            && !self.base.state().table().is_empty(id)
     }
 }

@@ -11,8 +11,8 @@ use crate::lane::checkpoint::Checkpointer;
 use crate::lane::compaction::victims::Garbage;
 use crate::lane::erasure::Encoder;
 use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::findings::Findings;
 use crate::lane::integrity::census::{Census, Summary};
-use crate::lane::integrity::findings::Findings;
 use crate::lane::integrity::minimum::ReplicaMinimum;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::stripe::ShardStatus;
@@ -131,7 +131,7 @@ impl<E: Env, C: Chunks> Health<E, C> {
         let (wanted, known) = (segments.stores().len(), self.census.current());
         let summary = known.unwrap_or_default();
         let live_bytes = self.base.state().live_bytes();
-        let has_snapshots = !self.base.state().snapshots.is_empty();
+        let has_snapshots = !self.base.state().snapshots().is_empty();
         let mut status = ReplicationStatus {
             wanted,
             live_bytes,
@@ -191,7 +191,7 @@ impl<E: Env, C: Chunks> Health<E, C> {
     /// Returns by how many replicated segments compaction can shrink a lane with `garbage`.
     pub(crate) fn reclaimable_segments(&self, garbage: Garbage) -> u64 {
         garbage.replica_bytes / u64::from(self.base.segments.segment_bytes())
-            + self.base.state().dead.len() as u64
+            + self.base.state().dead_segment_count() as u64
     }
 
     /// Returns true if each of the first `count` stores has a healthy replica of every segment, so that the

@@ -14,8 +14,8 @@ use crate::ids::{Birth, GRANULE_BYTES, SegmentId, SnapshotNumber};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::fetch::Fetcher;
 use crate::lane::io::append::Appender;
-use crate::lane::io::fetch::Fetcher;
 use crate::lane::maps::Maps;
 use crate::lane::maps::diff::Difference;
 use crate::lane::requests::{Request, Requests};
@@ -105,7 +105,7 @@ struct References {
 
 impl References {
     fn add(&mut self, entry: Entry, state: &LaneState) {
-        if entry.is_reflink() || state.table.reflinks.contains(entry.address()) {
+        if entry.is_reflink() || state.table().reflinks.contains(entry.address()) {
             let (original, reflinks) = self.shared.entry(entry.address()).or_default();
             *(if entry.is_reflink() { &mut *reflinks } else { &mut *original }) += 1;
             if *original + *reflinks > 1 {
@@ -117,7 +117,7 @@ impl References {
 
     /// Compares the recorded reflink reference counts with the references found.
     fn compare_shared(&mut self, state: &LaneState, report: &mut CheckReport) {
-        for (address, original, reflinks) in state.table.reflinks.all() {
+        for (address, original, reflinks) in state.table().reflinks.all() {
             let found = self.shared.remove(&address).unwrap_or_default();
             if found != (original, reflinks) {
                 report.miscounted_reflinks.push((address, (original, reflinks), found));
@@ -178,7 +178,7 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
         let state = self.base.state();
         counts.compare_shared(&state, &mut report);
         let mut counts = counts.granules;
-        for (id, segment) in state.table.after(None) {
+        for (id, segment) in state.table().after(None) {
             let (counted, found) = (segment.live, counts.remove(&id).unwrap_or(0));
             if counted != found {
                 report.miscounted.push((id, counted, found));
@@ -229,17 +229,17 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
     fn versions(&self) -> Vec<Version> {
         let state = self.base.state();
         let mut last: FxHashMap<VolumeNumber, Tree> = FxHashMap::default();
-        for (number, volume) in &state.volumes {
+        for (number, volume) in state.volumes() {
             let origin =
-                volume.origin.and_then(|(snapshot, of)| state.snapshots.get(&snapshot)?.volumes.get(&of));
+                volume.origin.and_then(|(snapshot, of)| state.snapshots().get(&snapshot)?.volumes.get(&of));
             if let Some(origin) = origin {
                 last.insert(*number, origin.tree.clone());
             }
         }
-        let member = state.snapshots.values().flat_map(|snapshot| &snapshot.volumes);
+        let member = state.snapshots().values().flat_map(|snapshot| &snapshot.volumes);
         for (number, member) in member {
             let origin =
-                member.origin.and_then(|(snapshot, of)| state.snapshots.get(&snapshot)?.volumes.get(&of));
+                member.origin.and_then(|(snapshot, of)| state.snapshots().get(&snapshot)?.volumes.get(&of));
             if let Some(origin) = origin {
                 last.insert(*number, origin.tree.clone());
             }
@@ -250,7 +250,7 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
                        snapshot: Option<SnapshotNumber>,
                        tree: &Tree,
                        origin: Option<(SnapshotNumber, VolumeNumber)>| {
-            let empty = || Tree::at_level(state.shape, 0, Entry::EMPTY);
+            let empty = || Tree::at_level(state.shape(), 0, Entry::EMPTY);
             let before = last.insert(volume, tree.clone()).unwrap_or_else(empty);
             let name = match snapshot {
                 Some(snapshot) => format!("volume {volume} in snapshot {snapshot}"),
@@ -262,12 +262,12 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
             let floor = origin.map_or(floor, |(origin, _)| floor.max(origin.birth()));
             versions.push(Version { volume, snapshot, name, tree: tree.clone(), before, floor });
         };
-        for (number, snapshot) in &state.snapshots {
+        for (number, snapshot) in state.snapshots() {
             for (volume, member) in &snapshot.volumes {
                 add(*volume, Some(*number), &member.tree, member.origin);
             }
         }
-        for (number, volume) in &state.volumes {
+        for (number, volume) in state.volumes() {
             add(*number, None, &volume.tree, volume.origin);
         }
         versions

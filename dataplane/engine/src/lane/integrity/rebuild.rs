@@ -14,21 +14,21 @@ use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
 
-use super::budget::{RebuildBudget, STREAMS_MAX};
 use super::repair::MissingReplica;
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
-use crate::lane::checkpoint::committer::Committer;
+use crate::lane::committer::Committer;
 use crate::lane::erasure::repair::ShardRepair;
-use crate::lane::integrity::findings::Findings;
+use crate::lane::findings::Findings;
 use crate::lane::integrity::minimum::ReplicaMinimum;
 use crate::lane::integrity::repair::Repair;
 use crate::lane::integrity::stores::StoreWatcher;
+use crate::lane::pacing::rebuild_budget::{RebuildBudget, STREAMS_MAX};
 use crate::lane::requests::{Request, Requests};
-use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::reservation::SpaceReservation;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::state::segment_table::{Segment, Table};
 use crate::slices::pace;
@@ -318,7 +318,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     /// previous writer deleted it after its last full checkpoint.
     async fn has_obsolete_degraded_segment(&self) -> bool {
         let segments = &self.base.segments;
-        let is_obsolete = |id| match self.base.state().table.get(id).map(Segment::has_chunks) {
+        let is_obsolete = |id| match self.base.state().table().get(id).map(Segment::has_chunks) {
             Some(true) => segments.replica_set(id).is_empty() && !self.has_dropped_obsolete.get(),
             Some(false) => segments.placed_replicas(id) != segments.all(),
             None => false,

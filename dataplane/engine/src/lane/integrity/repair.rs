@@ -16,16 +16,17 @@ use ashlar_env::Env;
 use ashlar_env::buf::{Buf, CLASS_BYTES, PoolPlan};
 use ashlar_env::spawn::yield_now;
 
-use super::budget::{Direction, RebuildBudget};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
 use crate::ids::{ChunkId, ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::checkpoint::committer::Committer;
+use crate::lane::committer::Committer;
 use crate::lane::erasure::repair::ShardRepair;
-use crate::lane::integrity::findings::Findings;
-use crate::lane::integrity::segment_reader::{SegmentReader, StreamVerifier};
-use crate::lane::io::{Pools, join_two};
+use crate::lane::findings::Findings;
+use crate::lane::io::join_two;
+use crate::lane::pacing::rebuild_budget::{Direction, RebuildBudget};
+use crate::lane::pools::Pools;
+use crate::lane::segment_reader::{SegmentReader, StreamVerifier};
 use crate::segment::Replica;
 
 /// Releases a claimed replica when it is dropped.

@@ -34,16 +34,16 @@ use crate::lane::OtherCopies;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::repair::ShardRepair;
-use crate::lane::integrity::findings::{Findings, ScrubCorruption};
+use crate::lane::findings::{Findings, ScrubCorruption};
 use crate::lane::integrity::minimum::ReplicaMinimum;
-use crate::lane::integrity::pace::Pace;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::lane::integrity::remaining::Verification;
 use crate::lane::integrity::repair::Repair;
-use crate::lane::integrity::segment_reader::{SegmentReader, is_valid_batch};
-use crate::lane::io::Pools;
 use crate::lane::maps::Maps;
+use crate::lane::pacing::pace::Pace;
+use crate::lane::pools::Pools;
 use crate::lane::requests::{Request, Requests};
+use crate::lane::segment_reader::{SegmentReader, is_valid_batch};
 use crate::lane::state::segment_table::{Segment, Table};
 use crate::slices::{drain, pace};
 use crate::stripe::Stripe;
@@ -167,7 +167,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
             minimum: Rc::clone(minimum),
             rebuilder: Rc::clone(rebuilder),
             counters: RefCell::default(),
-            cursor: Cell::new(base.state().scrub),
+            cursor: Cell::new(base.state().scrub_cursor()),
             remaining: Verification::default(),
         }
     }
@@ -281,7 +281,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
             ended_ms: 0,
             ..cursor
         });
-        self.base.state().scrub = rewound.unwrap_or(cursor);
+        self.base.state_mut().record_scrub_progress(rewound.unwrap_or(cursor));
     }
 
     /// Returns the progress of scrubbing.
@@ -402,8 +402,9 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Rebuilds the replica from the others, if they have the corrupt parts intact. Returns true on success.
     async fn repair_replica(&self) -> bool {
         let scrubber = self.scrubber;
-        let is_open =
-            || scrubber.base.state().table.get(self.segment).is_some_and(|segment| segment.sealed.is_none());
+        let is_open = || {
+            scrubber.base.state().table().get(self.segment).is_some_and(|segment| segment.sealed.is_none())
+        };
         if scrubber.base.segments.is_replicated() && is_open() && scrubber.rebuilder.roll().await.is_err() {
             return false;
         }
@@ -482,7 +483,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             .read_replica_with_timeout(self.segment, self.replica_index, from as u32, buf)
             .await;
         scrubber.pause(&self.pace, self.bytes_per_second, len, scrubber.base.env.now().since(began)).await;
-        if scrubber.base.check().is_err() || !scrubber.base.state().table.has_chunks(self.segment) {
+        if scrubber.base.check().is_err() || !scrubber.base.state().table().has_chunks(self.segment) {
             return Err(Stop::Gone);
         }
         match read {
@@ -528,7 +529,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             }
             corruptions.push(self.corruption(range));
         }
-        if self.scrubber.base.state().table.has_chunks(self.segment) {
+        if self.scrubber.base.state().table().has_chunks(self.segment) {
             Ok(corruptions)
         } else {
             Err(Stop::Gone)
@@ -537,7 +538,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     fn corruption(&self, range: CorruptRange) -> ScrubCorruption {
         let state = self.scrubber.base.state();
-        let volume = range.volume.and_then(|number| state.volumes.get(&number)).map(|volume| volume.id);
+        let volume = range.volume.and_then(|number| state.volumes().get(&number)).map(|volume| volume.id);
         ScrubCorruption {
             volume,
             number: range.volume,

@@ -12,9 +12,9 @@ use crate::chunks::{Chunk, Chunks, StoreError, timeout_error};
 use crate::ids::{ReplicaSet, SegmentKind};
 use crate::lane::LaneConfig;
 use crate::lane::base::Base;
-use crate::lane::checkpoint::committer::Committer;
+use crate::lane::committer::Committer;
 use crate::lane::erasure::repair::ShardRepair;
-use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::reservation::SpaceReservation;
 use crate::segment::{FenceMode, Listings, Replica};
 use crate::timeout::pause_tolerant_sleep;
 

@@ -10,11 +10,12 @@ use crate::chunks::Chunks;
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::dedup::client::DedupClient;
-use crate::lane::io::fetch::{ATTEMPTS_MAX, Fetcher, Form};
+use crate::lane::fetch::{ATTEMPTS_MAX, Fetcher, Form};
+use crate::lane::io::dedup_client::DedupClient;
 use crate::lane::io::parent::Parents;
-use crate::lane::io::{Pools, blocks, is_block_aligned};
+use crate::lane::io::{blocks, is_block_aligned};
 use crate::lane::maps::Maps;
+use crate::lane::pools::Pools;
 use crate::lane::state::VolumeNumber;
 use crate::map::Entry;
 
@@ -124,7 +125,7 @@ impl<E: Env, C: Chunks> Reader<E, C> {
     }
 
     /// Fills `buf` from `volume` starting at byte `start`, which need not be aligned to a block.
-    pub(super) async fn read_bytes(
+    pub(crate) async fn read_bytes(
         &self,
         volume: VolumeNumber,
         start: u64,

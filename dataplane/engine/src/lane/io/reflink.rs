@@ -117,7 +117,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         if thick
             || entries.iter().any(|entry| entry.store_block().is_some() || entry.is_inherited())
             || self.relocations.has_uncommitted_addresses()
-            || self.base.state().table.reflinks.len() + entries.len() > self.base.config.shared_blocks_max
+            || self.base.state().table().reflinks.len() + entries.len() > self.base.config.shared_blocks_max
         {
             self.base.activity.update(|activity| activity.reflink_fallbacks += 1);
             return self.copy_blocks_as_data(piece, source, target, blocks).await;

@@ -13,16 +13,17 @@ use crate::format::control::Control;
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::compaction::relocations::Relocations;
-use crate::lane::dedup::client::DedupClient;
+use crate::lane::compression::{Compressor, checksums_of, count_zero_blocks};
 use crate::lane::io::append::Appender;
-use crate::lane::io::compression::{Compressor, checksums_of, count_zero_blocks};
+use crate::lane::io::dedup_client::DedupClient;
 use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::io::read::Reader;
-use crate::lane::io::{Pools, blocks, is_block_aligned};
+use crate::lane::io::{blocks, is_block_aligned};
 use crate::lane::maps::Maps;
+use crate::lane::pools::Pools;
+use crate::lane::relocations::Relocations;
+use crate::lane::reservation::SpaceReservation;
 use crate::lane::shared::OPERATION_BYTES;
-use crate::lane::space::reservation::SpaceReservation;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::lane::state::VolumeNumber;
 use crate::log::Op;
@@ -107,7 +108,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         // Held until the write is logged, so that the block store cannot free these blocks before a map has them.
         let duplicates = self.dedup.find_duplicates(volume, first, &data).await;
         let references = duplicates.as_ref().map_or(&[][..], |duplicates| &duplicates.references);
-        let compression = self.base.state().compression;
+        let compression = self.base.state().compression();
         let should_compress =
             compression != Compression::None || longest_zero_run >= HOLE_BLOCKS_MIN || !references.is_empty();
         let omitted = if should_compress { zeros + references.len() } else { 0 };
@@ -162,7 +163,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
             self.maps.load_inner_pages(volume, first..first + u64::from(count)).await?;
             // Skip unmapped ranges: a thin volume may be far larger than the data ever written to it.
             let mapped =
-                self.base.state().volumes.get(&volume).map(|found| found.tree.empty_subtree_end(first));
+                self.base.state().volumes().get(&volume).map(|found| found.tree.empty_subtree_end(first));
             match mapped.filter(|mapped| *mapped < end) {
                 None => return Ok(()),
                 Some(mapped) if mapped > first => {
@@ -183,7 +184,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
 
     /// Writes `data` at byte `start`. Takes a shared range lock for whole blocks, and an exclusive one
     /// otherwise.
-    pub(super) async fn write_bytes(
+    pub(crate) async fn write_bytes(
         &self,
         volume: VolumeNumber,
         start: u64,
@@ -205,7 +206,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
 
     /// Writes `data` as two operations. A record never spans segments, so 1 MiB records would leave 1/16 of every
     /// shard unused.
-    pub(super) async fn write_halves(
+    pub(crate) async fn write_halves(
         &self,
         volume: VolumeNumber,
         start: u64,
@@ -253,13 +254,13 @@ impl<E: Env, C: Chunks> Writer<E, C> {
     /// Checks that the `len` bytes at `start` lie within the current size of `volume`.
     pub(super) fn check_bounds(&self, volume: VolumeNumber, start: u64, len: u64) -> Result<(), LaneError> {
         let state = self.base.state();
-        let size_bytes = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?.size_bytes;
+        let size_bytes = state.volumes().get(&volume).ok_or(LaneError::NoVolume)?.size_bytes;
         let inside = start.checked_add(len).is_some_and(|end| end <= size_bytes);
         if inside { Ok(()) } else { Err(LaneError::OutOfRange) }
     }
 
     /// Zeroes the bytes `start..end`.
-    pub(super) async fn clear_bytes(
+    pub(crate) async fn clear_bytes(
         &self,
         volume: VolumeNumber,
         start: u64,

@@ -70,7 +70,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
 
     /// Takes the segment table out of `record`, whose numbers have been checked. Loads nothing yet.
     pub(crate) fn begin(&self, record: &mut Checkpoint) {
-        self.base.state().table.begin_loading(record.table_parts.iter().map(|part| part.live).sum());
+        self.base.state_mut().begin_table_load(record.table_parts.iter().map(|part| part.live).sum());
         let mut next = 0;
         let parts = record.table_parts.drain(..).map(Some).chain([None]).map(|stored| {
             let last = stored.map_or(u64::MAX, |part| part.last.0);
@@ -91,7 +91,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
 
     /// Makes the table complete for segment `id`: afterwards it has the entry, or there is none.
     pub(crate) async fn load_entry(&self, id: SegmentId) -> Result<(), LaneError> {
-        if self.source.borrow().is_none() || self.base.state().table.get(id).is_some() {
+        if self.source.borrow().is_none() || self.base.state().table().get(id).is_some() {
             return Ok(());
         }
         Box::pin(self.load(id.0..=id.0)).await
@@ -106,7 +106,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
     pub(crate) async fn load_all(&self) -> Result<(), LaneError> {
         self.base.segments.lower_horizon(0).await?;
         self.load_listed().await?;
-        self.base.state().table.end_loading();
+        self.base.state_mut().finish_table_load();
         self.source.take();
         Ok(())
     }
@@ -129,7 +129,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
                 pace(at, self.base.segments.slice_items()).await;
                 self.restore(entry)?;
             }
-            self.base.state().table.note_loaded(part.stored.map_or(0, |stored| stored.live));
+            self.base.state_mut().note_table_part_loaded(part.stored.map_or(0, |stored| stored.live));
             part.is_loaded.set(true);
         }
         Ok(())
@@ -171,7 +171,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
     /// Adds `entry` to the table, and registers its replicas or its stripe, unless the table has that segment.
     fn restore(&self, entry: &SegmentRecord) -> Result<(), LaneError> {
         let (segments, &SegmentRecord { id, kind, sealed, birth, live, .. }) = (&self.base.segments, entry);
-        if self.base.state().table.get(id).is_some() {
+        if self.base.state().table().get(id).is_some() {
             return Ok(());
         }
         if let Some(source) = &entry.stripe {
@@ -188,7 +188,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
         }
         let location =
             entry.targets.clone().map_or(Location::OwnChunks, |targets| Location::Relocated { targets });
-        self.base.state().table.restore(id, Segment { kind, sealed, birth, live, saved: live, location });
+        self.base.state_mut().load_segment(id, Segment { kind, sealed, birth, live, saved: live, location });
         self.base.activity.update(|activity| activity.entries_loaded += 1);
         Ok(())
     }

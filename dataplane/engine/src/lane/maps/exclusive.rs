@@ -27,7 +27,7 @@ impl ExclusiveSpace {
             return;
         }
         let granules = u64::from(this.granules());
-        if state.table.reflinks.contains(this.address()) {
+        if state.table().reflinks.contains(this.address()) {
             self.shared.entry(this.address()).or_insert((0, granules)).0 += 1;
         } else {
             self.granules += granules;
@@ -38,7 +38,7 @@ impl ExclusiveSpace {
     /// references.
     fn bytes(self, state: &LaneState) -> u64 {
         let all = |(address, (difference, _)): &(Address, (i64, u64))| {
-            state.table.reflinks.reference_count(*address) <= *difference
+            state.table().reflinks.reference_count(*address) <= *difference
         };
         let shared: u64 = self.shared.into_iter().filter(all).map(|(_, (_, granules))| granules).sum();
         (self.granules + shared) * GRANULE_BYTES as u64
@@ -64,17 +64,17 @@ impl<E: Env, C: Chunks> Maps<E, C> {
     pub(crate) async fn volume_exclusive_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
         let (this, before, floor) = {
             let state = self.base.state();
-            let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
-            let member = state.snapshots.iter().rev().filter_map(|(number, snapshot)| {
+            let found = state.volumes().get(&volume).ok_or(LaneError::NoVolume)?;
+            let member = state.snapshots().iter().rev().filter_map(|(number, snapshot)| {
                 let member = snapshot.volumes.get(&volume).filter(|_| !snapshot.is_released())?;
                 Some((*number, member.tree.clone()))
             });
             let origin = found.origin.and_then(|(number, of)| {
-                Some((number, state.snapshots.get(&number)?.volumes.get(&of)?.tree.clone()))
+                Some((number, state.snapshots().get(&number)?.volumes.get(&of)?.tree.clone()))
             });
             match member.chain(origin).next() {
-                None if state.table.reflinks.len() == 0 => return Ok(found.space.bytes().1),
-                None => (found.tree.clone(), Tree::at_level(state.shape, 0, Entry::EMPTY), Birth::NONE),
+                None if state.table().reflinks.len() == 0 => return Ok(found.space.bytes().1),
+                None => (found.tree.clone(), Tree::at_level(state.shape(), 0, Entry::EMPTY), Birth::NONE),
                 Some((floor, before)) => (found.tree.clone(), before, floor.birth()),
             }
         };

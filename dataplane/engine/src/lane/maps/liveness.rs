@@ -41,13 +41,13 @@ impl<E: Env, C: Chunks> Maps<E, C> {
     ) -> Result<Option<Item>, LaneError> {
         let here = Address { segment, position: item.position };
         // An aborted relocation leaves copies that no read uses.
-        let target = self.base.state().table.target(item.address.segment, segment);
+        let target = self.base.state().table().target(item.address.segment, segment);
         let is_listed = item.address == here || target.is_some_and(|it| item.position < it.end);
         if is_listed && self.is_live(item, versions).await? {
             return Ok(Some(*item));
         }
         let is_addressed_directly =
-            self.base.state().table.get(segment).is_some_and(|segment| segment.live > 0);
+            self.base.state().table().get(segment).is_some_and(|segment| segment.live > 0);
         if item.address == here || !is_addressed_directly {
             return Ok(None);
         }
@@ -63,7 +63,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
             let state = self.base.state();
             let (key, found) = match state.first_candidate(item, false) {
                 Candidate::Head => {
-                    (None, state.volumes.get(&item.volume).map(|it| references(&it.tree, item)))
+                    (None, state.volumes().get(&item.volume).map(|it| references(&it.tree, item)))
                 }
                 Candidate::Version(key, tree) => {
                     (Some(key), Some(references(versions.entry(key).or_insert(tree), item)))
@@ -80,7 +80,9 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         for ((volume, key, missing), page) in wanted.iter().copied().zip(pages.await) {
             let Ok(page) = page else { continue };
             match key.and_then(|key| versions.get_mut(&key)) {
-                Some(tree) => _ = tree.install(missing, &page, &mut self.base.state().accounting_for(volume)),
+                Some(tree) => {
+                    _ = tree.install(missing, &page, &mut self.base.state_mut().accounting_for(volume))
+                }
                 None => _ = self.install(volume, missing, &page),
             }
         }
@@ -94,11 +96,11 @@ impl<E: Env, C: Chunks> Maps<E, C> {
     /// Returns true if a version or a reflink still references `item`.
     async fn is_live(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
         loop {
-            let generation = self.base.state().generation;
+            let generation = self.base.state().generation();
             if self.is_referenced(item, versions).await? {
                 return Ok(true);
             }
-            if self.base.state().table.reflinks.has_reflinks(item.address)
+            if self.base.state().table().reflinks.has_reflinks(item.address)
                 && !self.base.config.planted.ignore_reflinks()
             {
                 self.base.activity.update(|activity| activity.relocated_for_reflinks += 1);
@@ -106,7 +108,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
             }
             // Retry if, during a page read, a snapshot may have captured the item before the volume overwrote
             // it.
-            if self.base.state().generation == generation {
+            if self.base.state().generation() == generation {
                 return Ok(false);
             }
         }
@@ -120,7 +122,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
                 Candidate::Head => loop {
                     let found = {
                         let state = self.base.state();
-                        let Some(volume) = state.volumes.get(&item.volume) else { break };
+                        let Some(volume) = state.volumes().get(&item.volume) else { break };
                         references(&volume.tree, item)
                     };
                     match found {
@@ -168,10 +170,10 @@ impl LaneState {
     pub(crate) fn is_dead(&self, segment: SegmentId, item: &Item) -> bool {
         let here = Address { segment, position: item.position };
         let is_head_only = matches!(item.kind, ItemKind::Block)
-            && self.deletions.versions().next().is_none()
-            && self.snapshots.range(item.birth.first_snapshot()..).next().is_none()
-            && ![item.address, here].into_iter().any(|address| self.table.reflinks.has_reflinks(address));
-        let Some(volume) = self.volumes.get(&item.volume).filter(|_| is_head_only) else { return false };
+            && self.deletions().versions().next().is_none()
+            && self.snapshots().range(item.birth.first_snapshot()..).next().is_none()
+            && ![item.address, here].into_iter().any(|address| self.table().reflinks.has_reflinks(address));
+        let Some(volume) = self.volumes().get(&item.volume).filter(|_| is_head_only) else { return false };
         if item.block >= volume.tree.shape().span(volume.tree.level()) {
             return true;
         }
@@ -186,7 +188,7 @@ impl LaneState {
     fn candidates(&self, item: &Item, ignore_snapshots: bool) -> Vec<Candidate> {
         let volume = item.volume;
         let mut all = vec![self.first_candidate(item, ignore_snapshots)];
-        let discarded = self.deletions.versions().enumerate().filter(|(_, (of, _))| *of == volume);
+        let discarded = self.deletions().versions().enumerate().filter(|(_, (of, _))| *of == volume);
         let discarded = discarded.map(|(at, (_, tree))| Candidate::Version((volume, None, at), tree.clone()));
         all.extend(discarded);
         all
@@ -194,7 +196,7 @@ impl LaneState {
 
     /// Returns the first version after the birth of `item`.
     fn first_candidate(&self, item: &Item, ignore_snapshots: bool) -> Candidate {
-        let mut later = self.snapshots.range(item.birth.first_snapshot()..).filter(|_| !ignore_snapshots);
+        let mut later = self.snapshots().range(item.birth.first_snapshot()..).filter(|_| !ignore_snapshots);
         let member = later.find_map(|(number, member)| Some((*number, member.volumes.get(&item.volume)?)));
         member.map_or(Candidate::Head, |(number, member)| {
             Candidate::Version((item.volume, Some(number), 0), member.tree.clone())

@@ -18,8 +18,8 @@ use ashlar_env::spawn::yield_now;
 use crate::chunks::Chunks;
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::io::fetch::Fetcher;
-use crate::lane::io::object_pools::{PooledVec, VecPool};
+use crate::lane::fetch::Fetcher;
+use crate::lane::pools::objects::{PooledVec, VecPool};
 use crate::lane::space::budget::Budget;
 use crate::lane::state::{VolumeNumber, blocks_of};
 use crate::map::save::Unsaved;
@@ -57,7 +57,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
     ) -> Result<(), LaneError> {
         loop {
             let missing: Vec<_> = {
-                let mut state = self.base.state();
+                let mut state = self.base.state_mut();
                 let mut accounting = state.accounting_for(volume);
                 let merge = |leaf: &Unsaved| {
                     let merged = tree.merge_leaf(&leaf.node, leaf.first, &mut accounting);
@@ -76,7 +76,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
                     tree.shape(),
                     missing.page,
                     &page,
-                    &mut self.base.state().accounting_for(volume),
+                    &mut self.base.state_mut().accounting_for(volume),
                 );
                 merged.map_err(|_| LaneError::Corrupt(format!("invalid map page in volume {volume}")))?;
                 yield_now().await;
@@ -89,7 +89,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         loop {
             let found = {
                 let state = self.base.state();
-                state.volumes.get(&volume).ok_or(LaneError::NoVolume)?.tree.extent(block)
+                state.volumes().get(&volume).ok_or(LaneError::NoVolume)?.tree.extent(block)
             };
             match found {
                 Ok(found) => return Ok(found),
@@ -110,7 +110,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
             let block = first + entries.len() as u64;
             let found = {
                 let state = self.base.state();
-                let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+                let found = state.volumes().get(&volume).ok_or(LaneError::NoVolume)?;
                 if block >= blocks_of(found.size_bytes) {
                     return Err(LaneError::OutOfRange);
                 }
@@ -154,7 +154,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
                 // A checkpoint may have rewritten the page and freed its old location.
                 let still = {
                     let state = self.base.state();
-                    state.volumes.get(&volume).map(|volume| volume.tree.find(missing.block))
+                    state.volumes().get(&volume).map(|volume| volume.tree.find(missing.block))
                 };
                 return if still == Some(Err(missing)) { Err(error) } else { Ok(()) };
             }
@@ -165,7 +165,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
     /// Puts the contents of a missing page into the map of `volume`.
     fn install(&self, volume: VolumeNumber, missing: Missing, page: &[u8]) -> Result<(), LaneError> {
         self.budget.note_page_load();
-        let mut state = self.base.state();
+        let mut state = self.base.state_mut();
         // Evict first: the new page must stay cached until the caller has repeated its lookup.
         state.evict_leaves(self.budget.leaves_max(), EVICTION_SCAN_LEAVES);
         if state.install(volume, missing, page) {
@@ -206,7 +206,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
     }
 
     fn missing_inner(&self, volume: VolumeNumber, blocks: Range<u64>) -> Option<Missing> {
-        self.base.state().volumes.get(&volume)?.tree.missing_inner(blocks)
+        self.base.state().volumes().get(&volume)?.tree.missing_inner(blocks)
     }
 
     /// Checks that the inner pages on the way to the first block of `tree`, a saved version of `volume`, are readable.
@@ -225,7 +225,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         missing: Missing,
     ) -> Result<(), LaneError> {
         let page = self.fetcher.read_page(missing.page).await?;
-        let mut state = self.base.state();
+        let mut state = self.base.state_mut();
         let installed = tree.install(missing, &page, &mut state.accounting_for(volume));
         installed.map_err(|_| LaneError::Corrupt(format!("invalid map page in volume {volume}")))
     }

@@ -24,9 +24,9 @@ pub(super) struct Contents {
 impl Contents {
     /// Returns the contents of `state`, which was built from a checkpoint and any of its deltas.
     pub fn of(state: &LaneState) -> Self {
-        let live = state.snapshots.iter().filter(|(_, snapshot)| !snapshot.is_deleted());
+        let live = state.snapshots().iter().filter(|(_, snapshot)| !snapshot.is_deleted());
         Self {
-            volumes: state.volumes.iter().map(|(number, volume)| (*number, volume.id)).collect(),
+            volumes: state.volumes().iter().map(|(number, volume)| (*number, volume.id)).collect(),
             snapshots: live.map(|(number, _)| *number).collect(),
         }
     }

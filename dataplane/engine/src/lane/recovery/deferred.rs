@@ -8,7 +8,7 @@ use crate::chunks::{Chunks, timeout_error};
 use crate::format::checkpoint::Checkpoint;
 use crate::ids::SegmentId;
 use crate::lane::LaneError;
-use crate::lane::components::Components;
+use crate::lane::handle::components::Components;
 
 /// The rest of a recovery.
 pub(crate) struct Deferred {

@@ -13,7 +13,7 @@ use super::takeover::take_over;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::ids::{LaneId, ReplicaSet, SegmentId, SegmentKind};
-use crate::lane::checkpoint::committer::committed_checkpoint;
+use crate::lane::committer::committed_checkpoint;
 use crate::lane::{LaneConfig, LaneError};
 use crate::log::recover::{DerivedLog, RecoverError, derive_log};
 use crate::log::{CheckpointMin, Coordinator, Doubt, Inventory};

@@ -50,16 +50,14 @@ use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::format::applied::Event;
 use crate::format::checkpoint::Checkpoint;
 use crate::format::delta::{DeltaEvent, decode};
-use crate::ids::{Generation, LaneId, SegmentKind};
+use crate::ids::{LaneId, SegmentKind};
 use crate::lane::base::Base;
-use crate::lane::checkpoint::committer::{commit_failed, committed_checkpoint};
-use crate::lane::components::Components;
+use crate::lane::committer::{commit_failed, committed_checkpoint};
+use crate::lane::handle::components::Components;
 use crate::lane::recovery::find_checkpoint::{newest, read_deltas};
 use crate::lane::recovery::recoverer::Recoverer;
 use crate::lane::requests::Request;
-use crate::lane::state::deletion::PendingDeletions;
-use crate::lane::state::thick::Thick;
-use crate::lane::state::{LaneState, Volume, snapshot_of, tree_of};
+use crate::lane::state::LaneState;
 use crate::lane::{Lane, LaneConfig, LaneError};
 use crate::log::recover::{RecoverError, end_log, read_log};
 use crate::log::{Coordinator, Inventory, LocalCoordinator, Log, LogError};
@@ -402,7 +400,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if epoch <= record.epoch || epoch < newest {
             return Err(StoreError::Fenced { fence: newest.0 }.into());
         }
-        let state = state_from_checkpoint(record, shape);
+        let state = LaneState::from_checkpoint(record, shape);
         // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
         // device.
         let sequence = record.sequence.max(epoch.0 << 32);
@@ -484,7 +482,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             replayed: operations.count() as u64,
             orphans: unfinished,
         };
-        lane.base.state().count_unshared();
+        lane.base.state_mut().count_unshared();
         lane.reservation.adjust(true).await;
         let new_segment = recovered.position.segment;
         if !is_deferred {
@@ -530,37 +528,4 @@ async fn check_creations<E: Env, C: Chunks>(
     let mut each = |event: Event<'_>| contents.apply(&DeltaEvent::from_event(event));
     read_log(&base.segments, coordinator, record.position, &base.config.log, &mut each).await?;
     check(&contents)
-}
-
-/// Builds the in-memory state from a checkpoint.
-fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
-    let mut state = LaneState::new(shape);
-    state.birth = record.birth;
-    state.next_snapshot = state.birth.first_snapshot();
-    state.next_volume = record.next_volume;
-    state.compression = record.compression;
-    state.restoring = record.restoring;
-    state.scrub = record.scrub;
-    state.generation = Generation::FIRST;
-    for volume in &record.volumes {
-        let tree = tree_of(shape, volume.root);
-        let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
-        let thick = record.thick.contains(&volume.number).then_some(Thick::UNKNOWN);
-        let space = volume.into();
-        state.volumes.insert(volume.number, Volume { id, size_bytes, tree, origin, space, thick });
-    }
-    for snapshot in &record.snapshots {
-        state.snapshots.insert(snapshot.number, snapshot_of(shape, snapshot));
-    }
-    let volumes = record.volumes.iter().map(|volume| (volume.number, volume.origin));
-    let member = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
-    for (volume, origin) in volumes.chain(member.map(|member| (member.volume, member.origin))) {
-        state.origins.extend(origin.map(|(snapshot, _)| (volume, snapshot)));
-    }
-    state.load_lineage(&record.lineage);
-    record.reflinks.iter().for_each(|block| state.table.reflinks.restore(*block));
-    state.deletions = PendingDeletions::load(shape, &record.discarded);
-    // The checkpoint may have been written in the middle of a reclamation batch.
-    state.release_retained();
-    state
 }

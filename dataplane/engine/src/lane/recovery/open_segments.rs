@@ -87,7 +87,8 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
 
     /// Returns true if `segment` has no live data, and no relocation leads to it.
     fn is_dead(&self, segment: SegmentId) -> bool {
-        let table = &self.base.state().table;
+        let state = self.base.state();
+        let table = state.table();
         table.is_empty(segment) && table.sources(segment).is_empty()
     }
 
@@ -127,7 +128,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         if replica_set == ReplicaSet::EMPTY {
             // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
             if self.is_dead(segment) {
-                self.base.state().table.seal(segment, 0);
+                self.base.state_mut().seal_segment(segment, 0);
             }
             return Ok(());
         }
@@ -144,7 +145,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         };
         if length < length_min {
             if segments.recovery_inventory() == Inventory::Partial
-                && !self.base.state().table.is_empty(segment)
+                && !self.base.state().table().is_empty(segment)
             {
                 return Err(unreachable_segments(1));
             }
@@ -171,7 +172,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             last?;
         }
         segments.drop_replicas(segment, failed);
-        self.base.state().table.seal(segment, length);
+        self.base.state_mut().seal_segment(segment, length);
         self.require_minimum(segment, kind, length).await;
         Ok(())
     }

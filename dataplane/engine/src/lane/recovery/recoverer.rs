@@ -16,14 +16,14 @@ use crate::ids::{ChunkId, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
-use crate::lane::components::Components;
-use crate::lane::integrity::findings::Findings;
-use crate::lane::integrity::segment_reader::SegmentReader;
-use crate::lane::io::translator::Translator;
+use crate::lane::fetch::translator::Translator;
+use crate::lane::findings::Findings;
+use crate::lane::handle::components::Components;
 use crate::lane::loading::TableLoader;
 use crate::lane::maps::Maps;
 use crate::lane::recovery::open_segments::Unsealed;
 use crate::lane::recovery::unreachable_segments;
+use crate::lane::segment_reader::SegmentReader;
 use crate::lane::state::VolumeNumber;
 use crate::lane::state::segment_table::{Segment, Table};
 use crate::log::Inventory;
@@ -181,7 +181,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     /// number of chunks deleted.
     pub(super) async fn delete_unfinished(&self) -> Result<u64, LaneError> {
         let segments = &self.base.segments;
-        let is_unknown = |id: ChunkId| match self.base.state().table.get(id.segment) {
+        let is_unknown = |id: ChunkId| match self.base.state().table().get(id.segment) {
             None => matches!(id.kind, SegmentKind::Map | SegmentKind::Relocated),
             // With several replicas, a later recovery could still choose an older checkpoint.
             Some(segment) => !segments.is_replicated() && !segment.has_chunks(),
@@ -202,7 +202,8 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
                 && !segments.replica_set(id.segment).is_empty()
         };
         let is_orphan = |replica_index: u8, stat: &ChunkStat| {
-            let (id, table) = (stat.id, &self.base.state().table);
+            let state = self.base.state();
+            let (id, table) = (stat.id, state.table());
             let is_known = table.get(id.segment).is_some_and(|segment| {
                 segment.has_chunks()
                     && (!is_stale(replica_index, id, segment)
@@ -216,7 +217,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         // A dead segment may have had only a stale replica, which recovery has deleted. Its handle must not
         // pass for a replica on a device that left the pool.
         let state = self.base.state();
-        for (id, segment) in state.table.emptied().filter(|(id, _)| *id < new) {
+        for (id, segment) in state.table().emptied().filter(|(id, _)| *id < new) {
             let is_deleted = |replica_index: &u8| {
                 segments.store(*replica_index).stat(segments.find(id, segment.kind, *replica_index)).is_none()
             };

@@ -61,8 +61,7 @@ impl Shared {
         };
         applied.map_err(|_| LaneError::Corrupt("log replay needs a map page that is not loaded".into()))?;
         if let DeltaEvent::Control(Control::Snapshot { number }) = event {
-            let mut state = self.state.borrow_mut();
-            state.next_snapshot = state.next_snapshot.max(number.next());
+            self.state.borrow_mut().note_replayed_snapshot(*number);
         }
         Ok(())
     }
@@ -90,7 +89,7 @@ impl LaneState {
 
     /// Checks that `segment` can be a log segment. With `exists`, it must already be in the table.
     fn check_log(&self, segment: SegmentId, exists: bool) -> Checked {
-        let is_valid = match self.table.get(segment) {
+        let is_valid = match self.table().get(segment) {
             Some(known) => known.kind == SegmentKind::Log,
             None => !exists && segment.0 != 0,
         };
@@ -99,7 +98,7 @@ impl LaneState {
 
     /// Checks that volume `number` exists or once existed.
     fn check_volume(&self, number: VolumeNumber) -> Checked {
-        check((1..self.next_volume).contains(&number), || format!("volume {number} was never created"))
+        check((1..self.next_volume()).contains(&number), || format!("volume {number} was never created"))
     }
 
     fn check_control(&self, control: &Control) -> Checked {
@@ -111,14 +110,14 @@ impl LaneState {
                 self.check_new_volume(volume)?;
                 self.check_snapshot(snapshot)?;
                 // Cloning an already reclaimed snapshot is a no-op, as it was originally.
-                self.snapshots.get(&snapshot).map_or(Ok(()), |member| check_saved(snapshot, member))
+                self.snapshots().get(&snapshot).map_or(Ok(()), |member| check_saved(snapshot, member))
             }
             Control::Resize { volume, .. }
             | Control::Delete { volume }
             | Control::Detach { volume }
             | Control::Deduplicate { volume, .. } => self.check_volume(volume),
             Control::Snapshot { number } => {
-                let is_next = (self.birth..=SnapshotNumber::LAST.birth()).contains(&number.birth());
+                let is_next = (self.birth()..=SnapshotNumber::LAST.birth()).contains(&number.birth());
                 check(is_next || self.is_out_of_order(number), || {
                     format!("snapshot {number} is out of order and has no successor")
                 })
@@ -130,19 +129,19 @@ impl LaneState {
                 self.check_snapshot(number).and(self.check_volume(volume))
             }
             Control::Restore { number } | Control::RestoreVolume { number, .. } => {
-                let member = self.snapshots.get(&number);
+                let member = self.snapshots().get(&number);
                 let member = member.ok_or_else(|| format!("restore of nonexistent snapshot {number}"))?;
                 check_saved(number, member)
             }
             Control::Reflink { volume, ref entries, .. } => {
                 self.check_volume(volume)?;
                 let exists =
-                    |entry: &Entry| entry.is_empty() || self.table.get(entry.address().segment).is_some();
+                    |entry: &Entry| entry.is_empty() || self.table().get(entry.address().segment).is_some();
                 check(entries.iter().all(exists), || "a reflink refers to an unknown segment".into())
             }
             Control::Reshare { volume, ref entries, .. } => {
                 self.check_volume(volume)?;
-                let Some(clone) = self.volumes.get(&volume) else { return Ok(()) };
+                let Some(clone) = self.volumes().get(&volume) else { return Ok(()) };
                 let is_shared = |entry: &Entry| {
                     entry.is_empty()
                         || clone.origin.is_some_and(|(origin, _)| entry.birth() <= origin.birth())
@@ -156,13 +155,13 @@ impl LaneState {
     }
 
     fn check_new_volume(&self, number: VolumeNumber) -> Checked {
-        let is_new = (1..=NUMBER_MAX).contains(&number) && !self.volumes.contains_key(&number);
+        let is_new = (1..=NUMBER_MAX).contains(&number) && !self.volumes().contains_key(&number);
         check(is_new, || format!("volume number {number} is invalid or in use"))
     }
 
     /// Checks that snapshot `number` exists or once existed.
     fn check_snapshot(&self, number: SnapshotNumber) -> Checked {
-        check((Birth::FIRST..self.birth).contains(&number.birth()), || {
+        check((Birth::FIRST..self.birth()).contains(&number.birth()), || {
             format!("snapshot {number} was never taken")
         })
     }
@@ -279,7 +278,7 @@ mod tests {
     /// Builds a lane with volume 1, one written block, snapshot 1, and map segment 2.
     fn lane() -> Rc<Shared> {
         let lane = Rc::new(Shared::new(LaneState::new(Shape::DEFAULT)));
-        lane.state.borrow_mut().table.add(SegmentId(2), SegmentKind::Map, Birth(1));
+        lane.state.borrow_mut().add_segment(SegmentId(2), SegmentKind::Map);
         let snapshot = DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(1) });
         for event in [DeltaEvent::Opened(SegmentId(1)), create(1), data(1, 3, 1), snapshot] {
             lane.replay(&event, SEGMENT_BYTES).unwrap();
@@ -333,7 +332,7 @@ mod tests {
         for event in [data(1, 256, 1), delete.clone(), delete, data(1, 0, 1), copy(1, 1)] {
             assert_eq!(lane.replay(&event, SEGMENT_BYTES), Ok(()), "{event:?}");
         }
-        assert_eq!(lane.state.borrow().table.live(), 64, "only the snapshot's block is live");
+        assert_eq!(lane.state.borrow().table().live(), 64, "only the snapshot's block is live");
     }
 
     #[test]
@@ -347,13 +346,13 @@ mod tests {
         }
         let state = lane.state.borrow();
         let is_mapped = |number, block| {
-            !state.snapshots[&SnapshotNumber(number)].volumes[&1].tree.find(block).unwrap().is_empty()
+            !state.snapshots()[&SnapshotNumber(number)].volumes[&1].tree.find(block).unwrap().is_empty()
         };
         let mapped = [1, 2, 4, 5, 7].map(|number| (is_mapped(number, 4), is_mapped(number, 9)));
         assert_eq!(mapped, [(false, false), (true, false), (true, false), (true, false), (true, true)]);
-        assert_eq!((state.birth, state.next_snapshot), (Birth(8), SnapshotNumber(8)));
+        assert_eq!((state.birth(), state.next_snapshot()), (Birth(8), SnapshotNumber(8)));
         // The snapshots before number 7 keep the old data of block 4 live.
-        assert_eq!(state.table.live(), 4 * 64);
+        assert_eq!(state.table().live(), 4 * 64);
     }
 
     /// A clear in a metadata delta can cover any range, and a delta can contain millions of them.

@@ -10,7 +10,7 @@ use super::Stores;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::encryption::LaneCipher;
 use crate::ids::{ChecksumSeed, Epoch, LaneId, SecretGenerator};
-use crate::lane::checkpoint::committer::committed_checkpoint;
+use crate::lane::committer::committed_checkpoint;
 use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::{LaneConfig, LaneError};
 use crate::log::{Coordinator, Inventory, Remedy, fencing};

@@ -50,7 +50,7 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
     ) -> Result<bool, LaneError> {
         assert!(!self.base.state().is_checkpoint_running(), "reclamation begins during a full checkpoint");
         // Fixed now, because checkpoints during the batch save further deleted volumes.
-        let versions = self.base.state().deletions.checkpointed_count();
+        let versions = self.base.state().deletions().checkpointed_count();
         let mut any = versions > 0 || !members.is_empty();
         loop {
             let next = self.base.state().next_to_reclaim();
@@ -65,7 +65,7 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
             self.reclaim_member(number, volume).await?;
         }
         if any {
-            self.base.state().release_retained();
+            self.base.state_mut().release_retained();
         }
         Ok(any)
     }
@@ -78,7 +78,7 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
         let mut released = Released::default();
         self.collect_unreferenced(volume, &this, &next, floor, &mut released).await?;
         self.checkpointer.invalidate_base();
-        self.base.state().finish_member_reclamation(number, volume, &released);
+        self.base.state_mut().finish_member_reclamation(number, volume, &released);
         // A version that equals its neighbour is reclaimed without any I/O, and there may be thousands.
         yield_now().await;
         Ok(())
@@ -92,7 +92,7 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
         }
         // This releases pages that the last full checkpoint references.
         self.checkpointer.invalidate_base();
-        let under_writes = self.base.state().finish_snapshot_reclamation(number, released);
+        let under_writes = self.base.state_mut().finish_snapshot_reclamation(number, released);
         self.base.activity.update(|activity| {
             activity.snapshots_reclaimed += 1;
             activity.snapshots_reclaimed_under_writes += u64::from(under_writes);
@@ -112,7 +112,7 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
     ) -> Result<(), LaneError> {
         let mut collect = |entry: Entry| {
             if !entry.is_empty() && entry.birth() > floor {
-                self.base.state().table.defer_release(released, entry);
+                self.base.state().table().defer_release(released, entry);
             }
         };
         let mut from = Some(0);
@@ -146,12 +146,12 @@ impl<E: Env, C: Chunks> Reclaimer<E, C> {
     }
 
     async fn reclaim_oldest_version(&self) -> Result<(), LaneError> {
-        let (volume, floor, tree) = self.base.state().deletions.oldest();
+        let (volume, floor, tree) = self.base.state().deletions().oldest();
         let mut released = Released::default();
         let empty = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
         self.collect_unreferenced(volume, &tree, &empty, floor, &mut released).await?;
         self.checkpointer.invalidate_base();
-        self.base.state().finish_version_reclamation(&released);
+        self.base.state_mut().finish_version_reclamation(&released);
         self.base.activity.update(|activity| activity.versions_reclaimed += 1);
         Ok(())
     }

@@ -205,7 +205,7 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
     fn size_in_snapshot(&self, volume: VolumeNumber, number: SnapshotNumber) -> Result<u64, LaneError> {
         self.snapshots.check_member(volume, number)?;
         let state = self.base.state();
-        state.snapshots[&number].volumes.get(&volume).map(|it| it.size_bytes).ok_or(LaneError::NoVolume)
+        state.snapshots()[&number].volumes.get(&volume).map(|it| it.size_bytes).ok_or(LaneError::NoVolume)
     }
 
     /// Returns the entries of the blocks that cover `piece`.

@@ -21,13 +21,13 @@ use crate::format::control::Control;
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, Birth, Generation};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::io::Pools;
 use crate::lane::io::append::Appender;
 use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::io::read::Reader;
 use crate::lane::io::write::{Clear, Writer};
 use crate::lane::maps::Maps;
 use crate::lane::maps::diff::{Holes, Visit};
+use crate::lane::pools::Pools;
 use crate::lane::state::{VolumeNumber, blocks_of};
 use crate::map::{Entry, Tree};
 
@@ -187,7 +187,7 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
         first: u64,
         end: u64,
     ) -> Result<Vec<Entry>, LaneError> {
-        let origin = self.base.state().volumes.get(&volume).ok_or(LaneError::NoVolume)?.origin;
+        let origin = self.base.state().volumes().get(&volume).ok_or(LaneError::NoVolume)?.origin;
         let Some((snapshot, source)) = origin else {
             return Ok(vec![Entry::INHERITED; (end - first) as usize]);
         };
@@ -235,12 +235,12 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
     pub(crate) async fn is_independent(&self, volume: VolumeNumber) -> Result<bool, LaneError> {
         let (versions, mut before) = {
             let state = self.base.state();
-            let head = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
-            let live = state.snapshots.values().filter(|snapshot| !snapshot.is_deleted());
+            let head = state.volumes().get(&volume).ok_or(LaneError::NoVolume)?;
+            let live = state.snapshots().values().filter(|snapshot| !snapshot.is_deleted());
             let members = live.filter_map(|snapshot| snapshot.volumes.get(&volume));
             let all =
                 members.map(|it| (it.origin, it.tree.clone())).chain([(head.origin, head.tree.clone())]);
-            (all.collect::<Vec<_>>(), Tree::at_level(state.shape, 0, Entry::EMPTY))
+            (all.collect::<Vec<_>>(), Tree::at_level(state.shape(), 0, Entry::EMPTY))
         };
         for (origin, tree) in versions {
             let mut visit = |visited: Visit<'_>| match visited {
@@ -260,13 +260,13 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
     fn begin_pass(&self, volume: VolumeNumber) -> Result<Pass, LaneError> {
         self.base.check()?;
         let state = self.base.state();
-        let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+        let found = state.volumes().get(&volume).ok_or(LaneError::NoVolume)?;
         let floor = found.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth());
         Ok(Pass { volume, floor, since: found.space.since })
     }
 
     fn blocks_in(&self, volume: VolumeNumber) -> u64 {
-        self.base.state().volumes.get(&volume).map_or(0, |found| blocks_of(found.size_bytes))
+        self.base.state().volumes().get(&volume).map_or(0, |found| blocks_of(found.size_bytes))
     }
 
     /// Returns the first block from `block` on that `is_wanted`. Returns `None` if there is none, or after a restore.

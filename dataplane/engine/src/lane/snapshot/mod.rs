@@ -3,6 +3,5 @@
 pub(super) mod deletion;
 pub(super) mod export;
 pub(super) mod flatten;
-pub mod multi_lane;
 pub(super) mod operations;
 pub(super) mod restore;

@@ -12,11 +12,11 @@ use crate::format::control::Control;
 use crate::ids::SnapshotNumber;
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::checkpoint::committer::commit_failed;
+use crate::lane::committer::commit_failed;
 use crate::lane::io::append::Appender;
 use crate::lane::maps::Maps;
 use crate::lane::requests::{Request, Requests};
-use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::reservation::SpaceReservation;
 use crate::lane::state::VolumeNumber;
 use crate::lane::volumes::Volumes;
 use crate::map::Tree;
@@ -60,7 +60,7 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
             let _admitted = self.appender.admit_write().await?;
             // Assign the number only now: waiters acquire the write lock in any order, and numbers must
             // ascend in the log.
-            let number = self.next_snapshot();
+            let number = self.base.state().next_snapshot();
             self.use_number(number)?;
             self.appender.log_control_locked(Control::Snapshot { number }).await?;
             return Ok(number);
@@ -77,21 +77,21 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
     async fn snapshot_exclusive(&self) -> Result<SnapshotNumber, LaneError> {
         // Exclude writers between the space reservation and the snapshot record.
         let _exclusive = self.write_lock.exclusive().await;
-        let number = self.next_snapshot();
+        let number = self.base.state().next_snapshot();
         self.take_snapshot(number).await?;
         Ok(number)
     }
 
     /// Reclaims space for a snapshot that was refused. Hosts keep writing, because reclamation can take
     /// minutes.
-    pub(super) async fn reclaim_space_for_snapshot(&self) -> Result<(), LaneError> {
+    pub(crate) async fn reclaim_space_for_snapshot(&self) -> Result<(), LaneError> {
         // Overwritten blocks are only fully accounted for after a checkpoint. One round serves both requests.
         self.requests.submit(Request::Checkpoint);
         self.requests.execute(Request::Space).await
     }
 
-    /// Blocks new writes and drains those in flight. See [`super::multi_lane::SnapshotLane::pause`].
-    pub(super) async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
+    /// Blocks new writes and drains those in flight. See [`crate::lane::multi_lane::SnapshotLane::pause`].
+    pub(crate) async fn pause(&self, timeout: Duration) -> Result<Option<SnapshotNumber>, LaneError> {
         self.base.check()?;
         let deadline = self.base.sleep(timeout);
         let exclusive = with_deadline(deadline, self.write_lock.exclusive()).await;
@@ -99,19 +99,13 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         self.base.check()?;
         Ok(exclusive.map(|exclusive| {
             exclusive.keep_locked();
-            self.next_snapshot()
+            self.base.state().next_snapshot()
         }))
     }
 
     /// Resumes the writes of a paused lane.
-    pub(super) fn resume(&self) {
+    pub(crate) fn resume(&self) {
         self.write_lock.unlock_exclusive();
-    }
-
-    /// Returns the lowest number available for a new snapshot.
-    fn next_snapshot(&self) -> SnapshotNumber {
-        let state = self.base.state();
-        state.next_snapshot.max(state.birth.first_snapshot())
     }
 
     /// Records that no later snapshot can get `number`. Fails if the lane has used up its numbers.
@@ -122,12 +116,12 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
                 SnapshotNumber::LAST
             )));
         }
-        self.base.state().next_snapshot = number.next();
+        self.base.state_mut().use_snapshot_number(number);
         Ok(())
     }
 
     /// Takes snapshot `number`. The caller must hold the write lock exclusively.
-    pub(super) async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+    pub(crate) async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.use_number(number)?;
         let _reserved = match self.reservation.is_active() {
             true => Some(self.reservation.reserve_for_snapshot().await?),
@@ -160,14 +154,14 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
 
     pub(super) fn check_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let state = self.base.state();
-        let found = state.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted());
+        let found = state.snapshots().get(&number).filter(|snapshot| !snapshot.is_deleted());
         found.map(|_| ()).ok_or(LaneError::NoSnapshot)
     }
 
     /// Checks that neither snapshot `number` nor `volume` has been deleted.
     pub(super) fn check_member(&self, volume: VolumeNumber, number: SnapshotNumber) -> Result<(), LaneError> {
         self.check_snapshot(number)?;
-        if self.base.state().volumes.contains_key(&volume) { Ok(()) } else { Err(LaneError::NoVolume) }
+        if self.base.state().volumes().contains_key(&volume) { Ok(()) } else { Err(LaneError::NoVolume) }
     }
 
     /// Waits until a full checkpoint with the maps of snapshot `number` is committed. See
@@ -246,9 +240,9 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
     ) -> Result<Tree, LaneError> {
         let state = self.base.state();
         match snapshot {
-            None => state.volumes.get(&volume).map(|volume| volume.tree.clone()).ok_or(LaneError::NoVolume),
+            None => state.volumes().get(&volume).map(|volume| volume.tree.clone()).ok_or(LaneError::NoVolume),
             Some(number) => {
-                let snapshot = state.snapshots.get(&number).ok_or(LaneError::NoSnapshot)?;
+                let snapshot = state.snapshots().get(&number).ok_or(LaneError::NoSnapshot)?;
                 let member = snapshot.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
                 Ok(member.tree.clone())
             }

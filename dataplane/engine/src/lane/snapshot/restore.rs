@@ -43,7 +43,7 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
     fn only_volume(&self, point: RestorePoint) -> Result<Option<VolumeNumber>, LaneError> {
         let Some(id) = point.volume else { return Ok(None) };
         let state = self.base.state();
-        let snapshot = state.snapshots.get(&point.snapshot).ok_or(LaneError::NoSnapshot)?;
+        let snapshot = state.snapshots().get(&point.snapshot).ok_or(LaneError::NoSnapshot)?;
         let volume = state.number_of(id).filter(|volume| snapshot.volumes.contains_key(volume));
         volume.map(Some).ok_or(LaneError::NoVolume)
     }
@@ -72,7 +72,7 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         }
         let volumes = match self.only_volume(point)? {
             Some(volume) => vec![volume],
-            None => self.base.state().volumes.keys().copied().collect(),
+            None => self.base.state().volumes().keys().copied().collect(),
         };
         for volume in volumes {
             match self.check_version_readable(volume, number).await {
@@ -86,7 +86,7 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
 
     /// Checks that no later snapshot than that of `point` awaits reclamation, in memory or in the last committed
     /// checkpoint. After a crash it would be compared with the restored volumes, which do not descend from it.
-    pub(super) fn check_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+    pub(crate) fn check_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
         self.check_snapshot(point.snapshot)?;
         self.only_volume(point)?;
         let deleted = self.base.state().deletion_in_progress_after(point.snapshot);
@@ -96,9 +96,9 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
     }
 
     /// Logs the intent to restore all lanes of the group to `point`. The lane must be paused.
-    pub(super) async fn begin_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
+    pub(crate) async fn begin_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
         let number = point.snapshot;
-        let is_latest = self.base.state().snapshots.range(number.next()..).next().is_none();
+        let is_latest = self.base.state().snapshots().range(number.next()..).next().is_none();
         let intent = match self.only_volume(point)? {
             Some(volume) => Control::RestoreVolumeIntent { number, volume },
             None if is_latest => Control::RestoreIntent,
@@ -108,20 +108,20 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
     }
 
     /// Returns the point of an unfinished group restore, if there is one.
-    pub(super) fn pending_restore(&self) -> Option<RestorePoint> {
+    pub(crate) fn pending_restore(&self) -> Option<RestorePoint> {
         let state = self.base.state();
-        let live = state.snapshots.iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
+        let live = state.snapshots().iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
         let latest = live.map(|(number, _)| *number).next();
-        let snapshot = state.lineage.restore_target.or(latest).filter(|_| state.restoring)?;
-        let volume = match state.lineage.restored_volume {
-            Some(number) => Some(state.volumes.get(&number)?.id),
+        let snapshot = state.lineage().restore_target.or(latest).filter(|_| state.is_restoring())?;
+        let volume = match state.lineage().restored_volume {
+            Some(number) => Some(state.volumes().get(&number)?.id),
             None => None,
         };
         Some(RestorePoint { snapshot, volume })
     }
 
     /// Rolls back to `point`. The caller must hold the write lock exclusively.
-    pub(super) async fn restore_locked(&self, point: RestorePoint) -> Result<(), LaneError> {
+    pub(crate) async fn restore_locked(&self, point: RestorePoint) -> Result<(), LaneError> {
         let number = point.snapshot;
         let restore = match self.only_volume(point)? {
             Some(volume) => Control::RestoreVolume { number, volume },

@@ -66,10 +66,10 @@ impl<E: Env, C: Chunks> Budget<E, C> {
     /// Limits the cached translations to half of the map cache, and leaves the rest to the leaves. Must follow any
     /// addition of translations.
     pub(crate) fn limit_translations(&self) {
-        let mut state = self.base.state();
-        let leaf_bytes = state.shape.fanout() * size_of::<Entry>();
-        state.table.evict_translations((self.cache_leaves.get() / 2).saturating_mul(leaf_bytes));
-        self.translation_leaves.set(state.table.translation_bytes() / leaf_bytes);
+        let mut state = self.base.state_mut();
+        let leaf_bytes = state.shape().fanout() * size_of::<Entry>();
+        state.evict_translations((self.cache_leaves.get() / 2).saturating_mul(leaf_bytes));
+        self.translation_leaves.set(state.table().translation_bytes() / leaf_bytes);
     }
 
     /// Records a miss of the map cache.
@@ -81,7 +81,7 @@ impl<E: Env, C: Chunks> Budget<E, C> {
     pub(crate) fn sample_usage(&self) -> Usage {
         let sequence = self.base.log().position().sequence;
         Usage {
-            leaves: self.base.state().leaves.len() + self.translation_leaves.get(),
+            leaves: self.base.state().cached_leaf_count() + self.translation_leaves.get(),
             has_loaded_pages: self.has_loaded_pages.take(),
             has_written: self.sequence.replace(Some(sequence)).is_some_and(|before| before != sequence),
         }
@@ -97,14 +97,14 @@ impl<E: Env, C: Chunks> Budget<E, C> {
     pub(crate) fn set_leaves_max(&self, leaves: usize) {
         let has_shrunk = self.cache_leaves.replace(leaves) > leaves;
         self.limit_translations();
-        if has_shrunk || self.base.state().leaves.len() > self.leaves_max() + LEAVES_MIN {
-            self.base.state().evict_leaves(self.leaves_max(), EXAMINED_LEAVES_MAX);
+        if has_shrunk || self.base.state().cached_leaf_count() > self.leaves_max() + LEAVES_MIN {
+            self.base.state_mut().evict_leaves(self.leaves_max(), EXAMINED_LEAVES_MAX);
         }
     }
 
     /// Returns true if the leaf cache is more than 25 % over its limit, so that leaves must be saved and
     /// evicted.
     pub(crate) fn is_leaf_cache_overfull(&self) -> bool {
-        self.base.state().leaves.len() > self.leaves_max() + self.leaves_max() / 4
+        self.base.state().cached_leaf_count() > self.leaves_max() + self.leaves_max() / 4
     }
 }

@@ -151,7 +151,7 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
         let Some((segment, stalled_share)) = self.stalled_at.get() else { return true };
         let interval = match self.is_low_on_space() {
             true => 1,
-            false => SEARCH_INTERVAL_MIN.max(self.base.state().table.len() as u32 / WHOLE),
+            false => SEARCH_INTERVAL_MIN.max(self.base.state().table().len() as u32 / WHOLE),
         };
         share < stalled_share || self.base.segments.next_number() - segment >= u64::from(interval)
     }

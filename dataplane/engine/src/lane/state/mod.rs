@@ -1,12 +1,20 @@
 //! The in-memory state of a lane, and how log operations change it. Nothing here blocks: operations are
 //! applied synchronously, in log order.
+//!
+//! The fields of [`LaneState`] are private to this module. Components read them through `accessors`, and change
+//! them through the operations that the other files define by topic.
 
+mod accessors;
 pub(super) mod barrier_counter;
 pub(super) mod deletion;
+mod load;
+mod map_pages;
+mod numbers;
 pub(super) mod reflink_counts;
 mod relocation;
 mod retention;
 pub(super) mod segment_table;
+mod segments;
 pub(super) mod thick;
 mod translations;
 pub(super) mod versions;
@@ -16,7 +24,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ashlar_env::units::VolumeId;
 
 use crate::format::checkpoint::ScrubCursor;
-use crate::format::checkpoint::{Root, SnapshotRecord, SnapshotVolumeRecord, VolumeRecord};
+use crate::format::checkpoint::{Root, SnapshotVolumeRecord, VolumeRecord};
 use crate::format::compression::Compression;
 use crate::format::control::Control;
 use crate::format::lineage::Lineage;
@@ -124,28 +132,28 @@ impl Snapshot {
 /// The in-memory metadata of a lane: volumes, snapshots and the segment table.
 pub struct LaneState {
     /// The shape of all maps.
-    pub shape: Shape,
+    shape: Shape,
     /// The volumes by number.
-    pub volumes: BTreeMap<VolumeNumber, Volume>,
+    volumes: BTreeMap<VolumeNumber, Volume>,
     /// The snapshots by number.
-    pub snapshots: BTreeMap<SnapshotNumber, Snapshot>,
+    snapshots: BTreeMap<SnapshotNumber, Snapshot>,
     /// The state of snapshot and volume deletion.
-    pub deletions: PendingDeletions,
+    deletions: PendingDeletions,
     /// The segment table.
-    pub table: Table,
+    table: Table,
     /// The origin snapshot of each clone, including deleted and flattened clones. A clone does not own blocks
     /// with a birth up to its origin.
-    pub origins: BTreeMap<VolumeNumber, SnapshotNumber>,
+    origins: BTreeMap<VolumeNumber, SnapshotNumber>,
     /// Branches, base volumes and retained snapshots.
-    pub lineage: Lineage,
+    lineage: Lineage,
     /// The birth assigned to new writes; greater than every snapshot number.
-    pub birth: Birth,
+    birth: Birth,
     /// The lowest snapshot number not yet assigned.
-    pub next_snapshot: SnapshotNumber,
+    next_snapshot: SnapshotNumber,
     /// Dirty map bytes: what a full checkpoint must write for the changes since the last one's barrier.
-    pub dirty_map_bytes: u64,
+    dirty_map_bytes: u64,
     /// Incremented at every barrier: checkpoint, snapshot, restore or deletion.
-    pub generation: Generation,
+    generation: Generation,
     /// The barrier of the running full checkpoint; `None` if none is running.
     barrier: Option<Barrier>,
     /// The last generation that a durable full checkpoint includes.
@@ -153,24 +161,24 @@ pub struct LaneState {
     /// The last generation that a committed checkpoint includes.
     committed: Generation,
     /// The number of the next volume.
-    pub next_volume: VolumeNumber,
+    next_volume: VolumeNumber,
     /// The compression method for new blocks.
-    pub compression: Compression,
+    compression: Compression,
     /// True while a restore of all lanes of the group is in progress: see [`crate::lane::multi_lane`].
-    pub restoring: bool,
+    restoring: bool,
     /// The progress of scrubbing, which every checkpoint saves.
-    pub scrub: ScrubCursor,
+    scrub: ScrubCursor,
     /// Map pages at or after this address may not be durable yet, so they cannot be read back.
-    pub volatile_from: Option<Address>,
+    volatile_from: Option<Address>,
     /// Versions of thick volumes whose exclusive blocks have been counted, each with the generation that
     /// follows it.
-    pub counted: Vec<(Generation, Tree)>,
+    counted: Vec<(Generation, Tree)>,
     /// Segments whose chunks await deletion.
-    pub dead: Vec<SegmentId>,
+    dead: Vec<SegmentId>,
     /// Map leaves cached in memory, oldest first.
-    pub leaves: VecDeque<(VolumeNumber, u64)>,
+    leaves: VecDeque<(VolumeNumber, u64)>,
     /// True if the last eviction pass left more leaves cached than the limit allows.
-    pub is_leaf_cache_over_limit: bool,
+    is_leaf_cache_over_limit: bool,
 }
 
 /// The point up to which a full checkpoint includes changes.
@@ -742,6 +750,11 @@ impl LaneState {
         }
     }
 
+    /// Records the progress of scrubbing, for the next checkpoint to save.
+    pub const fn record_scrub_progress(&mut self, cursor: ScrubCursor) {
+        self.scrub = cursor;
+    }
+
     /// Records that the last checkpoint is committed, so that recovery never uses an older one.
     pub fn checkpoint_committed(&mut self) {
         self.committed = self.checkpointed;
@@ -837,24 +850,4 @@ impl Space {
 #[must_use]
 pub fn tree_of(shape: Shape, root: Root) -> Tree {
     Tree::at_level(shape, u32::from(root.level), root.page)
-}
-
-/// Builds the in-memory snapshot from its checkpoint record.
-#[must_use]
-pub fn snapshot_of(shape: Shape, record: &SnapshotRecord) -> Snapshot {
-    let member = |member: &SnapshotVolumeRecord| {
-        let tree = tree_of(shape, member.root);
-        (
-            member.volume,
-            SnapshotVolume {
-                origin: member.origin,
-                size_bytes: member.size_bytes,
-                tree,
-                space: Space::from(member),
-            },
-        )
-    };
-    let volumes = record.volumes.iter().map(member).collect();
-    let phase = if record.deleted { SnapshotPhase::Deleted } else { SnapshotPhase::Live };
-    Snapshot { volumes, generation: Generation::LOADED, is_checkpointed: true, phase }
 }

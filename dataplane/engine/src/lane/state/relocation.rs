@@ -44,6 +44,16 @@ impl LaneState {
             self.table.remove(id);
         }
     }
+
+    /// Takes the segments whose chunks await deletion; none while snapshot reclamation may still read their pages.
+    pub fn take_dead_segments(&mut self) -> Vec<SegmentId> {
+        if self.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut self.dead) }
+    }
+
+    /// Removes segment `id` from the deletion queue, for a planted bug that deletes its chunks early.
+    pub fn forget_dead_segment(&mut self, id: SegmentId) {
+        self.dead.retain(|segment| *segment != id);
+    }
 }
 
 /// Returns true if a segment is sealed, and a replay that starts in the log segment `position` does not read it.

@@ -387,7 +387,7 @@ impl Table {
         }
     }
 
-    pub(in crate::lane) fn count(&mut self, id: SegmentId, by: i64, before_barrier: bool) {
+    pub(super) fn count(&mut self, id: SegmentId, by: i64, before_barrier: bool) {
         let Some(segment) = self.segments.get_mut(&id) else {
             if let Some(deferred) = &mut self.deferred {
                 *deferred.entry(id).or_default() += by;

@@ -1,4 +1,4 @@
-//! The space that thick volumes own exclusively, from which [`crate::lane::space::reservation`] derives the
+//! The space that thick volumes own exclusively, from which [`crate::lane::reservation`] derives the
 //! space to reserve.
 
 use crate::ids::{BLOCK_GRANULES, Birth, GRANULE_BYTES, Generation};
@@ -109,5 +109,20 @@ impl LaneState {
         self.generation = since;
         self.counted.push((since, tree));
         Some((number, since))
+    }
+
+    /// Ends the recount of volume `number` that began in `generation` and found `exclusive` granules. Returns false,
+    /// and marks the volume again, if a barrier such as a snapshot has invalidated the count.
+    pub fn finish_recount(&mut self, number: VolumeNumber, generation: Generation, exclusive: i64) -> bool {
+        assert!(generation <= self.generation, "a recount ends before it began");
+        let Some(thick) = self.volumes.get_mut(&number).and_then(|volume| volume.thick.as_mut()) else {
+            return true;
+        };
+        if self.generation != generation {
+            thick.recount = true;
+            return false;
+        }
+        thick.exclusive += exclusive;
+        true
     }
 }

@@ -41,7 +41,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
         };
         let mut counts = BTreeMap::new();
         for (at, id) in complete.into_iter().enumerate() {
-            counts.extend(self.base.state().table.get(id).map(|segment| (id, segment.live)));
+            counts.extend(self.base.state().table().get(id).map(|segment| (id, segment.live)));
             pace(at, self.base.segments.slice_items()).await;
         }
         let before = Some((counts, versions));
@@ -87,7 +87,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
         let mut report = self.report.borrow_mut();
         for (id, counted) in before {
-            let now = state.table.get(id).map(|segment| segment.live);
+            let now = state.table().get(id).map(|segment| segment.live);
             if now != Some(counted) || self.counted.uncertain.contains(&id) {
                 continue;
             }

@@ -30,14 +30,14 @@ use crate::chunks::Chunks;
 use crate::ids::{Birth, SegmentId, SnapshotNumber};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::dedup::client::DedupClient;
 use crate::lane::erasure::repair::ShardRepair;
-use crate::lane::integrity::findings::Findings;
+use crate::lane::fetch::Fetcher;
+use crate::lane::findings::Findings;
 use crate::lane::integrity::repair::Repair;
-use crate::lane::io::Pools;
-use crate::lane::io::fetch::Fetcher;
+use crate::lane::io::dedup_client::DedupClient;
 use crate::lane::maps::Maps;
 use crate::lane::maps::diff::{Holes, Visit};
+use crate::lane::pools::Pools;
 use crate::lane::requests::{Request, Requests};
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::map::{Entry, Tree};
@@ -234,7 +234,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
             let state = self.base.state();
             (
                 state.all_volumes(),
-                state.snapshots.last_key_value().map_or(SnapshotNumber::NONE, |(number, _)| *number),
+                state.snapshots().last_key_value().map_or(SnapshotNumber::NONE, |(number, _)| *number),
             )
         };
         for volume in volumes {
@@ -251,10 +251,10 @@ impl LaneState {
     fn tree_of(&self, version: Version) -> Option<&Tree> {
         match version.snapshot {
             Some(number) => {
-                let snapshot = self.snapshots.get(&number).filter(|snapshot| !snapshot.is_released())?;
+                let snapshot = self.snapshots().get(&number).filter(|snapshot| !snapshot.is_released())?;
                 Some(&snapshot.volumes.get(&version.volume)?.tree)
             }
-            None => Some(&self.volumes.get(&version.volume)?.tree),
+            None => Some(&self.volumes().get(&version.volume)?.tree),
         }
     }
 
@@ -272,8 +272,8 @@ impl LaneState {
             .filter_map(|&(volume, snapshot)| self.tree_of(Version { volume, snapshot: Some(snapshot) }));
         trees.next().or_else(|| {
             let origin = match snapshot {
-                Some(number) => self.snapshots.get(&number)?.volumes.get(&volume)?.origin,
-                None => self.volumes.get(&volume)?.origin,
+                Some(number) => self.snapshots().get(&number)?.volumes.get(&volume)?.origin,
+                None => self.volumes().get(&volume)?.origin,
             };
             let (snapshot, volume) = origin.filter(|(snapshot, of)| done.contains(&(*of, *snapshot)))?;
             self.tree_of(Version { volume, snapshot: Some(snapshot) })
@@ -292,7 +292,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                     state.tree_of(Version { volume, snapshot: Some(*number) }).is_some()
                 };
                 state
-                    .snapshots
+                    .snapshots()
                     .range(last.next()..newest.max(last).next())
                     .map(|(number, _)| *number)
                     .find(has)
@@ -314,7 +314,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let trees = {
                 let state = self.verifier.base.state();
                 let before = state.tree_before(version, &self.done).filter(|_| !ignore_predecessor).cloned();
-                let empty = || Tree::at_level(state.shape, 0, Entry::EMPTY);
+                let empty = || Tree::at_level(state.shape(), 0, Entry::EMPTY);
                 state.tree_of(version).map(|tree| (tree.clone(), before.unwrap_or_else(empty)))
             };
             let Some((this, before)) = trees else { return Ok(false) };
@@ -388,14 +388,14 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     fn holes_to_visit(&self, version: Version) -> Holes {
         let state = self.verifier.base.state();
         let is_retained =
-            version.snapshot.and_then(|it| state.snapshots.get(&it)).is_some_and(|it| it.is_deleted());
+            version.snapshot.and_then(|it| state.snapshots().get(&it)).is_some_and(|it| it.is_deleted());
         let is_known = self.report.borrow().inherited.last().is_some_and(|it| it.number == version.volume);
         if is_retained || is_known { Holes::None } else { Holes::Inherited }
     }
 
     /// Waits before a retry, to let an unreadable item be relocated or become readable.
     async fn wait_before_retry(&self) -> Result<(), LaneError> {
-        if self.verifier.base.state().volatile_from.is_some() {
+        if self.verifier.base.state().volatile_from().is_some() {
             // A checkpoint is writing pages, which are not readable until it completes.
             return self.verifier.requests.execute(Request::Checkpoint).await;
         }

@@ -14,7 +14,7 @@ use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass,
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, ReplicaSet, SegmentId};
 use crate::lane::LaneError;
-use crate::lane::integrity::findings::{OtherCopies, ScrubCorruption};
+use crate::lane::findings::{OtherCopies, ScrubCorruption};
 use crate::lane::integrity::verify::Verifier;
 use crate::map::{Address, Entry};
 
@@ -95,7 +95,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Groups `items` into contiguous pieces, sorted by address. Also returns the items whose address does
     /// not resolve.
     async fn pieces(&self, version: Version, items: &[Reference]) -> (Vec<Piece>, Vec<usize>) {
-        let volatile_from = self.verifier.base.state().volatile_from;
+        let volatile_from = self.verifier.base.state().volatile_from();
         let (mut locations, mut lost) = (Vec::with_capacity(items.len()), Vec::new());
         for (at, item) in items.iter().enumerate().filter(|(_, item)| item.entry.store_block().is_none()) {
             // Skip pages that a checkpoint is still writing, and a snapshot's dirty pages, which it will
@@ -282,7 +282,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             ReadOutcome::Unreadable(error) => format!("read failed: {error}"),
             ReadOutcome::Mismatch | ReadOutcome::Valid => "checksum mismatch".to_owned(),
         };
-        let span = item.level.map_or(1, |level| verifier.base.state().shape.span(level));
+        let span = item.level.map_or(1, |level| verifier.base.state().shape().span(level));
         let in_volume = version.snapshot.is_none()
             || matches!(
                 verifier.still_references(Version { snapshot: None, ..version }, item).await,
@@ -363,7 +363,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
             return false;
         }
         let state = self.base.state();
-        state.table.has_chunks(segment) && !state.table.is_empty(segment)
+        state.table().has_chunks(segment) && !state.table().is_empty(segment)
     }
 
     /// Reads from a replica of `segment`, or from its stripe if it has none any more.
@@ -439,7 +439,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
     /// Returns a corruption record for `version`, with the details left at their defaults.
     pub(super) fn corruption_of(&self, Version { volume, snapshot }: Version) -> Corruption {
         Corruption {
-            volume: self.base.state().volumes.get(&volume).map(|volume| volume.id),
+            volume: self.base.state().volumes().get(&volume).map(|volume| volume.id),
             number: volume,
             snapshot,
             in_volume: snapshot.is_none(),

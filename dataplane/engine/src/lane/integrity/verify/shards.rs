@@ -8,7 +8,7 @@ use ashlar_env::Env;
 use super::{CORRUPTIONS_MAX, CorruptionLocation, Pass};
 use crate::chunks::{Chunk, Chunks};
 use crate::lane::LaneError;
-use crate::lane::integrity::budget::RebuildBudget;
+use crate::lane::pacing::rebuild_budget::RebuildBudget;
 use crate::stripe::Stripe;
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {

@@ -11,7 +11,7 @@ use crate::chunks::Chunks;
 use crate::format::merge::{merge_batch, merge_record};
 use crate::format::record::decode_header;
 use crate::ids::{SegmentId, SegmentKind};
-use crate::lane::integrity::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
+use crate::lane::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
 use crate::log::Inventory;
 use crate::salvage::read_skipping_bad_sectors;
 
@@ -21,7 +21,7 @@ pub(crate) const READS: usize = 3;
 impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Assembles a sealed segment of `len` bytes despite damage. Returns `None` if a replica that may lack the damage is
     /// unreachable, or if nothing can be read.
-    pub(super) async fn assemble_damaged(
+    pub(crate) async fn assemble_damaged(
         &self,
         segment: SegmentId,
         kind: SegmentKind,

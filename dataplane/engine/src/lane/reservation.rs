@@ -303,18 +303,13 @@ impl<E: Env, C: Chunks> SpaceReservation<E, C> {
         // Versions that await reclamation may still share blocks.
         while !self.base.state().has_pending_deletions() {
             counted |= self.base.state().needs_recount();
-            let Some((number, generation)) = self.base.state().begin_recount() else { break };
+            let Some((number, generation)) = self.base.state_mut().begin_recount() else { break };
             // If the map is unreadable, only data written from now on counts as exclusive.
             let exclusive = self.maps.volume_exclusive_bytes(number).await.unwrap_or(0);
-            let mut state = self.base.state();
-            let same = state.generation == generation;
-            if let Some(thick) = state.volumes.get_mut(&number).and_then(|volume| volume.thick.as_mut()) {
-                if !same {
-                    // A snapshot was taken during the count; retry in the next round.
-                    thick.recount = true;
-                    break;
-                }
-                thick.exclusive += (exclusive / GRANULE_BYTES as u64) as i64;
+            let granules = (exclusive / GRANULE_BYTES as u64) as i64;
+            if !self.base.state_mut().finish_recount(number, generation, granules) {
+                // A snapshot was taken during the count; retry in the next round.
+                break;
             }
         }
         if counted {

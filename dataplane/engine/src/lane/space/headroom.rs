@@ -59,7 +59,7 @@ impl<E: Env, C: Chunks> Headroom<E, C> {
     }
 
     /// Records whether the last full checkpoint failed for lack of space.
-    pub(super) fn set_out_of_space(&self, is_out_of_space: bool) {
+    pub(crate) fn set_out_of_space(&self, is_out_of_space: bool) {
         self.is_out_of_space.set(is_out_of_space);
     }
 
@@ -74,7 +74,7 @@ impl<E: Env, C: Chunks> Headroom<E, C> {
 
     /// Returns true if the dirty map bytes exceed the cached limit. Cheap enough to call for every write.
     pub(crate) fn may_need_headroom(&self) -> bool {
-        self.base.state().dirty_map_bytes > self.dirty_map_bytes_max.get()
+        self.base.state().dirty_map_bytes() > self.dirty_map_bytes_max.get()
     }
 
     /// Waits while the dirty map bytes exceed their limit by more than 25 %.
@@ -91,7 +91,7 @@ impl<E: Env, C: Chunks> Headroom<E, C> {
     }
 
     fn lacks_headroom(&self) -> bool {
-        let is_over_limit = || self.base.state().dirty_map_bytes > self.dirty_map_bytes_max.get() / 4 * 5;
+        let is_over_limit = || self.base.state().dirty_map_bytes() > self.dirty_map_bytes_max.get() / 4 * 5;
         // If the checkpoint itself found no space, do not wait: the writer gets the out-of-space error.
         is_over_limit()
             && self.needs_headroom()

@@ -5,13 +5,15 @@
 //! thus self-describing, whatever the group's current setting. A block is stored compressed only if that
 //! saves at least 1/8 of its size, which justifies the cost of decompression.
 
+pub(super) mod zstd;
+
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::memcpy::{self, CopyPath};
 use smallvec::SmallVec;
 
 use crate::format::compression::Compression;
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChecksumSeed, GRANULE_BYTES};
-use crate::lane::io::zstd::Zstd;
+use crate::lane::compression::zstd::Zstd;
 use crate::log::BlockChecksum;
 
 /// Maximum size of a block that is stored compressed, in granules.

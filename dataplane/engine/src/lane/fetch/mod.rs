@@ -1,5 +1,10 @@
 //! Reads of stored blocks and map pages by their map entries, from any replica or shard that has them intact.
 
+mod failover;
+pub(super) mod fast_path;
+mod runs;
+pub(super) mod translator;
+
 use std::future::poll_fn;
 use std::ops::Range;
 use std::rc::Rc;
@@ -13,13 +18,13 @@ use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChecksumSeed, GRANULE_BYTES, SegmentId};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::integrity::findings::Findings;
-use crate::lane::io::Pools;
-use crate::lane::io::compression::decompress;
-use crate::lane::io::object_pools::PooledVec;
-use crate::lane::io::runs::{Fragment, Run, extend_runs, sort_runs};
-use crate::lane::io::translator::Translator;
-use crate::lane::io::zstd::Zstd;
+use crate::lane::compression::decompress;
+use crate::lane::compression::zstd::Zstd;
+use crate::lane::fetch::runs::{Fragment, Run, extend_runs, sort_runs};
+use crate::lane::fetch::translator::Translator;
+use crate::lane::findings::Findings;
+use crate::lane::pools::Pools;
+use crate::lane::pools::objects::{PooledVec, VecPool};
 use crate::map::{Address, Entry};
 
 /// Maximum read attempts before data is reported as corrupt. Compaction may relocate a block and reuse its
@@ -62,13 +67,15 @@ impl Fault {
 
 /// Reads and verifies the stored bytes that map entries point to. It loads no map page itself.
 pub(crate) struct Fetcher<E: Env, C: Chunks> {
-    pub(super) base: Rc<Base<E, C>>,
-    pub(super) pools: Rc<Pools>,
+    base: Rc<Base<E, C>>,
+    pools: Rc<Pools>,
     findings: Rc<Findings<E, C>>,
     translator: Rc<Translator<E, C>>,
 
     /// Each device read of a fragment holds a clone, until it completes or is cancelled.
     fragments_in_flight: Rc<()>,
+    /// The vectors in which reads collect their runs.
+    runs: Rc<VecPool<Run>>,
 }
 
 impl<E: Env, C: Chunks> Fetcher<E, C> {
@@ -85,6 +92,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             findings,
             translator,
             fragments_in_flight: Rc::default(),
+            runs: Rc::default(),
         }
     }
 
@@ -135,7 +143,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     pub(super) fn was_relocated(&self, entries: &[Entry]) -> bool {
         let state = self.base.state();
         let here = |entry: &&Entry| {
-            !entry.is_local() || state.table.resolve(entry.address()) == Some(entry.address())
+            !entry.is_local() || state.table().resolve(entry.address()) == Some(entry.address())
         };
         entries.iter().filter(here).count() != entries.len()
     }
@@ -147,7 +155,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             // The recovery has yet to find out whether a device is missing.
             return true;
         }
-        let (table, segments) = (&self.base.state().table, &self.base.segments);
+        let state = self.base.state();
+        let (table, segments) = (state.table(), &self.base.segments);
         entries.iter().filter(|entry| entry.is_local()).any(|entry| match table.resolve(entry.address()) {
             Some(location) => segments.has_unreachable_source(location.segment),
             None => {
@@ -385,16 +394,16 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// Groups the local `entries` into physically contiguous runs. Returns `None` if the location of one is not
     /// cached.
     fn contiguous_runs(&self, entries: &[Entry]) -> Option<PooledVec<Run>> {
-        let (state, mut runs) = (self.base.state(), self.pools.runs.take());
+        let (state, mut runs) = (self.base.state(), self.runs.take());
         for (at, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.is_local()) {
-            extend_runs(&mut runs, at, *entry, state.table.resolve(entry.address())?);
+            extend_runs(&mut runs, at, *entry, state.table().resolve(entry.address())?);
         }
         Some(runs)
     }
 
     /// Groups `entries` like [`Self::contiguous_runs`], and loads the relocation indexes for that.
     async fn locate_runs(&self, entries: &[Entry]) -> Result<PooledVec<Run>, StoreError> {
-        let mut runs = self.pools.runs.take();
+        let mut runs = self.runs.take();
         for (at, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.is_local()) {
             extend_runs(&mut runs, at, *entry, self.translator.locate(entry.address()).await?);
         }

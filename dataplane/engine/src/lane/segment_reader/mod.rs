@@ -1,5 +1,9 @@
 //! Reads and verifies whole segments, by the checksums in their own records and batches. No map is consulted.
 
+pub(super) mod damage;
+mod items;
+mod stale;
+
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -13,8 +17,8 @@ use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payl
 use crate::format::relocation_index;
 use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::base::Base;
-use crate::lane::integrity::findings::Findings;
-use crate::lane::io::Pools;
+use crate::lane::findings::Findings;
+use crate::lane::pools::Pools;
 
 /// Size of each read of an assembled segment, in bytes.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
@@ -119,7 +123,7 @@ impl<'a, E: Env, C: Chunks> StreamVerifier<'a, E, C> {
 
 /// Reads the records and batches of a segment from the replicas in which they are intact.
 pub(crate) struct SegmentReader<E: Env, C: Chunks> {
-    pub(super) base: Rc<Base<E, C>>,
+    base: Rc<Base<E, C>>,
     pools: Rc<Pools>,
     findings: Rc<Findings<E, C>>,
 }

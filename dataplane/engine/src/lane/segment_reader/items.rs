@@ -9,13 +9,14 @@ use crate::format::record::{Extent, decode_header};
 use crate::format::translation::granules;
 use crate::ids::{Birth, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::LaneError;
-use crate::lane::integrity::segment_reader::SegmentReader;
+use crate::lane::segment_reader::SegmentReader;
 use crate::map::Address;
 
 impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Parses `bytes`, the contents of `segment`, into its items in storage order.
     pub(crate) fn parse_items(&self, segment: SegmentId, bytes: &[u8]) -> Result<Vec<Item>, LaneError> {
-        let found = self.base.state().table.get(segment).map(|found| (found.kind, found.birth, found.sealed));
+        let found =
+            self.base.state().table().get(segment).map(|found| (found.kind, found.birth, found.sealed));
         let Some((kind, birth, sealed)) = found else { return Ok(Vec::new()) };
         let secret = self.base.segments.secret(segment).ok_or(StoreError::NotFound)?;
         let (items, end) = match kind {

@@ -18,7 +18,7 @@ use crate::format::control::StoreReference;
 use crate::ids::{BLOCK_BYTES, LaneKey};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::io::compression::is_zero;
+use crate::lane::compression::is_zero;
 use crate::lane::maps::Maps;
 use crate::lane::state::VolumeNumber;
 use crate::map::Entry;
@@ -214,7 +214,7 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
     }
 
     /// Returns the volume of the block store, if the lane has one.
-    pub(super) fn store_volume(&self) -> Option<VolumeNumber> {
+    pub(crate) fn store_volume(&self) -> Option<VolumeNumber> {
         let id = self.caller.get()?.domains.store_volume(self.base.id.key)?;
         self.base.state().number_of(id)
     }
@@ -226,17 +226,17 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
     }
 
     /// Returns the way to the other lanes, unless this one is used on its own.
-    pub(super) fn caller(&self) -> Option<&Caller<E>> {
+    pub(crate) fn caller(&self) -> Option<&Caller<E>> {
         self.caller.get()
     }
 
     /// Registers an operation that may obtain references. Must precede its request to the store.
-    pub(super) fn begin_grant(&self) -> GrantGuard<'_> {
+    pub(crate) fn begin_grant(&self) -> GrantGuard<'_> {
         self.grants.begin()
     }
 
     /// Waits for the operations that have been registered so far.
-    pub(super) async fn drain_grants(&self) {
+    pub(crate) async fn drain_grants(&self) {
         self.grants.drain().await;
     }
 }
@@ -265,7 +265,7 @@ impl Grants {
 }
 
 /// Registers an operation with [`Grants`] until it is dropped.
-pub(super) struct GrantGuard<'a>(&'a Grants, u64);
+pub(crate) struct GrantGuard<'a>(&'a Grants, u64);
 
 impl Drop for GrantGuard<'_> {
     fn drop(&mut self) {

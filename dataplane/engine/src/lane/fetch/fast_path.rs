@@ -1,7 +1,7 @@
 //! The read fast paths, for uncompressed blocks whose map entries are in memory. Data that the device holds
 //! in memory is copied synchronously and verified while it is still in the CPU cache. Other contiguous data
 //! is read from the device directly into the caller's buffer. All other reads, and any that fail, take the
-//! general path ([`super::read`]).
+//! general path ([`crate::lane::io::read`]).
 
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
@@ -9,8 +9,8 @@ use ashlar_env::buf::BufMut;
 use crate::chunks::{Chunk, Chunks};
 use crate::encryption::LaneCipher;
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, BLOCK_SHIFT, ChecksumSeed, GRANULE_BYTES, SegmentId};
-use crate::lane::io::fetch::Fetcher;
-use crate::lane::io::object_pools::PooledVec;
+use crate::lane::fetch::Fetcher;
+use crate::lane::pools::objects::PooledVec;
 use crate::lane::state::VolumeNumber;
 use crate::map::Address;
 
@@ -18,7 +18,7 @@ use crate::map::Address;
 const COPY_BLOCKS_MAX: usize = 32;
 
 /// The result of a fast-path lookup.
-pub(super) enum FastRead<K> {
+pub(crate) enum FastRead<K> {
     /// The blocks were in memory, in this many runs, and have been read.
     Done { runs: usize },
     /// The blocks are contiguous in one chunk.
@@ -27,7 +27,7 @@ pub(super) enum FastRead<K> {
 
 impl<K> FastRead<K> {
     /// Returns the number of runs in which the blocks are stored.
-    pub(super) const fn runs(&self) -> usize {
+    pub(crate) const fn runs(&self) -> usize {
         match self {
             Self::Done { runs } => *runs,
             Self::Contiguous(_) => 1,
@@ -36,7 +36,7 @@ impl<K> FastRead<K> {
 }
 
 /// A run of contiguous, uncompressed blocks.
-pub(super) struct DirectRead<K> {
+pub(crate) struct DirectRead<K> {
     segment: SegmentId,
     chunk: K,
     offset: u32,
@@ -69,14 +69,14 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// Looks up the whole blocks at byte `start` that fill `out`, which must lie within the volume, and
     /// copies them if they are in memory. Returns `None` if the general path is needed. The contents of `out`
     /// are unspecified unless the result is [`FastRead::Done`].
-    pub(super) fn try_fast_read(
+    pub(crate) fn try_fast_read(
         &self,
         volume: VolumeNumber,
         start: u64,
         out: &mut [u8],
     ) -> Option<FastRead<C::Chunk>> {
-        let state = self.base.shared.state.borrow();
-        let tree = &state.volumes.get(&volume)?.tree;
+        let state = self.base.state();
+        let tree = &state.volumes().get(&volume)?.tree;
         let skip_checksums = self.base.config.planted.skip_checksums();
         let first = start >> BLOCK_SHIFT;
         let blocks = out.as_chunks_mut::<BLOCK_BYTES>().0;
@@ -87,7 +87,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             let address = entry.address();
             let location = match entry.granules() {
                 BLOCK_GRANULES if in_place == Some(address.segment) => Some(address),
-                BLOCK_GRANULES => state.table.resolve(address),
+                BLOCK_GRANULES => state.table().resolve(address),
                 _ => None,
             };
             in_place = (location == Some(address)).then_some(address.segment);
@@ -155,7 +155,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     }
 
     /// Runs [`DirectRead::read`]. It also fails on a timeout, so that the general path takes over.
-    pub(super) async fn read_direct(
+    pub(crate) async fn read_direct(
         &self,
         direct: DirectRead<C::Chunk>,
         buf: BufMut,

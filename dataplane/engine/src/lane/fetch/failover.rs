@@ -7,7 +7,7 @@ use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::{Chunk, Chunks, heap_buffer};
-use crate::lane::io::fetch::Fetcher;
+use crate::lane::fetch::Fetcher;
 
 impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// Fails slow reads over to other replicas and probes their devices, until the lane is closed.

@@ -18,7 +18,7 @@ const STREAMS_PER_DEVICE: usize = 3;
 
 /// The bounds of that number for the whole node. Each stream holds 2 pieces in memory, or a whole shard.
 const STREAMS_MIN: usize = 8;
-pub(super) const STREAMS_MAX: usize = 64;
+pub(crate) const STREAMS_MAX: usize = 64;
 
 /// The fewest streams of a running lane.
 const LANE_STREAMS_MIN: usize = 2;
@@ -114,7 +114,7 @@ impl RebuildBudget {
     }
 
     /// Returns the number of chunks that one lane may copy at a time.
-    pub(super) fn lane_streams(&self) -> usize {
+    pub(crate) fn lane_streams(&self) -> usize {
         let share = self.with(|limits| limits.streams / limits.lanes.max(1));
         share.unwrap_or(STREAMS_MIN / 2).max(LANE_STREAMS_MIN)
     }

@@ -11,7 +11,7 @@ use ashlar_env::buf::{BufPool, PoolPlan};
 const RARE_POOL_DIVISOR: usize = 4;
 
 /// The pools, in acquisition order.
-pub(super) struct Buffers {
+pub(crate) struct Buffers {
     /// For data copies: held across the read and the write, including while a snapshot blocks writers.
     pub copies: BufPool,
     /// For data copies of whole blocks by an admitted operation, which a snapshot waits for.

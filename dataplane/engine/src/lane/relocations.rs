@@ -8,13 +8,11 @@ use ashlar_env::Env;
 
 use crate::chunks::Chunks;
 use crate::lane::LaneError;
-use crate::lane::io::batch_stream::{BatchWriter, Stream, StreamStatus};
-
-/// Maximum number of relocation streams.
-pub(crate) const STREAMS_MAX: usize = 3;
+use crate::lane::batch_stream::{BatchWriter, Stream, StreamStatus};
+use crate::lane::config::RELOCATION_STREAMS_MAX;
 
 /// The relocation streams, one per age class, which keep hot data apart from cold data.
-pub(super) type Streams<C> = [Option<Stream<C>>; STREAMS_MAX];
+pub(super) type Streams<C> = [Option<Stream<C>>; RELOCATION_STREAMS_MAX];
 
 /// The relocations and rewritten addresses that checkpoints have yet to record.
 pub(crate) struct Relocations<E: Env, C: Chunks> {

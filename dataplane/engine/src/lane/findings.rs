@@ -159,7 +159,8 @@ impl<E: Env, C: Chunks> Findings<E, C> {
     /// Removes the corruption records of the segments and stripes that have been freed.
     pub(crate) fn forget_freed(&self) {
         self.retain_corruptions(|segment| {
-            self.base.state().table.has_chunks(segment) || self.base.segments.stripes().get(segment).is_some()
+            self.base.state().table().has_chunks(segment)
+                || self.base.segments.stripes().get(segment).is_some()
         });
     }
 

@@ -15,10 +15,10 @@ use ashlar_env::units::ByteRange;
 use crate::chunks::Chunks;
 use crate::ids::BLOCK_BYTES;
 use crate::lane::error::disk_error;
-use crate::lane::io::object_pools::MaybeReady;
-use crate::lane::io::read_fast_path::FastRead;
+use crate::lane::fetch::fast_path::FastRead;
 use crate::lane::io::write::Clear;
 use crate::lane::io::{blocks, is_block_aligned};
+use crate::lane::pools::objects::MaybeReady;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Lane, LaneError};
 
@@ -66,7 +66,7 @@ impl<E: Env, C: Chunks> VolumeDisk<E, C> {
     }
 
     fn size_bytes(&self) -> u64 {
-        self.lane.0.base.state().volumes.get(&self.volume).map_or(0, |volume| volume.size_bytes)
+        self.lane.0.base.state().volumes().get(&self.volume).map_or(0, |volume| volume.size_bytes)
     }
 
     fn check(&self, start: u64, len: u64) -> Result<(), LaneError> {
@@ -92,7 +92,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
     }
 
     fn allocated_bytes(&self) -> Option<u64> {
-        let (mapped_bytes, _) = self.lane.0.base.state().volumes.get(&self.volume)?.space.bytes();
+        let (mapped_bytes, _) = self.lane.0.base.state().volumes().get(&self.volume)?.space.bytes();
         Some(mapped_bytes)
     }
 

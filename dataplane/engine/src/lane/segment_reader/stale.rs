@@ -10,7 +10,7 @@ use ashlar_env::Env;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, heap_buffer};
 use crate::ids::{SegmentId, SegmentKind, SegmentSecret};
-use crate::lane::integrity::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
+use crate::lane::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
 
 impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Reads the record or batch at byte `within.start` of a sealed segment from any stale replica in which it is

@@ -7,48 +7,49 @@ use ashlar_env::Env;
 use crate::chunks::Chunks;
 use crate::lane::background::Scheduler;
 use crate::lane::base::Base;
+use crate::lane::batch_stream::BatchWriter;
 use crate::lane::checkpoint::Checkpointer;
-use crate::lane::checkpoint::committer::Committer;
-use crate::lane::checkpoint::headroom::Headroom;
+use crate::lane::committer::Committer;
 use crate::lane::compaction::address_rewrite::Readdresser;
 use crate::lane::compaction::garbage_collection::Compactor;
-use crate::lane::compaction::relocations::Relocations;
 use crate::lane::compaction::victims::VictimSelector;
 use crate::lane::dedup::DedupService;
-use crate::lane::dedup::client::DedupClient;
 use crate::lane::defragmentation::Defragmenter;
 use crate::lane::defragmentation::rewrite::Rewriter;
 use crate::lane::erasure::Encoder;
 use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::fetch::Fetcher;
+use crate::lane::fetch::translator::Translator;
+use crate::lane::findings::Findings;
+use crate::lane::handle::volume_disk::VolumeDisk;
 use crate::lane::integrity::census::Census;
-use crate::lane::integrity::findings::Findings;
 use crate::lane::integrity::health::Health;
 use crate::lane::integrity::minimum::ReplicaMinimum;
 use crate::lane::integrity::offline_check::OfflineChecker;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::lane::integrity::repair::Repair;
 use crate::lane::integrity::scrub::Scrubber;
-use crate::lane::integrity::segment_reader::SegmentReader;
 use crate::lane::integrity::stores::StoreWatcher;
 use crate::lane::integrity::verify::Verifier;
-use crate::lane::io::Pools;
 use crate::lane::io::append::Appender;
-use crate::lane::io::batch_stream::BatchWriter;
-use crate::lane::io::fetch::Fetcher;
+use crate::lane::io::dedup_client::DedupClient;
 use crate::lane::io::parent::Parents;
 use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::io::read::Reader;
-use crate::lane::io::translator::Translator;
 use crate::lane::io::write::Writer;
 use crate::lane::loading::TableLoader;
 use crate::lane::maps::Maps;
+use crate::lane::pools::Pools;
+use crate::lane::relocations::Relocations;
 use crate::lane::requests::Requests;
+use crate::lane::reservation::SpaceReservation;
+use crate::lane::segment_reader::SegmentReader;
 use crate::lane::snapshot::deletion::Reclaimer;
 use crate::lane::snapshot::export::Exporter;
 use crate::lane::snapshot::flatten::Flattener;
 use crate::lane::snapshot::operations::Snapshots;
 use crate::lane::space::budget::Budget;
-use crate::lane::space::reservation::SpaceReservation;
+use crate::lane::space::headroom::Headroom;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::lane::volumes::Volumes;
@@ -93,7 +94,7 @@ pub(crate) struct Components<E: Env, C: Chunks> {
     pub snapshots: Rc<Snapshots<E, C>>,
     pub exporter: Exporter<E, C>,
     pub flattener: Flattener<E, C>,
-    pub dedup_service: DedupService<E, C>,
+    pub dedup_service: DedupService<E, C, VolumeDisk<E, C>>,
     pub defragmenter: Rc<Defragmenter<E, C>>,
     pub scheduler: Scheduler<E, C>,
 }

@@ -10,8 +10,8 @@ use crate::format::relocation_index;
 use crate::format::translation::Runs;
 use crate::ids::SegmentId;
 use crate::lane::base::Base;
-use crate::lane::io::Pools;
 use crate::lane::loading::TableLoader;
+use crate::lane::pools::Pools;
 use crate::lane::space::budget::Budget;
 use crate::map::Address;
 use crate::protocol::GONE;
@@ -54,7 +54,7 @@ impl<E: Env, C: Chunks> Translator<E, C> {
     /// # Errors
     /// [`StoreError::NotFound`] if it has no location, or the error that keeps an index from being read.
     pub(crate) async fn locate(&self, address: Address) -> Result<Address, StoreError> {
-        let cached = self.base.state().table.resolve(address);
+        let cached = self.base.state().table().resolve(address);
         match cached {
             Some(location) => Ok(location),
             None => Box::pin(self.load_and_locate(address)).await,
@@ -67,7 +67,8 @@ impl<E: Env, C: Chunks> Translator<E, C> {
         self.loader.load_entry(source).await.map_err(|_| GONE)?;
         loop {
             let target = {
-                let table = &self.base.state().table;
+                let state = self.base.state();
+                let table = state.table();
                 if let Some(location) = table.resolve(address) {
                     return Ok(location);
                 }
@@ -79,10 +80,10 @@ impl<E: Env, C: Chunks> Translator<E, C> {
             self.loader.load_entry(target).await.map_err(|_| GONE)?;
             let index = self.read_relocations(target).await;
             // Compaction may have moved the data on.
-            let Some(listed) = self.base.state().table.target(source, target) else { continue };
+            let Some(listed) = self.base.state().table().target(source, target) else { continue };
             let runs = index.sources.iter().find(|(other, _)| *other == source);
             let found = runs.and_then(|(_, runs)| runs.translate(address.position));
-            self.base.state().table.cache_index(target, index.sources, index.end);
+            self.base.state_mut().cache_translations(target, index.sources, index.end);
             self.budget.note_page_load();
             self.budget.limit_translations();
             if let Some(location) = found.filter(|it| it.position < listed.end) {

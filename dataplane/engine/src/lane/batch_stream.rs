@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use ashlar_env::Env;
-use ashlar_env::buf::{BufMut, BufPool, CLASS_BYTES, PoolPlan};
+use ashlar_env::buf::BufMut;
 
 use crate::chunks::{Chunks, heap_buffer};
 use crate::format::batch::{self, Header, ITEM_BYTES, ITEMS_MAX, Item};
@@ -15,7 +15,7 @@ use crate::format::translation::granules;
 use crate::ids::{SegmentId, SegmentKind, TagKey};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
-use crate::lane::io::Pools;
+use crate::lane::pools::Pools;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::map::Address;
 use crate::segment::{ReplicaError, SegmentWriter};
@@ -50,15 +50,6 @@ pub struct StreamStatus {
     pub is_idle: bool,
 }
 
-/// Creates the batch buffer pool for `streams` streams, each of which fills one batch while the previous one
-/// is in flight. The pool is separate because writers that wait for space may hold all other buffers.
-pub(super) fn batch_pool(env: &impl Env, batch_bytes: usize, streams: usize) -> BufPool {
-    let class = CLASS_BYTES.iter().position(|bytes| batch_bytes <= *bytes);
-    let mut limits = [0; CLASS_BYTES.len()];
-    limits[class.expect("a batch fits in a buffer")] = streams * 2;
-    env.pool(PoolPlan { limits })
-}
-
 /// Opens, fills and seals [`Stream`]s. Their owners keep them between uses.
 pub(crate) struct BatchWriter<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
@@ -74,9 +65,7 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
     /// Creates a segment of the given `kind`, and a stream that writes to it.
     pub(crate) async fn open_stream(&self, kind: SegmentKind) -> Result<Stream<C>, LaneError> {
         let writer = SegmentWriter::create(&self.base.segments, kind, self.base.epoch).await?;
-        let mut state = self.base.state();
-        let birth = state.birth;
-        state.table.add(writer.segment(), kind, birth);
+        self.base.state_mut().add_segment(writer.segment(), kind);
         let lead = match kind {
             // Align the payload, so that blocks can be read directly into host buffers.
             SegmentKind::Relocated => self.base.segments.align_bytes() as usize,
@@ -203,7 +192,7 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
             stream.writer.append(&[batch.freeze()]).await?;
         }
         let (segment, len) = stream.writer.seal().await?;
-        self.base.state().table.seal(segment, len);
+        self.base.state_mut().seal_segment(segment, len);
         Ok(())
     }
 }
