@@ -8,6 +8,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `task` | the task of one group: opening, serving, retrying and closing |
+//! | `lifecycle` | the state machine of one group: its phase, and the orders to keep it closed |
 //! | `admission` | the order in which groups are recovered |
 //! | `handover` | planned moves, changes of the replicas and holders, and the evacuation at shutdown |
 //! | `moves` | checkpointing and closing the groups of several moves concurrently |
@@ -17,6 +18,7 @@
 
 mod admission;
 mod handover;
+mod lifecycle;
 mod locality;
 mod moves;
 mod resignation;

@@ -53,7 +53,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(4);
 const HANDOVERS_MAX: usize = 32;
 
 /// The attempts to open a group under one ownership, none of which has succeeded.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Attempts {
     began: Instant,
     failures: u32,

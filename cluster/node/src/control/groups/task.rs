@@ -14,6 +14,7 @@ use ashlar_state::{GroupId, Reason, VolumeId};
 use ashlar_volume::Lease;
 
 use super::admission::Admission;
+use super::lifecycle::{Event, Lifecycle, Ownership};
 use super::stalls::Attempts;
 use crate::control::storage::{CloseMode, NodeStorage, Status};
 use crate::control::volumes::Volumes;
@@ -49,13 +50,6 @@ pub(super) struct Host<P: Platform> {
     last_opened: Cell<Instant>,
     have_paths_changed: Cell<bool>,
     changed: WaitList,
-}
-
-/// One period in which this process may serve a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Ownership {
-    epoch: u64,
-    incarnation: u64,
 }
 
 impl<P: Platform> Host<P> {
@@ -221,7 +215,8 @@ impl<P: Platform> Host<P> {
     }
 }
 
-/// A group whose lanes are open.
+/// The resources of a group whose lanes are open. They are not part of the shared [`Lifecycle`], because the task
+/// borrows them across awaits.
 struct Opening {
     ownership: Ownership,
     lease: Lease,
@@ -233,81 +228,60 @@ struct Opening {
     is_clean: bool,
 }
 
-/// An order to close a group and leave it closed under one epoch.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Hold {
-    epoch: u64,
-    mode: CloseMode,
-}
-
 /// The state that the task of a group shares with its callers.
 pub(super) struct Task {
     id: GroupId,
     /// The number of calls of [`Self::wake`], and how many of them preceded the last complete pass.
     requested: Cell<u64>,
     served: Cell<u64>,
-    hold: Cell<Option<Hold>>,
-    /// The epoch under which the group is closed for a move that awaits its turn. It is separate from `hold`, so that
-    /// its end cannot reopen a group whose move is being committed.
-    early_hold: Cell<Option<u64>>,
-    /// The result of closing the group for the hold.
-    released: RefCell<Option<Result<(), Reason>>>,
+    /// True if the next pass that serves the group must refresh its replicas.
     have_replicas_changed: Cell<bool>,
-    /// The epoch of the open group, from the end of its recovery until it is closed again.
-    open_epoch: Cell<Option<u64>>,
-    /// The number of recoveries that have begun.
-    recoveries: Cell<u64>,
-    attempts: Cell<Option<(Ownership, Attempts)>>,
-    /// True while the group is handed over because it makes no progress.
-    is_stalled: Cell<bool>,
+    /// Changed only by [`Self::apply`].
+    lifecycle: RefCell<Lifecycle>,
     changed: WaitList,
 }
 
 impl Task {
     pub fn new(id: GroupId) -> Self {
-        let (requested, served, hold, released, have_replicas_changed, changed) = Default::default();
-        let (open_epoch, recoveries, attempts, is_stalled, early_hold) = Default::default();
-        Self {
-            id,
-            requested,
-            served,
-            hold,
-            early_hold,
-            released,
-            have_replicas_changed,
-            open_epoch,
-            recoveries,
-            attempts,
-            is_stalled,
-            changed,
-        }
+        let (requested, served, have_replicas_changed, lifecycle, changed) = Default::default();
+        Self { id, requested, served, have_replicas_changed, lifecycle, changed }
+    }
+
+    /// Advances the state machine, without requesting a pass.
+    ///
+    /// # Panics
+    /// If `event` is impossible in the group's phase.
+    fn apply(&self, event: Event) {
+        self.lifecycle.replace_with(|state| {
+            state.after(&event).unwrap_or_else(|| panic!("{event:?} is impossible in {state:?}"))
+        });
     }
 
     /// Returns false if no host can use the group. That remains so while it is held.
     pub fn is_open(&self) -> bool {
-        self.open_epoch.get().is_some()
+        self.lifecycle.borrow().open_epoch().is_some()
     }
 
     /// Returns a number that identifies the current opening of the group, if it is open under `epoch`.
     pub fn opening(&self, epoch: u64) -> Option<u64> {
-        (self.open_epoch.get() == Some(epoch)).then(|| self.recoveries.get())
+        self.lifecycle.borrow().opening(epoch)
     }
 
     /// Returns the unsuccessful attempts to open the group, if it should be open and enough of its nodes are up.
     pub fn attempts<P: Platform>(&self, host: &Host<P>) -> Option<Attempts> {
-        let (ownership, attempts) = self.attempts.get()?;
+        let (ownership, attempts) = self.lifecycle.borrow().attempts()?;
         let attempts = attempts.observe(&host.control.state(), self.id, host.env.now());
-        self.attempts.set(Some((ownership, attempts)));
+        self.apply(Event::ProgressObserved(attempts));
         (self.wanted(host)?.0 == ownership && host.check_nodes(self.id).is_ok()).then_some(attempts)
     }
 
     /// Returns true if no checkpoint can be expected to complete.
     pub fn is_stalled(&self) -> bool {
-        self.is_stalled.get()
+        self.lifecycle.borrow().is_stalled()
     }
 
     pub fn set_stalled(&self, is_stalled: bool) {
-        self.is_stalled.set(is_stalled);
+        self.apply(Event::StalledSet(is_stalled));
     }
 
     /// Requests another pass.
@@ -330,34 +304,36 @@ impl Task {
 
     /// Has the next pass close the group. It stays closed until its epoch changes or [`Self::resume`].
     pub fn hold(&self, epoch: u64, mode: CloseMode) {
-        self.hold.set(Some(Hold { epoch, mode }));
-        self.released.take();
+        self.apply(Event::HoldPlaced { epoch, mode });
     }
 
     /// Returns the result of closing the group for the hold, or `None` if it was not open or closed for another reason.
     pub fn take_released(&self) -> Option<Result<(), Reason>> {
-        self.released.take()
+        let result = self.lifecycle.borrow().close_result();
+        self.apply(Event::CloseResultTaken);
+        result
     }
 
     pub fn resume(&self) {
-        self.hold.set(None);
-        self.early_hold.set(None);
+        self.apply(Event::HoldsLifted);
     }
 
     /// Has the group closed with a checkpoint while it has `epoch`, or ends that. No commit may rely on it.
     pub fn set_early_hold(&self, epoch: Option<u64>) {
-        if self.early_hold.replace(epoch) != epoch {
+        let previous = self.lifecycle.borrow().early_hold();
+        self.apply(Event::EarlyHoldSet(epoch));
+        if previous != epoch {
             self.wake();
         }
     }
 
     /// Returns how the group must be closed, if it is held under `epoch`.
     fn held_mode(&self, epoch: u64) -> Option<CloseMode> {
-        let early = (self.early_hold.get() == Some(epoch)).then_some(CloseMode::Checkpoint);
-        self.hold.get().filter(|hold| hold.epoch == epoch).map(|hold| hold.mode).or(early)
+        self.lifecycle.borrow().held_mode(epoch)
     }
 
-    /// Runs until the group is closed and no longer belongs to this node.
+    /// Runs until the group is closed and no longer belongs to this node. Must be called only once, because a
+    /// cancelled call leaves the [`Lifecycle`] in an arbitrary phase.
     pub async fn run<P: Platform>(self: &Rc<Self>, host: &Host<P>) {
         let (mut opening, mut delay, mut failing_since) = (None, RETRY_DELAY_MIN, None);
         loop {
@@ -406,12 +382,9 @@ impl Task {
                 && self.wanted(host).is_some_and(|it| it.0 == open.ownership);
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
             host.set_status(id, failure.map(Status::Reopening));
+            self.apply(Event::CloseStarted(mode));
             let closed = host.close(id, &open.volumes, mode).await;
-            self.open_epoch.set(None);
-            // A close for a shutdown, or for a hold that has timed out, proves nothing about the current hold.
-            if self.hold.get() == Some(Hold { epoch, mode }) {
-                self.released.replace(Some(closed));
-            }
+            self.apply(Event::CloseEnded(closed));
             if is_flapping {
                 return false;
             }
@@ -421,7 +394,7 @@ impl Task {
             self.have_replicas_changed.set(false);
             if let Err(cause) = host.check_nodes(id) {
                 // The return of a node requests another pass.
-                self.attempts.set(None);
+                self.apply(Event::NodesMissing);
                 host.record_outage(id, cause);
                 return true;
             }
@@ -466,17 +439,13 @@ impl Task {
 
     /// Makes one attempt to open the lanes, and records its outcome.
     async fn recover<P: Platform>(&self, host: &Host<P>, ownership: Ownership) -> bool {
-        let earlier = self.attempts.get().filter(|(of, _)| *of == ownership);
-        let attempts = earlier.map_or_else(|| Attempts::new(host.env.now()), |(_, attempts)| attempts);
-        self.attempts.set(Some((ownership, attempts)));
-        self.recoveries.update(|count| count + 1);
+        self.apply(Event::RecoveryStarted { ownership, now: host.env.now() });
         if let Err(cause) = host.recover(self.id, ownership.epoch).await {
-            self.attempts.set(Some((ownership, attempts.failed(host.env.now()))));
+            self.apply(Event::RecoveryFailed { now: host.env.now() });
             host.record_outage(self.id, cause);
             return false;
         }
-        self.attempts.set(None);
-        self.open_epoch.set(Some(ownership.epoch));
+        self.apply(Event::RecoverySucceeded);
         host.last_opened.set(host.env.now());
         true
     }
