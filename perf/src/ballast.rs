@@ -3,6 +3,9 @@
 //! The segments look like those of a lane that has been compacted once: 2 relocation targets hold what was live in 3
 //! sources. They have slot headers, relocation indexes and entries in the last checkpoint, and take 12 KiB per chunk.
 //! No map refers to them, and their contents are invalid, so the group must not be scrubbed, checked or rebuilt.
+//!
+//! The control state names the checkpoint by its address and its sequence number, so the last checkpoint is overwritten
+//! in place. It must have been committed: the cluster must have been idle, and had a quorum, when it was killed.
 
 use std::fs::File;
 use std::io::{Error, Result};
@@ -94,7 +97,7 @@ impl Device {
         self.end =
             self.end.checked_sub(1).filter(|end| *end >= used).ok_or(Error::other("a device is full"))?;
         let (Superblock { device, geometry, .. }, slot) = (self.superblock, self.end);
-        let content = Content::Sealed(label, Seal { length, next: None });
+        let content = Content::Sealed(label, Seal { length });
         let mut page = [0; PAGE];
         page[..HEADER_BYTES].copy_from_slice(&SlotHeader { device, slot, sequence: 1, content }.encode());
         self.file.write_all_at([page; 2].as_flattened(), geometry.slot_start(slot))?;

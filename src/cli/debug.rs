@@ -10,12 +10,11 @@ use ashlar_config::Bytes;
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_engine::debug::{ControlState, DumpError, DumpTarget, Finding, StoreCheck};
 use ashlar_engine::encryption::XtsKey;
-use ashlar_engine::ids::ReplicaSet;
-use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
-use ashlar_engine::log::{CheckpointMin, Decision};
+use ashlar_engine::ids::{LaneId, LaneKey, SegmentId};
+use ashlar_node::engine_lane_record;
 use ashlar_platform::offline;
 use ashlar_runtime::{OpenDevice, OpenError, OpenOptions};
-use ashlar_state::{KeyRing, LaneRecord, State, parse_master_keys};
+use ashlar_state::{KeyRing, State, parse_master_keys};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -279,28 +278,10 @@ fn recovery_metadata(state: &State, keys: &KeyRing) -> ControlState {
     }
     for (group, lanes) in state.lanes().records() {
         for (&lane, record) in lanes {
-            add_lane_record(LaneId { key: LaneKey(group.0), index: lane }, record, &mut known);
+            known.records.insert(LaneId { key: LaneKey(group.0), index: lane }, engine_lane_record(record));
         }
     }
     known
-}
-
-fn add_lane_record(lane: LaneId, record: &LaneRecord, known: &mut ControlState) {
-    known.checkpoints.push(CheckpointMin {
-        lane,
-        epoch: Epoch(record.epoch),
-        sequence: record.checkpoint,
-        segment: SegmentId(record.start_segment),
-    });
-    known.decisions.extend(record.seals.iter().map(|(&segment, seal)| Decision {
-        lane,
-        epoch: Epoch(seal.epoch),
-        segment: SegmentId(segment),
-        length: seal.length,
-        without: ReplicaSet(seal.stale_replicas),
-        next: SegmentId(seal.next),
-        next_replica_set: ReplicaSet(seal.next_replicas),
-    }));
 }
 
 impl Dump {

@@ -26,6 +26,7 @@ pub use control::node::Node;
 pub use counters::EngineCounters;
 pub use counters::{Counters, StorageCounters, TargetCounters, ThrottleRow, ThrottleTable};
 pub use data::engine::check_offline;
+pub use data::engine::lane_record::engine_lane_record;
 pub use data::{operation_future_bytes, start_reactor};
 pub use platform::Platform;
 pub use platform::message::Message;

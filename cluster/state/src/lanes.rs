@@ -6,8 +6,8 @@ use crate::catalog::Catalog;
 use crate::error::ensure;
 use crate::model::event::Outcome;
 use crate::{
-    ApiErrorKind, Event, Group, GroupId, LANE_SEALS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneSeal,
-    LaneUpdate, LaneWriter, Map, NodeId, RESERVED_SEGMENTS, Reason,
+    ApiErrorKind, Event, Group, GroupId, LANE_RUNS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneUpdate,
+    LaneWriter, Map, NodeId, RESERVED_SEGMENTS, Reason,
 };
 
 /// The segment numbers that a recovered cluster skips, because the lost part of the log may have reserved them.
@@ -46,6 +46,17 @@ impl Lanes {
     /// Returns the recovery metadata of all lanes, by group and lane index.
     pub fn records(&self) -> &Map<GroupId, BTreeMap<u16, LaneRecord>> {
         &self.lanes
+    }
+
+    /// Returns the committed record of a lane.
+    pub fn record(&self, group: GroupId, lane: u16) -> Option<&LaneRecord> {
+        self.lanes.get(&group)?.get(&lane)
+    }
+
+    /// Returns the highest epoch of a lane that was issued or has committed; 0 if there is none.
+    pub fn newest_epoch(&self, group: GroupId, lane: u16) -> u64 {
+        let committed = self.record(group, lane).map_or(0, |record| record.version.epoch);
+        committed.max(self.writer(group, lane).epoch)
     }
 
     /// Returns the values that were issued to the writers of all lanes.
@@ -177,14 +188,12 @@ impl Lanes {
         lane: u16,
         update: &LaneUpdate,
     ) -> Outcome {
-        let before = self.lanes.get(&group).and_then(|lanes| lanes.get(&lane)).cloned();
-        let mut record = before.clone().unwrap_or_default();
         let Some((_, of)) = catalog.group_of_lane(group).filter(|(_, it)| it.has_lanes()) else {
             return Err(Reason::new(ApiErrorKind::Conflict, "the lane belongs to no group"));
         };
         let replicas = of.policy.replicas;
         let writer = self.writer(group, lane);
-        let newest = record.epoch.max(writer.epoch);
+        let newest = self.newest_epoch(group, lane);
         let fenced = |epoch: u64| {
             let cause = format!("the writer with epoch {epoch} is fenced by epoch {newest}");
             Err(Reason::new(ApiErrorKind::Conflict, cause))
@@ -195,37 +204,26 @@ impl Lanes {
             LaneUpdate::IssueEpoch { above } => {
                 let epoch = newest.max(*above).checked_add(1).ok_or_else(|| exhausted("epochs"))?;
                 self.update_writer(group, lane, |writer| writer.epoch = epoch);
-                return Ok(vec![Event::LaneUpdated { group, lane }]);
             }
             LaneUpdate::ReserveSegments { epoch, .. } if *epoch < newest => return fenced(*epoch),
             LaneUpdate::ReserveSegments { first, .. } => {
                 let end = writer.segments_end.max(*first).checked_add(RESERVED_SEGMENTS);
                 let end = end.ok_or_else(|| exhausted("segment numbers"))?;
                 self.update_writer(group, lane, |writer| writer.segments_end = end);
-                return Ok(vec![Event::LaneUpdated { group, lane }]);
             }
             LaneUpdate::Written => {
                 let was_unwritten = catalog.mark_written(group);
                 return Ok(if was_unwritten { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
             }
-            LaneUpdate::Derived { epoch, .. } | LaneUpdate::Cut { epoch, .. } if *epoch < newest => {
+            LaneUpdate::Commit { record } if record.version.epoch < newest => {
+                return fenced(record.version.epoch);
+            }
+            LaneUpdate::Commit { record } => return self.commit(group, lane, record, replicas),
+            LaneUpdate::EndDoubt { epoch } | LaneUpdate::Cut { epoch, .. } if *epoch < newest => {
                 return fenced(*epoch);
             }
-            LaneUpdate::Derived { record, .. }
-                if record.as_ref().is_some_and(|it| it.seals.len() > LANE_SEALS_MAX) =>
-            {
-                return Err(exhausted("seal records"));
-            }
-            // A repetition must not undo later updates.
-            LaneUpdate::Derived { .. } if writer.doubt.is_none() => return Ok(Vec::new()),
-            LaneUpdate::Derived { epoch, record } => {
-                self.update_writer(group, lane, |writer| writer.doubt = None);
-                if let Some(record) = record {
-                    let record = LaneRecord { epoch: *epoch, ..record.clone() };
-                    self.lanes.update(group, |lanes| drop(lanes.insert(lane, record)));
-                }
-                return Ok(vec![Event::LaneUpdated { group, lane }]);
-            }
+            LaneUpdate::EndDoubt { .. } if writer.doubt.is_none() => return Ok(Vec::new()),
+            LaneUpdate::EndDoubt { .. } => self.update_writer(group, lane, |writer| writer.doubt = None),
             &LaneUpdate::Cut { epoch, replicas: unseen, compared, segment, length, sequence } => {
                 let indexes = (0..replicas).filter(|index| unseen >> index & 1 == 1);
                 let holds = |index: u8| move |node: &NodeId| of.replica_indexes(*node) == 1 << index;
@@ -252,44 +250,30 @@ impl Lanes {
                         }
                     }
                 });
-                return Ok(vec![Event::LaneUpdated { group, lane }]);
-            }
-            LaneUpdate::Seal { seal, .. } if seal.epoch < newest => return fenced(seal.epoch),
-            LaneUpdate::Checkpoint { epoch, .. } if *epoch < newest => return fenced(*epoch),
-            // A request that has timed out may arrive after the log has continued. It must not end the log again.
-            LaneUpdate::Seal { segment, seal }
-                if seal.next_replicas == 0
-                    && record.seals.get(segment).is_some_and(|known| known.epoch == seal.epoch) => {}
-            LaneUpdate::Seal { segment, seal } => {
-                if record.seals.len() >= LANE_SEALS_MAX && !record.seals.contains_key(segment) {
-                    let cause = format!(
-                        "the limit of {LANE_SEALS_MAX} seal records between checkpoints has been reached"
-                    );
-                    return Err(Reason::new(ApiErrorKind::Limit, cause));
-                }
-                record.epoch = seal.epoch;
-                record.seals.insert(*segment, *seal);
-            }
-            LaneUpdate::Checkpoint { epoch, checkpoint, start_segment } => {
-                record.epoch = *epoch;
-                record.checkpoint = record.checkpoint.max(*checkpoint);
-                record.start_segment = *start_segment;
-                record.seals.retain(|segment, _| segment >= start_segment);
             }
         }
-        if before.as_ref() == Some(&record) {
+        Ok(vec![Event::LaneUpdated { group, lane }])
+    }
+
+    /// Stores a `record` from the current writer of a lane that has `replica_count` replicas.
+    fn commit(&mut self, group: GroupId, lane: u16, record: &LaneRecord, replica_count: u8) -> Outcome {
+        if !record.is_valid() {
+            let cause = format!(
+                "a lane record must have 1 to {LANE_RUNS_MAX} runs, each of which ends before the next"
+            );
+            return Err(Reason::new(ApiErrorKind::Invalid, cause));
+        }
+        let stored = self.record(group, lane);
+        // A request that has timed out may arrive after later ones, and must not undo them.
+        if stored.is_some_and(|stored| record.version <= stored.version) {
             return Ok(Vec::new());
         }
-        // A log that has a provisional end has continued on no replica.
-        let is_provisional = |seal: &LaneSeal| seal.next_replicas == 0;
-        if let LaneUpdate::Seal { seal, .. } = update
-            && !is_provisional(seal)
-            && !record.seals.get(&seal.next).is_some_and(is_provisional)
-        {
-            let stale = !seal.next_replicas & ((1 << replicas) - 1);
+        // Any other commit repeats the replicas of an old run, and the hint may be more recent than those.
+        if let Some(run) = record.switched_to(stored) {
+            let stale = !run.replicas & ((1 << replica_count) - 1);
             self.update_writer(group, lane, |writer| writer.stale_replicas = stale);
         }
-        self.lanes.update(group, |lanes| drop(lanes.insert(lane, record)));
+        self.lanes.update(group, |lanes| drop(lanes.insert(lane, record.clone())));
         Ok(vec![Event::LaneUpdated { group, lane }])
     }
 
@@ -302,8 +286,11 @@ impl Lanes {
         }
     }
 
-    /// Checks that every lane with a record or a writer exists.
+    /// Checks that every lane with a record or a writer exists, and that the records are valid.
     pub(crate) fn check(&self, catalog: &Catalog) -> Result<(), String> {
+        ensure(self.lanes.values().flat_map(BTreeMap::values).all(LaneRecord::is_valid), || {
+            "a lane record has invalid runs".into()
+        })?;
         let exists =
             |lane: &GroupId| catalog.group_of_lane(*lane).is_some_and(|(_, group)| group.has_lanes());
         ensure(self.lanes.keys().chain(self.lane_writers.keys()).chain(self.cuts.keys()).all(exists), || {
@@ -314,12 +301,38 @@ impl Lanes {
 
 #[cfg(test)]
 mod tests {
-
-    use crate::testing::{command, log_volume, name, new_device, run, volume_name};
+    use super::Lanes;
+    use crate::testing::*;
     use crate::*;
 
-    fn seal(epoch: u64) -> LaneSeal {
-        LaneSeal { epoch, length: 4096, stale_replicas: 2, next: 8, next_replicas: 1 }
+    /// The lane of a group with 3 replicas.
+    struct Fixture {
+        state: State,
+        group: Group,
+        lanes: Lanes,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let mut state = storage_cluster_of(3);
+            perform(&mut state, N1, Action::CreateVolume(volume_in_domain("db", "node")));
+            Self { group: state.catalog().groups()[&name("db")].clone(), state, lanes: Lanes::default() }
+        }
+
+        /// Returns the number of events.
+        fn update(&mut self, update: &LaneUpdate) -> Result<usize, ApiErrorKind> {
+            let outcome = self.lanes.update(&mut self.state.catalog().clone(), self.group.id, 0, update);
+            outcome.map(|events| events.len()).map_err(|reason| reason.kind)
+        }
+
+        fn commit(&mut self, record: LaneRecord) -> Result<usize, ApiErrorKind> {
+            self.update(&LaneUpdate::Commit { record })
+        }
+
+        fn stale_after(&mut self, record: LaneRecord) -> u8 {
+            assert_eq!(self.commit(record), Ok(1));
+            self.lanes.stale_replicas(&self.group)
+        }
     }
 
     fn update(state: &mut State, update: LaneUpdate) -> Result<usize, ApiErrorKind> {
@@ -366,41 +379,93 @@ mod tests {
     }
 
     #[test]
-    fn a_late_provisional_end_does_not_replace_the_continuation_of_the_log() {
-        let mut state = State::default();
-        run(&mut state, [Action::AddDevice(new_device("/d")), Action::CreateVolume(log_volume("db"))]);
-        let end = |epoch| LaneUpdate::Seal {
-            segment: 5,
-            seal: LaneSeal { next: 5, next_replicas: 0, ..seal(epoch) },
-        };
-        assert_eq!(update(&mut state, end(3)), Ok(1));
-        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(1));
-        assert_eq!(update(&mut state, end(3)), Ok(0));
-        assert_eq!(update(&mut state, end(4)), Ok(1));
+    fn a_commit_needs_the_newest_epoch_and_a_higher_version() {
+        let mut lane = Fixture::new();
+        assert_eq!(lane.commit(lane_record(3, 2, &[0b111])), Ok(1));
+        for revision in [1, 2] {
+            assert_eq!(lane.commit(lane_record(3, revision, &[0b111, 0b011])), Ok(0));
+        }
+        assert_eq!(lane.lanes.record(lane.group.id, 0), Some(&lane_record(3, 2, &[0b111])));
+        assert_eq!(lane.lanes.stale_replicas(&lane.group), 0);
+        assert_eq!(lane.commit(lane_record(4, 1, &[0b111])), Ok(1));
+        assert_eq!(lane.commit(lane_record(3, 9, &[0b111])), Err(ApiErrorKind::Conflict));
+        assert_eq!(lane.update(&LaneUpdate::IssueEpoch { above: 0 }), Ok(1));
+        for revision in [1, 2] {
+            assert_eq!(lane.commit(lane_record(4, revision, &[0b111])), Err(ApiErrorKind::Conflict));
+        }
     }
 
     #[test]
-    fn seals_are_retained_until_a_checkpoint_and_round_trip() {
+    fn invalid_runs_are_neither_committed_nor_loaded() {
+        let mut lane = Fixture::new();
+        let with_first_end = |end| {
+            let mut record = lane_record(1, 1, &[0b111; 2]);
+            record.runs[0].end = end;
+            record
+        };
+        for record in [
+            lane_record(1, 1, &[]),
+            lane_record(1, 1, &[0b111; LANE_RUNS_MAX + 1]),
+            with_first_end(LaneRunEnd::Open { floor: 1, limit: None }),
+            with_first_end(LaneRunEnd::Ended { segment: 0, length: 0 }),
+            with_first_end(LaneRunEnd::Ended { segment: 2, length: 0 }),
+        ] {
+            assert_eq!(lane.commit(record.clone()), Err(ApiErrorKind::Invalid));
+            let mut loaded = Lanes::default();
+            loaded.lanes.update(lane.group.id, |lanes| drop(lanes.insert(0, record)));
+            assert!(loaded.check(lane.state.catalog()).is_err());
+        }
+        assert_eq!(lane.commit(lane_record(1, 1, &[0b111; LANE_RUNS_MAX])), Ok(1));
+        assert_eq!(lane.lanes.check(lane.state.catalog()), Ok(()));
+    }
+
+    #[test]
+    fn only_a_switch_changes_the_stale_replicas() {
+        let mut lane = Fixture::new();
+        lane.lanes.mark_stale(&lane.group, 0);
+        assert_eq!(lane.stale_after(lane_record(1, 1, &[0b111])), 0b001, "creation");
+        assert_eq!(lane.stale_after(lane_record(1, 2, &[0b111, 0b011])), 0b100, "switch");
+        lane.lanes.mark_stale(&lane.group, 1);
+        assert_eq!(lane.stale_after(lane_record(1, 3, &[0b111, 0b011])), 0b110, "checkpoint");
+
+        // A recovery from the disks finds runs that the state has never had.
+        let mut limited = lane_record(2, 1, &[0b111; 3]);
+        limited.runs[2].end = LaneRunEnd::Open { floor: 1, limit: Some(1) };
+        let mut ended = lane_record(3, 1, &[0b111; 4]);
+        ended.runs[3].end = LaneRunEnd::Ended { segment: 4, length: 0 };
+        let mut inherited = lane_record(4, 1, &[0b111; 5]);
+        inherited.version.epoch = 5;
+        assert_eq!([limited, ended, inherited].map(|record| lane.stale_after(record)), [0b110; 3]);
+
+        assert_eq!(lane.stale_after(lane_record(6, 1, &[0b111; 6])), 0, "takeover");
+    }
+
+    #[test]
+    fn a_doubt_lasts_until_the_newest_writer_ends_it() {
+        let mut lane = Fixture::new();
+        lane.lanes.salvage(&lane.group, 0b001);
+        assert_eq!(lane.commit(lane_record(2, 1, &[0b001])), Ok(1));
+        assert_eq!(lane.update(&LaneUpdate::EndDoubt { epoch: 1 }), Err(ApiErrorKind::Conflict));
+        assert!(lane.lanes.writer(lane.group.id, 0).doubt.is_some());
+        assert_eq!(lane.update(&LaneUpdate::EndDoubt { epoch: 2 }), Ok(1));
+        assert_eq!(lane.lanes.writer(lane.group.id, 0).doubt, None);
+        assert_eq!(lane.update(&LaneUpdate::EndDoubt { epoch: 2 }), Ok(0));
+    }
+
+    #[test]
+    fn a_record_round_trips_and_is_deleted_with_its_group() {
         let mut state = State::default();
         run(&mut state, [Action::AddDevice(new_device("/d")), Action::CreateVolume(log_volume("db"))]);
         let group = state.catalog().groups()[&name("db")].id;
-        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(1));
-        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(0));
-        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 6, seal: seal(4) }), Ok(1));
-        assert_eq!(
-            update(&mut state, LaneUpdate::Seal { segment: 7, seal: seal(3) }),
-            Err(ApiErrorKind::Conflict)
-        );
-        let checkpoint = LaneUpdate::Checkpoint { epoch: 4, checkpoint: 9, start_segment: 6 };
-        assert_eq!(update(&mut state, checkpoint.clone()), Ok(1));
+        let record = lane_record(4, 1, &[1, 1]);
+        let commit = LaneUpdate::Commit { record: record.clone() };
+        assert_eq!(update(&mut state, commit.clone()), Ok(1));
         let again = State::decode(&state.encode()).unwrap();
         assert_eq!(again, state);
-        let record = &again.lanes().records()[&group][&0];
-        assert_eq!((record.checkpoint, record.epoch, record.seals.len()), (9, 4, 1));
-        assert_eq!(record.seals[&6], seal(4));
+        assert_eq!(again.lanes().record(group, 0), Some(&record));
         run(&mut state, [Action::DeleteVolume { volume: volume_name("db") }]);
         assert!(state.lanes().records().is_empty());
-        let late = command(Action::Report(NodeReport::UpdateLane { group, lane: 0, update: checkpoint }));
+        let late = command(Action::Report(NodeReport::UpdateLane { group, lane: 0, update: commit }));
         assert_eq!(state.apply(&late).unwrap_err().kind, ApiErrorKind::Conflict);
     }
 }

@@ -138,7 +138,8 @@ pub use model::storage::group::{
     Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX, STRIPED_BYTES_MIN,
 };
 pub use model::storage::lane::{
-    LANE_SEALS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneSeal, LaneUpdate, LaneWriter, RESERVED_SEGMENTS,
+    LANE_RUNS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneRoot, LaneRun, LaneRunEnd, LaneUpdate, LaneVersion,
+    LaneWriter, RESERVED_SEGMENTS,
 };
 pub use model::storage::location::DiskIdentity;
 pub use model::storage::snapshot::{

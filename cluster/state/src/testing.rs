@@ -24,6 +24,18 @@ pub fn command(action: Action) -> Command {
     Command { time_ms: TIME_MS, action }
 }
 
+/// Returns a record with a run for each bit mask of `replicas`, in the segments 1, 2 and so on. The last run is open.
+pub fn lane_record(epoch: u64, revision: u64, replicas: &[u8]) -> LaneRecord {
+    let end = |segment| match segment == replicas.len() as u64 {
+        true => LaneRunEnd::Open { floor: 1, limit: None },
+        false => LaneRunEnd::Ended { segment, length: 4096 },
+    };
+    let runs =
+        (1..).zip(replicas).map(|(first, &replicas)| LaneRun { epoch, first, replicas, end: end(first) });
+    let root = LaneRoot { sequence: 1, segment: 0, offset: 0, replay_start: 1 };
+    LaneRecord { version: LaneVersion { epoch, revision }, root: Some(root), runs: runs.collect() }
+}
+
 /// Returns a 1 MiB memory volume whose UUID is derived from its name.
 pub fn new_volume(text: &str) -> NewVolume {
     NewVolume {

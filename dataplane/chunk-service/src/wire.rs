@@ -144,7 +144,7 @@ structs! {
     LaneKey { 0 }
     Epoch { 0 }
     LaneId { key, index }
-    Seal { length, next }
+    Seal { length }
     ChunkStat { id, epoch, secret, sealed }
     ReactorId { 0 }
     Place { device, driver, slot }
@@ -403,7 +403,7 @@ mod tests {
     fn state(segment: u64) -> ChunkState {
         let id =
             ChunkId { lane: LANE, segment: SegmentId(segment), kind: SegmentKind::Map, replica_index: 5 };
-        let sealed = Some(Seal { length: 4096, next: Some(SegmentId(9)) });
+        let sealed = Some(Seal { length: 4096 });
         let stat = ChunkStat { id, epoch: Epoch(3), secret: SegmentSecret([4; 16]), sealed };
         let place = Place { device: Uuid::max(), driver: ReactorId(6), slot: 7 };
         ChunkState { stat, place, device_offset: 8, is_failing: true, blocks_drain: false }

@@ -13,7 +13,7 @@ use ashlar_env::buf::{Buf, BufMut, PoolPlan};
 use ashlar_env::disk::DiskError;
 use rustc_hash::FxHasher;
 
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
 use crate::slices::walk;
 
 /// A range of segment or stripe numbers.
@@ -196,18 +196,16 @@ pub struct ChunkStat {
     pub epoch: Epoch,
     /// The secret of the chunk's segment.
     pub secret: SegmentSecret,
-    /// The chunk's length and successor, once sealed. The length of an open chunk is not stored; recovery
+    /// The chunk's length, once sealed. The length of an open chunk is not stored; recovery
     /// finds it by reading.
     pub sealed: Option<Seal>,
 }
 
-/// The final length and successor of a sealed chunk.
+/// The final length of a sealed chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seal {
     /// Its length in bytes.
     pub length: u32,
-    /// The segment in which the log continues, if this is a log segment.
-    pub next: Option<SegmentId>,
 }
 
 /// An open handle to a chunk. Operations through it need no lookup.

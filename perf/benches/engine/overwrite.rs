@@ -20,6 +20,7 @@ use super::{Arguments, one_reactor, value};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Lane, LaneConfig};
+use ashlar_engine::log::LocalCoordinator;
 use ashlar_engine::store::reserve_slots;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::{Disk, Durability};
@@ -84,18 +85,20 @@ pub fn main(mut arguments: Arguments) {
     let run = options.clone();
     let seconds = reactor.call(move |env, _| async move {
         let bytes = (run.volume_bytes * 100 / run.full).next_multiple_of(SLOT_BYTES);
+        let coordinator = LocalCoordinator::default();
         let Some(cache_bytes) = run.sparse else {
             let device = NoDiscard(open(&env, &run, bytes).await, Rc::default());
             let data = pattern(&env, FILL_BYTES).await;
-            return overwrite(env, device, data, LaneConfig::default(), run).await;
+            return overwrite(env, device, coordinator, data, LaneConfig::default(), run).await;
         };
         let mut data = env.buffers().alloc(FILL_BYTES).await;
         data.as_chunks_mut().0.fill(FILL_PATTERN);
         let config = LaneConfig { leaves_max: cache_bytes / LEAF_BYTES, ..LaneConfig::default() };
         let device = SparseDisk::new(bytes);
-        let seconds = overwrite(env.clone(), device.clone(), data.freeze(), config, run).await;
+        let seconds =
+            overwrite(env.clone(), device.clone(), coordinator.clone(), data.freeze(), config, run).await;
         println!("{} MiB of the device stored in memory", device.stored_bytes() >> 20);
-        start(env, device, config).await;
+        start(env, device, coordinator, config).await;
         seconds
     });
     let seconds = seconds.wait().expect("the reactor is running");
@@ -120,12 +123,13 @@ async fn open(env: &ReactorEnv, options: &Options, bytes: u64) -> Device {
 }
 
 /// Measures the lane's recovery time after a simulated kill.
-async fn start(env: ReactorEnv, device: SparseDisk, config: LaneConfig) {
+async fn start(env: ReactorEnv, device: SparseDisk, coordinator: LocalCoordinator, config: LaneConfig) {
     let begun = Instant::now();
     device.take_reads();
     let store = ChunkStore::open(env.clone(), device.clone()).await.expect("the store opens");
     store.set_reserve(reserve_slots(store.info().slots));
-    let (lane, recovery) = Lane::open(env, vec![store], LANE, config).await.expect("the lane opens");
+    let (lane, recovery) =
+        Lane::open_with(env, vec![store], LANE, Rc::new(coordinator), config).await.expect("the lane opens");
     let (took, reads) = (begun.elapsed().as_secs_f64(), device.take_reads());
     println!(
         "recovered in {took:.1} s after {} reads of {} MiB, with {} operations since the last checkpoint",
@@ -139,6 +143,7 @@ async fn start(env: ReactorEnv, device: SparseDisk, config: LaneConfig) {
 async fn overwrite<D: Disk + Clone>(
     env: ReactorEnv,
     device: D,
+    coordinator: LocalCoordinator,
     data: Buf,
     config: LaneConfig,
     options: Options,
@@ -147,7 +152,9 @@ async fn overwrite<D: Disk + Clone>(
         FormatOptions { overwrite: true, ..FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil()) };
     let store = ChunkStore::format(env.clone(), device, formatting).await.expect("an empty device");
     store.set_reserve(reserve_slots(store.info().slots));
-    let lane = Lane::create(env.clone(), vec![store], LANE, config).await.expect("there is space");
+    let lane = Lane::create_with(env.clone(), vec![store], LANE, Rc::new(coordinator), config)
+        .await
+        .expect("there is space");
     let volume = lane.create_volume(VolumeId(uuid::Uuid::from_u128(2)), options.volume_bytes).await;
     let disk = lane.disk(volume.expect("there is space"), BLOCK_BYTES as u32);
     let begun = Instant::now();

@@ -17,6 +17,7 @@ use super::{Arguments, one_reactor, value};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Lane, LaneConfig};
+use ashlar_engine::log::LocalCoordinator;
 use ashlar_engine::store::reserve_slots;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::{Disk, Durability};
@@ -68,12 +69,14 @@ fn device(env: &ReactorEnv, options: &Options) -> NoDiscard {
 
 async fn measure(env: ReactorEnv, options: Options) {
     let device = device(&env, &options);
-    let written = write(&env, &device, &options).await;
+    let coordinator = LocalCoordinator::default();
+    let written = write(&env, &device, &coordinator, &options).await;
     let begun = Instant::now();
     let store = ChunkStore::open(env.clone(), device).await.expect("the store opens");
     let store_ms = begun.elapsed().as_secs_f64() * 1e3;
     store.set_reserve(reserve_slots(store.info().slots));
-    let opened = Lane::open(env.clone(), vec![store], LANE, LaneConfig::default()).await;
+    let opened =
+        Lane::open_with(env.clone(), vec![store], LANE, Rc::new(coordinator), LaneConfig::default()).await;
     let (lane, recovery) = opened.expect("the lane opens");
     let all_ms = begun.elapsed().as_secs_f64() * 1e3;
     println!(
@@ -92,13 +95,21 @@ async fn measure(env: ReactorEnv, options: Options) {
 
 /// Fills a volume, checkpoints it, then writes the tail at random offsets. Returns each tail write's offset
 /// and the ascending sequence number stored in its first bytes.
-async fn write(env: &ReactorEnv, device: &NoDiscard, options: &Options) -> Vec<(u64, u64)> {
+async fn write(
+    env: &ReactorEnv,
+    device: &NoDiscard,
+    coordinator: &LocalCoordinator,
+    options: &Options,
+) -> Vec<(u64, u64)> {
     let formatting = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
     let store = ChunkStore::format(env.clone(), device.clone(), formatting).await.expect("an empty device");
     store.set_reserve(reserve_slots(store.info().slots));
     let no_checkpoints =
         LaneConfig { checkpoint_bytes: u64::MAX, checkpoint_bytes_max: u64::MAX, ..LaneConfig::default() };
-    let lane = Lane::create(env.clone(), vec![store], LANE, no_checkpoints).await.expect("there is space");
+    let lane =
+        Lane::create_with(env.clone(), vec![store], LANE, Rc::new(coordinator.clone()), no_checkpoints)
+            .await
+            .expect("there is space");
     let volume = lane.create_volume(VOLUME, options.volume_bytes).await.expect("there is space");
     let disk = lane.disk(volume, 4096);
     let mut data = vec![0; FILL_BYTES.max(options.write_bytes)];
@@ -115,7 +126,10 @@ async fn write(env: &ReactorEnv, device: &NoDiscard, options: &Options) -> Vec<(
     lane.close().await.expect("there is space");
     let store = ChunkStore::open(env.clone(), device.clone()).await.expect("the store opens");
     store.set_reserve(reserve_slots(store.info().slots));
-    let (lane, _) = Lane::open(env.clone(), vec![store], LANE, no_checkpoints).await.expect("the lane opens");
+    let (lane, _) =
+        Lane::open_with(env.clone(), vec![store], LANE, Rc::new(coordinator.clone()), no_checkpoints)
+            .await
+            .expect("the lane opens");
     let disk = lane.disk(lane.number_of(VOLUME).expect("the volume exists"), 4096);
     let bytes = options.write_bytes as u64;
     let mut written = Vec::new();

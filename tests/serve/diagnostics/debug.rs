@@ -56,6 +56,11 @@ fn offline_check_and_dump_do_not_modify_the_store() {
     let segment = slots.lines().find(|line| line.contains("(log)")).unwrap();
     let segment = segment.split_whitespace().nth(2).unwrap();
     let (code, output) = debug(&["dump", "record", segment, "0"], &disk);
+    assert!(code == 0 && output.contains("marker: epoch"), "{code} {output}");
+    // The creation of the volume follows the marker of the lane's first checkpoint.
+    let (_, records) = debug(&["dump", "segment", segment], &disk);
+    let second = records.lines().filter_map(|line| line.trim().strip_prefix("byte ")).nth(1).unwrap();
+    let (code, output) = debug(&["dump", "record", segment, second.split_once(',').unwrap().0.trim()], &disk);
     assert!(code == 0 && output.contains("Create"), "{code} {output}");
     let group = segment.rsplit_once('/').unwrap().0;
     let (code, output) = debug(&["dump", "checkpoint", group], &disk);

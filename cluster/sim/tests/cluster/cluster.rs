@@ -227,6 +227,19 @@ fn planted_acknowledgement_before_the_last_replica_is_found() {
 }
 
 #[test]
+fn planted_loss_of_the_tail_is_found() {
+    assert_race_detects(
+        "planted_loss_of_the_tail",
+        races::takeover_from_active_owner,
+        &["register"],
+        |planted| {
+            planted.log.drop_tail = true;
+            planted.log.skip_assertions = true;
+        },
+    );
+}
+
+#[test]
 fn planted_listing_before_fencing_is_found() {
     // Recovery cannot follow the log with a stale listing. Its next attempt succeeds.
     assert_race_detects("planted_listing", races::takeover_from_active_owner, &["integrity"], |planted| {

@@ -124,7 +124,7 @@ fn nodes_are_committed_before_the_first_volume_and_released_if_it_fails() {
     for node in [N1, N2, N3] {
         assert_eq!(tombstones(&state, node), [Tombstone::Replicas { group: id, lanes: 1 }]);
     }
-    let late = LaneUpdate::Checkpoint { epoch: 1, checkpoint: 1, start_segment: 0 };
+    let late = LaneUpdate::Commit { record: lane_record(1, 1, &[1]) };
     assert_eq!(update_lane(&mut state, N1, epoch, late), Err(ApiErrorKind::Conflict));
 }
 
@@ -153,17 +153,16 @@ fn failover_avoids_a_stale_replica_and_fences_the_former_owner() {
     let mut state = cluster_with_db(3);
     let Group { id, epoch, .. } = *group(&state, "db");
     update_lane(&mut state, N1, epoch, LaneUpdate::IssueEpoch { above: 4 }).unwrap();
-    let seal = LaneSeal { epoch: 5, length: 0, stale_replicas: 0b010, next: 2, next_replicas: 0b101 };
-    update_lane(&mut state, N1, epoch, LaneUpdate::Seal { segment: 1, seal }).unwrap();
+    let switch = |revision| LaneUpdate::Commit { record: lane_record(5, revision, &[0b111, 0b101]) };
+    update_lane(&mut state, N1, epoch, switch(1)).unwrap();
     state.end_incarnation(N1);
     assert_eq!((group(&state, "db").owner, group(&state, "db").epoch), (N3, epoch + 1));
     for (node, epoch) in [(N1, epoch), (N1, epoch + 1), (N3, epoch)] {
         assert_eq!(update_lane(&mut state, node, epoch, LaneUpdate::Written), Err(ApiErrorKind::Conflict));
     }
     update_lane(&mut state, N3, epoch + 1, LaneUpdate::IssueEpoch { above: 0 }).unwrap();
-    assert_eq!((state.lanes().writer(id, 0).epoch, state.lanes().records()[&id][&0].epoch), (6, 5));
-    for update in [LaneUpdate::Seal { segment: 2, seal }, LaneUpdate::ReserveSegments { epoch: 5, first: 0 }]
-    {
+    assert_eq!((state.lanes().writer(id, 0).epoch, state.lanes().records()[&id][&0].version.epoch), (6, 5));
+    for update in [switch(2), LaneUpdate::ReserveSegments { epoch: 5, first: 0 }] {
         assert_eq!(update_lane(&mut state, N3, epoch + 1, update), Err(ApiErrorKind::Conflict));
     }
 }

@@ -106,7 +106,7 @@ fn placement_respects_the_named_node_the_group_and_reachability() {
 fn reports_are_refused_from_other_nodes_and_old_epochs() {
     let mut state = cluster_with_volumes();
     let (group, volume) = (state.catalog().groups()[&name("v2")].id, VolumeId(id_of("v2")));
-    let update = LaneUpdate::Checkpoint { epoch: 1, checkpoint: 1, start_segment: 0 };
+    let update = LaneUpdate::Commit { record: lane_record(1, 1, &[1]) };
     let of_group = [
         Action::Report(NodeReport::UpdateLane { group, lane: 0, update: update.clone() }),
         Action::Report(NodeReport::SetReservation { volume, generation: 0, blob: vec![1] }),

@@ -106,13 +106,9 @@ fn new_devices() -> impl Strategy<Value = Action> {
 }
 
 fn lane_notes() -> impl Strategy<Value = LaneUpdate> {
-    let seal = |epoch| LaneSeal { epoch, length: 4096, stale_replicas: 1, next: 9, next_replicas: 2 };
-    prop_oneof![
-        3 => (1u64..5, 1u64..9)
-            .prop_map(move |(epoch, segment)| LaneUpdate::Seal { segment, seal: seal(epoch) }),
-        2 => (1u64..5, 1u64..9, 1u64..9)
-            .prop_map(|(epoch, checkpoint, start_segment)| LaneUpdate::Checkpoint { epoch, checkpoint, start_segment }),
-    ]
+    (1u64..5, 1u64..9, prop::collection::vec(1u8..4, 1..4)).prop_map(|(epoch, revision, replicas)| {
+        LaneUpdate::Commit { record: lane_record(epoch, revision, &replicas) }
+    })
 }
 
 fn snapshots() -> impl Strategy<Value = SnapshotName> {
@@ -363,10 +359,10 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::GroupLabelsChanged { group } | Event::GroupPolicyChanged { group } => {
             state.catalog().groups().contains_key(group)
         }
-        Event::LaneUpdated { group, lane } => {
-            let record = state.lanes().records().get(group).and_then(|lanes| lanes.get(lane));
-            record.is_none_or(|record| record.seals.len() <= LANE_SEALS_MAX && record.epoch > 0)
-        }
+        Event::LaneUpdated { group, lane } => state
+            .lanes()
+            .record(*group, *lane)
+            .is_none_or(|record| record.is_valid() && record.version.epoch > 0),
         Event::CheckStarted { operation, group } => match &state.operations().all()[operation].kind {
             OperationKind::CheckGroups { group: name } => {
                 *group == name.as_ref().map(|name| state.catalog().groups()[name].id)

@@ -35,7 +35,7 @@ fn page(byte: u8) -> Buf {
 }
 
 fn seal_at(length: u32) -> Seal {
-    Seal { length, next: None }
+    Seal { length }
 }
 
 fn segments(segments: u32) -> Reservation {

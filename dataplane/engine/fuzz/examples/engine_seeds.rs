@@ -47,7 +47,7 @@ fn formats() {
     let lane = LaneId { key: LaneKey(0x1234), index: 5 };
     let id = ChunkId { lane, segment: SegmentId(6), kind: SegmentKind::Relocated, replica_index: 2 };
     let label = Label { id, epoch: Epoch(9), secret: SegmentSecret([10; 16]) };
-    let seal = Seal { length: 12345, next: Some(SegmentId(7)) };
+    let seal = Seal { length: 12345 };
     let contents = [
         ("free", Content::Free),
         ("open", Content::Open(label)),

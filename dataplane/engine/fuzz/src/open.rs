@@ -98,7 +98,7 @@ async fn make(env: SimEnv, disk: SimDisk) {
         let chunk = store.create(id(segment), Epoch(3), SegmentSecret::NONE).await.expect("a slot is free");
         chunk.append(Epoch(3), 0, &[Buf::zeroes(512)]).await.expect("it is open");
         if segment != 2 {
-            let seal = Seal { length: 512, next: Some(SegmentId(segment + 1)) };
+            let seal = Seal { length: 512 };
             chunk.seal(Epoch(3), seal).await.expect("it is open");
         }
     }

@@ -9,6 +9,7 @@ use ashlar_engine::format::checkpoint::{self, Checkpoint};
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta::{self, DeltaEvent};
 use ashlar_engine::format::extent_header::ExtentHeader;
+use ashlar_engine::format::lane_record::LaneRecord;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{self, Extent, decode_header, encode_header};
 use ashlar_engine::format::relocation_index;
@@ -43,6 +44,8 @@ pub fn segment_format(data: &[u8]) {
     ashlar_engine::dedup::message::fuzz(rest);
     let header = ExtentHeader::decode(1, rest);
     assert_eq!(ExtentHeader::decode(1, &header.encode()), header);
+    // In a marker, a lane record of another length needs two further fields to match.
+    assert!(LaneRecord::decode(rest).is_none_or(|record| record.encode() == rest));
     let kind = SegmentKind::from_code(which % 4 + 1).expect("there are four");
     let mut bytes = rest.to_vec();
     bytes.resize(rest.len().next_multiple_of(ALIGN), 0);
@@ -116,6 +119,8 @@ fn log(bytes: &[u8]) {
         let mut header = Vec::new();
         encode_header(&record.header, std::iter::once(extent), KEY, &mut header);
         extents.extend_from_slice(&header[record::FIXED_BYTES..]);
+        let marker = if let Extent::Marker(encoded) = extent { Some(encoded) } else { None };
+        assert_eq!(record.marker().map(|it| it.encode()).as_deref(), marker);
         if let Extent::Control { bytes: len, .. } = extent
             && let Some(control) = bytes.get(place..place + len as usize).and_then(Control::decode)
         {

@@ -12,10 +12,10 @@ use uuid::Uuid;
 use crate::chunks::{Chunk, ChunkStat, Chunks, heap_buffer};
 use crate::encryption::{LaneCipher, XtsKey, has_other_key};
 use crate::format::scan::{ScanResult, scan};
-use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
+use crate::ids::{ChunkId, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::{CheckReport, CorruptBlock, LaneConfig, LaneError};
 use crate::lane_set::{LanePlacement, LaneSet, lane_of};
-use crate::log::{CheckpointMin, Coordinator, Decision, LocalCoordinator};
+use crate::log::{Coordinator, LaneRecord, LocalCoordinator};
 use crate::store::{ChunkStore, OpenError, OpenReport};
 
 /// A finding of the check.
@@ -109,10 +109,8 @@ impl StoreCheck {
 pub struct ControlState {
     /// The replica count of each lane. For an unlisted lane it is inferred from the chunks.
     pub replicas: BTreeMap<LaneKey, usize>,
-    /// The coordinator's decisions on log segments with excluded replicas.
-    pub decisions: Vec<Decision>,
-    /// The oldest valid checkpoint of each lane.
-    pub checkpoints: Vec<CheckpointMin>,
+    /// The committed record of each lane. For an unlisted lane it is taken from the markers.
+    pub records: BTreeMap<LaneId, LaneRecord>,
     /// The keys of the encrypted lanes.
     pub keys: BTreeMap<LaneKey, XtsKey>,
 }
@@ -314,8 +312,8 @@ async fn check_lanes<E: Env, D: Disk>(
     // Disable compaction, which would only fill the in-memory overlay.
     let config = LaneConfig { free_share_min: 0, ..LaneConfig::default() };
     let lane_set = LaneSet::new(env.clone(), cluster, config);
-    let ControlState { replicas, decisions, checkpoints, keys } = known;
-    let coordinator = LocalCoordinator::with_commits(decisions, checkpoints);
+    let ControlState { replicas, records, keys } = known;
+    let coordinator = LocalCoordinator::with_records(records);
     coordinator.set_keys(keys);
     let coordinator: Rc<dyn Coordinator> = Rc::new(coordinator);
     for (path, store) in stores {

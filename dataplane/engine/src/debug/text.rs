@@ -9,6 +9,7 @@ use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use crate::format::control::Control;
 use crate::format::delta::{self, DeltaEvent};
+use crate::format::lane_record::{LaneRecord, RunEnd};
 use crate::format::lineage::Lineage;
 use crate::format::map_page;
 use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
@@ -60,10 +61,7 @@ pub(super) fn content(content: &Content) -> String {
         Content::Free => return "free".into(),
         Content::Open(label) => (label, "open".to_owned()),
         Content::Copying(label) => (label, "incomplete copy".to_owned()),
-        Content::Sealed(label, seal) => {
-            let next = seal.next.map_or(String::new(), |next| format!(", next segment {}", next.0));
-            (label, format!("sealed at {} bytes{next}", seal.length))
-        }
+        Content::Sealed(label, seal) => (label, format!("sealed at {} bytes", seal.length)),
     };
     let id = &label.id;
     format!(
@@ -272,6 +270,7 @@ fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
             let text = control.map_or("unknown".into(), |control| format!("{control:?}"));
             line(out, 1, format!("control: {len} bytes, checksum {checksum:08x}: {text}"));
         }
+        Extent::Marker(bytes) => LaneRecord::decode(bytes).iter().for_each(|record| put_marker(out, record)),
         Extent::Next(segment) => line(out, 1, format!("next: segment {}", segment.0)),
     });
 }
@@ -285,15 +284,11 @@ pub(super) fn put_state(out: &mut String, state: &Checkpoint) {
     field(out, "epoch", state.epoch.0);
     field(out, "duplicated", if state.has_duplicate { "yes" } else { "no" });
     field(out, "is a part", state.is_part);
-    field(out, "segments lost", state.lost);
     field(out, "restore in progress", state.restoring);
     let position = &state.position;
     field(out, "replay starts at", format!("segment {} byte {}", position.segment.0, position.offset));
     field(out, "next record", position.sequence);
     field(out, "previous link", format!("{:08x}", position.previous));
-    let replica_set: Vec<_> =
-        position.replica_set.iter().map(|replica_index| replica_index.to_string()).collect();
-    field(out, "log replicas", replica_set.join(", "));
     field(out, "birth", state.birth);
     field(out, "next segment", state.next_segment);
     field(out, "next volume", state.next_volume);
@@ -420,5 +415,32 @@ pub(super) fn put_delta(out: &mut String, state: &Checkpoint) {
             DeltaEvent::Control(control) => line(out, 1, format!("log: {control:?}")),
             DeltaEvent::Unknown => line(out, 1, "log: unknown control operation"),
         }
+    }
+}
+
+fn put_marker(out: &mut String, record: &LaneRecord) {
+    line(out, 1, format!("marker: epoch {} revision {}", record.version.epoch.0, record.version.revision));
+    if let Some(root) = record.root {
+        line(
+            out,
+            2,
+            format!("checkpoint {} in segment {} at byte {}", root.sequence, root.segment.0, root.offset),
+        );
+    }
+    for run in &record.runs {
+        let end = match run.end {
+            RunEnd::Open { floor, limit: None } => format!("open, floor {floor}"),
+            RunEnd::Open { floor, limit: Some(limit) } => format!("open, floor {floor}, limit {limit}"),
+            RunEnd::Ended { segment, length } => format!("to segment {} byte {length}", segment.0),
+        };
+        let replicas: Vec<_> = run.replicas.iter().collect();
+        line(
+            out,
+            2,
+            format!(
+                "run of epoch {} on replicas {replicas:?}: from segment {}, {end}",
+                run.epoch.0, run.first.0
+            ),
+        );
     }
 }

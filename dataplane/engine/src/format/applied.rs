@@ -1,7 +1,7 @@
 //! The applied operations and positions of a log, as checkpoints record them.
 
 use super::record::BlockChecksum;
-use crate::ids::{ReplicaSet, SegmentId};
+use crate::ids::SegmentId;
 
 /// The location of a stored block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -69,15 +69,13 @@ pub struct Position {
     pub sequence: u64,
     /// The link of the preceding record.
     pub previous: u32,
-    /// The stores with replicas of the segment.
-    pub replica_set: ReplicaSet,
 }
 
 impl Position {
-    /// Returns the start of a log whose first segment is on `replica_set`.
+    /// Returns the start of a log whose first segment is `segment`.
     #[must_use]
-    pub const fn origin(replica_set: ReplicaSet) -> Self {
-        Self { segment: SegmentId(1), offset: 0, sequence: 1, previous: 0, replica_set }
+    pub const fn origin(segment: SegmentId) -> Self {
+        Self { segment, offset: 0, sequence: 1, previous: 0 }
     }
 }
 

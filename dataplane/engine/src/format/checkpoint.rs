@@ -18,18 +18,17 @@ use super::stripe::StripeSource;
 use super::translation::{Target, Targets};
 use super::wire::{Reader, Writer};
 use crate::ids::{
-    Birth, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind, SegmentSecret, SnapshotNumber,
-    TAG_BYTES, Tag, TagKey, TagPurpose,
+    Birth, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret, SnapshotNumber, TAG_BYTES, Tag,
+    TagKey, TagPurpose,
 };
 
 /// Size of the header, which contains the checkpoint's length and ends with its tag, in bytes.
 pub const HEADER_BYTES: usize = TAG_AT + TAG_BYTES;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 14;
+const VERSION: u32 = 15;
 const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
-const LOST_AT: usize = 30;
 const LOCATION_AT: usize = 32;
 const MARK_AT: usize = 48;
 const TAG_AT: usize = MARK_AT + TAG_BYTES;
@@ -72,11 +71,8 @@ pub struct Checkpoint {
     pub is_part: bool,
     /// True if the volume and snapshot lists are stored in the parts.
     pub lists_in_parts: bool,
-    /// True if a duplicate of the record follows it; see `recovery::find_checkpoint`.
+    /// True if a duplicate of the record follows it; see `lane::loading::records`.
     pub has_duplicate: bool,
-    /// The number of needed segments that were already lost when the record was written, capped at
-    /// [`u16::MAX`].
-    pub lost: u16,
     /// The sequence number, which increases with each checkpoint.
     pub sequence: u64,
     /// The writer's epoch.
@@ -294,15 +290,11 @@ impl Checkpoint {
             | bit(!self.lineage.is_empty(), LINEAGE)
             | bit(self.lists_in_parts, LISTS_IN_PARTS);
         out.bytes(&MAGIC).u32(VERSION).u32(0).u64(self.sequence).u32(0);
-        out.u8(u8::from(self.has_duplicate)).u8(flags).bytes(&self.lost.to_le_bytes());
+        out.u8(u8::from(self.has_duplicate)).u8(flags).bytes(&[0; 2]);
         out.u64(self.lane.key.0).bytes(&self.lane.index.to_le_bytes()).u8(0).segment(self.segment);
         out.bytes(&mark(secret)).bytes(&[0; TAG_BYTES]).u64(self.epoch.0);
         let position = &self.position;
-        out.segment(position.segment)
-            .u32(position.offset)
-            .u64(position.sequence)
-            .u32(position.previous)
-            .u8(position.replica_set.0);
+        out.segment(position.segment).u32(position.offset).u64(position.sequence).u32(position.previous);
         out.u32(self.birth.0)
             .u64(self.next_segment)
             .u32(self.next_volume)
@@ -458,7 +450,6 @@ impl Checkpoint {
         record.has_duplicate = bytes[DUPLICATE_AT] == 1;
         record.restoring = bytes[FLAGS_AT] & RESTORING != 0;
         record.is_part = bytes[FLAGS_AT] & PART != 0;
-        record.lost = u16::from_le_bytes([bytes[LOST_AT], bytes[LOST_AT + 1]]);
         record.lists_in_parts = bytes[FLAGS_AT] & LISTS_IN_PARTS != 0;
         let len = fields.count(1)?;
         let (delta, rest) = fields.0.split_at(len);
@@ -483,7 +474,6 @@ impl Checkpoint {
             is_part: false,
             lists_in_parts: false,
             has_duplicate: false,
-            lost: 0,
             sequence,
             epoch: Epoch(fields.u64()?),
             position: Position {
@@ -491,7 +481,6 @@ impl Checkpoint {
                 offset: fields.u32()?,
                 sequence: fields.u64()?,
                 previous: fields.u32()?,
-                replica_set: ReplicaSet(fields.u8()?),
             },
             birth: Birth(fields.u32()?),
             next_segment: fields.u64()?,
@@ -666,16 +655,9 @@ pub(crate) mod tests {
             is_part: true,
             lists_in_parts: false,
             has_duplicate: true,
-            lost: 3,
             sequence: 4,
             epoch: Epoch(2),
-            position: Position {
-                segment: SegmentId(7),
-                offset: 4096,
-                sequence: 99,
-                previous: 1,
-                replica_set: ReplicaSet(1),
-            },
+            position: Position { segment: SegmentId(7), offset: 4096, sequence: 99, previous: 1 },
             birth: Birth(3),
             next_segment: 8,
             next_volume: 3,

@@ -8,6 +8,7 @@ pub mod compression;
 pub mod control;
 pub mod delta;
 pub mod extent_header;
+pub mod lane_record;
 pub mod lineage;
 pub mod map_entry;
 pub mod map_page;

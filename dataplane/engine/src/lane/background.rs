@@ -31,6 +31,9 @@ const OUT_OF_SPACE_BACKOFF: Duration = Duration::from_millis(10);
 /// An idle log keeps its segment while at least this many others are created.
 const LOG_AGE_MIN: u64 = 64;
 
+/// A checkpoint is due after more switches and takeovers than this, which each add a run to the lane record.
+const RUNS_PER_CHECKPOINT_MAX: usize = 16;
+
 /// Decides which background work is due, and runs it.
 pub(crate) struct Scheduler<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
@@ -146,6 +149,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         let logged_bytes = self.base.shared.logged_bytes.get();
         self.requests.is_any_pending()
             || logged_bytes >= self.budget.checkpoint_bytes()
+            || self.base.log().run_count() > RUNS_PER_CHECKPOINT_MAX
             || self.base.state().has_pending_deletions()
             || self.base.state().needs_recount()
             // A checkpoint may reveal garbage, so it is written even if no victim is known.
@@ -178,6 +182,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
 
     async fn round(&self, full: bool, space: bool) -> Result<(), LaneError> {
         assert!(!self.base.state().is_checkpoint_running(), "a round begins during a full checkpoint");
+        self.base.log().make_room_for_markers().await;
         let log_age = self.base.segments.next_number() - self.base.log().segment().0;
         let is_log_old = log_age > self.base.config.recent_segments.max(LOG_AGE_MIN);
         // On a full store, failed creations age the log, and reclaiming its rolled segments would pass for progress.

@@ -6,7 +6,7 @@ use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
 use super::op::{LogError, Op, Sink, runs};
-use super::state::{InFlight, Item, Proof, Spare, State};
+use super::state::{InFlight, Proof, Queued, Spare, State};
 use super::writer::{Completion, Shared};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
@@ -63,18 +63,19 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let position = Position { offset: record.end, sequence, previous, ..state.applied };
             state.applied = position;
             // The seal that follows a *next* record covers all earlier records.
-            let needs_proof = record.next.is_none() && !record.ops.is_empty();
-            state.proof =
-                if needs_proof { Proof::Missing { since: self.env.now() } } else { Proof::Complete };
+            match record.marker.take() {
+                Some(marker) => state.record = *marker,
+                None if record.next.is_some() || record.ops.is_empty() => state.proof = Proof::Complete,
+                None => state.proof = Proof::Missing { since: self.env.now() },
+            }
             if let Some(next) = record.next {
-                let replica_set = self.segments.replica_set(next);
-                state.applied = Position { segment: next, offset: 0, replica_set, ..position };
+                state.applied = Position { segment: next, offset: 0, ..position };
                 state.unsealed += 1;
             }
             drop(state);
             if let Some(next) = record.next {
                 self.sink.segment_opened(next);
-                self.seal_in_background(record.segment, Seal { length: record.end, next: Some(next) });
+                self.seal_in_background(record.segment, record.end);
             }
             self.complete_all(&mut record.ops, &Ok(()));
             self.state.borrow_mut().batches.push(record.ops);
@@ -100,25 +101,20 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Reports each operation of `record` to the sink.
     fn notify_sink(&self, record: &InFlight) {
         if record.ops.len() > 1 {
-            let ops = record.ops.iter().filter_map(|queued| match &queued.item {
-                Item::Op(op) => Some(op),
-                Item::Roll => None,
-            });
-            ops.for_each(|op| self.sink.prefetch(op));
+            record.ops.iter().filter_map(Queued::op).for_each(|op| self.sink.prefetch(op));
         }
         let mut at = record.payload_at;
-        for queued in &record.ops {
-            let Item::Op(op) = &queued.item else { continue };
+        for op in record.ops.iter().filter_map(Queued::op) {
             let report = |op: Applied<'_>| self.sink.applied(&AppliedOp { sequence: record.sequence, op });
             at += each_applied(op, record.segment, at, report) as u32;
         }
     }
 
-    /// Seals a finished segment in the background.
-    pub fn seal_in_background(self: &Rc<Self>, segment: SegmentId, seal: Seal) {
-        self.assert_may_seal(segment, seal);
+    /// Seals a finished segment at `length` bytes, in the background.
+    pub fn seal_in_background(self: &Rc<Self>, segment: SegmentId, length: u32) {
+        self.assert_may_seal(segment);
         let shared = Rc::clone(self);
-        self.env.spawn(async move { shared.seal(segment, seal).await });
+        self.env.spawn(async move { shared.seal(segment, Seal { length }).await });
     }
 
     /// Seals the replicas of `segment` and returns the failures, or `None` if the log has ended. Retries
@@ -175,9 +171,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     async fn seal(self: &Rc<Self>, segment: SegmentId, seal: Seal) {
         let replica_set = self.segments.replica_set(segment);
         let Some(mut failures) = self.seal_replicas(segment, seal).await else { return };
-        if failures.len() == replica_set.len() {
+        if failures.len() == replica_set.len()
+            && let Some(failed) = failures.pop()
+        {
             // No replica could be sealed. Keep them: they hold the only copies and may still be readable.
-            return failures.pop().map_or((), |failed| self.fail(failed.into()));
+            return self.fail(failed.into());
         }
         let old = self.segments.replicas(segment);
         for failed in failures {
@@ -214,7 +212,12 @@ fn take_seal_waiters<K>(state: &mut State<K>) -> WaitList {
 
 /// Calls `report` for `op`, whose payload starts at byte `at` of `segment`. Data with holes yields one call
 /// per run of blocks. Returns the stored payload length in bytes.
-fn each_applied(op: &Op, segment: SegmentId, at: u32, mut report: impl FnMut(Applied<'_>)) -> usize {
+pub(super) fn each_applied(
+    op: &Op,
+    segment: SegmentId,
+    at: u32,
+    mut report: impl FnMut(Applied<'_>),
+) -> usize {
     let data_bytes = match op {
         Op::Data { volume, first, checksums, .. } => {
             let (volume, mut end) = (*volume, at as usize);

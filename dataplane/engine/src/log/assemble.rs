@@ -15,7 +15,6 @@ use crate::encryption::LaneCipher;
 use crate::ids::{GRANULE_BYTES, SegmentId};
 
 use super::op::Op;
-use super::state::{Item, Queued};
 
 /// Maximum size of a buffer that data is copied into, in bytes.
 const COPY_BYTES_MAX: usize = 256 << 10;
@@ -70,20 +69,19 @@ impl Assembler {
 
     /// Returns the buffers of the record with `header` and the payloads of `ops`. Each is a multiple of the
     /// alignment. They are valid only at byte `offset` of `segment`.
-    pub fn assemble(
+    pub fn assemble<'a>(
         &mut self,
         segment: SegmentId,
         offset: u32,
         header: &[u8],
-        ops: &[Queued],
+        ops: impl Iterator<Item = &'a Op> + Clone,
     ) -> RecordBuffers {
         (self.segment, self.offset) = (segment, offset);
-        self.plan(header.len(), ops);
+        self.plan(header.len(), ops.clone());
         self.run_left = self.runs.pop().expect("the header has a run");
         self.copy(header);
         self.pad(self.align);
-        for (at, queued) in ops.iter().enumerate() {
-            let Item::Op(op) = &queued.item else { continue };
+        for (at, op) in ops.enumerate() {
             if let Op::Data { payload, .. } = op {
                 self.push(payload, self.zero_copy_bytes[at]);
             }
@@ -97,27 +95,25 @@ impl Assembler {
         std::mem::take(&mut self.buffers)
     }
 
-    fn plan(&mut self, header: usize, ops: &[Queued]) {
+    fn plan<'a>(&mut self, header: usize, ops: impl Iterator<Item = &'a Op>) {
         self.zero_copy_bytes.clear();
         self.runs.clear();
         let mut run = header.next_multiple_of(self.align);
         let mut at = 0;
-        for queued in ops {
+        for op in ops {
             let mut zero_copy_bytes = 0;
-            if let Item::Op(op) = &queued.item {
-                if let Op::Data { payload, .. } = op {
-                    let aligned = at % self.align == 0 && payload.is_aligned(self.align);
-                    if aligned && payload.len() >= self.zero_copy_bytes_min.max(self.align) {
-                        zero_copy_bytes = payload.len() - payload.len() % self.align;
-                        self.runs.push(run);
-                        run = 0;
-                    }
-                    run += payload.len() - zero_copy_bytes;
-                    at += payload.len();
+            if let Op::Data { payload, .. } = op {
+                let aligned = at % self.align == 0 && payload.is_aligned(self.align);
+                if aligned && payload.len() >= self.zero_copy_bytes_min.max(self.align) {
+                    zero_copy_bytes = payload.len() - payload.len() % self.align;
+                    self.runs.push(run);
+                    run = 0;
                 }
-                run += op.control_bytes();
-                at += op.control_bytes();
+                run += payload.len() - zero_copy_bytes;
+                at += payload.len();
             }
+            run += op.control_bytes();
+            at += op.control_bytes();
             self.zero_copy_bytes.push(zero_copy_bytes);
         }
         self.runs.push(run.next_multiple_of(self.align));

@@ -82,7 +82,7 @@ ashlar_env::planted_bugs! {
         acknowledge_unordered,
         /// The log continues on fewer replicas than its minimum.
         continue_below_minimum,
-        /// A replica is dropped without a commit by the coordinator.
+        /// A switch is not committed.
         drop_uncommitted,
         /// Operations fail although a recovery may still replay their records, and their blocks stay readable.
         fail_uncommitted,
@@ -94,8 +94,10 @@ ashlar_env::planted_bugs! {
         skip_fence,
         /// A new owner lists a store's chunks before it fences the store.
         list_before_fence,
-        /// Recovery excludes absent replicas from a segment even if too few remain, and copies nothing.
-        exclude_below_minimum,
+        /// A takeover drops the tail instead of writing it to its new run.
+        drop_tail,
+        /// A takeover ends the old run after the tail, although an absent replica may lack that.
+        keep_tail_in_place,
         /// The assertions that the other bugs trip are skipped, so that a test can show that its own checks find them.
         skip_assertions,
     }

@@ -1,4 +1,4 @@
-//! The coordinator, which durably records the decisions that invalidate a replica.
+//! The coordinator, which issues epochs and durably stores the record of each lane.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,34 +13,9 @@ use ashlar_env::units::VolumeId;
 use super::Planted;
 use crate::chunks::StoreError;
 use crate::encryption::XtsKey;
+use crate::format::lane_record::LaneRecord;
 use crate::ids::{Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SnapshotNumber};
 use crate::segment::{FenceBug, Fencing, Sites};
-
-/// A decision on where a segment ends, which of its replicas are valid, and where the log continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Decision {
-    /// The lane.
-    pub lane: LaneId,
-    /// The writer's epoch.
-    pub epoch: Epoch,
-    /// The segment that ends.
-    pub segment: SegmentId,
-    /// The segment's final length, in bytes.
-    pub length: u32,
-    /// The replicas that are no longer valid, because they may lack acknowledged records.
-    pub without: ReplicaSet,
-    /// The segment in which the log continues.
-    pub next: SegmentId,
-    /// The replicas of the next segment. If there are none, the log ends here until another decision continues it.
-    pub next_replica_set: ReplicaSet,
-}
-
-impl Decision {
-    /// Returns true if the log ends here until another decision continues it.
-    pub(super) const fn is_provisional(&self) -> bool {
-        self.next_replica_set.is_empty()
-    }
-}
 
 /// The answer of the coordinator to a lane that has fewer stores than its minimum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,10 +30,10 @@ pub enum Remedy {
     Nothing,
 }
 
-/// Why the decisions and the checkpoint that a coordinator has for a lane cannot be relied on.
+/// Why the record that a coordinator has for a lane cannot be relied on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
-    /// It may have lost later ones.
+    /// It may have lost later records.
     Outdated {
         /// The number of replicas that have every acknowledged write.
         min_replicas: usize,
@@ -108,9 +83,7 @@ pub enum Conversion {
 /// The future of a request to a [`Coordinator`].
 pub type Commit<T> = Pin<Box<dyn Future<Output = Result<T, CommitError>>>>;
 
-/// A durable register of decisions, one for each segment that ended with a failure. The last decision for a
-/// segment is authoritative, except that an end without a successor never replaces another decision of the same epoch:
-/// a repeated request may arrive after the log has continued.
+/// A durable register with one [`LaneRecord`] per lane.
 ///
 /// Once an epoch has been issued or has committed, commits of older epochs are refused, and no earlier commit
 /// becomes visible later. Otherwise a writer that was superseded during its recovery could refer to a segment
@@ -132,29 +105,22 @@ pub trait Coordinator: 'static {
     /// Returns the highest epoch of `lane` that is known to have been issued or to have committed.
     fn newest_epoch(&self, lane: LaneId) -> Option<Epoch>;
 
-    /// Commits `decision`. Completes when the commit is durable.
+    /// Durably replaces the record of `lane`, unless that has the same or a higher version already. A request that is
+    /// repeated or overtaken within its epoch thus succeeds, and changes nothing.
     ///
     /// # Errors
-    /// [`CommitError`]; the decision may have been committed nevertheless.
-    fn commit_seal(&self, decision: Decision) -> Commit<()>;
+    /// [`CommitError`]; the record may have been committed nevertheless.
+    fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit<()>;
 
-    /// Returns the committed decision for `segment`. Recovery calls this after obtaining its epoch, when no
-    /// older writer can commit.
-    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision>;
+    /// Returns the committed record of `lane`. A takeover calls this after obtaining its epoch, when no older writer
+    /// can commit.
+    fn record(&self, lane: LaneId) -> Option<LaneRecord>;
 
     /// Returns false if `conversion` must leave the remaining space to hosts. A lane cannot tell by itself, because it does
     /// not see the garbage of other lanes.
     fn has_space_for(&self, _lane: LaneId, _conversion: Conversion) -> Pin<Box<dyn Future<Output = bool>>> {
         Box::pin(ready(true))
     }
-
-    /// Commits that a lane's checkpoints numbered below `sequence` are invalid on every device, because the
-    /// data they refer to may now be deleted. Recovery never starts before `segment` again, so decisions for
-    /// earlier segments may be dropped. Completes when the commit is durable.
-    ///
-    /// # Errors
-    /// [`CommitError`]; the checkpoint may have been committed nevertheless.
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()>;
 
     /// Commits that a previously unwritten lane now has data, so that it is not mistaken for an empty one
     /// while its devices are missing. Completes when the commit is durable.
@@ -166,10 +132,6 @@ pub trait Coordinator: 'static {
         Box::pin(ready(Ok(())))
     }
 
-    /// Returns the last value committed by `commit_checkpoint` for `lane`, if any. Its epoch is that of the
-    /// last committed checkpoint or decision; issuing an epoch does not change it.
-    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin>;
-
     /// Returns the volumes and snapshots without which `lane` must not be opened. The creation of each was
     /// acknowledged by the lane, and its deletion has not been requested.
     fn required_objects(&self, lane: LaneId) -> Objects {
@@ -177,25 +139,20 @@ pub trait Coordinator: 'static {
         Objects::default()
     }
 
-    /// Returns why the commits for `lane` must be derived from its stores, if they must.
+    /// Returns why the record of `lane` must be taken from its stores, if it must.
     fn doubt(&self, lane: LaneId) -> Option<Doubt> {
         let _ = lane;
         None
     }
 
-    /// Resolves a [`Doubt`]: atomically replaces the checkpoint and all decisions of `lane` by `derived`, unless that is
-    /// `None`. Completes when the commit is durable.
+    /// Durably ends the [`Doubt`] about `lane`. The writer with `epoch` has committed a record, or has found that the lane
+    /// was never written.
     ///
     /// # Errors
     /// [`CommitError`]; the change may have been committed nevertheless.
-    fn commit_derived(
-        &self,
-        lane: LaneId,
-        epoch: Epoch,
-        derived: Option<(CheckpointMin, Vec<Decision>)>,
-    ) -> Commit<()> {
-        let _ = (lane, epoch, derived);
-        Box::pin(ready(Err(CommitError("this coordinator has no doubts".to_owned()))))
+    fn end_doubt(&self, lane: LaneId, epoch: Epoch) -> Commit<()> {
+        let _ = (lane, epoch);
+        Box::pin(ready(Ok(())))
     }
 
     /// Commits that the `unseen` stores must be compared with `cut` before their chunks change; see
@@ -262,19 +219,6 @@ pub fn fencing(coordinator: &Rc<dyn Coordinator>, lane: LaneId, epoch: Epoch, pl
     Fencing::new(epoch, Box::new(reserve), bug, planted.skip_assertions())
 }
 
-/// The oldest valid checkpoint of a lane.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CheckpointMin {
-    /// The lane.
-    pub lane: LaneId,
-    /// The writer's epoch. The next writer must use a higher one.
-    pub epoch: Epoch,
-    /// The checkpoint's number.
-    pub sequence: u64,
-    /// The log segment at which recovery from this checkpoint starts.
-    pub segment: SegmentId,
-}
-
 /// Size of the ranges that [`LocalCoordinator`] reserves. Small, so that tests often need another.
 const RESERVED_SEGMENTS: u64 = 16;
 
@@ -288,8 +232,7 @@ struct Issued {
 /// An in-memory coordinator for tests and offline tools. It issues an epoch to every caller. Clones share state.
 #[derive(Clone, Default)]
 pub struct LocalCoordinator {
-    decisions: Rc<RefCell<Vec<Decision>>>,
-    checkpoints: Rc<RefCell<BTreeMap<LaneId, CheckpointMin>>>,
+    records: Rc<RefCell<BTreeMap<LaneId, LaneRecord>>>,
     epochs: Rc<RefCell<BTreeMap<LaneId, Epoch>>>,
     keys: Rc<RefCell<BTreeMap<LaneKey, XtsKey>>>,
     issued: Rc<RefCell<BTreeMap<LaneId, Issued>>>,
@@ -298,17 +241,12 @@ pub struct LocalCoordinator {
 }
 
 impl LocalCoordinator {
-    /// Creates a coordinator preloaded with the commits of another one.
+    /// Creates a coordinator with the `records` of another one.
     #[must_use]
-    pub fn with_commits(decisions: Vec<Decision>, checkpoints: Vec<CheckpointMin>) -> Self {
+    pub fn with_records(records: BTreeMap<LaneId, LaneRecord>) -> Self {
         let known = Self::default();
-        let epochs = decisions
-            .iter()
-            .map(|it| (it.lane, it.epoch))
-            .chain(checkpoints.iter().map(|it| (it.lane, it.epoch)));
-        epochs.for_each(|(lane, epoch)| known.advance_epoch(lane, epoch));
-        *known.decisions.borrow_mut() = decisions;
-        *known.checkpoints.borrow_mut() = checkpoints.into_iter().map(|known| (known.lane, known)).collect();
+        records.iter().for_each(|(lane, record)| known.advance_epoch(*lane, record.version.epoch));
+        known.records.replace(records);
         known
     }
 
@@ -337,7 +275,7 @@ impl LocalCoordinator {
         self.keys.replace(keys);
     }
 
-    /// Has the next recovery of `lane` derive the commits from the stores.
+    /// Has the next recovery of `lane` take its record from the stores.
     pub fn set_doubt(&self, lane: LaneId, doubt: Doubt) {
         self.doubts.borrow_mut().insert(lane, doubt);
     }
@@ -347,10 +285,10 @@ impl LocalCoordinator {
         self.required.borrow_mut().insert(lane, objects);
     }
 
-    /// Returns all decisions, in commit order.
+    /// Returns the records of all lanes.
     #[must_use]
-    pub fn decisions(&self) -> Vec<Decision> {
-        self.decisions.borrow().clone()
+    pub fn records(&self) -> BTreeMap<LaneId, LaneRecord> {
+        self.records.borrow().clone()
     }
 }
 
@@ -377,36 +315,16 @@ impl Coordinator for LocalCoordinator {
         self.epochs.borrow().get(&lane).copied().max(issued.map(|issued| Epoch(issued.epoch)))
     }
 
-    fn commit_seal(&self, decision: Decision) -> Commit<()> {
-        let admitted = self.admit(decision.lane, decision.epoch);
-        let known = self.decision(decision.lane, decision.segment);
-        let is_late = decision.is_provisional() && known.is_some_and(|known| known.epoch == decision.epoch);
-        if admitted.is_ok() && !is_late {
-            self.decisions.borrow_mut().push(decision);
+    fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit<()> {
+        let admitted = self.admit(lane, record.version.epoch);
+        if admitted.is_ok() && self.record(lane).is_none_or(|known| known.version < record.version) {
+            self.records.borrow_mut().insert(lane, record);
         }
         Box::pin(ready(admitted))
     }
 
-    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
-        let decisions = self.decisions.borrow();
-        decisions.iter().rev().find(|d| d.lane == lane && d.segment == segment).copied()
-    }
-
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
-        if let Err(error) = self.admit(checkpoint.lane, checkpoint.epoch) {
-            return Box::pin(ready(Err(error)));
-        }
-        self.checkpoints.borrow_mut().insert(checkpoint.lane, checkpoint);
-        let is_needed =
-            |decision: &Decision| decision.lane != checkpoint.lane || decision.segment >= checkpoint.segment;
-        self.decisions.borrow_mut().retain(is_needed);
-        Box::pin(ready(Ok(())))
-    }
-
-    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
-        let known = self.checkpoints.borrow().get(&lane).copied()?;
-        let current = self.epochs.borrow().get(&lane).copied();
-        Some(CheckpointMin { epoch: current.unwrap_or(known.epoch), ..known })
+    fn record(&self, lane: LaneId) -> Option<LaneRecord> {
+        self.records.borrow().get(&lane).cloned()
     }
 
     fn required_objects(&self, lane: LaneId) -> Objects {
@@ -417,22 +335,8 @@ impl Coordinator for LocalCoordinator {
         self.doubts.borrow().get(&lane).copied()
     }
 
-    fn commit_derived(
-        &self,
-        lane: LaneId,
-        epoch: Epoch,
-        derived: Option<(CheckpointMin, Vec<Decision>)>,
-    ) -> Commit<()> {
-        let admitted = self.admit(lane, epoch);
-        if admitted.is_ok()
-            && self.doubts.borrow_mut().remove(&lane).is_some()
-            && let Some((checkpoint, decisions)) = derived
-        {
-            self.checkpoints.borrow_mut().insert(lane, checkpoint);
-            self.decisions.borrow_mut().retain(|decision| decision.lane != lane);
-            self.decisions.borrow_mut().extend(decisions);
-        }
-        Box::pin(ready(admitted))
+    fn end_doubt(&self, lane: LaneId, epoch: Epoch) -> Commit<()> {
+        Box::pin(ready(self.admit(lane, epoch).inspect(|()| _ = self.doubts.borrow_mut().remove(&lane))))
     }
 
     fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {

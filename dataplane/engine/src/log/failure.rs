@@ -14,12 +14,11 @@ use std::rc::Rc;
 
 use ashlar_env::Env;
 
-use super::coordinator::Decision;
 use super::op::{LogError, Sink};
-use super::state::Item;
+use super::state::Queued;
 use super::writer::Shared;
 use crate::chunks::{Chunks, StoreError};
-use crate::ids::ReplicaSet;
+use crate::format::lane_record::LaneRecord;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Latches `error`, which fails all queued, in-flight and future operations. Those in doubt may fail only after a
@@ -36,8 +35,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let error = state.failed.get_or_insert(error).clone();
         state.withdraw_in_flight();
         let needs_end = !state.in_doubt.is_empty() && !self.config.planted.fail_uncommitted();
-        // A decision that is being committed may include the records in doubt, and could overrule an earlier end.
-        let may_commit = needs_end && is_store_error && is_first && !state.is_committing;
+        // A switch in progress has the operations in doubt in its new run.
+        let may_commit = needs_end && is_store_error && is_first && !state.is_switching;
         // A further store error does not cut short the commit that the first one has started.
         let is_left_to_commit = is_store_error && !is_first;
         let queue = std::mem::take(&mut state.queue);
@@ -46,7 +45,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         if may_commit {
             let shared = Rc::clone(self);
             self.env.spawn(async move {
-                let is_ended = shared.commit_decision(shared.provisional_end()).await.is_ok();
+                let is_ended = shared.commit(shared.ended_record()).await.is_ok();
                 shared.fail_in_doubt(is_ended);
             });
         } else if !is_left_to_commit {
@@ -65,44 +64,33 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let mut in_doubt = std::mem::take(&mut state.in_doubt);
         drop(state);
         if !is_ended && !self.config.planted.fail_uncommitted() {
-            for queued in &in_doubt {
-                if let Item::Op(op) = &queued.item {
-                    self.sink.in_doubt(op);
-                }
-            }
+            in_doubt.iter().filter_map(Queued::op).for_each(|op| self.sink.in_doubt(op));
         }
         self.complete_all(&mut in_doubt, &Err(error));
     }
 
-    /// Fails all operations of a log that waits for stores with [`LogError::TooFewReplicas`]. The log stays usable,
+    /// Fails all operations of a log that waits for stores with `error`. The log stays usable,
     /// unless the coordinator does not commit.
-    pub async fn reject_waiting(self: &Rc<Self>) {
+    pub async fn reject_waiting(self: &Rc<Self>, error: LogError) {
         if !self.state.borrow().in_doubt.is_empty() {
-            let end = self.provisional_end();
-            if !self.config.planted.fail_uncommitted() && !self.commit(&[end]).await {
+            if !self.config.planted.fail_uncommitted() && !self.commit_end(self.ended_record()).await {
                 return;
             }
-            self.assert_end_is_committed(end.next);
+            self.assert_end_is_committed();
         }
         let mut state = self.state.borrow_mut();
         state.requeue_in_doubt();
         let queue = std::mem::take(&mut state.queue);
         drop(state);
-        self.complete_all(&mut queue.into(), &Err(LogError::TooFewReplicas));
+        self.complete_all(&mut queue.into(), &Err(error));
     }
 
-    /// Returns the decision that the log ends after its last applied record, until another decision continues it there.
-    /// Every replica has that record, so none is excluded.
-    pub fn provisional_end(&self) -> Decision {
-        let ended = self.state.borrow().applied;
-        Decision {
-            lane: self.segments.lane(),
-            epoch: self.epoch,
-            segment: ended.segment,
-            length: ended.offset,
-            without: ReplicaSet::EMPTY,
-            next: ended.segment,
-            next_replica_set: ReplicaSet::EMPTY,
-        }
+    /// Returns the lane record in which the log ends after its last applied record, without a further run.
+    ///
+    /// Only the writer of a run may end it like that. The tail that a takeover finds can have acknowledged records.
+    fn ended_record(&self) -> LaneRecord {
+        let state = self.state.borrow();
+        assert_eq!(state.record.last_run().epoch, self.epoch, "the run of another owner loses its tail");
+        state.record.ending_at(self.segments.next_version(), state.applied)
     }
 }

@@ -1,4 +1,4 @@
-//! The conditions under which the log may acknowledge a record, commit a decision, and leave or seal a segment.
+//! The conditions under which the log may acknowledge a record, switch to a new run, and seal a segment.
 //!
 //! They hold whatever devices, peers and the coordinator do, so a violation is a bug. The node then stops before a host
 //! can rely on a write that a recovery would not find. The assertions use what the stores and the coordinator have
@@ -6,12 +6,13 @@
 
 use ashlar_env::Env;
 
-use super::coordinator::Decision;
 use super::op::Sink;
 use super::state::InFlight;
+use super::switch::NewRun;
 use super::writer::Shared;
-use crate::chunks::{Chunks, Seal};
-use crate::ids::{ReplicaSet, SegmentId};
+use crate::chunks::Chunks;
+use crate::format::lane_record::{LaneRecord, RunEnd};
+use crate::ids::SegmentId;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Asserts that every recovery will find `record`, directly after the last acknowledged one.
@@ -29,9 +30,13 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             "record {} is acknowledged out of sequence, at {applied:?}",
             record.sequence
         );
-        // A recovery may read any one replica that no commit has excluded.
-        let decision = state.committed.iter().rfind(|decision| decision.segment == record.segment);
-        let valid = applied.replica_set.without(decision.map_or(ReplicaSet::EMPTY, |it| it.without));
+        // A takeover may read any one replica of the open run.
+        let run = state.record.last_run();
+        assert!(
+            run.epoch == self.epoch && matches!(run.end, RunEnd::Open { limit: None, .. }),
+            "a record is acknowledged in {run:?}"
+        );
+        let valid = run.replicas;
         assert!(
             valid.without(record.durable).is_empty(),
             "a record is acknowledged before all valid replicas have it: {:?} of {valid:?}",
@@ -45,55 +50,53 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.segments.assert_fenced(self.epoch, valid);
     }
 
-    /// Asserts that `decision` cuts off no acknowledged record, and leaves the log on enough replicas.
-    pub fn assert_may_commit(&self, decision: &Decision) {
+    /// Asserts that `run` follows the old runs, and is on enough replicas.
+    pub fn assert_may_start(&self, run: &NewRun<C::Chunk>) {
         if self.config.planted.skip_assertions() {
             return;
         }
-        let state = self.state.borrow();
-        let applied = state.applied;
+        let replicas = run.record.last_run().replicas;
+        assert!(run.record.is_valid(), "{:?} continues the log in an older segment", run.record);
         assert!(
-            (decision.segment, decision.length) >= (applied.segment, applied.offset),
-            "{decision:?} ends the log before {applied:?}"
+            replicas.len() >= run.min_replicas,
+            "a switch continues the log below the minimum of {} replicas: {replicas:?}",
+            run.min_replicas
         );
-        self.segments.assert_fenced(decision.epoch, decision.next_replica_set);
-        if decision.is_provisional() {
-            assert!(
-                decision.without.is_empty(),
-                "{decision:?} excludes a replica without continuing the log"
-            );
-            return;
-        }
-        assert!(decision.next > decision.segment, "{decision:?} continues the log in an older segment");
+        self.segments.assert_fenced(self.epoch, replicas);
+    }
+
+    /// Asserts that `record` ends a run directly after the last acknowledged record.
+    pub fn assert_ends_before_tail(&self, record: &LaneRecord) {
         assert!(
-            decision.next_replica_set.len() >= state.min_replicas,
-            "{decision:?} continues the log below the minimum of {} replicas",
-            state.min_replicas
+            self.ends_before_tail(record),
+            "{record:?} does not end the log at its last acknowledged record"
         );
     }
 
-    /// Asserts that a commit has ended the log after its last applied record, and names `next` as the successor. A
-    /// provisional end names its own segment.
-    pub fn assert_end_is_committed(&self, next: SegmentId) {
-        if self.config.planted.skip_assertions() {
-            return;
-        }
-        let state = self.state.borrow();
-        let end = (state.applied.segment, state.applied.offset, next);
-        let committed = state.committed.last().map(|it| (it.segment, it.length, it.next));
-        assert_eq!(committed, Some(end), "the log relies on an end that is not committed");
+    /// Asserts that a commit has ended a run directly after the last acknowledged record.
+    pub fn assert_end_is_committed(&self) {
+        assert!(
+            self.ends_before_tail(&self.state.borrow().record),
+            "the log relies on an end that is not committed"
+        );
     }
 
-    /// Asserts that all records of `segment` are applied, and that the log continues where `seal` says.
-    pub fn assert_may_seal(&self, segment: SegmentId, seal: Seal) {
+    fn ends_before_tail(&self, record: &LaneRecord) -> bool {
+        let applied = self.state.borrow().applied;
+        let end = RunEnd::Ended { segment: applied.segment, length: applied.offset };
+        record.runs.iter().any(|run| run.end == end) || self.config.planted.skip_assertions()
+    }
+
+    /// Asserts that all records of `segment` are acknowledged. A takeover concludes that from a seal.
+    pub fn assert_may_seal(&self, segment: SegmentId) {
         if self.config.planted.skip_assertions() {
             return;
         }
         let state = self.state.borrow();
-        let applied = state.applied;
         assert!(
-            segment < applied.segment && seal.next == Some(applied.segment) && applied.offset == 0,
-            "{segment:?} gets {seal:?} while the log is at {applied:?}"
+            segment < state.applied.segment,
+            "{segment:?} is sealed while the log is at {:?}",
+            state.applied
         );
         assert!(
             state.in_flight.iter().all(|record| record.segment != segment),

@@ -23,18 +23,11 @@
 //!
 //! # When a replica fails
 //!
-//! If an append fails or times out, the log drops that replica. It stops sending and waits for the appends in
-//! flight on the other replicas. For each affected segment, the [`Coordinator`] then commits where it ends,
-//! which replicas are excluded, and where the log continues. Only then are the records in flight
-//! acknowledged, and the log continues in a new segment on the remaining replicas. The records need not be
-//! resent, because they are durable on all valid replicas.
+//! A *run* is a stretch of the log on fixed replicas, and the [`Coordinator`] lists the runs in the lane record. If an
+//! append fails or times out, or a replica returns ([`Log::add_replicas`]), the log *switches* to a new run (`switch.rs`).
 //!
-//! If fewer than [`LogConfig::min_replicas`] remain, the log instead waits until enough stores are available,
-//! and sends the records in flight again (`reconfigure.rs`). An operation that fails instead does not take effect
-//! later (`failure.rs`).
-//!
-//! Replicas are added back in the same way ([`Log::add_replicas`]): a new segment is created on more stores,
-//! and nothing in it is acknowledged until the coordinator has committed that the log continues there.
+//! While fewer than [`LogConfig::min_replicas`] stores work, the switch waits (`reconfigure.rs`). An operation that fails
+//! meanwhile does not take effect later (`failure.rs`).
 //!
 //! # When the pool is full
 //!
@@ -58,16 +51,17 @@ pub mod recover;
 mod send;
 mod slow_replica;
 mod state;
+mod switch;
 mod writer;
 
 pub use crate::chunks::Inventory;
 pub use crate::format::applied::Event;
 pub use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
+pub use crate::format::lane_record::{LaneRecord, Root, Run, RunEnd, Version};
 pub use crate::format::record::BlockChecksum;
 pub use config::{LogConfig, Planted};
 pub use coordinator::{
-    CheckpointMin, Commit, CommitError, Conversion, Coordinator, Cut, Decision, Doubt, LocalCoordinator,
-    Objects, Remedy, fencing,
+    Commit, CommitError, Conversion, Coordinator, Cut, Doubt, LocalCoordinator, Objects, Remedy, fencing,
 };
 pub use op::{LogError, Op, Sink};
 pub use recover::{RecoverError, Recovered, recover};

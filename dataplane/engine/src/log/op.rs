@@ -13,7 +13,7 @@ use crate::format::applied::AppliedOp;
 use crate::format::record::{BlockChecksum, DATA_BLOCKS_MAX, PAYLOAD_BYTES_MAX, is_range, stored_bytes};
 
 /// An operation to be logged.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Op {
     /// Blocks with data, from `first` on.
     Data {
@@ -154,7 +154,7 @@ pub enum LogError {
          with a path error until the group has been reopened"
     )]
     Failed(ReplicaError),
-    /// The coordinator did not commit the exclusion of a replica.
+    /// The coordinator did not commit a lane record.
     #[error(
         "the log no longer accepts writes: {0}; reads continue, but the blocks of the failed writes can answer \
          with a path error until the group has been reopened"

@@ -7,7 +7,8 @@ use std::task::Poll;
 use ashlar_env::Env;
 
 use super::op::Sink;
-use super::state::{OpenSegment, Spare};
+use super::send::MARKER_SHARE_DIVISOR;
+use super::state::{Item, OpenSegment, Spare};
 use super::writer::{Log, Shared};
 use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
@@ -50,11 +51,9 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         let is_next = segment > state.current.segment;
         if state.failed.is_some() || state.closed || !is_wider || !is_next {
             drop(state);
-            shared.discard_spare(Spare::Ready(created));
+            shared.discard(segment);
             return false;
         }
-        // The returning replicas have just responded, so they are no longer broken.
-        state.broken = state.broken.without(replica_set.without(state.current.replica_set()));
         state.wider = Some(created);
         drop(state);
         shared.wake();
@@ -65,6 +64,22 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// towards the log's share of the reserve.
     pub(crate) fn set_replay_start(&self, segment: SegmentId) {
         self.shared().state.borrow_mut().from_reserve.retain(|id| *id >= segment);
+    }
+
+    /// Continues in a segment from the reserve, if the pool is full and markers have used half of their share of the current
+    /// one. This must precede a compaction: once that has taken the last slots, a marker without room could not free them.
+    pub(crate) async fn make_room_for_markers(&self) {
+        let shared = self.shared();
+        let end_max = shared.limit - shared.limit / MARKER_SHARE_DIVISOR / 2;
+        if shared.state.borrow().full && shared.state.borrow().current.end > end_max {
+            // If the reserve is empty too, the rest of the share may suffice.
+            let _ = self.roll().await;
+        }
+    }
+
+    /// Returns the number of runs since the last checkpoint.
+    pub(crate) fn run_count(&self) -> usize {
+        self.shared().state.borrow().record.runs.len()
     }
 
     /// Returns the segment that is being written.
@@ -81,12 +96,18 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 
     /// Returns the stores of the current segment that have not failed or timed out.
     pub(crate) fn healthy_replicas(&self) -> ReplicaSet {
-        self.shared().state.borrow().healthy()
+        let state = self.shared().state.borrow();
+        // A takeover that has postponed its switch has tried no store yet.
+        if state.record.last_run().epoch == self.shared().epoch {
+            state.healthy()
+        } else {
+            self.shared().segments.visible()
+        }
     }
 
-    /// Returns true if an operation waits to be sent, or to be sent again.
+    /// Returns true if an operation waits to be sent, or to be sent again. No host waits for a marker.
     pub(crate) fn has_queued_operations(&self) -> bool {
-        self.shared().state.borrow().waiting().next().is_some()
+        self.shared().state.borrow().waiting().any(|queued| !matches!(queued.item, Item::Marker(_)))
     }
 }
 
@@ -104,7 +125,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     fn start_preallocation(self: &Rc<Self>, reserved: bool) {
         let mut state = self.state.borrow_mut();
-        if state.failed.is_some() || !matches!(state.spare, Spare::Missing) {
+        if state.failed.is_some() || state.must_switch || !matches!(state.spare, Spare::Missing) {
             return;
         }
         state.preallocations += 1;
@@ -152,7 +173,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Replaces the preallocated segment. The log has not written to it, so nothing is lost.
     pub fn replace_spare(self: &Rc<Self>) {
         let spare = std::mem::replace(&mut self.state.borrow_mut().spare, Spare::Missing);
-        self.discard_spare(spare);
+        spare.ready().inspect(|unused| self.discard(unused.segment));
         self.preallocate();
     }
 
@@ -167,15 +188,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.segments.create_until(deadline, reserved, SegmentKind::Log, self.epoch, replica_set).await
     }
 
-    /// Deletes an unused preallocated segment in the background.
-    pub fn discard_spare(self: &Rc<Self>, spare: Spare<C::Chunk>) {
-        if let Spare::Ready(unused) = spare {
-            let shared = Rc::clone(self);
-            self.env.spawn(async move {
-                // If the delete fails, the next recovery finds the segment.
-                let _ = shared.segments.delete(unused.segment, shared.epoch).await;
-            });
-        }
+    /// Deletes a segment that is not part of the log, in the background.
+    pub fn discard(self: &Rc<Self>, segment: SegmentId) {
+        let shared = Rc::clone(self);
+        // If the deletion fails, the sweep finds the segment.
+        self.env.spawn(async move { _ = shared.segments.delete(segment, shared.epoch).await });
     }
 
     /// Records the result of preallocation attempt `number`. Returns the new segment if the log no longer

@@ -15,6 +15,7 @@ use super::assemble::RecordBuffers;
 use super::op::{LogError, Op, Sink, runs};
 use super::state::{InFlight, Item, Proof, Queued, Spare, State};
 use super::writer::{Completion, ReplicaAppend, Shared};
+use crate::format::lane_record::Root;
 use crate::format::record::{
     BlockChecksum, CHECKSUM_BYTES, EXTENT_BYTES, Extent, FIXED_BYTES, HEADER_BYTES_MAX, Header,
     PAYLOAD_BYTES_MAX, control_checksum, encode_header,
@@ -27,10 +28,16 @@ const NO_DATA: (u32, u64, &[BlockChecksum]) = (0, 0, &[]);
 /// The number of segments that operations may take from the stores' reserve until a checkpoint frees them.
 const RESERVE_SEGMENTS_MAX: usize = 3;
 
+/// While the pool is full, operations leave the size of a segment divided by this to the markers of checkpoints, without
+/// which the lane frees nothing.
+pub(super) const MARKER_SHARE_DIVISOR: u32 = 8;
+
 /// The next action of the send loop.
 enum Step {
     /// Send these operations as one record.
     Record(Vec<Queued>),
+    /// Send the marker of the checkpoint with this root. Holds its request.
+    Marker(Root, Vec<Queued>),
     /// Roll to the preallocated segment. Holds the explicit roll request, if there was one.
     Next(Option<Queued>),
     /// Reject these operations for lack of space.
@@ -45,15 +52,20 @@ enum Step {
 
 /// The size of a record in bytes, excluding padding.
 #[derive(Clone, Copy)]
-struct Size {
-    header: usize,
-    payload: usize,
+pub(super) struct Size {
+    pub header: usize,
+    pub payload: usize,
 }
 
 impl Size {
-    const EMPTY: Self = Self { header: FIXED_BYTES, payload: 0 };
+    pub const EMPTY: Self = Self { header: FIXED_BYTES, payload: 0 };
 
-    fn plus(self, op: &Op) -> Self {
+    /// Returns the size of the marker with the `encoded` lane record.
+    pub const fn of_marker(encoded: &[u8]) -> Self {
+        Self { header: FIXED_BYTES + EXTENT_BYTES + encoded.len(), payload: 0 }
+    }
+
+    pub fn plus(self, op: &Op) -> Self {
         let (header, data_bytes) = match op {
             Op::Data { checksums, payload, control, .. } => {
                 let data = checksums.iter().filter(|checksum| !checksum.is_hole()).count();
@@ -65,12 +77,12 @@ impl Size {
         Self { header: self.header + header, payload: self.payload + data_bytes + op.control_bytes() }
     }
 
-    fn total(self, align: u32) -> usize {
+    pub fn total(self, align: u32) -> usize {
         let align = align as usize;
         self.header.next_multiple_of(align) + self.payload.next_multiple_of(align)
     }
 
-    fn is_record(self) -> bool {
+    pub fn is_record(self) -> bool {
         self.header <= HEADER_BYTES_MAX && self.payload <= PAYLOAD_BYTES_MAX
     }
 }
@@ -108,7 +120,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                     progressed = true;
                     continue;
                 }
-                Step::Record(ops) => self.send_record(ops, slots, attempt),
+                Step::Record(ops) => self.send_record(ops, None, slots, attempt),
+                Step::Marker(root, request) => self.send_marker(root, request, slots, attempt),
                 Step::Next(roll_request) => {
                     let ids = self.send_next(roll_request, slots, attempt);
                     self.preallocate();
@@ -130,13 +143,26 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         if state.failed.is_some() || state.must_reconfigure() || state.in_flight.len() >= self.config.window {
             return Step::Wait;
         }
+        // The tail of a switch and its marker can take the room of the empty record. A roll is a proof too.
+        if matches!(state.proof, Proof::Due) && state.current.end > self.limit {
+            state.proof = Proof::Complete;
+            state.queue.push_front(Queued { item: Item::Roll, waiter: self.waiters.call().id() });
+        }
         if matches!(state.proof, Proof::Due) {
             state.proof = Proof::InFlight { failures: Vec::new() };
             return Step::Record(state.batch());
         }
         let Some(front) = state.queue.front() else { return Step::Wait };
-        let rolls = match &front.item {
-            Item::Roll => true,
+        match &front.item {
+            Item::Roll => {}
+            &Item::Marker(root) => {
+                let size = Size::of_marker(&state.record.with_root(state.record.version, root).encode());
+                if state.current.end as usize + size.total(self.align) <= self.limit as usize {
+                    let mut request = state.batch();
+                    request.extend(state.queue.pop_front());
+                    return Step::Marker(root, request);
+                }
+            }
             Item::Op(op) if op.takes_space() && state.full => {
                 // Wait for the allocation in flight, or a caller that has just freed space would keep
                 // failing.
@@ -145,11 +171,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             }
             Item::Op(op) => {
                 let total = Size::EMPTY.plus(op).total(self.align);
-                state.current.end as usize + total > self.limit as usize
+                let (segment_room, tail_room) = self.room_bytes(&state);
+                if total > tail_room {
+                    return Step::Wait;
+                }
+                if total <= segment_room {
+                    return Step::Record(self.collect(&mut state, segment_room.min(tail_room)));
+                }
             }
-        };
-        if !rolls {
-            return Step::Record(self.collect(&mut state));
         }
         if let Spare::Ready(spare) = &state.spare {
             if !spare.failing().without(state.current.failing()).is_empty() {
@@ -163,15 +192,25 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
         // Operations that consume no space continue in a segment from the reserve, until that is exhausted. They
         // must leave enough for the checkpoint, without which they free nothing.
-        let is_roll = state.queue.front().is_some_and(|queued| matches!(queued.item, Item::Roll));
-        let has_share = is_roll || state.from_reserve.len() < RESERVE_SEGMENTS_MAX;
+        let is_operation = state.queue.front().is_some_and(|queued| queued.op().is_some());
+        let has_share = !is_operation || state.from_reserve.len() < RESERVE_SEGMENTS_MAX;
         if std::mem::take(&mut state.exhausted) || !has_share { reject(&mut state) } else { Step::Reserved }
     }
 
+    /// Returns the bytes that operations may still take in the current segment, and in the tail. A switch writes the
+    /// records in flight to one segment, although they may span several.
+    fn room_bytes(&self, state: &State<C::Chunk>) -> (usize, usize) {
+        let end = state.current.end;
+        let for_markers = if state.full && end > 0 { self.limit / MARKER_SHARE_DIVISOR } else { 0 };
+        let spans_segments = state.applied.segment != state.current.segment;
+        let in_flight =
+            if spans_segments { state.in_flight.iter().map(|it| it.end - it.start).sum() } else { 0 };
+        (self.limit.saturating_sub(end + for_markers) as usize, self.limit.saturating_sub(in_flight) as usize)
+    }
+
     /// Dequeues the operations for one record in the current segment; always at least one.
-    fn collect(&self, state: &mut State<C::Chunk>) -> Vec<Queued> {
+    fn collect(&self, state: &mut State<C::Chunk>, remaining_bytes: usize) -> Vec<Queued> {
         let mut batch = state.batch();
-        let remaining_bytes = (self.limit - state.current.end) as usize;
         let mut size = Size::EMPTY;
         while let Some(Queued { item: Item::Op(op), .. }) = state.queue.front() {
             let with = size.plus(op);
@@ -186,27 +225,32 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         batch
     }
 
+    /// Sends a record with the operations among `ops`, or with the log's `own` extent.
     fn send_record<F: Future<Output = Completion>>(
         &self,
         ops: Vec<Queued>,
+        own: Option<Extent<'_>>,
         slots: &mut Slots<F>,
         attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
     ) -> SmallVec<[SlotId; 4]> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
-        let size = ops.iter().fold(Size::EMPTY, |size, queued| match &queued.item {
-            Item::Op(op) => size.plus(op),
-            Item::Roll => size,
-        });
+        let logged = ops.iter().filter_map(Queued::op);
+        let mut size = logged.clone().fold(Size::EMPTY, Size::plus);
         state.header.clear();
         let header = self.header(state, size.payload);
-        let logged = ops.iter().filter_map(|queued| match &queued.item {
-            Item::Op(op) => Some(op),
-            Item::Roll => None,
-        });
         let key = state.current.next_key();
-        let link = encode_header(&header, logged.flat_map(|op| extents(op, key)), key, &mut state.header);
-        let buffers = state.assembler.assemble(state.current.segment, state.current.end, &state.header, &ops);
+        let link = match own {
+            Some(own) => {
+                size.header += own.header_bytes();
+                encode_header(&header, [own].into_iter(), key, &mut state.header)
+            }
+            None => {
+                encode_header(&header, logged.clone().flat_map(|op| extents(op, key)), key, &mut state.header)
+            }
+        };
+        let buffers =
+            state.assembler.assemble(state.current.segment, state.current.end, &state.header, logged);
         let ids = start(state, buffers, slots, attempt);
         let (sequence, offset) = (state.sequence, state.current.end);
         let payload_at = offset + size.header.next_multiple_of(self.align as usize) as u32;
@@ -216,11 +260,13 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let record = InFlight {
             sequence,
             segment,
+            start: offset,
             payload_at,
             end,
             link,
             ops,
             next: None,
+            marker: None,
             durable: ReplicaSet::EMPTY,
             pending: replica_set,
             started: self.env.now(),
@@ -240,36 +286,33 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         slots: &mut Slots<F>,
         attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
     ) -> SmallVec<[SlotId; 4]> {
+        let spare = std::mem::replace(&mut self.state.borrow_mut().spare, Spare::Missing);
+        let next = spare.ready().expect("rolling requires a preallocated segment");
+        let mut request = self.state.borrow_mut().batch();
+        request.extend(roll_request);
+        let ids = self.send_record(request, Some(Extent::Next(next.segment)), slots, attempt);
         let mut state = self.state.borrow_mut();
-        let state = &mut *state;
-        let Spare::Ready(next) = std::mem::replace(&mut state.spare, Spare::Missing) else {
-            unreachable!("rolling requires a preallocated segment")
-        };
-        state.header.clear();
-        let header = self.header(state, 0);
-        let key = state.current.next_key();
-        let link = encode_header(&header, [Extent::Next(next.segment)].into_iter(), key, &mut state.header);
-        let mut ops = state.batch();
-        ops.extend(roll_request);
-        let buffers = state.assembler.assemble(state.current.segment, state.current.end, &state.header, &ops);
-        let ids = start(state, buffers, slots, attempt);
-        let (sequence, replica_set, end) = (state.sequence, state.healthy(), state.current.end + self.align);
-        state.in_flight.push_back(InFlight {
-            sequence,
-            segment: state.current.segment,
-            payload_at: end,
-            end,
-            link,
-            ops,
-            next: Some(next.segment),
-            durable: ReplicaSet::EMPTY,
-            pending: replica_set,
-            started: self.env.now(),
-            restarts: 0,
-        });
+        state.in_flight.back_mut().expect("a record was just sent").next = Some(next.segment);
         state.current = next;
-        state.sequence += 1;
-        state.previous = link;
+        ids
+    }
+
+    /// Sends a marker whose lane record has the new `root`.
+    fn send_marker<F: Future<Output = Completion>>(
+        &self,
+        root: Root,
+        request: Vec<Queued>,
+        slots: &mut Slots<F>,
+        attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
+    ) -> SmallVec<[SlotId; 4]> {
+        let record = self.state.borrow().record.with_root(self.segments.next_version(), root);
+        let ids = self.send_record(request, Some(Extent::Marker(&record.encode())), slots, attempt);
+        let mut state = self.state.borrow_mut();
+        state.in_flight.back_mut().expect("a record was just sent").marker = Some(Box::new(record));
+        if state.in_flight.len() == 1 {
+            // The marker shows that all earlier records were acknowledged.
+            state.proof = Proof::Complete;
+        }
         ids
     }
 
@@ -317,7 +360,7 @@ fn reject<K>(state: &mut State<K>) -> Step {
 }
 
 /// Returns the extents of `op` in the record with `key`. Data with holes yields one extent per run of blocks.
-fn extents(op: &Op, key: TagKey) -> impl Iterator<Item = Extent<'_>> {
+pub(super) fn extents(op: &Op, key: TagKey) -> impl Iterator<Item = Extent<'_>> {
     let ((volume, first, checksums), other) = match op {
         Op::Data { volume, first, checksums, .. } => ((*volume, *first, &checksums[..]), None),
         &Op::Zero { volume, first, count } => (NO_DATA, Some(Extent::Zero { volume, first, count })),

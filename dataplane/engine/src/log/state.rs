@@ -10,16 +10,18 @@ use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId, TagKey};
 use crate::segment::{ReplicaError, Replicas};
 
 use super::assemble::Assembler;
-use super::coordinator::Decision;
 use super::latency::Latency;
 use super::op::{LogError, Op};
 use crate::format::applied::Position;
+use crate::format::lane_record::{LaneRecord, Root};
 
 /// An entry of the log's queue.
 pub(super) enum Item {
     Op(Op),
     /// A request to start a new segment.
     Roll,
+    /// The marker of a checkpoint.
+    Marker(Root),
 }
 
 pub(super) struct Queued {
@@ -27,11 +29,22 @@ pub(super) struct Queued {
     pub waiter: CallId,
 }
 
+impl Queued {
+    /// Returns the operation, unless this is a request to the log itself.
+    pub const fn op(&self) -> Option<&Op> {
+        match &self.item {
+            Item::Op(op) => Some(op),
+            Item::Roll | Item::Marker(_) => None,
+        }
+    }
+}
+
 /// A record that is not applied yet.
 pub(super) struct InFlight {
     pub sequence: u64,
     pub segment: SegmentId,
-    /// Segment offsets of the start of the payload and of the end of the record, in bytes.
+    /// Segment offsets of the start of the record, of its payload and of its end, in bytes.
+    pub start: u32,
     pub payload_at: u32,
     pub end: u32,
     /// The link by which the next record names this one.
@@ -39,6 +52,8 @@ pub(super) struct InFlight {
     pub ops: Vec<Queued>,
     /// The next segment, if this is a *next* record.
     pub next: Option<SegmentId>,
+    /// The lane record, if this is a marker.
+    pub marker: Option<Box<LaneRecord>>,
     /// The replicas that have confirmed the record (`durable`), and those that the log still waits for (`pending`).
     pub durable: ReplicaSet,
     pub pending: ReplicaSet,
@@ -83,9 +98,19 @@ pub(super) enum Spare<K> {
     Ready(OpenSegment<K>),
 }
 
+impl<K> Spare<K> {
+    /// Returns the segment, if it exists.
+    pub fn ready(self) -> Option<OpenSegment<K>> {
+        match self {
+            Self::Ready(open) => Some(open),
+            Self::Missing | Self::Creating(_) => None,
+        }
+    }
+}
+
 /// Whether a recovery could tell that the last applied operation was acknowledged. See `idle.rs`.
 pub(super) enum Proof {
-    /// A later record, a seal or a decision shows that, or is on its way.
+    /// A later record, a seal or the end of a run shows that, or is on its way.
     Complete,
     /// Nothing follows the last record, which was applied at this time.
     Missing { since: Instant },
@@ -101,18 +126,23 @@ pub(super) struct State<K> {
     /// The operations of the records that were withdrawn from `in_flight`, in log order, while a recovery could still
     /// replay those records. See `failure.rs`.
     pub in_doubt: Vec<Queued>,
-    /// True while the driver waits for the coordinator to commit a decision.
-    pub is_committing: bool,
-    /// The decisions that have been committed since the log last switched to another segment.
-    pub committed: Vec<Decision>,
+    /// True while the driver writes a new run, or commits the end of the old one.
+    pub is_switching: bool,
+    /// The newest lane record that may be committed. The end of each run in it is committed, and the marker of its root
+    /// is acknowledged.
+    pub record: LaneRecord,
+    /// The root of `record`, if its marker is not acknowledged because the log had no room for it.
+    pub unmarked_root: Option<Root>,
+    /// The segments that only the tail has entered. A recovery may read them until the next switch is committed.
+    pub abandoned: Vec<SegmentId>,
     /// The minimum of replicas that applied when the log last chose its stores.
     pub min_replicas: usize,
     pub current: OpenSegment<K>,
     pub spare: Spare<K>,
     /// A segment on more stores than the current one, which the log is to switch to.
     pub wider: Option<OpenSegment<K>>,
-    /// True if the replicas of the current segment do not suffice to acknowledge a record.
-    pub is_narrow: bool,
+    /// True if no record may be sent in the last run: its replicas do not suffice, or another owner has written it.
+    pub must_switch: bool,
     /// True while the log is changing its replica set.
     pub is_reconfiguring: bool,
     pub preallocations: u64,
@@ -169,7 +199,7 @@ impl<K> State<K> {
     pub fn must_reconfigure(&self) -> bool {
         let has_broken = !self.current.replica_set().and(self.broken).is_empty();
         self.failed.is_none()
-            && (has_broken || self.is_narrow || self.wider.is_some() || self.is_reconfiguring)
+            && (has_broken || self.must_switch || self.wider.is_some() || self.is_reconfiguring)
     }
 
     /// Marks replica `failed.replica_index` as broken.

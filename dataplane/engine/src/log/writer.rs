@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
@@ -10,7 +11,7 @@ use ashlar_env::sync::{Call, CallId, CallTable, WaitList};
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::ids::{Epoch, REPLICAS_MAX, SegmentId, SegmentKind};
+use crate::ids::{Epoch, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 use crate::segment::{Replica, Segments};
 
 use super::assemble::{Assembler, RecordBuffers};
@@ -20,6 +21,7 @@ use super::op::{LogError, Op, Sink};
 use super::recover::Recovered;
 use super::state::{Item, OpenSegment, Proof, Queued, Spare, State};
 use crate::format::applied::Position;
+use crate::format::lane_record::{LaneRecord, Root, Run, RunEnd};
 
 /// The future of a log operation. Completes when the operation is durable on every replica and applied.
 /// Dropping it does not cancel the operation.
@@ -94,8 +96,8 @@ impl<E: Env, C: Chunks, S: Sink> Drop for Handle<E, C, S> {
 }
 
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
-    /// Creates the log of a new lane, with its first segment on all stores that have a device. Until the
-    /// first checkpoint, recovery must start at the initial [`Self::position`].
+    /// Creates the log of a new lane, with its first segment on all stores that have a device. Commits
+    /// nothing: the coordinator learns of the log with the first [root](Self::commit_root).
     ///
     /// # Errors
     /// [`LogError::Full`], [`LogError::Fenced`] and [`LogError::Failed`].
@@ -112,12 +114,25 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             StoreError::Full => LogError::Full,
             _ => failed.into(),
         })?;
-        let open = OpenSegment { segment, replicas, end: 0 };
-        let position = Position { segment, ..Position::origin(open.replica_set()) };
-        Ok(Self::start(env, segments, coordinator, epoch, config, sink, open, position))
+        let position = Position::origin(segment);
+        let replicas = replicas.iter().map(|replica| replica.replica_index).collect();
+        let run = Run {
+            epoch,
+            first: segment,
+            replicas,
+            end: RunEnd::Open { floor: position.sequence, limit: None },
+        };
+        let record = LaneRecord { version: segments.next_version(), root: None, runs: vec![run] };
+        sink.segment_opened(segment);
+        let new = Recovered { position, record, abandoned: Vec::new(), has_tail: false };
+        Ok(Self::resume(env, segments, coordinator, epoch, config, sink, new))
     }
 
-    /// Resumes a recovered log. `segments`, `coordinator` and `epoch` must be those used for recovery.
+    /// Resumes a recovered log. `segments`, `coordinator` and `epoch` must be those used for recovery, and `sink` must
+    /// have received its events.
+    ///
+    /// # Panics
+    /// If the window is 0 or above 1024.
     #[must_use]
     pub fn resume(
         env: E,
@@ -126,28 +141,11 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         epoch: Epoch,
         config: LogConfig,
         sink: S,
-        recovered: Recovered<C::Chunk>,
+        recovered: Recovered,
     ) -> Self {
-        let Recovered { position, replicas } = recovered;
-        let open = OpenSegment { segment: position.segment, replicas, end: 0 };
-        Self::start(env, segments, coordinator, epoch, config, sink, open, position)
-    }
-
-    /// Starts the log at `position`, which is the start of segment `open`.
-    ///
-    /// # Panics
-    /// If the window is 0 or above 1024.
-    #[expect(clippy::too_many_arguments, reason = "shared by both constructors")]
-    fn start(
-        env: E,
-        segments: Segments<C>,
-        coordinator: Rc<dyn Coordinator>,
-        epoch: Epoch,
-        config: LogConfig,
-        sink: S,
-        open: OpenSegment<C::Chunk>,
-        position: Position,
-    ) -> Self {
+        let Recovered { position, record, abandoned, has_tail } = recovered;
+        let segment = position.segment;
+        let open = OpenSegment { segment, replicas: segments.replicas(segment), end: position.offset };
         assert!((1..=1024).contains(&config.window), "invalid window of {} records", config.window);
         let align = segments.align_bytes();
         let bytes = segments.segment_bytes().min(config.segment_bytes_max);
@@ -156,9 +154,10 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             queue: Default::default(),
             in_flight: Default::default(),
             in_doubt: Vec::new(),
-            is_committing: false,
-            is_narrow: !segments.follow_log(open.replica_set()),
-            committed: Vec::new(),
+            is_switching: false,
+            must_switch: record.last_run().epoch != epoch || !segments.follow_log(open.replica_set()),
+            record,
+            abandoned,
             min_replicas: segments.min_replicas(),
             current: open,
             spare: Spare::Missing,
@@ -170,9 +169,10 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             sequence: position.sequence,
             previous: position.previous,
             applied: position,
-            proof: Proof::Complete,
+            proof: if has_tail { Proof::Missing { since: env.now() } } else { Proof::Complete },
+            unmarked_root: None,
             failed: None,
-            broken: segments.all().without(position.replica_set),
+            broken: ReplicaSet::EMPTY,
             last_error: None,
             unsealed: 0,
             seal_waiters: WaitList::default(),
@@ -189,7 +189,6 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             header: Vec::new(),
             batches: Vec::new(),
         };
-        sink.segment_opened(position.segment);
         let shared = Rc::new(Shared {
             env,
             segments,
@@ -236,6 +235,53 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         }
     }
 
+    /// Makes the durable checkpoint at `root` the one from which the lane is recovered: appends a marker, and commits its
+    /// lane record once every replica has it. Whatever only older checkpoints need may then be deleted, because a
+    /// recovery from the disks finds that marker.
+    ///
+    /// If the log has no room and can get no segment, only those deletions can help. The root is then committed without
+    /// its marker, and the caller must call [`Self::catch_up_marker`] after them.
+    ///
+    /// # Errors
+    /// As [`Self::append`]. [`LogError::Commit`] need not mean that the log has failed. After any error, a recovery may
+    /// use either checkpoint.
+    pub async fn commit_root(&self, root: Root) -> Result<(), LogError> {
+        let shared = &self.handle.0;
+        let marked = shared.queue(Item::Marker(root), None).await;
+        {
+            let mut state = shared.state.borrow_mut();
+            // A switch or a failure in progress is making a record with the old root.
+            if marked == Err(LogError::Full) && !state.is_switching && state.failed.is_none() {
+                state.record = state.record.with_root(shared.segments.next_version(), root);
+                state.unmarked_root = Some(root);
+            } else {
+                marked?;
+                state.unmarked_root = None;
+            }
+        }
+        // A switch may overtake this commit. Its record then has this root too, and a higher version.
+        shared.commit(self.record()).await
+    }
+
+    /// Appends the marker for which the last [`Self::commit_root`] had no room, if there is one. If that fails again, the
+    /// next checkpoint or switch writes a marker.
+    pub async fn catch_up_marker(&self) {
+        let shared = &self.handle.0;
+        let Some(root) = shared.state.borrow_mut().unmarked_root.take() else { return };
+        let _ = shared.queue(Item::Marker(root), None).await;
+    }
+
+    /// Returns true until the log has left the run of an earlier owner.
+    pub(crate) fn is_switch_postponed(&self) -> bool {
+        self.handle.0.state.borrow().record.last_run().epoch != self.handle.0.epoch
+    }
+
+    /// Returns the newest lane record, whose root may not be committed yet.
+    #[must_use]
+    pub fn record(&self) -> LaneRecord {
+        self.handle.0.state.borrow().record.clone()
+    }
+
     /// Returns the position of the first unapplied record. A replay from there yields every operation that
     /// the sink has not seen.
     #[must_use]
@@ -271,13 +317,12 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         let shared = &self.handle.0;
         shared.segments.set_min_replicas(count);
         let is_narrow = !shared.segments.follow_log(self.replica_set());
-        // A segment that began with too few replicas may have been committed as empty.
-        shared.state.borrow_mut().is_narrow |= is_narrow;
+        shared.state.borrow_mut().must_switch |= is_narrow;
         shared.wake();
     }
 
     /// Fails all pending and future operations. Returns true if the replicas of the current segment are
-    /// final: the log had not failed, and was not about to exclude one.
+    /// final: the log had not failed, and was not about to switch.
     pub fn stop(&self) -> bool {
         let shared = &self.handle.0;
         let is_settled = {
@@ -431,7 +476,15 @@ async fn drive<E: Env, C: Chunks, S: Sink>(shared: Rc<Shared<E, C, S>>) {
             .await
         {
             Stop::Closed => return,
-            Stop::Reconfigure => shared.reconfigure(&mut slots, &mut timer, &sleep).await,
+            Stop::Reconfigure => {
+                let mut switched = pin!(shared.reconfigure());
+                poll_fn(|cx| {
+                    // A completion may reveal a newer writer, and holds buffers until it is reaped.
+                    shared.reap_completions(&mut slots, cx);
+                    switched.as_mut().poll(cx)
+                })
+                .await;
+            }
         }
     }
 }

@@ -307,11 +307,11 @@ impl<C: Chunks> Segments<C> {
         if chunk.is_failing() {
             return !chunk.is_local();
         }
-        // The lane adopts a valid replica only some time after its holder has become visible, and that of a replayed
-        // segment only after a checkpoint.
+        // The lane adopts a valid replica only some time after its holder has become visible.
         let seal_on = |at: u8| self.store(at).stat(self.find(segment, kind, at)).and_then(|stat| stat.sealed);
         seal_on(replica_index).is_some_and(|seal| {
-            self.replica_set(segment).iter().filter_map(seal_on).all(|valid| valid.length == seal.length)
+            self.replica_set(segment).iter().filter_map(seal_on).map(|valid| valid.length).min()
+                <= Some(seal.length)
         })
     }
 

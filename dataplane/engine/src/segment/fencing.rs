@@ -19,6 +19,7 @@ use ashlar_env::timeout::with_deadline;
 use super::Segments;
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer, timeout_error};
 use crate::chunks::{ChunkStat, Numbers, select_chunks_from};
+use crate::format::lane_record::Version;
 use crate::ids::{Epoch, LaneId, REPLICAS_MAX, ReplicaSet, SegmentId};
 use crate::slices::SLICE_ITEMS;
 use crate::stripe::is_outage;
@@ -58,6 +59,8 @@ pub struct Listings {
 /// A writer's epoch, its source of segment numbers, and the stores that it has fenced.
 pub struct Fencing {
     epoch: Epoch,
+    /// The number of lane records that the writer has made.
+    revision: Cell<u64>,
     /// The stores that have ever confirmed the fence of `epoch`. Only [`Segments::assert_fenced`] uses this.
     confirmed: Cell<ReplicaSet>,
     /// The stores that have been fenced and then listed.
@@ -92,6 +95,7 @@ impl Fencing {
     ) -> Self {
         Self {
             epoch,
+            revision: Cell::new(0),
             confirmed: Cell::new(ReplicaSet::first(if skips_assertions { REPLICAS_MAX } else { 0 })),
             fenced: Cell::default(),
             with_all_devices: Cell::default(),
@@ -110,6 +114,13 @@ impl<C: Chunks> Segments<C> {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.inner.fencing.epoch
+    }
+
+    /// Returns the version of a new lane record, which exceeds that of all earlier ones.
+    pub(crate) fn next_version(&self) -> Version {
+        let fencing = &self.inner.fencing;
+        fencing.revision.update(|revision| revision + 1);
+        Version { epoch: fencing.epoch, revision: fencing.revision.get() }
     }
 
     /// Asserts that `epoch` is this writer's, and that `stores` have confirmed its fence. An older writer could

@@ -26,7 +26,14 @@ impl<C: Chunks> Segments<C> {
         let mut replicas = self.replicas(segment);
         replicas.retain(|replica| stores.contains(replica.replica_index));
         self.assert_fenced(self.epoch(), replicas.iter().map(|replica| replica.replica_index).collect());
-        let seals = replicas.iter().map(|it| (it.replica_index, it.chunk.seal(self.epoch(), seal)));
+        let seals = replicas.iter().map(|it| {
+            // A takeover that has not seen a sealed replica may have ended the segment earlier.
+            let sealed = self.kind(segment).and_then(|kind| self.sealed_on(segment, kind, it.replica_index));
+            (
+                it.replica_index,
+                it.chunk.seal(self.epoch(), Seal { length: seal.length.max(sealed.unwrap_or(0)) }),
+            )
+        });
         let mut results = self.join_stores(deadline, seals).await;
         for (at, replica) in replicas.iter().enumerate() {
             let is_settled =
@@ -105,9 +112,7 @@ mod tests {
                         segments.fence(segments.all(), FenceMode::List, pending(), pending()).await.unwrap();
                     }
                     match change {
-                        "seal" => {
-                            segments.seal_chunk(0, &chunk, Seal { length: 0, next: None }).await.unwrap()
-                        }
+                        "seal" => segments.seal_chunk(0, &chunk, Seal { length: 0 }).await.unwrap(),
                         _ => segments.delete_chunk(0, id).await.unwrap(),
                     }
                 })

@@ -195,7 +195,7 @@ impl<C: Chunks> SegmentWriter<C> {
     /// # Errors
     /// The first store error.
     pub async fn seal(self) -> Result<(SegmentId, u32), ReplicaError> {
-        let seal = Seal { length: self.end, next: None };
+        let seal = Seal { length: self.end };
         self.drop_absent();
         let mut results =
             self.segments.seal(self.segment, self.replica_set(), seal, self.segments.timer()).await;

@@ -298,18 +298,6 @@ impl<C: Chunks> Stripes<C> {
         self.stores.iter().map(TrackedStore::inventory).max().unwrap_or_default()
     }
 
-    /// Returns false if so many shards of `record` are known to be absent that it cannot be decoded.
-    pub fn may_have(&self, record: &StripeRecord) -> bool {
-        let may_have_shard = |index: &u8| {
-            let names = [false, true]
-                .map(|is_alternate| ChunkId::shard(self.lane, record.number, *index, is_alternate));
-            self.stores.iter().filter(|it| it.may_have(*index)).any(|it| {
-                it.inventory() == Inventory::Partial || names.iter().any(|id| it.store.stat(*id).is_some())
-            })
-        };
-        (0..record.checksums.len() as u8).filter(may_have_shard).count() >= record.code.data()
-    }
-
     /// Returns the highest stripe number on any visible store, or 0 if all are below `first`.
     pub async fn last_number(&self, first: u64) -> u64 {
         let mut last = 0;

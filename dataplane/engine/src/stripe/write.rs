@@ -106,7 +106,7 @@ impl<C: Chunks> Stripes<C> {
         length: u32,
     ) -> impl Future<Output = Result<(), StoreError>> {
         self.stores[store].assert_fenced(epoch);
-        chunk.seal(epoch, Seal { length, next: None })
+        chunk.seal(epoch, Seal { length })
     }
 
     /// Registers a new stripe with at least k `shards`, which are all sealed. `sources` are its segments that
@@ -266,7 +266,7 @@ mod tests {
     async fn read_only(store: TestStore) -> (Stripes<TestStore>, Shard<<TestStore as Chunks>::Chunk>) {
         let id = ChunkId::shard(LANE.shards(), NUMBER, 0, false);
         let chunk = Chunks::create(&store, id, EPOCH, SegmentSecret::NONE).await.unwrap();
-        chunk.seal(EPOCH, Seal { length: 0, next: None }).await.unwrap();
+        chunk.seal(EPOCH, Seal { length: 0 }).await.unwrap();
         let indexes = Indexes { active: 1, draining: 0 };
         let stripes = Stripes::new(LANE, vec![ShardStore { store, indexes, has_replica: false }]);
         (stripes, Shard { is_fenced: false, ..Shard::new(chunk, 0, id) })

@@ -1,7 +1,7 @@
 //! A host fills its volume with forgeries of every on-disk structure, while the node crashes again and again.
 //!
-//! Slots are reused without being erased, so the forgeries come to lie behind the end of the log and of the checkpoints,
-//! where recovery looks for more. They are made by the engine's own encoders. The host knows more than any interface
+//! Slots are reused without being erased, so the forgeries come to lie behind the end of the log, where recovery looks
+//! for more records and for markers. They are made by the engine's own encoders. The host knows more than any interface
 //! shows: the lane's key, its epoch, its segment numbers, and the offset at which each block will be stored. It lacks only
 //! the secrets of the segments, and guesses that they follow from the lane's key, as they do with a planted bug.
 //!
@@ -14,11 +14,13 @@ use std::time::Duration;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::format::batch::{self, Item, ItemKind};
 use ashlar_engine::format::checkpoint::Checkpoint;
+use ashlar_engine::format::lane_record::{LaneRecord, Run, RunEnd, Version};
 use ashlar_engine::format::record::{Extent, Header, MAGIC, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::format::store::{Content, Label, SlotHeader, StateFrame, Superblock};
 use ashlar_engine::ids::{
-    BLOCK_BYTES, Birth, ChecksumSeed, ChunkId, Epoch, SecretGenerator, SegmentId, SegmentKind, SnapshotNumber,
+    BLOCK_BYTES, Birth, ChecksumSeed, ChunkId, Epoch, ReplicaSet, SecretGenerator, SegmentId, SegmentKind,
+    SnapshotNumber,
 };
 use ashlar_engine::map::Address;
 use ashlar_engine::store::pool::Pool;
@@ -52,6 +54,8 @@ const NUMBERS_AHEAD: u64 = 12;
 enum Structure {
     /// A record that claims that many more records have been acknowledged than the log has.
     Record,
+    /// A marker that is newer than all others, and names no checkpoint.
+    Marker,
     /// A checkpoint that is newer than all others, and has neither volumes nor snapshots.
     Checkpoint,
     Batch,
@@ -61,8 +65,9 @@ enum Structure {
     StateFrame,
 }
 
-const ALL: [Structure; 7] = [
+const ALL: [Structure; 8] = [
     Structure::Record,
+    Structure::Marker,
     Structure::Checkpoint,
     Structure::Batch,
     Structure::RelocationIndex,
@@ -106,28 +111,30 @@ impl Knowledge {
         let key = secret.at(offset);
         let device = self.superblock.device;
         let sequence = 1 << 50;
+        // The slot is usually reused after a restart, so only a later epoch makes a forgery the newest.
+        let epoch = Epoch(self.epoch.0 + CRASHES as u64);
+        let record = |sequence, extent: Extent<'_>| {
+            let header = Header {
+                epoch: self.epoch,
+                sequence,
+                previous: 0,
+                in_flight: 0,
+                payload_bytes: 0,
+                align_shift: 9,
+            };
+            let mut bytes = Vec::new();
+            encode_header(&header, [extent].into_iter(), key, &mut bytes);
+            bytes
+        };
         let mut bytes = match structure {
-            Structure::Record => {
-                let header = Header {
-                    epoch: self.epoch,
-                    sequence,
-                    previous: 0,
-                    in_flight: 0,
-                    payload_bytes: 0,
-                    align_shift: 9,
-                };
-                let mut bytes = Vec::new();
-                encode_header(
-                    &header,
-                    [Extent::Unmap { volume: VICTIM, first: 0, count: 4 }].into_iter(),
-                    key,
-                    &mut bytes,
-                );
-                bytes
+            Structure::Record => record(sequence, Extent::Unmap { volume: VICTIM, first: 0, count: 4 }),
+            Structure::Marker => {
+                let end = RunEnd::Open { floor: 1, limit: None };
+                let runs = vec![Run { epoch, first: segment, replicas: ReplicaSet::first(1), end }];
+                let marker = LaneRecord { version: Version { epoch, revision: 1 }, root: None, runs };
+                record(1, Extent::Marker(&marker.encode()))
             }
             Structure::Checkpoint => {
-                // The slot is usually reused after a restart, and recovery ignores new checkpoints of an earlier epoch.
-                let epoch = Epoch(self.epoch.0 + CRASHES as u64);
                 let empty = checkpoint().part(Vec::new());
                 let bytes =
                     Checkpoint { lane: LANE, segment, offset, sequence, epoch, is_part: false, ..empty }
@@ -244,16 +251,16 @@ fn run(seed: u64, structures: &'static [Structure], predictable_secrets: bool) -
 
 #[test]
 fn forgeries_in_the_blocks_of_a_host_change_nothing() {
-    for seed in seeds(0..9) {
-        // Only records and checkpoints are searched for, so they get runs of their own.
-        let structures: &[Structure] = [&ALL, &ALL[..1], &ALL[1..2]][(seed / 3 % 3) as usize];
+    for seed in seeds(0..12) {
+        // Only records, markers and the duplicates of checkpoints are searched for, so they get runs of their own.
+        let structures: &[Structure] = [&ALL, &ALL[..1], &ALL[1..2], &ALL[2..3]][(seed / 3 % 4) as usize];
         run(seed, structures, false).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
 
 #[test]
 fn forgeries_take_effect_if_the_secrets_are_predictable() {
-    for structures in [&[Structure::Record], &[Structure::Checkpoint]] {
+    for structures in [&[Structure::Record], &[Structure::Marker]] {
         let seed = (0..200).find(|seed| run(*seed, structures, true).is_err());
         let seed = seed.unwrap_or_else(|| panic!("no forged {structures:?} has taken effect"));
         println!("{structures:?}: seed {seed}");

@@ -5,14 +5,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::ids::{Epoch, SegmentId};
-use ashlar_engine::log::{Event, LocalCoordinator, Log, LogConfig, Position, recover};
+use ashlar_engine::log::{LocalCoordinator, Log, LogConfig, Position};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
 use super::store::Store;
-use super::support::{AnySink, LANE, Model, RecordingSink, TestLog, expect, operation, take_over};
+use super::support::{
+    AnySink, LANE, Model, RecordingSink, TestLog, create_log, expect, operation, recover, take_over,
+};
 use crate::harness::faulty_disk::TestDisk;
 use crate::seeds::{reproducible, seeds};
 
@@ -23,7 +25,7 @@ struct World {
     control: Control,
     disks: Vec<DiskId>,
     model: Rc<Model>,
-    decisions: LocalCoordinator,
+    records: LocalCoordinator,
     config: LogConfig,
     formatted: Rc<Cell<bool>>,
 }
@@ -49,27 +51,19 @@ impl World {
     async fn open(&self, env: &SimEnv, epoch: u64) -> TestLog {
         let stores = self.stores(env).await;
         let (coordinator, epoch, sink) =
-            (Rc::new(self.decisions.clone()), Epoch(epoch), RecordingSink::default());
-        self.decisions.advance_epoch(LANE, epoch);
-        let segments = take_over(env, stores, &self.decisions, epoch, &self.config)
+            (Rc::new(self.records.clone()), Epoch(epoch), RecordingSink::default());
+        self.records.advance_epoch(LANE, epoch);
+        let segments = take_over(env, stores, &self.records, epoch, &self.config)
             .await
             .expect("there is no newer writer");
         if !self.formatted.get() {
-            let log =
-                Log::create(env.clone(), segments, coordinator, epoch, self.config, AnySink::new(sink)).await;
+            let log = create_log(env, &segments, coordinator, self.config, AnySink::new(sink)).await;
             self.formatted.set(true);
             self.model.owner.set(epoch.0);
             return log.expect("the stores are empty and healthy");
         }
-        let note = sink.clone();
-        let each = |event: Event<'_>| {
-            if let Event::Applied(op) = event {
-                note.note(&op);
-            }
-        };
-        let from = Position::origin(segments.all());
-        assert_eq!(from.segment, SegmentId(1));
-        let found = recover(&segments, &*coordinator, from, &self.config, each).await;
+        let from = Position::origin(SegmentId(1));
+        let found = recover(env, &segments, &*coordinator, from, &self.config, &sink).await;
         let recovered = found.unwrap_or_else(|error| panic!("{error}"));
         let order = sink.inner.borrow().order.clone();
         expect(&self.control, self.model.recovered(epoch.0, &order));
@@ -131,7 +125,7 @@ fn run(seed: u64, replicas: u64) {
         control: control.clone(),
         disks: (0..replicas).map(|n| control.disk(&format!("disk {n}"), geometry)).collect(),
         model: Rc::default(),
-        decisions: LocalCoordinator::default(),
+        records: LocalCoordinator::default(),
         config: LogConfig {
             window: 1 + (seed % 4) as usize,
             record_bytes_max: 16 << 10,

@@ -13,8 +13,8 @@ use ashlar_engine::format::record::{Extent, control_checksum, decode_header, enc
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
 use ashlar_engine::ids::{ReplicaSet, SegmentSecret};
 use ashlar_engine::log::{
-    Applied, AppliedOp, BlockChecksum, Coordinator, Event, LocalCoordinator, Log, LogConfig, LogError, Op,
-    Planted, RecoverError, Sink, recover,
+    Applied, AppliedOp, BlockChecksum, Coordinator, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
+    RecoverError, RunEnd, Sink,
 };
 use ashlar_engine::segment::{SegmentWriter, Segments};
 use ashlar_engine::testing::Medium;
@@ -25,7 +25,7 @@ use ashlar_sim::{Failure, Profile, Sim, SimEnv};
 use smallvec::SmallVec;
 
 use super::store::Store;
-use super::support::{AnySink, LANE, SEED, TestLog, take_over};
+use super::support::{AnySink, LANE, SEED, TestLog, create_log, recover, root_at, take_over};
 use crate::seeds::{assert_trips, reproducible};
 
 /// The applied operations and the opened segments, in order.
@@ -118,9 +118,7 @@ async fn create(
     seen: &Seen,
 ) -> TestLog {
     let (coordinator, config) = (Rc::new(coordinator.clone()), LogConfig::default());
-    Log::create(env.clone(), segments.clone(), coordinator, Epoch(1), config, AnySink::new(seen.clone()))
-        .await
-        .unwrap()
+    create_log(env, segments, coordinator, config, AnySink::new(seen.clone())).await.unwrap()
 }
 
 /// Makes the log drop the second medium, then heals that medium.
@@ -155,20 +153,16 @@ fn appends_are_applied_in_order_over_many_segments_and_recovered() {
         assert!(end.segment.0 > 10, "{end:?}");
         let written = seen.0.borrow().clone();
         assert_eq!(written.len(), 429);
+        // The empty record of the idle log leaves no operation in the tail, so all data stays in place.
+        env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
         drop(log);
 
         let again = Seen::default();
         let segments = self::segments(&env, &media, &coordinator, 2).await;
-        let note = again.clone();
-        let each = move |event: Event<'_>| {
-            if let Event::Applied(op) = event {
-                note.note(&op);
-            }
-        };
         let config = LogConfig::default();
-        let recovered = recover(&segments, &coordinator, start, &config, each).await.unwrap();
+        let recovered = recover(&env, &segments, &coordinator, start, &config, &again).await.unwrap();
         assert_eq!(*again.0.borrow(), written);
-        assert_eq!(recovered.position.sequence, end.sequence);
+        assert_eq!(recovered.position.sequence, end.sequence + 1, "a marker follows");
 
         let log = Log::resume(
             env.clone(),
@@ -267,15 +261,9 @@ async fn misdirected(env: SimEnv, is_retagged: bool, planted: Planted) -> Vec<St
         media[0].corrupt(id, at as u32, byte ^ bytes[at]);
     }
     let again = Seen::default();
-    let note = again.clone();
-    let each = move |event: Event<'_>| {
-        if let Event::Applied(op) = event {
-            note.note(&op);
-        }
-    };
     let config = LogConfig { planted, ..LogConfig::default() };
     let segments = self::segments(&env, &media, &coordinator, 2).await;
-    recover(&segments, &coordinator, start, &config, each).await.unwrap();
+    recover(&env, &segments, &coordinator, start, &config, &again).await.unwrap();
     again.0.take()
 }
 
@@ -317,7 +305,7 @@ fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
         media[0].corrupt(id, at + 30, 1);
         let segments = self::segments(&env, &media, &coordinator, 2).await;
         let config = LogConfig::default();
-        let found = recover(&segments, &coordinator, start, &config, |_| {}).await;
+        let found = recover(&env, &segments, &coordinator, start, &config, &Seen::default()).await;
         let corrupt = RecoverError::Corrupt { segment: SegmentId(1), at, length: at };
         assert_eq!(found.err(), Some(corrupt));
     });
@@ -326,26 +314,20 @@ fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
 #[test]
 fn idle_log_proves_its_last_record_even_in_a_full_segment_of_a_full_store() {
     run(|env| async move {
-        // Three records fill a segment, and there is no slot for another segment.
+        // The largest record fills a segment, and there is no slot for another segment.
         let config = LogConfig { segment_bytes_max: 4096, ..LogConfig::default() };
-        for count in 1..=3 {
+        for (count, bytes) in [(1, 512), (2, 512), (1, 2560)] {
             let media = media(1, 1);
             let coordinator = LocalCoordinator::default();
             let segments = segments(&env, &media, &coordinator, 1).await;
             let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
             let seen = Seen::default();
-            let created = Log::create(
-                env.clone(),
-                segments,
-                Rc::new(coordinator.clone()),
-                Epoch(1),
-                config,
-                AnySink::new(seen),
-            );
+            let created =
+                create_log(&env, &segments, Rc::new(coordinator.clone()), config, AnySink::new(seen));
             let log = created.await.unwrap();
             let start = log.position();
             for _ in 0..count {
-                log.append(control("acknowledged")).await.unwrap();
+                log.append(control(&"a".repeat(bytes))).await.unwrap();
                 env.sleep_until(env.now().plus(config.idle_delay / 2)).await;
             }
             env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
@@ -356,7 +338,7 @@ fn idle_log_proves_its_last_record_even_in_a_full_segment_of_a_full_store() {
             media[0].corrupt(id, at + 30, 1);
             media[0].set_slots(4);
             let segments = self::segments(&env, &media, &coordinator, 2).await;
-            let found = recover(&segments, &coordinator, start, &config, |_| {}).await;
+            let found = recover(&env, &segments, &coordinator, start, &config, &Seen::default()).await;
             assert_eq!(found.err(), Some(RecoverError::Corrupt { segment: SegmentId(1), at, length: at }));
         }
     });
@@ -370,12 +352,13 @@ fn empty_record_excludes_no_replica_until_an_operation_follows() {
             let coordinator = LocalCoordinator::default();
             let segments = segments(&env, &media, &coordinator, 1).await;
             let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+            let created = coordinator.record(LANE);
             log.append(control("on both")).await.unwrap();
             env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
             media[1].set_faults(|faults| (faults.hangs, faults.failed) = (hangs, !hangs));
             env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
             assert_eq!((media[0].appends(), media[1].appends()), (2, 1));
-            assert_eq!((coordinator.decisions(), log.replica_set().len()), (Vec::new(), 2));
+            assert_eq!((coordinator.record(LANE), log.replica_set().len()), (created, 2));
 
             log.append(control("on one")).await.unwrap();
             assert_eq!(log.replica_set(), ReplicaSet::single(0));
@@ -400,12 +383,14 @@ fn committed_end_does_not_depend_on_an_empty_record_that_the_absent_replica_may_
 
         for epoch in [2, 3] {
             let segments = self::segments(&env, &media, &coordinator, epoch).await;
-            let found = recover(&segments, &coordinator, start, &LogConfig::default(), |_| {}).await.unwrap();
-            assert_eq!(
-                (found.position.sequence, found.position.previous),
-                (written.sequence, written.previous)
-            );
-            assert_eq!(coordinator.decision(LANE, start.segment).unwrap().length, written.offset);
+            let found =
+                recover(&env, &segments, &coordinator, start, &LogConfig::default(), &Seen::default())
+                    .await
+                    .unwrap();
+            assert_eq!(found.position.sequence, written.sequence + 1, "only a marker follows");
+            let runs = coordinator.record(LANE).unwrap().runs;
+            assert_eq!(runs[0].end, RunEnd::Ended { segment: start.segment, length: written.offset });
+            assert_eq!(runs.len(), 2, "a run without operations is dropped");
         }
     });
 }
@@ -428,13 +413,16 @@ fn full_store_rejects_only_data_and_resumes_when_space_is_freed() {
         assert_eq!(full, LogError::Full);
         assert!(written > 12, "{written}");
         // Operations that free space are still accepted for a long time.
-        for n in 0..500 {
+        for n in 0..450 {
             log.append(Op::Unmap { volume: 1, first: n, count: 1 }).await.unwrap();
             log.append(control("checkpoint")).await.unwrap();
         }
         assert_eq!(log.append(data(0, 1, 1)).await, Err(LogError::Full));
         assert_eq!(log.failure(), None);
         let position = log.sealed_position().await.unwrap();
+        // They leave room for the marker, without which a checkpoint frees nothing.
+        while log.append(control("filler")).await.is_ok() {}
+        log.commit_root(root_at(position)).await.unwrap();
         for number in 1..position.segment.0 {
             segments.delete(SegmentId(number), Epoch(1)).await.unwrap();
         }
@@ -484,14 +472,8 @@ async fn fail_during_an_append(env: SimEnv, planted: Planted) -> Vec<String> {
     let coordinator = LocalCoordinator::default();
     let config = LogConfig { planted, ..LogConfig::default() };
     let segments = segments(&env, &media, &coordinator, 1).await;
-    let created = Log::create(
-        env.clone(),
-        segments,
-        Rc::new(coordinator.clone()),
-        Epoch(1),
-        config,
-        AnySink::new(Seen::default()),
-    );
+    let created =
+        create_log(&env, &segments, Rc::new(coordinator.clone()), config, AnySink::new(Seen::default()));
     let log = created.await.unwrap();
     let start = log.position();
     log.append(control("acknowledged")).await.unwrap();
@@ -510,13 +492,8 @@ async fn fail_during_an_append(env: SimEnv, planted: Planted) -> Vec<String> {
     media[0].set_faults(|faults| faults.failed = false);
 
     let found = Seen::default();
-    let each = |event: Event<'_>| {
-        if let Event::Applied(op) = event {
-            found.note(&op);
-        }
-    };
     let segments = self::segments(&env, &media, &coordinator, 2).await;
-    recover(&segments, &coordinator, start, &config, each).await.unwrap();
+    recover(&env, &segments, &coordinator, start, &config, &found).await.unwrap();
     found.0.take()
 }
 
@@ -552,7 +529,7 @@ fn write_that_waits_for_pinned_devices_ends_while_they_are_unreachable() {
 }
 
 #[test]
-fn end_is_committed_only_once_the_shorter_replica_has_reached_it() {
+fn takeover_commits_only_once_its_new_run_has_the_tail() {
     run(|env| async move {
         let media = media(2, 16);
         let (coordinator, config) = (LocalCoordinator::default(), LogConfig::default());
@@ -567,14 +544,16 @@ fn end_is_committed_only_once_the_shorter_replica_has_reached_it() {
         media[1].crash(|_| 2);
         media[1].set_faults(|faults| faults.hangs = false);
 
-        // The longer replica cannot take the new segment, which makes the recovery commit the end.
+        // The longer replica cannot take the new segment, so the tail moves to the other store.
         let segments = self::segments(&env, &media, &coordinator, 2).await;
         media[0].set_faults(|faults| faults.failed = true);
         {
-            let mut recovery = pin!(recover(&segments, &coordinator, start, &config, |_| {}));
+            let seen = Seen::default();
+            let mut recovery = pin!(recover(&env, &segments, &coordinator, start, &config, &seen));
             poll_fn(|cx| {
                 assert!(recovery.as_mut().poll(cx).is_pending(), "the recovery has committed nothing");
-                coordinator.decision(LANE, start.segment).map_or(Poll::Pending, Poll::Ready)
+                let committed = coordinator.record(LANE).filter(|record| record.version.epoch == Epoch(2));
+                committed.map_or(Poll::Pending, Poll::Ready)
             })
             .await;
         }
@@ -582,18 +561,13 @@ fn end_is_committed_only_once_the_shorter_replica_has_reached_it() {
         media[0].erase();
         media[0].set_faults(|faults| faults.failed = false);
         let (segments, seen) = (self::segments(&env, &media, &coordinator, 3).await, Seen::default());
-        let each = |event: Event<'_>| {
-            if let Event::Applied(op) = event {
-                seen.note(&op);
-            }
-        };
-        recover(&segments, &coordinator, start, &config, each).await.unwrap();
+        recover(&env, &segments, &coordinator, start, &config, &seen).await.unwrap();
         assert_eq!(*seen.0.borrow(), ["acknowledged", "on one"]);
     });
 }
 
 #[test]
-fn replica_that_replaces_a_leftover_with_the_same_number_gets_the_secret_of_the_records() {
+fn tail_moves_to_a_store_that_has_a_leftover_with_the_number_of_its_segment() {
     run(|env| async move {
         let media = media(2, 16);
         let (coordinator, config) = (LocalCoordinator::default(), LogConfig::default());
@@ -606,23 +580,18 @@ fn replica_that_replaces_a_leftover_with_the_same_number_gets_the_secret_of_the_
         let id = segments.chunk_id(start.segment, SegmentKind::Log, 0);
         segments.stores()[0].create(id, Epoch(0), SegmentSecret([9; 16])).await.unwrap();
         let segments = self::segments(&env, &media, &coordinator, 2).await;
-        recover(&segments, &coordinator, start, &config, |_| {}).await.unwrap();
+        recover(&env, &segments, &coordinator, start, &config, &Seen::default()).await.unwrap();
 
         media[1].erase();
         let (segments, seen) = (self::segments(&env, &media, &coordinator, 3).await, Seen::default());
-        let each = |event: Event<'_>| {
-            if let Event::Applied(op) = event {
-                seen.note(&op);
-            }
-        };
-        recover(&segments, &coordinator, start, &config, each).await.unwrap();
+        recover(&env, &segments, &coordinator, start, &config, &seen).await.unwrap();
         assert_eq!(*seen.0.borrow(), ["acknowledged"]);
     });
 }
 
 /// A sealed chunk appears open if the only copy of its slot header that has the seal is unreadable.
 #[test]
-fn recovery_deletes_an_open_segment_only_if_the_checkpoint_lacks_it() {
+fn takeover_of_full_stores_deletes_only_the_open_segment_that_nothing_names() {
     for replicas in 1..=3 {
         run(|env| async move {
             let (media, coordinator) = (media(replicas, 16), LocalCoordinator::default());
@@ -632,12 +601,17 @@ fn recovery_deletes_an_open_segment_only_if_the_checkpoint_lacks_it() {
                 writer.append(&[buf(4096, 7).freeze()]).await.unwrap();
                 media[0].list().iter().map(|stat| stat.id.segment).max().unwrap()
             };
-            let (live, unused) = (open().await, open().await);
+            let live = open().await;
             let start = create(&env, &segments, &coordinator, &Seen::default()).await.position();
+            env.sleep_until(env.now().plus(Duration::from_millis(5))).await;
+            let unused = open().await;
+            media.iter().for_each(|medium| medium.set_slots(medium.list().len() as u32));
 
             let segments = self::segments(&env, &media, &coordinator, 2).await;
             segments.open(live, SegmentKind::Log, segments.all());
-            recover(&segments, &coordinator, start, &LogConfig::default(), |_| {}).await.unwrap();
+            recover(&env, &segments, &coordinator, start, &LogConfig::default(), &Seen::default())
+                .await
+                .unwrap();
             for medium in &media {
                 let has = |segment| medium.list().iter().any(|stat| stat.id.segment == segment);
                 assert_eq!((has(live), has(unused)), (true, false));
@@ -657,7 +631,7 @@ fn fenced_writer_fails_permanently() {
         let start = log.position();
         let others = self::segments(&env, &media, &coordinator, 2).await;
         let config = LogConfig::default();
-        recover(&others, &coordinator, start, &config, |_| {}).await.unwrap();
+        recover(&env, &others, &coordinator, start, &config, &Seen::default()).await.unwrap();
         assert_eq!(log.append(control("late")).await, Err(LogError::Fenced { fence: 2 }));
         assert_eq!(log.append(control("later")).await, Err(LogError::Fenced { fence: 2 }));
         assert_eq!(log.sealed_position().await, Err(LogError::Fenced { fence: 2 }));
@@ -696,7 +670,7 @@ fn raw_segments_are_replicated_read_and_deleted() {
 }
 
 #[test]
-fn append_that_fails_on_the_last_store_is_not_acknowledged_while_another_rejoins() {
+fn append_that_fails_on_the_last_store_moves_to_another_that_rejoins() {
     run(|env| async move {
         let media = media(2, 16);
         let coordinator = LocalCoordinator::default();
@@ -706,27 +680,23 @@ fn append_that_fails_on_the_last_store_is_not_acknowledged_while_another_rejoins
         drop_second_replica(&log, &media).await;
 
         delay(&media[0], 100_000..100_000);
-        let slow = log.append(control("lost"));
+        let slow = log.append(control("moved"));
         env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
         delay(&media[0], 10..100);
         assert!(log.add_replicas().await);
         media[0].set_faults(|faults| faults.failed = true);
-        assert!(slow.await.is_err(), "no replica has the record");
+        slow.await.unwrap();
+        assert_eq!(coordinator.record(LANE).unwrap().last_run().replicas, ReplicaSet::single(1));
         drop(log);
 
-        // The medium is healthy again after a crash, and holds all acknowledged operations.
+        // The medium is healthy again after a crash, but lacks the last operation.
         media[0].set_faults(|faults| faults.failed = false);
         media[0].crash(|_| 2);
         let (found, config) = (Seen::default(), LogConfig::default());
         let segments = self::segments(&env, &media, &coordinator, 2).await;
-        let each = |event: Event<'_>| {
-            if let Event::Applied(op) = event {
-                found.note(&op);
-            }
-        };
-        let recovered = recover(&segments, &coordinator, start, &config, each).await;
+        let recovered = recover(&env, &segments, &coordinator, start, &config, &found).await;
         assert_eq!(recovered.err(), None);
-        assert_eq!(*found.0.borrow(), ["on one"]);
+        assert_eq!(*found.0.borrow(), ["on one", "moved"]);
     });
 }
 

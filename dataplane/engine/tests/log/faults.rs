@@ -13,7 +13,7 @@ use std::time::Duration;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
 use ashlar_engine::log::{
-    Event, LocalCoordinator, Log, LogConfig, LogError, Planted, Position, RecoverError, recover,
+    Coordinator, LocalCoordinator, Log, LogConfig, LogError, Planted, Position, RecoverError,
 };
 use ashlar_engine::segment::Segments;
 use ashlar_engine::testing::Medium;
@@ -23,7 +23,7 @@ use ashlar_sim::{Control, Crash, Failure, Marks, NodeId, Profile, Sim, SimEnv, s
 use super::store::Store;
 use super::support::{
     AnySink, LANE, Model, ROTTEN_BIT, Recording, RecordingSink, SlowCoordinator, TestLog, check_data,
-    check_replicas, expect, operation, take_over,
+    check_replicas, create_log, expect, operation, recover, root_at, take_over,
 };
 use crate::seeds::{assert_trips, reproducible, seeds};
 
@@ -42,7 +42,7 @@ struct Checkpoint {
 struct World {
     control: Control,
     media: Vec<Medium>,
-    decisions: LocalCoordinator,
+    records: LocalCoordinator,
     model: Rc<Model>,
     /// The log's initial position.
     origin: Rc<Cell<Position>>,
@@ -74,7 +74,7 @@ impl From<String> for OpenFailure {
 
 impl World {
     fn coordinator(&self, env: &SimEnv) -> SlowCoordinator {
-        SlowCoordinator { env: env.clone(), decisions: self.decisions.clone() }
+        SlowCoordinator { env: env.clone(), records: self.records.clone() }
     }
 
     /// Opens the log, retrying if a store fails during recovery.
@@ -107,12 +107,12 @@ impl World {
     async fn try_open(&self, env: &SimEnv) -> Result<Option<(TestLog, Segments<Store>, u64)>, OpenFailure> {
         self.epoch.set(self.epoch.get() + 1);
         let epoch = Epoch(self.epoch.get());
-        self.decisions.advance_epoch(LANE, epoch);
+        self.records.advance_epoch(LANE, epoch);
         if self.model.owner.get() == 0 {
             self.media.iter().for_each(Medium::erase);
         }
         let stores = Store::in_memory(env, &self.media);
-        let segments = match take_over(env, stores, &self.decisions, epoch, &self.config).await {
+        let segments = match take_over(env, stores, &self.records, epoch, &self.config).await {
             Ok(segments) => segments,
             Err(_) if self.epoch.get() > epoch.0 => return Ok(None),
             Err(error) => return Err(OpenFailure::Other(error.to_string())),
@@ -120,17 +120,10 @@ impl World {
         let coordinator = self.coordinator(env);
         if self.model.owner.get() == 0 {
             let sink = RecordingSink::default();
-            let created = Log::create(
-                env.clone(),
-                segments.clone(),
-                Rc::new(coordinator),
-                epoch,
-                self.config,
-                AnySink::new(sink),
-            );
+            let created = create_log(env, &segments, Rc::new(coordinator), self.config, AnySink::new(sink));
             let log = created.await.map_err(|error| OpenFailure::Store(error.to_string()))?;
             // The log may start without a store that has failed.
-            self.origin.set(log.position());
+            self.origin.set(Position::origin(log.record().runs[0].first));
             self.model.owner.set(epoch.0);
             return Ok(Some((log, segments, epoch.0)));
         }
@@ -138,12 +131,7 @@ impl World {
         let from = checkpoint.as_ref().map_or(self.origin.get(), |checkpoint| checkpoint.position);
         let sink = RecordingSink::default();
         *sink.inner.borrow_mut() = checkpoint.map_or_else(Recording::default, |checkpoint| checkpoint.sink);
-        let note = sink.clone();
-        let each = |event: Event<'_>| match event {
-            Event::Applied(op) => note.note(&op),
-            Event::Opened(_) | Event::Sealed(..) => {}
-        };
-        let found = recover(&segments, &coordinator, from, &self.config, each).await;
+        let found = recover(env, &segments, &coordinator, from, &self.config, &sink).await;
         if self.epoch.get() > epoch.0 {
             return Ok(None);
         }
@@ -152,15 +140,20 @@ impl World {
             error @ RecoverError::Interrupted { .. } => OpenFailure::Store(error.to_string()),
             other => OpenFailure::Other(other.to_string()),
         })?;
-        open_sealed(&segments).await;
+        open_sealed(&segments, from.segment).await;
         let order = sink.inner.borrow().order.clone();
         self.model.recovered(epoch.0, &order)?;
         let recording = sink.inner.borrow().clone();
-        check_data(&segments, &recording, from.segment, |replica_index| self.may_fail(replica_index)).await?;
+        let read =
+            check_data(&segments, &recording, from.segment, |replica_index| self.may_fail(replica_index))
+                .await;
+        // A newer writer moves the tail, and checks the data at its new addresses.
         if self.epoch.get() > epoch.0 {
             return Ok(None);
         }
-        let compared = check_replicas(&self.media, &segments, from.segment, &self.rotten.borrow())?;
+        read?;
+        let compared =
+            check_replicas(&self.media, &segments, &recording, from.segment, &self.rotten.borrow())?;
         let marks = self.control.marks();
         sometimes!(marks, compared > 1, "replicas compared");
         sometimes!(marks, !self.model.stable.borrow().is_empty(), "recovered something");
@@ -246,6 +239,10 @@ impl World {
                     sometimes!(self.control.marks(), "checkpoint");
                 }
             }
+            // This root keeps all runs, because a recovery may start at the origin.
+            if env.random_below(6) == 0 && log.commit_root(root_at(self.origin.get())).await.is_err() {
+                break;
+            }
             if env.random_below(6) == 0 && log.roll().await.is_err() {
                 break;
             }
@@ -254,16 +251,13 @@ impl World {
             let sink = log.sink().recording().inner.borrow().clone();
             if log.sealed_position().await.is_ok() {
                 let first = self.checkpoint.borrow().as_ref().map_or(SegmentId(1), |c| c.position.segment);
-                expect(
-                    &self.control,
-                    check_data(&segments, &sink, SegmentId(1), |replica_index| self.may_fail(replica_index))
-                        .await,
-                );
+                let read = check_data(&segments, &sink, SegmentId(1), |at| self.may_fail(at)).await;
                 if self.epoch.get() == epoch {
-                    // No newer writer is repairing the replicas.
+                    // No newer writer is moving the tail or sealing the replicas.
+                    expect(&self.control, read);
                     expect(
                         &self.control,
-                        check_replicas(&self.media, &segments, first, &self.rotten.borrow()),
+                        check_replicas(&self.media, &segments, &sink, first, &self.rotten.borrow()),
                     );
                 }
             }
@@ -329,7 +323,9 @@ impl World {
             // decided to keep.
             1 if self.model.owner.get() == self.epoch.get() => {
                 let open: Vec<_> = victim.list().into_iter().filter(|stat| stat.sealed.is_none()).collect();
-                if let Some(stat) = open.first() {
+                // Prefer the last run: nothing sweeps the unused segments of earlier writers here.
+                let first = self.records.record(LANE).map(|record| record.last_run().first);
+                if let Some(stat) = open.iter().find(|stat| Some(stat.id.segment) >= first).or(open.first()) {
                     let at = env.random_below(u64::from(SEGMENT_BYTES)) as u32;
                     victim.corrupt(stat.id, at, ROTTEN_BIT);
                     self.rotten.borrow_mut().push((stat.id.segment, at));
@@ -393,7 +389,9 @@ impl World {
         if self.model.acknowledged.borrow().len() <= before {
             self.control.fail("log", "the final writer made no progress");
         }
-        sometimes!(self.control.marks(), !self.decisions.decisions().is_empty(), "replica dropped");
+        let runs = self.records.record(LANE).expect("the log was created").runs;
+        let has_narrow_run = runs.iter().any(|run| run.replicas.len() < self.media.len());
+        sometimes!(self.control.marks(), has_narrow_run, "replica dropped");
         let left = self.control.task_count(node);
         if left > 0 {
             self.control.fail("log", format!("{left} tasks were leaked"));
@@ -401,10 +399,10 @@ impl World {
     }
 }
 
-/// Opens the sealed segments before the recovery start position, as a lane would from its checkpoint.
-async fn open_sealed(segments: &Segments<Store>) {
+/// Opens the sealed segments before the `start` of the replay, as a lane would from its checkpoint.
+async fn open_sealed(segments: &Segments<Store>, start: SegmentId) {
     let mut replica_set: BTreeMap<SegmentId, ReplicaSet> = BTreeMap::new();
-    for (replica_index, stat) in segments.list(|_, _| true).await {
+    for (replica_index, stat) in segments.list(|_, stat| stat.id.segment < start).await {
         let counts = segments.find(stat.id.segment, SegmentKind::Log, replica_index) == stat.id;
         if counts && stat.sealed.is_some() && !segments.contains(stat.id.segment) {
             let set = replica_set.entry(stat.id.segment).or_default();
@@ -438,7 +436,7 @@ fn run(seed: u64, replicas: usize, planted: Planted) -> Result<Marks, Failure> {
     let world = World {
         control: control.clone(),
         media,
-        decisions: LocalCoordinator::default(),
+        records: LocalCoordinator::default(),
         model: Rc::default(),
         origin: Rc::default(),
         checkpoint: Rc::default(),
@@ -482,7 +480,17 @@ fn planted_bugs_are_detected() {
     assert_detected(0..20, 1, Planted { skip_payload: true, ..none }, "a torn record is replayed");
     assert_detected(0..20, 1, Planted { skip_fence: true, ..none }, "before it is fenced");
     assert_detected(2000..2030, 3, Planted { acknowledge_first: true, ..none }, "before all valid replicas");
-    assert_detected(1000..1060, 2, Planted { drop_uncommitted: true, ..none }, "before all valid replicas");
+    assert_detected(1000..1060, 2, Planted { drop_uncommitted: true, ..none }, "is not committed");
+}
+
+/// No assertion can know that the previous writer has acknowledged the tail.
+#[test]
+fn the_model_detects_a_dropped_tail() {
+    let planted = Planted { drop_tail: true, ..Planted::default() };
+    for replicas in 1..=2 {
+        let mut failures = (0..20).filter_map(|seed| run(seed, replicas, planted).err());
+        assert!(failures.any(|it| it.to_string().contains("acknowledged and lost")), "{replicas} replicas");
+    }
 }
 
 #[test]
@@ -501,13 +509,6 @@ fn two_replicas() {
         2,
         &["replicas compared", "replaced", "replica dropped", "only replica unreachable"],
     );
-}
-
-/// An interrupted recovery has rebuilt and sealed one replica, whose device fails during the next recovery.
-/// The other replica is shorter, but not corrupt.
-#[test]
-fn loss_of_the_only_sealed_replica_interrupts_recovery() {
-    run(0x59b0_7618_cfd4, 2, Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]

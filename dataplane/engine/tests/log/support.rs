@@ -11,8 +11,8 @@ use ashlar_engine::chunks::StoreError;
 use ashlar_engine::format::record::{BlockChecksum, stored_bytes};
 use ashlar_engine::ids::{ChecksumSeed, Epoch, LaneId, LaneKey, SecretGenerator, SegmentId, SegmentKind};
 use ashlar_engine::log::{
-    Applied, AppliedOp, BlockLocation, CheckpointMin, Commit, Coordinator, Decision, LocalCoordinator, Log,
-    LogConfig, Op, Sink, fencing,
+    Applied, AppliedOp, BlockLocation, Commit, Coordinator, Event, LaneRecord, LocalCoordinator, Log,
+    LogConfig, LogError, Op, Position, RecoverError, Recovered, Root, Sink, fencing,
 };
 use ashlar_engine::segment::{FenceMode, Segments};
 use ashlar_engine::testing::Medium;
@@ -151,11 +151,11 @@ impl Sink for RecordingSink {
     }
 }
 
-/// A coordinator with random latency, whose decisions survive crashes.
+/// A coordinator with random latency, whose records survive crashes.
 #[derive(Clone)]
 pub struct SlowCoordinator {
     pub env: SimEnv,
-    pub decisions: LocalCoordinator,
+    pub records: LocalCoordinator,
 }
 
 impl SlowCoordinator {
@@ -167,37 +167,29 @@ impl SlowCoordinator {
 
 impl Coordinator for SlowCoordinator {
     fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Epoch> {
-        self.decisions.issue_epoch(lane, above)
+        self.records.issue_epoch(lane, above)
     }
 
     fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u64>> {
-        self.decisions.reserve_segments(lane, epoch, first)
+        self.records.reserve_segments(lane, epoch, first)
     }
 
     fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
-        self.decisions.newest_epoch(lane)
+        self.records.newest_epoch(lane)
     }
 
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
-        self.decisions.commit_checkpoint(checkpoint)
-    }
-
-    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
-        self.decisions.checkpoint(lane)
-    }
-
-    fn commit_seal(&self, decision: Decision) -> Commit<()> {
+    fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit<()> {
         let this = self.clone();
         Box::pin(async move {
             Self::pause(&this.env).await;
-            let result = this.decisions.commit_seal(decision).await;
+            let result = this.records.commit(lane, record).await;
             Self::pause(&this.env).await;
             result
         })
     }
 
-    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
-        self.decisions.decision(lane, segment)
+    fn record(&self, lane: LaneId) -> Option<LaneRecord> {
+        self.records.record(lane)
     }
 }
 
@@ -219,6 +211,44 @@ pub async fn take_over(
     let deadline = env.sleep_until(env.now().plus(config.response_timeout));
     segments.fence(segments.all(), FenceMode::List, std::future::pending(), deadline).await?;
     Ok(segments)
+}
+
+/// Creates a log and commits its record, as a lane would with its first checkpoint.
+pub async fn create_log(
+    env: &SimEnv,
+    segments: &Segments<Store>,
+    coordinator: Rc<dyn Coordinator>,
+    config: LogConfig,
+    sink: AnySink,
+) -> Result<TestLog, LogError> {
+    let log =
+        Log::create(env.clone(), segments.clone(), Rc::clone(&coordinator), segments.epoch(), config, sink)
+            .await?;
+    coordinator.commit(LANE, log.record()).await.map_err(|error| LogError::Commit(error.to_string()))?;
+    Ok(log)
+}
+
+/// Recovers the log of the committed record, and reports its events from position `from` on to `sink`.
+pub async fn recover(
+    env: &SimEnv,
+    segments: &Segments<Store>,
+    coordinator: &dyn Coordinator,
+    from: Position,
+    config: &LogConfig,
+    sink: &dyn Sink,
+) -> Result<Recovered, RecoverError> {
+    let record = coordinator.record(LANE).expect("the log was created");
+    let each = |event: Event<'_>| match event {
+        Event::Applied(op) => sink.applied(&op),
+        Event::Opened(segment) => sink.segment_opened(segment),
+        Event::Sealed(segment, length) => sink.segment_sealed(segment, length),
+    };
+    ashlar_engine::log::recover(env, segments, coordinator, record, from, config, each).await
+}
+
+/// Returns the root of an imaginary checkpoint at `position`.
+pub const fn root_at(position: Position) -> Root {
+    Root { sequence: 1, segment: SegmentId::MAX, offset: 0, replay_start: position.segment }
 }
 
 /// A model of the log across all of its writers.
@@ -313,13 +343,14 @@ async fn check_one(
     Ok(())
 }
 
-/// Checks that the current replicas of each sealed segment have identical bytes and seals, and that each
-/// segment's records have one epoch. Returns the number of segments compared.
+/// Checks that the current replicas of each sealed segment are identical up to its length in `sink`, and that
+/// each segment's records have one epoch. Returns the number of segments compared.
 ///
 /// `rotten` are the bytes that the test has corrupted. Recovery leaves those of acknowledged records to the scrub.
 pub fn check_replicas(
     media: &[Medium],
     segments: &Segments<Store>,
+    sink: &Recording,
     since: SegmentId,
     rotten: &[(SegmentId, u32)],
 ) -> Result<usize, String> {
@@ -333,20 +364,25 @@ pub fn check_replicas(
             let Some((bytes, seal)) = media[usize::from(replica_index)].chunk(id) else {
                 return Err(format!("{segment:?} has no replica {replica_index}"));
             };
-            let Some(sealed) = seal else { continue };
-            let mut bytes = bytes[..sealed.length as usize].to_vec();
+            let Some(seal) = seal else { continue };
+            // A takeover that has not seen this seal may have ended the segment earlier.
+            let length = sink.sealed.get(&segment).copied().unwrap_or(seal.length);
+            if seal.length < length {
+                return Err(format!("{segment:?} has {length} bytes, but {seal:?} on {replica_index}"));
+            }
+            let mut bytes = bytes[..length as usize].to_vec();
             if rotten.iter().all(|(of, _)| *of != segment) {
                 check_epochs(segments.secret(segment).expect("it has a replica"), &bytes)
                     .map_err(|what| format!("{segment:?} on {replica_index}: {what}"))?;
             }
-            for (_, at) in rotten.iter().filter(|(of, at)| *of == segment && *at < sealed.length) {
+            for (_, at) in rotten.iter().filter(|(of, at)| *of == segment && *at < length) {
                 bytes[*at as usize] &= !ROTTEN_BIT;
             }
             match &first {
-                None => first = Some((bytes, sealed)),
-                Some(other) if other.0 != bytes || other.1 != sealed => {
+                None => first = Some((bytes, seal)),
+                Some(other) if other.0 != bytes => {
                     let at = other.0.iter().zip(&bytes).position(|(a, b)| a != b);
-                    let seals = (other.1, sealed);
+                    let seals = (other.1, seal);
                     return Err(format!(
                         "{segment:?} differs on {replica_index} at byte {at:?}, sealed {seals:?}"
                     ));

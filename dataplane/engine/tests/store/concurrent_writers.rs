@@ -87,9 +87,8 @@ impl Writer {
 
     async fn seal(&mut self, open: (Handle, u64)) -> Result<(), StoreError> {
         let end = open.0.end().expect("the chunk was created since the store was opened");
-        let next = (self.recorder.env.random_below(2) == 0).then_some(self.segment + 1);
         self.sealed.push(open.0.stat().id);
-        self.maybe_cancel(self.recorder.seal_as(Epoch(self.epoch), &open, end, next)).await.transpose()?;
+        self.maybe_cancel(self.recorder.seal_as(Epoch(self.epoch), &open, end)).await.transpose()?;
         Ok(())
     }
 

@@ -224,7 +224,7 @@ async fn filled(env: &SimEnv, disk: DiskId) {
     store.fence(LaneKey(1), Epoch(3)).await.unwrap();
     let chunk = store.create(id(1, 1), Epoch(3), SegmentSecret::NONE).await.unwrap();
     chunk.append(Epoch(3), 0, &[ashlar_env::Buf::zeroes(512)]).await.unwrap();
-    chunk.seal(Epoch(3), Seal { length: 512, next: None }).await.unwrap();
+    chunk.seal(Epoch(3), Seal { length: 512 }).await.unwrap();
     store.create(id(1, 2), Epoch(3), SegmentSecret::NONE).await.unwrap();
 }
 
@@ -339,7 +339,7 @@ fn misplaced_stale_and_duplicate_headers_are_rejected() {
         let length = plan().chunk_bytes() + 1;
         let long = Content::Sealed(
             Label { id: id(1, 6), epoch: Epoch(3), secret: SegmentSecret::NONE },
-            Seal { length, next: None },
+            Seal { length },
         );
         plant(&env, disk, 2, SlotHeader { content: long, ..header }).await;
         let store = open(&env, disk).await.unwrap();

@@ -25,7 +25,7 @@ impl Recorder {
         let end = self.append(&first, 0, &[1, 3, 2]).await?;
         let second = self.create(id(1, base + 1), epoch).await?;
         self.append(&first, end, &[1]).await?;
-        self.seal(&first, end + 512, Some(base + 1)).await?;
+        self.seal(&first, end + 512).await?;
         self.append(&second, 0, &[8, 8]).await?;
         self.delete(id(1, base), epoch).await?;
         let other = self.create(id(2, base), epoch - 1).await?;
@@ -34,7 +34,7 @@ impl Recorder {
         self.fence(1, epoch + 1).await?;
         let third = self.create(id(1, base + 2), epoch + 1).await?;
         self.append(&third, 0, &[4]).await?;
-        self.seal(&third, 1024, None).await?;
+        self.seal(&third, 1024).await?;
         self.append(&other, end, &[1, 1, 1]).await.or_else(|error| match error {
             StoreError::Fenced { .. } => Ok(0),
             other => Err(other),

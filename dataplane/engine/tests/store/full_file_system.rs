@@ -36,7 +36,7 @@ fn on<F: Future<Output = ()> + 'static>(
 }
 
 const fn seal(length: u32) -> Seal {
-    Seal { length, next: None }
+    Seal { length }
 }
 
 #[test]

@@ -33,7 +33,7 @@ async fn prepare(env: SimEnv, disk: TestDisk) {
     let store = Store::format(env, disk.clone(), options()).await.unwrap();
     let chunk = store.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
     chunk.append(Epoch(1), 0, &[page(b"data")]).await.unwrap();
-    chunk.seal(Epoch(1), Seal { length: 4096, next: None }).await.unwrap();
+    chunk.seal(Epoch(1), Seal { length: 4096 }).await.unwrap();
     disk.resize(GROWN_BYTES).await.unwrap();
     let grown = Geometry::plan(GROWN_BYTES, SLOT_BYTES, 512, 1, 0).unwrap();
     for slot in SLOTS as u32 + 1..GROWN_SLOTS {

@@ -103,7 +103,7 @@ fn a_seal_waits_for_the_appends_before_it() {
     while_an_append_is_in_flight(|env, store, disk| async move {
         let chunk = store.open(id(1, 1)).unwrap();
         let before = disk.disk_state.writes.borrow().len();
-        let seal = spawn_task(&env, chunk.seal(Epoch(1), Seal { length: 512, next: None }).map_ok());
+        let seal = spawn_task(&env, chunk.seal(Epoch(1), Seal { length: 512 }).map_ok());
         sleep(&env, 100).await;
         assert_eq!(seal.get(), None);
         assert!(disk.disk_state.writes.borrow().len() <= before + 1, "no header, at most the append");
@@ -217,7 +217,7 @@ fn drain_rejects_a_copy_that_fails_read_back() {
         let chunk = pool.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
         assert_eq!(chunk.device(), Uuid::from_u128(10), "the first of two equal ones");
         chunk.append(Epoch(1), 0, &[Buf::zeroes(1024)]).await.unwrap();
-        chunk.seal(Epoch(1), Seal { length: 1024, next: None }).await.unwrap();
+        chunk.seal(Epoch(1), Seal { length: 1024 }).await.unwrap();
         test_disks[1].disk_state.corrupts_data.set(true);
         let drained = pool.drain(Uuid::from_u128(10), |_| ()).await.unwrap();
         assert_eq!((drained.unreadable, drained.progress.chunks_moved), (vec![id(1, 1)], 0));

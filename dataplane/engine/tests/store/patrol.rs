@@ -96,7 +96,7 @@ fn the_repair_of_a_header_undoes_no_seal_and_no_deletion() {
             env.spawn(store.probe());
             env.sleep_until(env.now().plus(duration * round / 100)).await;
             match round % 2 {
-                0 => chunk.seal(Epoch(1), Seal { length: 0, next: None }).await.unwrap(),
+                0 => chunk.seal(Epoch(1), Seal { length: 0 }).await.unwrap(),
                 _ => store.delete(chunk_id, Epoch(1)).await.unwrap(),
             }
             env.sleep_until(env.now().plus(duration * 10)).await;

@@ -127,7 +127,7 @@ pub(super) async fn write(
     fill(id, 0, 0, &mut buf);
     chunk.append(Epoch(1), 0, &[buf.freeze()]).await?;
     match seal {
-        Some(length) => chunk.seal(Epoch(1), Seal { length, next: None }).await,
+        Some(length) => chunk.seal(Epoch(1), Seal { length }).await,
         None => Ok(()),
     }
 }
@@ -290,7 +290,7 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
         // The writer continues and seals its chunk. New chunks go to other devices.
         let chunk = pool.open(chunk_id(open, 0)).unwrap();
         chunk.append(Epoch(1), 512, &[ashlar_env::Buf::zeroes(512)]).await.unwrap();
-        chunk.seal(Epoch(1), Seal { length: 512, next: None }).await.unwrap();
+        chunk.seal(Epoch(1), Seal { length: 512 }).await.unwrap();
         assert_ne!(
             pool.create(chunk_id(99, 0), Epoch(1), SegmentSecret::NONE).await.unwrap().device(),
             device(2)
@@ -736,7 +736,7 @@ fn a_shadowed_chunk_is_swept_once_its_replacement_is_sealed() {
             returned.stat(id).is_some()
         };
         assert!(survives_a_sweep().await);
-        pool.open(id).unwrap().seal(Epoch(1), Seal { length: 8192, next: None }).await.unwrap();
+        pool.open(id).unwrap().seal(Epoch(1), Seal { length: 8192 }).await.unwrap();
         assert!(!survives_a_sweep().await);
         assert!(is_intact(&env, &pool, id, 8192).await);
     });
@@ -749,7 +749,7 @@ fn a_formerly_shadowed_chunk_is_retained_if_it_returns_as_the_only_one() {
         let returned = shadow_a_chunk(&env, &pool, id).await;
         stores.iter().for_each(|store| drop(pool.remove(store.device(), true)));
         pool.add(returned).await.unwrap();
-        pool.open(id).unwrap().seal(Epoch(1), Seal { length: 4096, next: None }).await.unwrap();
+        pool.open(id).unwrap().seal(Epoch(1), Seal { length: 4096 }).await.unwrap();
         pool.sweep_shadowed();
         env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
         assert!(is_intact(&env, &pool, id, 4096).await);

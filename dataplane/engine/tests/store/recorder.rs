@@ -4,7 +4,7 @@ use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId, SegmentSecret};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, LocalChunk};
 use ashlar_env::Env;
 use ashlar_env::buf::Buf;
@@ -70,13 +70,8 @@ impl Recorder {
         Ok(at)
     }
 
-    pub async fn seal(
-        &self,
-        tracked: &(Handle, u64),
-        length: u32,
-        next: Option<u64>,
-    ) -> Result<(), StoreError> {
-        self.seal_as(tracked.0.stat().epoch, tracked, length, next).await
+    pub async fn seal(&self, tracked: &(Handle, u64), length: u32) -> Result<(), StoreError> {
+        self.seal_as(tracked.0.stat().epoch, tracked, length).await
     }
 
     /// Seals a chunk with another writer's `epoch`.
@@ -85,10 +80,9 @@ impl Recorder {
         epoch: Epoch,
         (chunk, _): &(Handle, u64),
         length: u32,
-        next: Option<u64>,
     ) -> Result<(), StoreError> {
         let id = chunk.stat().id;
-        let seal = Seal { length, next: next.map(SegmentId) };
+        let seal = Seal { length };
         self.model().seal(id, seal);
         chunk.seal(epoch, seal).await?;
         self.model().sealed(id, seal);
@@ -113,7 +107,7 @@ impl Recorder {
     pub async fn clear(&self, epoch: u64) -> Result<(), StoreError> {
         for stat in self.store.list(None) {
             if stat.sealed.is_none() {
-                let seal = Seal { length: 512, next: None };
+                let seal = Seal { length: 512 };
                 self.model().seal(stat.id, seal);
                 self.store.open(stat.id).expect("it is listed").seal(Epoch(epoch), seal).await?;
                 self.model().sealed(stat.id, seal);

@@ -21,7 +21,7 @@ const CHUNKS: usize = 4 * SLICE;
 async fn fill(pool: &TestPool, epoch: Epoch) {
     for segment in 0..CHUNKS as u64 {
         let chunk = pool.create(id(1, segment), epoch, SegmentSecret::NONE).await.unwrap();
-        chunk.seal(epoch, Seal { length: 0, next: None }).await.unwrap();
+        chunk.seal(epoch, Seal { length: 0 }).await.unwrap();
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId, SegmentKind, SegmentSecret};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, LocalChunk, OpenOptions};
 use ashlar_env::buf::Buf;
 use ashlar_env::{Clock, Env};
@@ -42,7 +42,7 @@ async fn read(
 }
 
 const fn seal(length: u32) -> Seal {
-    Seal { length, next: None }
+    Seal { length }
 }
 
 #[test]
@@ -131,10 +131,9 @@ fn seal_is_validated_and_idempotent() {
             assert_eq!(chunk.seal(Epoch(5), requested).await, Err(error));
         }
         assert_eq!(chunk.seal(Epoch(4), seal(512)).await, Err(StoreError::Fenced { fence: 5 }));
-        let next = Seal { length: 700, next: Some(SegmentId(0)) };
-        let sealing = chunk.seal(Epoch(9), next);
-        let duplicate = chunk.seal(Epoch(5), next);
-        let other = chunk.seal(Epoch(5), seal(700));
+        let sealing = chunk.seal(Epoch(9), seal(700));
+        let duplicate = chunk.seal(Epoch(5), seal(700));
+        let other = chunk.seal(Epoch(5), seal(701));
         let after = chunk.append(Epoch(5), 1024, &[data(&env, 1, 512)]);
         let in_flight: Vec<Boxed<_>> =
             vec![Box::pin(duplicate), Box::pin(other), Box::pin(after), Box::pin(sealing), Box::pin(append)];
@@ -142,9 +141,9 @@ fn seal_is_validated_and_idempotent() {
         assert_eq!(join(in_flight).await, [Ok(()), sealed.clone(), sealed, Ok(()), Ok(())]);
         assert_eq!(
             chunk.stat(),
-            ChunkStat { id: id(1, 1), epoch: Epoch(5), secret: SegmentSecret::NONE, sealed: Some(next) }
+            ChunkStat { id: id(1, 1), epoch: Epoch(5), secret: SegmentSecret::NONE, sealed: Some(seal(700)) }
         );
-        assert_eq!(chunk.seal(Epoch(5), next).await, Ok(()));
+        assert_eq!(chunk.seal(Epoch(5), seal(700)).await, Ok(()));
         assert!(read(&env, &chunk, 512, 512).await.is_ok(), "the granule with the last byte");
         assert_eq!(
             read(&env, &chunk, 1024, 512).await,

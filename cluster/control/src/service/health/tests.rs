@@ -78,8 +78,8 @@ fn with_symptom(state: &State, symptom: IoSymptom, node: NodeId) -> Live {
 fn leave_others_behind(state: &mut State) {
     let group = state.catalog().groups()[&name("db")].clone();
     let next_replicas = 1 << group.replica_nodes.iter().position(|node| *node == group.owner).unwrap();
-    let seal = LaneSeal { epoch: 5, length: 0, stale_replicas: 7 & !next_replicas, next: 2, next_replicas };
-    for update in [LaneUpdate::IssueEpoch { above: 4 }, LaneUpdate::Seal { segment: 1, seal }] {
+    let record = lane_record(5, 1, &[0b111, next_replicas]);
+    for update in [LaneUpdate::IssueEpoch { above: 4 }, LaneUpdate::Commit { record }] {
         let action = Action::Report(NodeReport::UpdateLane { group: group.id, lane: 0, update });
         let change = Change::Submit { action, epoch: group.epoch, placement: Placement::default() };
         propose(state, group.owner, change).unwrap();

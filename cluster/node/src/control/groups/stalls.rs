@@ -90,10 +90,10 @@ impl Attempts {
 /// Returns a number that changes with each commit of a recovery of the group.
 fn commit_mark(state: &State, id: GroupId) -> Option<u64> {
     let lanes = state.catalog().group_by_id(id)?.1.lanes().flat_map(|lane| {
-        let (writer, record) =
-            (state.lanes().writer(lane, 0), state.lanes().records().get(&lane).and_then(|it| it.get(&0)));
-        let (checkpoint, seals) = record.map_or((0, 0), |it| (it.checkpoint, it.seals.len() as u64));
-        [writer.epoch, writer.segments_end, checkpoint, seals]
+        let writer = state.lanes().writer(lane, 0);
+        let (epoch, revision) =
+            state.lanes().record(lane, 0).map_or((0, 0), |it| (it.version.epoch, it.version.revision));
+        [writer.epoch, writer.segments_end, epoch, revision]
     });
     Some(lanes.fold(0, |mark: u64, number| mark.wrapping_mul(31).wrapping_add(number)))
 }
@@ -282,7 +282,7 @@ fn epoch_of(state: &State, id: GroupId) -> Option<u64> {
 
 /// Returns the number of the committed checkpoint of a group's first lane.
 fn checkpoint_of(state: &State, id: GroupId) -> Option<u64> {
-    Some(state.lanes().records().get(&id)?.get(&0)?.checkpoint)
+    Some(state.lanes().record(id, 0)?.root?.sequence)
 }
 
 /// Returns the first live replica node after the owner, in cyclic order, that has the keys of the group.

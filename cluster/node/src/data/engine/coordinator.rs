@@ -1,4 +1,4 @@
-//! The coordinator of the engine's logs. It persists their decisions in the control state, where recovery
+//! The coordinator of the engine's logs. It persists the lane records in the control state, where recovery
 //! finds them regardless of which devices are missing.
 
 use std::ops::Range;
@@ -11,16 +11,15 @@ use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::log::{
-    CheckpointMin, CommitError, Conversion, Coordinator, Cut, Decision, Doubt, Inventory, Objects, Remedy,
+    CommitError, Conversion, Coordinator, Cut, Doubt, Inventory, LaneRecord, Objects, Remedy,
 };
 use ashlar_engine::segment::Sites;
 use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
-use ashlar_state::{
-    Action, ApiError, ApiErrorKind, GroupId, LaneDoubt, LaneRecord, LaneSeal, LaneUpdate, NodeReport, State,
-};
+use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneDoubt, LaneUpdate, NodeReport, State};
 use futures_lite::future::or;
 
+use super::lane_record::{engine_lane_record, state_lane_record};
 use super::snapshot_number;
 
 /// Interval between attempts to commit. An attempt already waits for a leader.
@@ -56,7 +55,7 @@ impl SharedInventory {
 
 type Commit<T = ()> = LocalBoxFuture<'static, Result<T, CommitError>>;
 
-/// A coordinator whose decisions take effect once they are durable in the control state.
+/// A coordinator whose commits take effect once they are durable in the control state.
 pub(in crate::data) struct ControlCoordinator<E> {
     env: E,
     control: ControlHandle,
@@ -70,7 +69,7 @@ impl<E: Env> ControlCoordinator<E> {
         Self { env, control, group_epoch }
     }
 
-    fn commit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
+    fn submit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
         self.retry(lane, async move |control, group_epoch| {
             let action = Action::Report(NodeReport::UpdateLane {
                 group: GroupId(lane.key.0),
@@ -79,10 +78,6 @@ impl<E: Env> ControlCoordinator<E> {
             });
             control.submit_in_epoch(action, group_epoch).await.map(drop)
         })
-    }
-
-    fn read_record<T>(&self, lane: LaneId, read: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
-        self.control.state().lanes().records().get(&GroupId(lane.key.0))?.get(&lane.index).map(read)
     }
 
     /// Repeats `attempt` while it fails for a transient reason, such as an election, and the
@@ -140,8 +135,8 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     }
 
     fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
-        let issued = self.control.state().lanes().writer(GroupId(lane.key.0), lane.index).epoch;
-        self.read_record(lane, |record| record.epoch).max((issued > 0).then_some(issued)).map(Epoch)
+        let epoch = self.control.state().lanes().newest_epoch(GroupId(lane.key.0), lane.index);
+        (epoch > 0).then_some(Epoch(epoch))
     }
 
     fn has_space_for(&self, lane: LaneId, conversion: Conversion) -> LocalBoxFuture<'static, bool> {
@@ -161,42 +156,16 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         })
     }
 
-    fn commit_seal(&self, decision: Decision) -> Commit {
-        let seal = seal_of(&decision);
-        self.commit(decision.lane, LaneUpdate::Seal { segment: decision.segment.0, seal })
+    fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit {
+        self.submit(lane, LaneUpdate::Commit { record: state_lane_record(&record) })
     }
 
-    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
-        let seal = self.read_record(lane, |record| record.seals.get(&segment.0).copied())??;
-        Some(Decision {
-            lane,
-            epoch: Epoch(seal.epoch),
-            segment,
-            length: seal.length,
-            without: ReplicaSet(seal.stale_replicas),
-            next: SegmentId(seal.next),
-            next_replica_set: ReplicaSet(seal.next_replicas),
-        })
-    }
-
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit {
-        let CheckpointMin { lane, epoch, sequence, segment } = checkpoint;
-        let update =
-            LaneUpdate::Checkpoint { epoch: epoch.0, checkpoint: sequence, start_segment: segment.0 };
-        self.commit(lane, update)
+    fn record(&self, lane: LaneId) -> Option<LaneRecord> {
+        self.control.state().lanes().record(GroupId(lane.key.0), lane.index).map(engine_lane_record)
     }
 
     fn commit_written(&self, lane: LaneId) -> Commit {
-        self.commit(lane, LaneUpdate::Written)
-    }
-
-    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
-        self.read_record(lane, |record| CheckpointMin {
-            lane,
-            epoch: Epoch(record.epoch),
-            sequence: record.checkpoint,
-            segment: SegmentId(record.start_segment),
-        })
+        self.submit(lane, LaneUpdate::Written)
     }
 
     fn required_objects(&self, lane: LaneId) -> Objects {
@@ -217,19 +186,8 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         })
     }
 
-    fn commit_derived(
-        &self,
-        lane: LaneId,
-        epoch: Epoch,
-        derived: Option<(CheckpointMin, Vec<Decision>)>,
-    ) -> Commit {
-        let record = derived.map(|(checkpoint, decisions)| LaneRecord {
-            epoch: epoch.0,
-            checkpoint: checkpoint.sequence,
-            start_segment: checkpoint.segment.0,
-            seals: decisions.iter().map(|decision| (decision.segment.0, seal_of(decision))).collect(),
-        });
-        self.commit(lane, LaneUpdate::Derived { epoch: epoch.0, record })
+    fn end_doubt(&self, lane: LaneId, epoch: Epoch) -> Commit {
+        self.submit(lane, LaneUpdate::EndDoubt { epoch: epoch.0 })
     }
 
     fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, compared: ReplicaSet) -> Commit {
@@ -245,7 +203,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         }
         let Cut { epoch: Epoch(epoch), segment: SegmentId(segment), length, sequence } = cut;
         let (replicas, compared) = (unseen.0, compared.0);
-        self.commit(lane, LaneUpdate::Cut { epoch, replicas, compared, segment, length, sequence })
+        self.submit(lane, LaneUpdate::Cut { epoch, replicas, compared, segment, length, sequence })
     }
 
     fn sites(&self, lane: LaneId) -> Option<Sites> {
@@ -321,16 +279,6 @@ pub(crate) fn data_key(control: &ControlHandle, lane: LaneId) -> Result<Option<X
         format!("it is encrypted, and {} (see `ashlar master-key status`)", reason.cause)
     })?;
     Ok(Some(XtsKey::derive(key.expose())))
-}
-
-fn seal_of(decision: &Decision) -> LaneSeal {
-    LaneSeal {
-        epoch: decision.epoch.0,
-        length: decision.length,
-        stale_replicas: decision.without.0,
-        next: decision.next.0,
-        next_replicas: decision.next_replica_set.0,
-    }
 }
 
 /// Returns true if an action failed because the control state could not be written or had no quorum, so a

@@ -6,6 +6,7 @@ pub(crate) mod coordinator;
 pub(crate) mod drivers;
 mod exclusive_space;
 mod lane_calls;
+pub(crate) mod lane_record;
 mod peers;
 pub(super) mod pool;
 mod served;

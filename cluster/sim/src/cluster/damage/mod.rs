@@ -170,7 +170,7 @@ fn review(bed: &Testbed) -> Survey {
     bed.damage.entries.borrow_mut().retain(|entry| {
         let (Entry { fault, chunk, .. }, chunks, bytes) = (entry, chunks_of(entry), entry.on_disk());
         let in_same_slot = chunks.iter().find(|it| (it.disk, it.slot) == (chunk.disk, chunk.slot));
-        // A takeover that lacks a replica seals the log before its final empty record. Nothing reads beyond a seal, so
+        // A switch seals the log before its tail, which moves to a new segment. Nothing reads beyond a seal, so
         // nothing repairs damage there. If the takeover had dropped an acknowledged write, the hosts' audit would fail.
         let is_beyond_seal =
             in_same_slot.is_some_and(|it| it.seal.is_some() && it.length <= entry.bytes.start);

@@ -320,7 +320,7 @@ async fn seal_beyond_end(script: &Script, chunk: &Stored) {
     let bytes = sector.first_chunk::<HEADER_BYTES>().expect("a header fits in a sector");
     let header = SlotHeader::decode(bytes).expect("the survey has decoded it");
     let Content::Open(label) = header.content else { panic!("{chunk:?} is not open") };
-    let seal = Seal { length: (chunk.length + SECTOR_BYTES) as u32, next: None };
+    let seal = Seal { length: (chunk.length + SECTOR_BYTES) as u32 };
     let sealed = SlotHeader { content: Content::Sealed(label, seal), ..header };
     sector[..HEADER_BYTES].copy_from_slice(&sealed.encode());
     let mut copies = env.buffers().alloc(2 * sector.len()).await;

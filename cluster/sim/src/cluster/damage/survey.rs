@@ -132,17 +132,12 @@ pub fn redundancy(state: &State, chunks: &[Stored]) -> Option<u8> {
         let is_valid = is_valid_stripe(Code::new(code.data(), code.parity()).expect("a valid code"), &shards);
         return is_valid.then_some(code.parity());
     }
-    let record = state.lanes().records().get(&lane)?.get(&0)?;
-    let has_stale = record.seals.get(&first.id.segment.0).is_some_and(|seal| seal.stale_replicas != 0);
+    let root = state.lanes().record(lane, 0)?.root?;
     let is_complete =
         chunks.len() == usize::from(group.policy.replicas) && data.iter().all(|it| *it == data[0]);
-    // Any takeover may exclude a replica from a segment that it replays.
-    let is_replayed = first.id.kind == SegmentKind::Log && first.id.segment.0 >= record.start_segment;
-    (is_complete && !has_stale && chunks.len() > 1).then_some(if is_replayed {
-        1
-    } else {
-        group.policy.replicas - 1
-    })
+    // A takeover does without the absent replicas of a segment that it replays.
+    let is_replayed = first.id.kind == SegmentKind::Log && first.id.segment.0 >= root.replay_start;
+    (is_complete && chunks.len() > 1).then_some(if is_replayed { 1 } else { group.policy.replicas - 1 })
 }
 
 /// Fails the run if replicas with the same seal were written with different data, as when damage has been copied.

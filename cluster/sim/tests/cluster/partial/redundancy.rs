@@ -5,20 +5,12 @@ use std::time::Duration;
 use ashlar_cluster_sim::cluster::partial::redundancy as scripts;
 use ashlar_cluster_sim::nodes::Planted;
 
-use crate::cluster::{FAILOVER_MAX, assert_race_detects, assert_within};
+use crate::cluster::{FAILOVER_MAX, assert_within};
 use crate::run_seeds;
 
 #[test]
 fn a_pause_and_the_loss_of_another_node_lose_nothing() {
     run_seeds(6, &[], |seed| scripts::pause_then_loss("a_pause_and_the_loss", seed, Planted::default()));
-}
-
-#[test]
-fn planted_exclusion_below_the_minimum_is_found() {
-    assert_race_detects("planted_exclusion", scripts::pause_then_loss, &["liveness"], |planted| {
-        planted.log.exclude_below_minimum = true;
-        planted.log.skip_assertions = true;
-    });
 }
 
 #[test]

@@ -1,14 +1,12 @@
-//! Log recovery metadata that the storage engine needs regardless of which device is missing: the stale
-//! replicas, and the oldest valid checkpoint.
-
-use std::collections::BTreeMap;
+//! What the storage engine must know about a lane regardless of which device is missing: where its checkpoint and its
+//! log are, and who may write.
 
 use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
 
-/// Maximum number of seal records per lane. A checkpoint drops the records that precede it.
-pub const LANE_SEALS_MAX: usize = 4096;
+/// Maximum number of runs in a [`LaneRecord`]. A checkpoint drops the runs that precede it.
+pub const LANE_RUNS_MAX: usize = 1024;
 
 /// The number of segment numbers that one [`LaneUpdate::ReserveSegments`] reserves.
 pub const RESERVED_SEGMENTS: u64 = 1024;
@@ -23,7 +21,7 @@ pub struct LaneWriter {
     pub segments_end: u64,
     /// Bit mask of the replicas that the log was last known to lack. Only a hint for the choice of an owner.
     pub stale_replicas: u8,
-    /// Present while the next writer must derive the [`LaneRecord`] from the devices.
+    /// Present while the next writer must take the [`LaneRecord`] from the markers on the devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub doubt: Option<LaneDoubt>,
 }
@@ -70,55 +68,105 @@ pub struct LaneCut {
     pub is_mixed: bool,
 }
 
-/// A seal record: where a log segment ends, which replicas are stale, and where the log continues.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// Orders the records of a lane. No two of them have the same version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct LaneSeal {
-    /// The writer's epoch.
+pub struct LaneVersion {
+    /// The epoch of the writer that has made the record.
     pub epoch: u64,
-    /// Length of the segment in bytes.
-    pub length: u32,
-    /// Bit mask of the stale replicas.
-    pub stale_replicas: u8,
-    /// The segment in which the log continues.
-    pub next: u64,
-    /// Bit mask of the next segment's replicas.
-    pub next_replicas: u8,
+    /// Counts the records that this writer has made, whether or not they were committed.
+    pub revision: u64,
 }
 
-/// Recovery metadata of a lane, which is a group's share on one reactor.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The address of the checkpoint from which a lane is recovered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneRoot {
+    /// The checkpoint's sequence number.
+    pub sequence: u64,
+    /// The segment that contains the checkpoint.
+    pub segment: u64,
+    /// The checkpoint's offset in that segment, in bytes.
+    pub offset: u32,
+    /// The log segment in which the replay starts.
+    pub replay_start: u64,
+}
+
+/// A stretch of a lane's log that one writer has written to fixed replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneRun {
+    /// The epoch of its writer.
+    pub epoch: u64,
+    /// Its first segment.
+    pub first: u64,
+    /// Bit mask of its replicas.
+    pub replicas: u8,
+    /// What is known about its end.
+    pub end: LaneRunEnd,
+}
+
+/// The end of a [`LaneRun`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum LaneRunEnd {
+    /// The run ends after the last log record that a takeover finds.
+    Open {
+        /// Every replica has received the log records with lower sequence numbers.
+        floor: u64,
+        /// The log records from this sequence number on are never replayed.
+        limit: Option<u64>,
+    },
+    /// The run has ended, and every replica has received all of it.
+    Ended {
+        /// Its last segment.
+        segment: u64,
+        /// The length of that segment, in bytes.
+        length: u32,
+    },
+}
+
+/// Where the checkpoint and the log of a lane are. A lane is a group's share on one reactor.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LaneRecord {
-    /// The epoch of the last writer that updated this record.
-    pub epoch: u64,
-    /// The oldest valid checkpoint. Checkpoints with lower numbers are obsolete.
-    pub checkpoint: u64,
-    /// The segment at which recovery from that checkpoint begins.
-    pub start_segment: u64,
-    /// Seal records from that segment on, by segment.
-    pub seals: BTreeMap<u64, LaneSeal>,
+    /// The record's version.
+    pub version: LaneVersion,
+    /// `None` until the creation of the lane has written its first checkpoint.
+    pub root: Option<LaneRoot>,
+    /// The runs since the root, in log order.
+    pub runs: Vec<LaneRun>,
+}
+
+impl LaneRecord {
+    /// Returns true if there are 1 to [`LANE_RUNS_MAX`] runs, and each has ended before the next.
+    pub(crate) fn is_valid(&self) -> bool {
+        let precedes = |pair: &[LaneRun]| match pair[0].end {
+            LaneRunEnd::Open { .. } => false,
+            LaneRunEnd::Ended { segment, .. } => (pair[0].first..pair[1].first).contains(&segment),
+        };
+        (1..=LANE_RUNS_MAX).contains(&self.runs.len()) && self.runs.windows(2).all(precedes)
+    }
+
+    /// Returns the run to which the writer of this record has switched the log since the `previous` record, if any.
+    /// The first run of a new lane is not the result of a switch.
+    pub(crate) fn switched_to(&self, previous: Option<&Self>) -> Option<&LaneRun> {
+        let [.., _, run] = &self.runs[..] else { return None };
+        let is_new = previous.and_then(|it| it.runs.last()).is_none_or(|known| known.first != run.first);
+        let takes_writes =
+            run.epoch == self.version.epoch && matches!(run.end, LaneRunEnd::Open { limit: None, .. });
+        (is_new && takes_writes).then_some(run)
+    }
 }
 
 /// An update of a lane's recovery metadata, submitted by the engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum LaneUpdate {
-    /// A segment was sealed.
-    Seal {
-        /// The segment.
-        segment: u64,
-        /// The seal record.
-        seal: LaneSeal,
-    },
-    /// Checkpoints before this one are obsolete.
-    Checkpoint {
-        /// The writer's epoch.
-        epoch: u64,
-        /// The checkpoint's number.
-        checkpoint: u64,
-        /// The segment at which recovery from it begins.
-        start_segment: u64,
+    /// Replace the lane's record, unless that has the same or a higher version.
+    Commit {
+        /// The new record, whose version has the writer's epoch.
+        record: LaneRecord,
     },
     /// Issue an epoch to a new writer of the lane, and refuse older writers from now on. The result is
     /// [`LaneWriter::epoch`].
@@ -135,12 +183,10 @@ pub enum LaneUpdate {
     },
     /// The lane is on the devices and about to be written for the first time.
     Written,
-    /// Resolve the [`LaneDoubt`] with a record that was derived from the devices.
-    Derived {
+    /// End the [`LaneDoubt`]. The writer has committed a record, or has found that the lane was never written.
+    EndDoubt {
         /// The writer's epoch.
         epoch: u64,
-        /// `None` if the lane has no checkpoint.
-        record: Option<LaneRecord>,
     },
     /// Record a [`LaneCut`] for the nodes of some replicas.
     Cut {

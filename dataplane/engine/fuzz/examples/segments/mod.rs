@@ -7,6 +7,7 @@ use ashlar_engine::format::checkpoint::{
 };
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta;
+use ashlar_engine::format::lane_record::{self, LaneRecord, Run, RunEnd, Version};
 use ashlar_engine::format::lineage::Lineage;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::decode_header;
@@ -35,6 +36,9 @@ pub fn all() {
     };
     save("log-data", SegmentKind::Log, &data());
     save("log-controls", SegmentKind::Log, &record(0, 2, 6, &controls()));
+    let marker = lane_record().encode();
+    save("log-marker", SegmentKind::Log, &record(0, 2, 6, &[(Extent::Marker(&marker), Vec::new())]));
+    super::save("segment_format", "lane-record", &[&[0], &marker[..]].concat());
     save("pages", SegmentKind::Map, &pages());
     let (blocks, moved) = items([1, 2, 3].map(|granules| (ItemKind::Block, stored(granules))).into());
     save("relocated", SegmentKind::Relocated, &[&blocks[..], &index(blocks.len(), &moved)].concat());
@@ -79,7 +83,7 @@ fn record(offset: usize, sequence: u64, previous: u32, extents: &[(Extent<'_>, V
     [padded(out), padded(payload)].concat()
 }
 
-/// Encodes records with every kind of extent except control extents.
+/// Encodes records with every kind of extent except control extents and markers.
 fn data() -> Vec<u8> {
     let blocks = [stored(1), stored(3)];
     let checksums = blocks.each_ref().map(|block| BlockChecksum {
@@ -96,6 +100,19 @@ fn data() -> Vec<u8> {
     let previous = decode_header(&first, KEY).expect("a valid record").link;
     let second = record(first.len(), 3, previous, &next);
     [first, second].concat()
+}
+
+fn lane_record() -> LaneRecord {
+    let run = |first, end| Run { epoch: Epoch(5), first, replicas: ReplicaSet(3), end };
+    let replay_start = SegmentId(1);
+    LaneRecord {
+        version: Version { epoch: Epoch(5), revision: 2 },
+        root: Some(lane_record::Root { sequence: 9, segment: SegmentId(2), offset: 512, replay_start }),
+        runs: vec![
+            run(replay_start, RunEnd::Ended { segment: replay_start, length: 4096 }),
+            run(SEGMENT, RunEnd::Open { floor: 2, limit: Some(7) }),
+        ],
+    }
 }
 
 fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
@@ -208,16 +225,9 @@ fn checkpoint() -> Checkpoint {
         is_part: false,
         lists_in_parts: false,
         has_duplicate: true,
-        lost: 0,
         sequence: 9,
         epoch: Epoch(5),
-        position: Position {
-            segment: SegmentId(2),
-            offset: 4096,
-            sequence: 2,
-            previous: 6,
-            replica_set: ReplicaSet(1),
-        },
+        position: Position { segment: SegmentId(2), offset: 4096, sequence: 2, previous: 6 },
         birth: Birth(2),
         next_segment: 8,
         next_volume: 6,

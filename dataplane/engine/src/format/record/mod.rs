@@ -7,6 +7,7 @@
 //! Every byte of a record is verified: the header by its [tag](crate::ids::TagKey), which also binds the record to its
 //! segment and offset, the payload by the checksums in the header, and the padding by being zero. At 1M records/s, the sequence number overflows after 580,000 years.
 
+use super::lane_record::LaneRecord;
 use crate::ids::{
     BLOCK_GRANULES, ChecksumSeed, Epoch, GRANULE_BYTES, SegmentId, TAG_BYTES, Tag, TagKey, TagPurpose,
 };
@@ -15,7 +16,7 @@ use crate::ids::{
 pub const MAGIC: [u8; 8] = [0x89, b'A', b'L', b'R', 0x0D, 0x0A, 0x1A, 0x0A];
 
 /// The version of the format.
-pub const VERSION: u16 = 2;
+pub const VERSION: u16 = 3;
 
 /// Bytes of a header without extents.
 pub const FIXED_BYTES: usize = 64;
@@ -136,6 +137,8 @@ pub enum Extent<'a> {
     },
     /// The log continues in this segment.
     Next(SegmentId),
+    /// An encoded [`LaneRecord`], which is part of the header.
+    Marker(&'a [u8]),
 }
 
 impl Extent<'_> {
@@ -144,6 +147,7 @@ impl Extent<'_> {
     pub fn header_bytes(&self) -> usize {
         match self {
             Self::Data { checksums, .. } => EXTENT_BYTES + checksums.len() * CHECKSUM_BYTES,
+            Self::Marker(bytes) => EXTENT_BYTES + bytes.len(),
             _ => EXTENT_BYTES,
         }
     }
@@ -197,6 +201,9 @@ pub enum RecordError {
     /// A next extent is not the record's only extent, or names no segment.
     #[error("a next extent must be the only extent and name a segment")]
     Next,
+    /// A marker extent is not the record's only extent, or has no valid lane record.
+    #[error("a marker extent must be the only extent and contain a lane record")]
+    Marker,
     /// The payload length does not match the extents.
     #[error("the payload length of {0} bytes does not match the extents")]
     PayloadBytes(u32),
@@ -260,6 +267,7 @@ fn encode_extent(extent: &Extent<'_>, out: &mut Vec<u8>) {
             Extent::Unmap { volume, first, count } => (3, volume, first, count, 0, &[]),
             Extent::Control { bytes, checksum } => (4, 0, 0, bytes, checksum, &[]),
             Extent::Next(segment) => (5, 0, segment.0, 0, 0, &[]),
+            Extent::Marker(bytes) => (6, 0, 0, bytes.len() as u32, 0, &[]),
         };
     out.extend_from_slice(&[kind, 0, 0, 0]);
     out.extend_from_slice(&volume.to_le_bytes());
@@ -269,6 +277,9 @@ fn encode_extent(extent: &Extent<'_>, out: &mut Vec<u8>) {
     for checksum in checksums {
         out.extend_from_slice(&checksum.value.to_le_bytes());
         out.extend_from_slice(&[checksum.granules, 0, 0, 0]);
+    }
+    if let Extent::Marker(bytes) = extent {
+        out.extend_from_slice(bytes);
     }
 }
 
@@ -387,6 +398,16 @@ fn check_extents(bytes: &[u8], count: u32) -> Result<usize, RecordError> {
                     return Err(RecordError::Next);
                 }
             }
+            6 => {
+                if count != 1
+                    || first != 0
+                    || u32_at(extent, 4) != 0
+                    || LaneRecord::decode(&bytes[at..]).is_none()
+                {
+                    return Err(RecordError::Marker);
+                }
+                at += blocks as usize;
+            }
             kind => return Err(RecordError::Kind(kind)),
         }
     }
@@ -430,6 +451,11 @@ impl<'a> Record<'a> {
         self.extents.len()
     }
 
+    /// Returns the key of the record's place.
+    pub(crate) const fn key(&self) -> TagKey {
+        self.key
+    }
+
     /// Returns the seed of the checksums of the record's blocks.
     pub(crate) const fn checksum_seed(&self) -> ChecksumSeed {
         self.key.checksum_seed()
@@ -445,6 +471,18 @@ impl<'a> Record<'a> {
     pub fn next(&self) -> Option<SegmentId> {
         let is_next = self.extents.first() == Some(&5);
         is_next.then(|| SegmentId(u64_at(self.extents, 8)))
+    }
+
+    /// Returns the lane record, if this is a marker.
+    #[must_use]
+    pub fn marker(&self) -> Option<LaneRecord> {
+        LaneRecord::decode(self.extents.get(EXTENT_BYTES..).filter(|_| self.extents[0] == 6)?)
+    }
+
+    /// Returns false for an empty record, a *next* record and a marker.
+    #[must_use]
+    pub fn has_operations(&self) -> bool {
+        matches!(self.extents.first(), Some(1..=4))
     }
 
     /// Calls `each` with every extent and the byte offset of its payload in the record. `checksums` is a
@@ -476,7 +514,8 @@ impl<'a> Record<'a> {
                     each(Extent::Control { bytes: count, checksum: u32_at(extent, 20) }, payload_offset);
                     payload_offset += (count as usize).next_multiple_of(GRANULE_BYTES);
                 }
-                _ => each(Extent::Next(SegmentId(first)), payload_offset),
+                5 => each(Extent::Next(SegmentId(first)), payload_offset),
+                _ => return each(Extent::Marker(&self.extents[at..]), payload_offset),
             }
         }
     }
@@ -517,6 +556,8 @@ pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordErr
             let end = payload_offset + count.next_multiple_of(GRANULE_BYTES);
             zero(payload_offset + count, end)?;
             payload_offset = end;
+        } else if extent[0] == 6 {
+            at += count;
         }
     }
     zero(payload_offset, total)

@@ -3,6 +3,8 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::format::lane_record::RUNS_MAX;
+use crate::format::lane_record::tests::sample as lane_record;
 use crate::ids::SegmentSecret;
 
 const SECRET: SegmentSecret = SegmentSecret([7; TAG_BYTES]);
@@ -90,31 +92,53 @@ fn check(bytes: &[u8]) -> Result<(), RecordError> {
     verify_payload(&decode_header(bytes, KEY)?, bytes)
 }
 
+const HEADER: Header = Header {
+    epoch: Epoch(2),
+    sequence: 9,
+    previous: 0x1234_5678,
+    in_flight: 3,
+    payload_bytes: 0,
+    align_shift: 9,
+};
+
 fn sample() -> Vec<u8> {
-    let header = Header {
-        epoch: Epoch(2),
-        sequence: 9,
-        previous: 0x1234_5678,
-        in_flight: 3,
-        payload_bytes: 0,
-        align_shift: 9,
-    };
     let parts =
         [Part::Data(1, 5, vec![(3, 0xAB), (1, 0)]), Part::Control(b"made".to_vec()), Part::Unmap(2, 100, 50)];
-    build(header, &parts)
+    build(HEADER, &parts)
+}
+
+/// Encodes a record without a payload.
+fn with_extents(extents: &[Extent<'_>]) -> Vec<u8> {
+    let mut out = Vec::new();
+    encode_header(&HEADER, extents.iter().copied(), KEY, &mut out);
+    out.resize(out.len().next_multiple_of(1 << HEADER.align_shift), 0);
+    out
+}
+
+fn marker() -> Vec<u8> {
+    with_extents(&[Extent::Marker(&lane_record(2).encode())])
+}
+
+/// Returns the defect of the record `bytes` once it has `byte` at offset `at`, and a matching tag.
+fn defect_with(mut bytes: Vec<u8>, at: usize, byte: u8) -> RecordError {
+    bytes[at] = byte;
+    let tag = header_tag(KEY, &bytes[..u32_at(&bytes, 28) as usize]);
+    bytes[TAG_AT..TAG_END].copy_from_slice(&tag);
+    check(&bytes).unwrap_err()
 }
 
 #[test]
 fn every_bit_flip_and_truncation_is_detected() {
-    let good = sample();
-    assert_eq!(check(&good), Ok(()));
-    for at in 0..good.len() {
-        for bit in 0..8 {
-            let mut bad = good.clone();
-            bad[at] ^= 1 << bit;
-            assert!(check(&bad).is_err(), "bit {bit} of byte {at}");
+    for good in [sample(), marker()] {
+        assert_eq!(check(&good), Ok(()));
+        for at in 0..good.len() {
+            for bit in 0..8 {
+                let mut bad = good.clone();
+                bad[at] ^= 1 << bit;
+                assert!(check(&bad).is_err(), "bit {bit} of byte {at}");
+            }
+            assert!(check(&good[..at]).is_err(), "truncated at {at}");
         }
-        assert!(check(&good[..at]).is_err(), "truncated at {at}");
     }
 }
 
@@ -127,16 +151,8 @@ fn a_record_belongs_at_one_offset_of_one_segment() {
 
 #[test]
 fn invalid_fields_are_rejected_despite_a_valid_checksum() {
-    let good = sample();
-    let with = |at: usize, byte: u8| {
-        let mut bad = good.clone();
-        bad[at] = byte;
-        let length = u32_at(&bad, 28) as usize;
-        let tag = header_tag(KEY, &bad[..length]);
-        bad[TAG_AT..TAG_END].copy_from_slice(&tag);
-        check(&bad).unwrap_err()
-    };
-    assert_eq!(with(24, 3), RecordError::Version(3));
+    let with = |at, byte| defect_with(sample(), at, byte);
+    assert_eq!(with(24, 4), RecordError::Version(4));
     assert_eq!(with(26, 13), RecordError::Align(13));
     assert_eq!(with(27, 1), RecordError::Reserved(27));
     assert_eq!(with(63, 1), RecordError::Reserved(63));
@@ -150,6 +166,51 @@ fn invalid_fields_are_rejected_despite_a_valid_checksum() {
     assert!(matches!(with(FIXED_BYTES + 15, 1), RecordError::Range { .. }));
     assert_eq!(with(FIXED_BYTES + EXTENT_BYTES + 4, 65), RecordError::Granules(65));
     assert_eq!(with(FIXED_BYTES + EXTENT_BYTES + 4, 0), RecordError::Granules(0));
+}
+
+#[test]
+fn a_marker_with_any_number_of_runs_fits_into_a_header_and_round_trips() {
+    for count in [1, 2, RUNS_MAX] {
+        let encoded = lane_record(count).encode();
+        let bytes = with_extents(&[Extent::Marker(&encoded)]);
+        assert!(bytes.len() <= HEADER_BYTES_MAX);
+        assert_eq!(u32_at(&bytes, 28) as usize, FIXED_BYTES + Extent::Marker(&encoded).header_bytes());
+        assert_eq!(check(&bytes), Ok(()));
+        let record = decode_header(&bytes, KEY).unwrap();
+        assert_eq!(record.marker(), Some(lane_record(count)));
+        assert_eq!((record.has_operations(), record.next()), (false, None));
+        let mut found = Vec::new();
+        record.for_each(&mut Vec::new(), |extent, _| {
+            found.push(matches!(extent, Extent::Marker(it) if it == encoded))
+        });
+        assert_eq!(found, [true]);
+    }
+}
+
+#[test]
+fn other_records_are_not_markers() {
+    for bytes in [sample(), with_extents(&[]), with_extents(&[Extent::Next(SegmentId(1))])] {
+        assert_eq!(decode_header(&bytes, KEY).unwrap().marker(), None);
+    }
+}
+
+#[test]
+fn invalid_markers_are_rejected_despite_a_valid_tag() {
+    let encoded = lane_record(2).encode();
+    let unmap = Extent::Unmap { volume: 1, first: 2, count: 3 };
+    for extents in [[unmap, Extent::Marker(&encoded)], [Extent::Marker(&encoded), unmap]] {
+        assert_eq!(check(&with_extents(&extents)), Err(RecordError::Marker));
+    }
+    for length in 0..encoded.len() {
+        assert_eq!(check(&with_extents(&[Extent::Marker(&encoded[..length])])), Err(RecordError::Marker));
+    }
+    let with = |at, byte| defect_with(marker(), at, byte);
+    assert_eq!(with(52, 64), RecordError::PayloadBytes(64));
+    assert_eq!(with(FIXED_BYTES + 4, 1), RecordError::Marker);
+    assert_eq!(with(FIXED_BYTES + 8, 1), RecordError::Marker);
+    assert_eq!(with(FIXED_BYTES + 16, 0), RecordError::Extents);
+    assert_eq!(with(FIXED_BYTES + 19, 0xFF), RecordError::Extents);
+    assert_eq!(with(FIXED_BYTES + 20, 1), RecordError::Reserved(FIXED_BYTES + 20));
 }
 
 proptest! {

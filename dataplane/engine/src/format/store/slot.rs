@@ -1,7 +1,7 @@
 //! The slot header, which identifies the contents of a slot.
 //!
-//! Fields that a state does not use are zero: all chunk fields in a free slot, and the length, next segment
-//! and flags in an unsealed slot. The *sequence* number increases with every header that the store writes,
+//! Fields that a state does not use are zero: all chunk fields in a free slot, and the length
+//! in an unsealed slot. The *sequence* number increases with every header that the store writes,
 //! across all slots; 64 bits do not overflow. The slot number detects misdirected reads and writes.
 
 use uuid::Uuid;
@@ -18,7 +18,6 @@ use crate::ids::{
 pub const HEADER_BYTES: usize = 512;
 
 const MAGIC: [u8; 8] = *b"ASHLSLOT";
-const HAS_NEXT: u8 = 1;
 const SECRET: std::ops::Range<usize> = 88..88 + TAG_BYTES;
 
 const FREE: u8 = 1;
@@ -78,8 +77,6 @@ impl SlotHeader {
             Content::Copying(label) => put_label(&mut bytes, COPYING, label),
             Content::Sealed(label, seal) => {
                 put_label(&mut bytes, SEALED, label);
-                bytes[15] = if seal.next.is_some() { HAS_NEXT } else { 0 };
-                put(&mut bytes, 80, seal.next.map_or(0, |next| next.0).to_le_bytes());
                 put(&mut bytes, 72, seal.length.to_le_bytes());
             }
         }
@@ -93,12 +90,13 @@ impl SlotHeader {
     /// The first defect found in `bytes`.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, DecodeError> {
         check(bytes, MAGIC)?;
+        reserved(&bytes[15..16])?;
         reserved(&bytes[46..48])?;
-        reserved(&bytes[76..80])?;
+        reserved(&bytes[76..SECRET.start])?;
         reserved(&bytes[SECRET.end..])?;
         let state = u8_at(bytes, 12);
         if state != SEALED {
-            valid(u8_at(bytes, 15) == 0 && u64_at(bytes, 80) == 0 && u32_at(bytes, 72) == 0, "seal")?;
+            valid(u32_at(bytes, 72) == 0, "seal")?;
         }
         let content = match state {
             FREE => {
@@ -137,11 +135,9 @@ fn label(bytes: &[u8]) -> Result<Label, DecodeError> {
 }
 
 fn seal_of(bytes: &[u8]) -> Result<Seal, DecodeError> {
-    let (flags, next, length) = (u8_at(bytes, 15), u64_at(bytes, 80), u32_at(bytes, 72));
-    valid(flags & !HAS_NEXT == 0, "flags")?;
-    valid(next <= if flags & HAS_NEXT == 0 { 0 } else { SegmentId::MAX.0 }, "next segment")?;
+    let length = u32_at(bytes, 72);
     valid(length <= CHUNK_GRANULES_MAX * GRANULE_BYTES as u32, "length")?;
-    Ok(Seal { length, next: (flags & HAS_NEXT != 0).then_some(SegmentId(next)) })
+    Ok(Seal { length })
 }
 
 #[cfg(test)]
@@ -165,8 +161,7 @@ mod tests {
     }
 
     fn headers() -> impl Strategy<Value = SlotHeader> {
-        let seals = (0_u32..=16 << 20, proptest::option::of(0..=SegmentId::MAX.0))
-            .prop_map(|(length, next)| Seal { length, next: next.map(SegmentId) });
+        let seals = (0_u32..=16 << 20).prop_map(|length| Seal { length });
         let contents = prop_oneof![
             Just(Content::Free),
             labels().prop_map(Content::Open),

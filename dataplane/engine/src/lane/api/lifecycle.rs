@@ -204,13 +204,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let is_log_settled = lane.base.log().stop();
         self.abandon().await;
         saved?;
-        // Replay trusts only the replicas that a segment was closed with, even if others were rebuilt since.
-        let replays_one_segment = lane.committer.replay_start() == lane.base.log().segment();
-        if is_log_settled
-            && lane.committer.is_committed()
-            && replays_one_segment
-            && self.is_complete_on(count).await
-        {
+        if is_log_settled && lane.committer.is_committed() && self.is_complete_on(count).await {
             return Ok(());
         }
         Err(LaneError::Unavailable(format!("the first {count} replicas of the group are not complete")))

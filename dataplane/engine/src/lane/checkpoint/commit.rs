@@ -11,6 +11,7 @@ use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::LaneError;
 use crate::lane::checkpoint::Checkpointer;
+use crate::log::Root;
 use crate::segment::SegmentWriter;
 
 impl<E: Env, C: Chunks> Checkpointer<E, C> {
@@ -24,7 +25,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             return Err(LaneError::Corrupt(what.to_owned()));
         }
         if !self.base.segments.below_minimum().is_empty() {
-            // A recovery could choose this checkpoint, and delete the older copies of that data.
+            // The commit of this checkpoint would delete the older copies of that data.
             return Err(StoreError::NoDevice.into());
         }
         let mut segments =
@@ -33,6 +34,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         segments.sequence += 1;
         record.sequence = segments.sequence;
         let written = self.append_record(&mut segments, record).await;
+        let Checkpoint { sequence, segment, offset, position, .. } = *record;
+        let root = Root { sequence, segment, offset, replay_start: position.segment };
+        segments.root = (written.is_ok() && !record.is_part).then_some(root);
         *self.records.borrow_mut() = Some(segments);
         written
     }
@@ -57,7 +61,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             )));
         }
         // With 1 replica the record is written twice, to survive corruption of one copy: see
-        // `recovery::find_checkpoint`.
+        // `loading::records`.
         let has_duplicate =
             !self.base.segments.is_replicated() && 2 * len <= self.base.segments.segment_bytes() as usize;
         let is_encoded = std::mem::replace(&mut record.has_duplicate, has_duplicate) == has_duplicate;
@@ -103,16 +107,12 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         Ok(((record.segment, record.offset), len))
     }
 
-    /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `replay_start`
-    /// is the log segment in which replay starts.
-    pub(super) async fn commit_and_free_segments(&self, replay_start: SegmentId) -> Result<(), LaneError> {
+    /// Commits the last checkpoint and deletes the segments that only older checkpoints need.
+    pub(super) async fn commit_and_free_segments(&self) -> Result<(), LaneError> {
         // A running checkpoint may refer to segments that are dead by now.
         assert!(!self.base.state().is_checkpoint_running(), "segments are freed during a full checkpoint");
-        assert!(
-            (self.committer.replay_start()..=self.base.log().position().segment).contains(&replay_start),
-            "a checkpoint starts the replay in {replay_start:?}: before its predecessor, or beyond the log"
-        );
-        if !self.committer.commit_checkpoint(self.sequence(), replay_start).await? {
+        let root @ Root { replay_start, .. } = self.root();
+        if !self.committer.commit_checkpoint(root).await? {
             // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());
         }
@@ -128,7 +128,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         unneeded.extend(&dead);
         // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
         self.base.segments.delete_all(unneeded, self.base.epoch).await?;
-        self.space.add_reclaimed(reclaimed_bytes);
+        self.base.log().catch_up_marker().await;
+        // The marker has taken log space, with its share of a segment's unused end. Freeing that later is no progress.
+        self.space.add_reclaimed(reclaimed_bytes - 2 * self.base.align_bytes as i64);
         if frees_log {
             self.base.log().set_replay_start(replay_start);
         }

@@ -3,8 +3,7 @@
 //! 1. *Barrier.* Atomically record the log position, take a reference to each map's root and start a new
 //!    generation. Writers continue, and copy on write any node that the checkpoint references.
 //! 2. *Pages.* Write the dirty map pages: snapshots before volumes, children before their parents.
-//! 3. *State.* Once all pages are durable, write the remaining metadata as one record. This is the commit
-//!    point.
+//! 3. *State.* Once all pages are durable, write the remaining metadata as one record, and commit its address.
 //! 4. *Space.* Delete the segments that had no live data at the barrier.
 //!
 //! Most checkpoints are incremental on top of the last full one: see
@@ -117,13 +116,12 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         }
         self.base.notify_progress();
         self.evict_all_excess().await;
-        let replay_start = frozen.position.segment;
         let trees = frozen.trees().cloned().collect();
         drop(frozen);
         drain_trees(trees).await;
         written?;
         // Last, because a recovery may choose the previous checkpoint until this one is committed.
-        self.commit_and_free_segments(replay_start).await
+        self.commit_and_free_segments().await
     }
 
     fn freeze(&self, mut position: Position) -> Frozen {
@@ -196,14 +194,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Durably writes the record of a full checkpoint, preceded by parts for any lists that do not fit in it.
     async fn write_full(&self, frozen: &Frozen) -> Result<(), LaneError> {
         let bytes_max = self.base.config.table_bytes_max.min(self.base.segments.segment_bytes() as usize / 4);
-        self.find_lost_segments().await;
         let mut record = self.build_record(frozen);
         self.save_table(&mut record, bytes_max).await?;
-        if record.table_parts.len() * bytes_max > self.base.segments.segment_bytes() as usize / 4 {
-            // A takeover reads all of the segment that has the last record.
-            self.close_record_segment();
-        }
-        (record.lost, record.next_segment) = (self.lost_segment_count(), self.base.segments.next_number());
+        record.next_segment = self.base.segments.next_number();
         for mut part in record.split_parts(bytes_max) {
             let (address, _) = self.write_record(&mut part).await?;
             record.parts.push(address);
@@ -340,7 +333,6 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             is_part: false,
             lists_in_parts: false,
             has_duplicate: true,
-            lost: 0,
             sequence: 0,
             epoch: self.base.epoch,
             position: interim.position,

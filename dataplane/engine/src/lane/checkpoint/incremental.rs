@@ -141,7 +141,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.base.shared.logged_bytes.set(self.base.shared.logged_bytes.get() - logged_bytes);
         self.base.activity.update(|activity| activity.incremental_checkpoints += 1);
         self.reservation.adjust(false).await;
-        self.commit_and_free_segments(position.segment).await
+        self.commit_and_free_segments().await
     }
 
     /// Durably writes an incremental checkpoint whose delta `delta` leads to log position `position`, and
@@ -180,7 +180,6 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Builds the record of an incremental checkpoint: the base plus `delta`, which leads to `position`.
     fn build_incremental(&self, position: Position, delta: Vec<u8>) -> Checkpoint {
         self.encoder.checkpoint_built();
-        let lost = self.lost_segment_count();
         let base = self.base_record.borrow();
         let written = self.records.borrow();
         let state = self.base.state();
@@ -195,7 +194,6 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             }
         }
         Checkpoint {
-            lost,
             epoch: self.base.epoch,
             position,
             next_segment: self.base.segments.next_number(),

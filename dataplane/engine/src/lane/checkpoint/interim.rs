@@ -75,6 +75,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let delta = self.base.shared.delta.borrow_mut().take();
         let delta_bytes = delta.len();
         let address = self.write_incremental(position, delta, Some(pages)).await?;
+        // This frees no segment, because the full checkpoint may refer to any.
+        self.committer.commit_checkpoint(self.root()).await?;
         self.base.shared.logged_bytes.set(self.base.shared.logged_bytes.get() - logged);
         self.base.activity.update(|activity| activity.interim_checkpoints += 1);
         let mut interim = self.interim.borrow_mut();

@@ -9,7 +9,6 @@ mod commit;
 mod full;
 mod incremental;
 mod interim;
-mod lost_segments;
 mod map_pages;
 mod timer;
 
@@ -35,6 +34,7 @@ use crate::lane::space::budget::Budget;
 use crate::lane::space::headroom::Headroom;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
+use crate::log::Root;
 use crate::segment::SegmentWriter;
 
 /// The checkpoint segments of a lane: the one being appended to, and the older ones.
@@ -44,6 +44,8 @@ struct CheckpointSegments<C: Chunks> {
     old: Vec<SegmentId>,
     /// The sequence number of the last checkpoint write that was started.
     sequence: u64,
+    /// The address of the last record, if that is a durable checkpoint.
+    root: Option<Root>,
     /// The addresses of the last full checkpoint and of its parts.
     parts: Vec<CheckpointAddress>,
     /// The addresses of the incremental checkpoints that carry metadata deltas on top of it.
@@ -89,9 +91,6 @@ pub(crate) struct Checkpointer<E: Env, C: Chunks> {
     /// Batch segments that recovery found corrupt and left unsealed, with the durable length of each in
     /// bytes.
     unsealed_corrupt: RefCell<Vec<(SegmentId, u32)>>,
-    /// Segments that have no chunk. Computed once, by the first checkpoint that needs it, because the lane's
-    /// chunks do not disappear on their own.
-    lost: RefCell<Option<Vec<SegmentId>>>,
 }
 
 impl<E: Env, C: Chunks> Checkpointer<E, C> {
@@ -130,6 +129,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
                 writer: None,
                 old: Vec::new(),
                 sequence,
+                root: None,
                 parts: Vec::new(),
                 incrementals: Vec::new(),
             })),
@@ -140,7 +140,6 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             delta_bytes: Cell::default(),
             interim: RefCell::default(),
             unsealed_corrupt: RefCell::default(),
-            lost: RefCell::default(),
         }
     }
 
@@ -182,9 +181,13 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.unsealed_corrupt.borrow_mut().push((segment, bytes));
     }
 
-    /// Returns the sequence number of the last record written.
-    fn sequence(&self) -> u64 {
-        self.records.borrow().as_ref().expect("no checkpoint write is in flight").sequence
+    /// Returns the address of the checkpoint that has just been written.
+    fn root(&self) -> Root {
+        self.records
+            .borrow()
+            .as_ref()
+            .and_then(|segments| segments.root)
+            .expect("the last record is a checkpoint")
     }
 
     /// Takes the checkpoint segments that the last checkpoint does not need, for deletion.

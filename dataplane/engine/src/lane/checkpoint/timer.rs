@@ -18,12 +18,14 @@ const IDLE_PERIOD: Duration = Duration::from_secs(1);
 
 impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Returns true if a checkpoint should be requested to release empty sealed log segments. Each recovery
-    /// starts a new segment, so an idle lane would otherwise grow by a slot with every crash.
+    /// starts a new segment, so an idle lane would otherwise grow by a slot with every restart.
     pub(crate) fn should_release_empty_log_segments(&self) -> bool {
         let state = self.base.state();
+        // The markers of a takeover and of one checkpoint.
+        let markers_bytes = 2 * self.base.align_bytes;
         let mut log = state.table().emptied().filter(|(_, segment)| segment.kind == SegmentKind::Log);
         // A pending deletion ends with a checkpoint, and may take too long to wait for.
-        log.any(|(_, segment)| segment.sealed == Some(0))
+        log.any(|(_, segment)| segment.sealed.is_some_and(|length| length as usize <= markers_bytes))
             && !state.has_pending_deletions()
             && self.base.config.free_share_min > 0
     }
@@ -35,13 +37,13 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             let is_behind = || self.base.shared.logged_bytes.get() > 0 || self.delta_bytes.get() > 0;
             self.base.shared.log_advanced.wait_until(|| is_behind() || self.base.check().is_err()).await;
             self.base.sleep_unless_stopped(DELAY).await;
-            let position = self.base.log().position();
+            let changes = self.base.shared.changes.get();
             self.base.sleep_unless_stopped(IDLE_PERIOD).await;
             if self.base.check().is_err() {
                 return;
             }
             if is_behind() {
-                let is_idle = self.base.log().position() == position;
+                let is_idle = self.base.shared.changes.get() == changes;
                 // The lane records a failure itself.
                 let _ = self
                     .requests

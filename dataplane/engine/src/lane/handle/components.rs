@@ -113,7 +113,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
         let range_locks = Rc::new(RangeLocks::new(&base));
         let findings = Rc::new(Findings::new(&base));
         let space = Rc::new(FreeSpace::new(&base, &requests));
-        let committer = Rc::new(Committer::new(&base, Rc::clone(coordinator)));
+        let committer = Rc::new(Committer::new(&base));
         let loader = Rc::new(TableLoader::new(&base));
         let translator = Rc::new(Translator::new(&base, &pools, &budget, &loader));
         let fetcher = Rc::new(Fetcher::new(&base, &pools, &findings, &translator));
@@ -184,7 +184,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             Rc::new(Readdresser::new(&base, &budget, &range_locks, &fetcher, &maps, &relocations));
         let reclaimer = Rc::new(Reclaimer::new(&base, &maps, &checkpointer));
         let repair = Rc::new(Repair::new(&base, &pools, &findings, &committer, &segment_reader, &shards));
-        let stores = Rc::new(StoreWatcher::new(&base, &committer, &reservation, &shards));
+        let stores = Rc::new(StoreWatcher::new(&base, &reservation, &shards));
         let minimum = Rc::new(ReplicaMinimum::new(&base, &requests, Rc::clone(coordinator)));
         let rebuilder = Rc::new(Rebuilder::new(
             &base,

@@ -219,8 +219,9 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     pub(crate) async fn verify_release(&self, replica_index: u8) -> Result<(), LaneError> {
         let current = self.base.log().segment();
         self.stores.refresh_replicas().await;
-        // Replay trusts only the replicas that a segment was closed with, not rebuilt ones.
-        let replays_older = || self.committer.replay_start() < current;
+        // The runs that were written to the draining holders must leave the lane record.
+        let replays_older =
+            || self.committer.replay_start() < current || self.base.log().is_switch_postponed();
         if replays_older() && self.is_complete_without_draining(replica_index).await {
             self.requests.execute(Request::Log).await?;
         }
@@ -243,7 +244,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     /// Returns true if segment `id` is needed, and no active holder of `replica_index` has a valid replica of it.
     pub(super) fn lacks_active_replica(&self, id: SegmentId, replica_index: u8) -> bool {
         let segments = &self.base.segments;
-        let is_complete = |(kind, len)| segments.sealed_on(id, kind, replica_index) == Some(len);
+        let is_complete = |(kind, len)| segments.sealed_on(id, kind, replica_index) >= Some(len);
         let is_valid = segments.placed_replicas(id).contains(replica_index)
             && self.base.sealed_at(id).is_none_or(is_complete);
         // The log's next segment is empty and on active holders. It is never rebuilt, and an idle log keeps
@@ -302,8 +303,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             }
         }
         if self.to_rebuild().await.iter().any(|(_, replica)| replica.kind == SegmentKind::Log) {
-            // Log replay trusts only the replicas that a segment was closed with, not rebuilt ones, so move
-            // past it.
+            // A segment of a run cannot be rebuilt under every name: see `Repair::replace_replica`.
             self.requests.execute(Request::Log).await?;
         }
         if self.has_obsolete_degraded_segment().await {

@@ -192,7 +192,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         let Some(_claim) = self.claim(segment, replica_index) else { return Ok(false) };
         // Keeps a concurrent sweep from deleting the new chunk, which is no replica yet.
         let _creation = segments.begin_creation(segment);
-        let Some(seal) = self.seal_of(what) else { return Ok(false) };
+        let seal = Seal { length: what.len };
         let (first, copy) = (
             segments.chunk_id(segment, kind, replica_index),
             segments.alternate_id(segment, kind, replica_index),
@@ -209,7 +209,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             return Ok(false);
         }
         // Reads in flight may use it, and have no other replica to retry on. It is deleted with its holder.
-        let keeps_old = store.is_draining(old) && seal_under(old) == Some(seal);
+        let keeps_old = store.is_draining(old) && seal_under(old).is_some_and(|old| old.length >= what.len);
         let chunk = match self.write_replica(what, name, source, seal).await {
             Ok(Some(chunk)) => chunk,
             Ok(None) => {
@@ -248,16 +248,6 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             let _ = segments.delete_chunk(replica_index, old).await;
         }
         Ok(true)
-    }
-
-    /// Returns the seal of the segment's valid replicas.
-    fn seal_of(&self, MissingReplica { segment, kind, len, .. }: MissingReplica) -> Option<Seal> {
-        let segments = &self.base.segments;
-        let replica_set = segments.replica_set(segment);
-        replica_set.iter().find_map(|replica_index| {
-            let stat = segments.store(replica_index).stat(segments.find(segment, kind, replica_index));
-            stat?.sealed.filter(|seal| seal.length == len)
-        })
     }
 
     /// Writes and seals chunk `name`. Returns `None`, and leaves it open, if `source` is not intact.

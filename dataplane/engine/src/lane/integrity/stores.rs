@@ -9,10 +9,9 @@ use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::{Chunk, Chunks, StoreError, timeout_error};
-use crate::ids::{ReplicaSet, SegmentKind};
+use crate::ids::ReplicaSet;
 use crate::lane::LaneConfig;
 use crate::lane::base::Base;
-use crate::lane::committer::Committer;
 use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::reservation::SpaceReservation;
 use crate::segment::{FenceMode, Listings, Replica};
@@ -28,7 +27,6 @@ const STABLE_INTERVALS: u32 = 100;
 /// Keeps the lane's view of its stores up to date.
 pub(crate) struct StoreWatcher<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
-    committer: Rc<Committer<E, C>>,
     reservation: Rc<SpaceReservation<E, C>>,
     shards: Rc<ShardRepair<E, C>>,
 }
@@ -36,16 +34,10 @@ pub(crate) struct StoreWatcher<E: Env, C: Chunks> {
 impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     pub(crate) fn new(
         base: &Rc<Base<E, C>>,
-        committer: &Rc<Committer<E, C>>,
         reservation: &Rc<SpaceReservation<E, C>>,
         shards: &Rc<ShardRepair<E, C>>,
     ) -> Self {
-        Self {
-            base: Rc::clone(base),
-            committer: Rc::clone(committer),
-            reservation: Rc::clone(reservation),
-            shards: Rc::clone(shards),
-        }
+        Self { base: Rc::clone(base), reservation: Rc::clone(reservation), shards: Rc::clone(shards) }
     }
 
     /// Lists the chunks on the stores again, so that [`crate::lane::Lane::replication_status`] reflects
@@ -155,8 +147,6 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         let adopt = |segment| {
             let (kind, length) = self.base.sealed_at(segment)?;
             let stores = stores.without(segments.absent());
-            // Replay trusts only the replicas that a segment was closed with.
-            let is_replayed = kind == SegmentKind::Log && segment >= self.committer.replay_start();
             for replica_index in stores.iter() {
                 let (store, id) =
                     (segments.store(replica_index), segments.find(segment, kind, replica_index));
@@ -171,8 +161,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                 let may_differ =
                     !used.contains(replica_index) || segments.with_draining_holders().contains(replica_index);
                 if (is_failing || may_differ)
-                    && !is_replayed
-                    && stat.and_then(|stat| stat.sealed).is_some_and(|seal| seal.length == length)
+                    && stat.and_then(|stat| stat.sealed).is_some_and(|seal| seal.length >= length)
                     && let Some(chunk) = store.open(id).filter(|chunk| !chunk.is_failing())
                 {
                     segments.replace(segment, Replica { replica_index, chunk });

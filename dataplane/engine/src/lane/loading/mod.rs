@@ -193,14 +193,14 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
         Ok(())
     }
 
-    /// Returns the replicas to use for a segment: for a sealed one, those sealed at the recorded length, or
+    /// Returns the replicas to use for a segment: for a sealed one, those sealed at the recorded length or beyond, or
     /// all replicas if there are none.
     fn usable_replicas(&self, entry: &SegmentRecord) -> ReplicaSet {
         let segments = &self.base.segments;
         if entry.sealed.is_none() || !segments.is_replicated() {
             return segments.all();
         }
-        let is_complete = |at: &u8| segments.sealed_on(entry.id, entry.kind, *at) == entry.sealed;
+        let is_complete = |at: &u8| segments.sealed_on(entry.id, entry.kind, *at) >= entry.sealed;
         let complete: ReplicaSet = segments.visible().iter().filter(is_complete).collect();
         if complete.is_empty() { segments.all() } else { complete }
     }

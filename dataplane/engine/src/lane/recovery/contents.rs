@@ -9,20 +9,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_env::units::VolumeId;
 
 use crate::format::control::Control;
-use crate::format::delta::DeltaEvent;
 use crate::ids::SnapshotNumber;
 use crate::lane::LaneError;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::log::Objects;
 
-/// The volumes and snapshots of a lane. Unlike [`LaneState`], it follows the log without reading a map page.
+/// The volumes and snapshots of a lane. Unlike [`LaneState`], it can follow the tail of the log before that has its new addresses.
 pub(super) struct Contents {
     volumes: BTreeMap<VolumeNumber, VolumeId>,
     snapshots: BTreeSet<SnapshotNumber>,
 }
 
 impl Contents {
-    /// Returns the contents of `state`, which was built from a checkpoint and any of its deltas.
+    /// Returns the contents of `state`.
     pub fn of(state: &LaneState) -> Self {
         let live = state.snapshots().iter().filter(|(_, snapshot)| !snapshot.is_deleted());
         Self {
@@ -31,9 +30,8 @@ impl Contents {
         }
     }
 
-    /// Applies the creation or deletion in `event`, if there is one.
-    pub fn apply(&mut self, event: &DeltaEvent) {
-        let DeltaEvent::Control(control) = event else { return };
+    /// Applies the creation or deletion in `control`, if there is one.
+    pub fn apply(&mut self, control: &Control) {
         match *control {
             Control::Create { volume, id, .. }
             | Control::CreateInherited { volume, id, .. }

@@ -14,7 +14,7 @@ use crate::lane::handle::components::Components;
 pub(crate) struct Deferred {
     /// The recovered checkpoint, without its segment table.
     pub(super) record: Checkpoint,
-    /// The segment in which the log has continued.
+    /// The lowest number of a segment that this owner can have created.
     pub(super) new_segment: SegmentId,
 }
 
@@ -53,8 +53,6 @@ impl Deferred {
 
         let unsealed = recoverer.find_complete_replicas(&self.record).await;
         recoverer.check_reachable(&self.record, &unsealed).await?;
-        recoverer.seal_open_segments(&self.record).await?;
-        recoverer.seal_complete_replicas(&unsealed).await?;
-        recoverer.delete_orphans(self.new_segment).await.map(drop)
+        recoverer.clean_up(&self.record, &unsealed, self.new_segment).await.map(drop)
     }
 }

@@ -5,11 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, heap_buffer};
 use crate::encryption::has_other_key;
 use crate::format::record::{HEADER_BYTES_MAX, decode_header};
-use crate::ids::{ChunkId, SegmentKind};
+use crate::ids::SegmentKind;
 use crate::segment::Segments;
 
-/// Returns false if the visible chunks are provably the remains of an interrupted lane creation, which logs no
-/// record and seals at most an empty log segment. A log that was written with another key proves nothing.
+/// A creation logs the marker of its checkpoint, and that of a switch if a replica fails. An operation follows the former,
+/// so any marker after an operation has a higher sequence number than this.
+const CREATION_RECORDS_MAX: u64 = 2;
+
+/// Returns false if the visible chunks are provably the remains of an interrupted lane creation, which logs only
+/// markers. A log that was written with another key proves nothing.
 pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
     let chunks = segments.list(|_, _| true).await;
     // For the first open log segment of each epoch, whether any replica could be read. It would name the next one.
@@ -18,9 +22,8 @@ pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
         let (segment, kind) = (stat.id.segment, stat.id.kind);
         match (kind, stat.sealed) {
             (SegmentKind::Log, Some(seal)) if seal.length == 0 => {}
-            (_, Some(_)) | (SegmentKind::Relocated, None) => return true,
-            (SegmentKind::Log | SegmentKind::Checkpoint, None) => {
-                let has_record = has_record(segments, *replica_index, stat.id).await;
+            (SegmentKind::Log, _) | (SegmentKind::Checkpoint, None) => {
+                let has_record = has_record(segments, *replica_index, stat).await;
                 if has_record == Some(true) {
                     return true;
                 }
@@ -31,6 +34,7 @@ pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
                     }
                 }
             }
+            (_, Some(_)) | (SegmentKind::Relocated, None) => return true,
             (SegmentKind::Map | SegmentKind::Shard, None) => {}
         }
     }
@@ -53,11 +57,18 @@ pub(super) async fn delete_remains<C: Chunks>(segments: &Segments<C>) -> Result<
     segments.delete_chunks(&chunks, segments.epoch()).await
 }
 
-/// Returns true if chunk `id` starts with a log record or has another key, and `None` if it cannot be read.
-async fn has_record<C: Chunks>(segments: &Segments<C>, replica_index: u8, id: ChunkId) -> Option<bool> {
-    let chunk = segments.store(replica_index).open(id)?;
-    let buf = heap_buffer(HEADER_BYTES_MAX.min(segments.segment_bytes() as usize)).await;
-    let bytes =
-        segments.cipher().decrypted(id.segment, 0, segments.with_timeout(chunk.read(0, buf)).await.ok()?);
-    Some(decode_header(&bytes, chunk.secret().at(0)).is_ok() || has_other_key(chunk.secret(), &bytes))
+/// Returns true if a chunk has a log record that no creation writes, or has another key. Returns `None` if it is open and
+/// cannot be read.
+async fn has_record<C: Chunks>(segments: &Segments<C>, replica_index: u8, stat: &ChunkStat) -> Option<bool> {
+    let chunk = segments.store(replica_index).open(stat.id)?;
+    let length = stat.sealed.map_or(segments.segment_bytes(), |seal| seal.length) as usize;
+    let buf = heap_buffer(length.min(2 * HEADER_BYTES_MAX)).await;
+    let Ok(read) = segments.with_timeout(chunk.read(0, buf)).await else { return stat.sealed.map(|_| true) };
+    let bytes = segments.cipher().decrypted(stat.id.segment, 0, read);
+    let has_record_at = |at: usize| match decode_header(&bytes[at..], chunk.secret().at(at as u32)) {
+        Ok(record) => record.marker().is_none() || record.header.sequence > CREATION_RECORDS_MAX,
+        Err(_) => stat.sealed.is_some(),
+    };
+    let mut offsets = (0..bytes.len()).step_by(segments.align_bytes() as usize);
+    Some(offsets.any(has_record_at) || has_other_key(chunk.secret(), &bytes))
 }

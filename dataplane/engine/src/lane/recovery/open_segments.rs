@@ -33,7 +33,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             let replica_set = segments.replica_set(id);
             let length = sealed.filter(|_| !is_replayed && !replica_set.is_empty())?;
             let others: ReplicaSet =
-                replica_set.iter().filter(|at| segments.sealed_on(id, kind, *at) != sealed).collect();
+                replica_set.iter().filter(|at| segments.sealed_on(id, kind, *at) < sealed).collect();
             if others != replica_set && !others.is_empty() {
                 // The sealed replica was away when the entry was loaded.
                 segments.drop_replicas(id, others);
@@ -197,7 +197,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     /// Seals the replicas of a batch segment at `length` bytes, and returns the result for each.
     async fn seal_replicas(&self, segment: SegmentId, length: u32) -> Vec<(u8, Result<(), StoreError>)> {
         let segments = &self.base.segments;
-        segments.seal(segment, segments.all(), Seal { length, next: None }, segments.timer()).await
+        segments.seal(segment, segments.all(), Seal { length }, segments.timer()).await
     }
 
     /// Drops the lagging replicas of a batch segment that was open, provided that the longest has at least

@@ -113,7 +113,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             _ if segments.stripes().of(id).is_some() => true,
             _ if unsealed.iter().any(|it| it.segment == id) => true,
             Some(length) => {
-                segments.visible().iter().any(|at| segments.sealed_on(id, segment.kind, at) == Some(length))
+                segments.visible().iter().any(|at| segments.sealed_on(id, segment.kind, at) >= Some(length))
             }
             None => !segments.replica_set(id).is_empty(),
         };
@@ -176,24 +176,42 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         Ok(())
     }
 
-    /// Deletes the chunks of unfinished compactions and checkpoints, and of segments that the last checkpoint
-    /// records as relocated. Runs before log recovery, which needs the space on a full store. Returns the
-    /// number of chunks deleted.
-    pub(super) async fn delete_unfinished(&self) -> Result<u64, LaneError> {
-        let segments = &self.base.segments;
-        let is_unknown = |id: ChunkId| match self.base.state().table().get(id.segment) {
-            None => matches!(id.kind, SegmentKind::Map | SegmentKind::Relocated),
-            // With several replicas, a later recovery could still choose an older checkpoint.
-            Some(segment) => !segments.is_replicated() && !segment.has_chunks(),
-        };
-        let unfinished = segments.list(|_, stat| is_unknown(stat.id)).await;
-        segments.delete_chunks(&unfinished, self.base.epoch).await?;
-        Ok(unfinished.len() as u64)
+    /// Returns true if the segment table needs no chunk `id`. An interrupted compaction or checkpoint leaves such chunks.
+    pub(super) fn is_unlisted(&self, id: ChunkId) -> bool {
+        id.kind != SegmentKind::Checkpoint && !self.base.state().table().has_chunks(id.segment)
     }
 
-    /// Deletes unreferenced chunks, and the stale replicas that no repair can use, of the segments before `new`, in
-    /// which the log continues. Returns the number of chunks deleted.
-    pub(super) async fn delete_orphans(&self, new: SegmentId) -> Result<u64, LaneError> {
+    /// Seals the entries of the log segments after `replay_start` that a switch has dropped, so that a checkpoint frees
+    /// them. The table has such an entry if the log entered the segment during the checkpoint, and wrote only markers.
+    pub(super) async fn seal_dropped_segments(
+        &self,
+        replay_start: SegmentId,
+        current: SegmentId,
+    ) -> Result<(), LaneError> {
+        let is_dropped = |(id, segment): &(SegmentId, &Segment)| {
+            segment.kind == SegmentKind::Log && segment.sealed.is_none() && *id != current
+        };
+        let seal = |(id, _): (SegmentId, &Segment)| DeltaEvent::Sealed(id, 0);
+        let seals: Vec<_> =
+            self.base.state().table().after(Some(replay_start)).filter(is_dropped).map(seal).collect();
+        self.replay_all(&seals).await
+    }
+
+    /// Seals what earlier owners have left open at the checkpoint `record`, and deletes what they have left unlisted. Their
+    /// segments have numbers below `new`. Returns the number of chunks deleted.
+    pub(super) async fn clean_up(
+        &self,
+        record: &Checkpoint,
+        unsealed: &[Unsealed],
+        new: SegmentId,
+    ) -> Result<u64, LaneError> {
+        self.seal_open_segments(record).await?;
+        self.seal_complete_replicas(unsealed).await?;
+        self.delete_orphans(new).await
+    }
+
+    /// Deletes unreferenced chunks, and the stale replicas that no repair can use, of the segments before `new`.
+    async fn delete_orphans(&self, new: SegmentId) -> Result<u64, LaneError> {
         let segments = &self.base.segments;
         let is_stale = |replica_index: u8, id: ChunkId, segment: &Segment| {
             segments.is_replicated()
@@ -210,7 +228,11 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
                         || self.segment_reader.is_repair_source(replica_index, stat))
                     && segments.stripes().of(id.segment).is_none()
             });
-            id.kind != SegmentKind::Checkpoint && id.segment < new && !is_known
+            // While the switch is postponed, the lane record lists log segments that the table does not.
+            let is_in_run = id.kind == SegmentKind::Log
+                && table.get(id.segment).is_none()
+                && segments.contains(id.segment);
+            id.kind != SegmentKind::Checkpoint && id.segment < new && !is_known && !is_in_run
         };
         let orphans = segments.list(is_orphan).await;
         segments.delete_chunks(&orphans, self.base.epoch).await?;

@@ -47,7 +47,7 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         epochs += 1;
         let fencing = fencing(coordinator, lane, epoch, config.log.planted);
         let segments = segments_of(env, stores.clone(), lane, fencing, cipher.clone(), config);
-        let replay_start = committed_checkpoint(&**coordinator, lane).map_or(0, |it| it.segment.0);
+        let replay_start = committed_checkpoint(&**coordinator, lane).map_or(0, |root| root.replay_start.0);
         segments.set_horizon(replay_start.saturating_sub(config.recent_segments));
         let source = Rc::clone(coordinator);
         segments.set_sites(move || source.sites(lane));

@@ -54,7 +54,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
             segments
                 .replica_set(segment)
                 .iter()
-                .all(|at| segments.sealed_on(segment, kind, at) == Some(seal.length))
+                .any(|at| segments.sealed_on(segment, kind, at) <= Some(seal.length))
         };
         stat.sealed.is_none_or(is_complete)
             && stat.id == segments.find(segment, kind, replica_index)

@@ -36,8 +36,8 @@ pub(crate) struct Budget<E: Env, C: Chunks> {
     /// The part of it that the translations of relocated blocks take.
     translation_leaves: Cell<usize>,
     has_loaded_pages: Cell<bool>,
-    /// The log's sequence number at the last sample.
-    sequence: Cell<Option<u64>>,
+    /// The lane's count of changes at the last sample.
+    changes: Cell<Option<u64>>,
 }
 
 impl<E: Env, C: Chunks> Budget<E, C> {
@@ -48,7 +48,7 @@ impl<E: Env, C: Chunks> Budget<E, C> {
             cache_leaves: Cell::new(base.config.leaves_max),
             translation_leaves: Cell::new(0),
             has_loaded_pages: Cell::default(),
-            sequence: Cell::default(),
+            changes: Cell::default(),
         }
     }
 
@@ -79,11 +79,11 @@ impl<E: Env, C: Chunks> Budget<E, C> {
 
     /// Returns the lane's usage, and starts the next sampling period.
     pub(crate) fn sample_usage(&self) -> Usage {
-        let sequence = self.base.log().position().sequence;
+        let changes = self.base.shared.changes.get();
         Usage {
             leaves: self.base.state().cached_leaf_count() + self.translation_leaves.get(),
             has_loaded_pages: self.has_loaded_pages.take(),
-            has_written: self.sequence.replace(Some(sequence)).is_some_and(|before| before != sequence),
+            has_written: self.changes.replace(Some(changes)).is_some_and(|before| before != changes),
         }
     }
 

@@ -5,24 +5,23 @@ use ashlar_env::Env;
 use crate::chunks::{Chunks, GcResponse};
 use crate::lane::requests::Request;
 use crate::lane::space::watermarks::FreeSpace;
-use crate::log::Position;
 
 impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// Reclaims space at the request of the other lanes on a store, until this lane is closed or has failed.
     pub(crate) async fn serve_gc_requests(&self, replica_index: u8) {
         let store = self.base.segments.store(replica_index);
         let mut response = GcResponse::NoProgress;
-        // The log position at which GC last made no progress. There is no new garbage until the log advances.
-        let mut no_progress_position: Option<Position> = None;
+        // The lane's count of changes when GC last made no progress. There is no new garbage until the next change.
+        let mut stalled_at_changes = None;
         while self.base.unless_stopped(store.next_gc_request(self.base.id, response)).await {
-            let position = self.base.log().position();
-            if no_progress_position != Some(position) {
+            let changes = self.base.shared.changes.get();
+            if stalled_at_changes != Some(changes) {
                 response = if self.try_reclaim_space().await {
                     GcResponse::Reclaimed
                 } else {
                     GcResponse::NoProgress
                 };
-                no_progress_position = (response == GcResponse::NoProgress).then_some(position);
+                stalled_at_changes = (response == GcResponse::NoProgress).then_some(changes);
             }
         }
         store.next_gc_request(self.base.id, GcResponse::Closed).await;

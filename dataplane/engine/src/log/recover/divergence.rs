@@ -7,30 +7,33 @@ use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
 
 use super::scan::{Chain, Scan};
-use super::walk::WalkedSegment;
-use super::{RecoverError, Recovery};
+use super::{ReadLog, RecoverError};
 use crate::chunks::Chunks;
 use crate::chunks::{ChunkStat, select_chunks_from};
 use crate::encryption::{LaneCipher, XtsKey};
-use crate::format::applied::Position;
 use crate::ids::{LaneId, ReplicaSet, SegmentKind};
-use crate::log::{Cut, Planted};
+use crate::log::{Coordinator, Cut, Planted, RunEnd};
 use crate::segment::{Replica, Replicas};
 use crate::slices::SLICE_ITEMS;
 
-impl<C: Chunks> Recovery<'_, C> {
-    /// Commits a cut if the `end` of the log rests on one replica, although the last segment has others.
-    pub async fn commit_cut(&self, walked: &[WalkedSegment], end: &Position) -> Result<(), RecoverError> {
-        let last = walked.last().expect("the walk has at least one segment");
-        let seen = self.segments.replica_set(last.segment);
-        let unseen = last.members.without(seen);
-        if last.is_sealed || seen.len() > 1 || unseen.is_empty() {
+impl<C: Chunks> ReadLog<C> {
+    /// Commits a cut if the end of the log rests on one replica, although the open run has others.
+    pub(super) async fn commit_cut(&self, coordinator: &dyn Coordinator) -> Result<(), RecoverError> {
+        let run = self.record.last_run();
+        let unseen = run.replicas.without(self.seen).and(self.segments.all());
+        if !matches!(run.end, RunEnd::Open { limit: None, .. }) || self.seen.len() > 1 || unseen.is_empty() {
             return Ok(());
         }
-        let cut = Cut { epoch: self.epoch, segment: last.segment, length: last.end, sequence: end.sequence };
+        let end = self.end;
+        let cut = Cut {
+            epoch: self.segments.epoch(),
+            segment: end.segment,
+            length: end.offset,
+            sequence: end.sequence,
+        };
         // A node refuses all changes while it has a cut, and this recovery is about to write to those that it has
         // reached, such as a stand-in. It therefore does their comparison itself.
-        let (segments, mut compared) = (self.segments, ReplicaSet::EMPTY);
+        let (segments, mut compared) = (&self.segments, ReplicaSet::EMPTY);
         for at in unseen.and(segments.with_all_devices()).iter() {
             let comparison =
                 compare(segments.store(at), segments.lane(), segments.cipher(), segments.align_bytes(), cut);
@@ -38,7 +41,7 @@ impl<C: Chunks> Recovery<'_, C> {
                 compared = compared.with(ReplicaSet::single(at));
             }
         }
-        let committed = self.coordinator.commit_cut(segments.lane(), cut, unseen, compared).await;
+        let committed = coordinator.commit_cut(segments.lane(), cut, unseen, compared).await;
         committed.map_err(|error| RecoverError::Commit(error.to_string()))
     }
 }

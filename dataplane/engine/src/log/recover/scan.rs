@@ -5,16 +5,16 @@ use ashlar_env::join::join;
 use ashlar_env::{BufPool, DiskError};
 
 use super::super::config::Planted;
-use crate::chunks::{Chunk, Seal, StoreError};
+use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::encryption::LaneCipher;
-use crate::format::applied::{Applied, AppliedOp, BlockLocation};
+use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
 use crate::format::merge::merge_record;
 use crate::format::record::{
     BlockChecksum, Extent, FIXED_BYTES, Record, RecordError, decode_header, verify_payload,
 };
-use crate::ids::{Epoch, GRANULE_BYTES, SegmentId, TagKey};
+use crate::ids::{Epoch, GRANULE_BYTES, SegmentId, SegmentKind, TagKey};
 use crate::salvage::read_skipping_bad_sectors;
-use crate::segment::Replicas;
+use crate::segment::{Replicas, Segments};
 
 /// The state of the record chain at a position in a segment, against which the next record is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +36,27 @@ pub(super) struct Chain {
 }
 
 impl Chain {
+    /// Returns the chain at the start of `segment`, which accepts any first record.
+    pub fn at_start<C: Chunks>(segments: &Segments<C>, segment: SegmentId) -> Self {
+        Self {
+            segment,
+            offset: 0,
+            sequence: 0,
+            previous: None,
+            epoch: None,
+            epoch_max: segments.epoch(),
+            limit: segments.segment_bytes(),
+            align_shift: segments.align_bytes().trailing_zeros() as u8,
+            planted: Planted::default(),
+        }
+    }
+
+    /// Returns the position of the next record.
+    pub fn position(&self) -> Position {
+        let Self { segment, offset, sequence, previous, .. } = *self;
+        Position { segment, offset, sequence, previous: previous.unwrap_or(0) }
+    }
+
     /// Returns true if `record`, decoded from `bytes` at `offset`, is the next record of the chain.
     fn accepts(&self, record: &Record<'_>, bytes: &[u8]) -> bool {
         self.accepts_header(record) && (self.planted.skip_payload() || verify_payload(record, bytes).is_ok())
@@ -249,17 +270,24 @@ impl<K: Chunk> Scan<K> {
         }
     }
 
-    /// Reads each replica only as far as its seal, if it has one. The `seals` are in the order of the replicas.
-    pub fn limit_to(&mut self, seals: impl Iterator<Item = Option<Seal>>) {
-        for (reader, seal) in self.readers.iter_mut().zip(seals) {
-            reader.limit = seal.map_or(u32::MAX, |seal| seal.length);
+    /// Returns a scan of these `replicas` of `segment`, which reads each only as far as its seal.
+    pub fn of<C: Chunks<Chunk = K>>(
+        segments: &Segments<C>,
+        segment: SegmentId,
+        replicas: &Replicas<K>,
+    ) -> Self {
+        let mut scan = Self::new(replicas.clone(), segments.cipher(), !segments.is_replicated());
+        for (reader, replica) in scan.readers.iter_mut().zip(replicas) {
+            reader.limit =
+                segments.sealed_on(segment, SegmentKind::Log, replica.replica_index).unwrap_or(u32::MAX);
         }
+        scan
     }
 
     /// Accepts a record whose blocks are damaged in every replica, unless it may be torn: it must end within
     /// `complete_bytes`, or a later one must show that it was acknowledged. Reads of those blocks fail.
     ///
-    /// The scan must have all valid replicas. Recovery excludes the others, which may have the blocks intact.
+    /// The scan must have all replicas of the run, because an absent one may have the blocks intact.
     pub fn accept_damage(&mut self, complete_bytes: u32) {
         self.complete_bytes = Some(complete_bytes);
     }
@@ -396,7 +424,7 @@ pub(super) fn replay(
             Extent::Zero { volume, first, count } => Applied::Zero { volume, first, count },
             Extent::Unmap { volume, first, count } => Applied::Unmap { volume, first, count },
             Extent::Control { bytes: length, .. } => Applied::Control(&bytes[place..place + length as usize]),
-            Extent::Next(_) => return,
+            Extent::Next(_) | Extent::Marker(_) => return,
         };
         each(AppliedOp { sequence: record.header.sequence, op });
     });

@@ -1,262 +1,350 @@
-//! Following the log from a position to its end.
+//! Reading the runs of a lane record, from a position to the end of the log.
 
 use std::collections::VecDeque;
 
-use ashlar_env::join::join;
+use ashlar_env::Buf;
 
+use super::RecoverError;
+use super::end::check_end;
 use super::scan::{Chain, Scan, replay};
-use super::{RecoverError, Recovery};
-use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
+use crate::chunks::{Chunk, Chunks};
 use crate::format::applied::{Event, Position};
-use crate::format::record::verify_payload;
-use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
-use crate::segment::Replica;
+use crate::format::lane_record::{LaneRecord, Run, RunEnd};
+use crate::format::record::{BlockChecksum, Extent, Record, decode_header, stored_bytes, verify_payload};
+use crate::ids::{ReplicaSet, SegmentId, SegmentKind, TagKey};
+use crate::log::{Op, Planted};
+use crate::segment::Segments;
 
-/// A segment visited by the walk.
-#[derive(Clone, Debug)]
+/// A log that has been read to its end, and not changed.
+pub(crate) struct ReadLog<C: Chunks> {
+    pub(super) segments: Segments<C>,
+    pub(super) planted: Planted,
+    pub(super) record: LaneRecord,
+    pub(super) walked: Vec<WalkedSegment>,
+    /// The position after the last record that is known to be acknowledged.
+    pub(super) acknowledged: Position,
+    /// The position at which the switch ends the log. No operation lies between it and `acknowledged`.
+    pub(super) tail_start: Position,
+    /// The operations after `tail_start`, which have not been reported.
+    pub(super) tail: Vec<Op>,
+    /// The position after the last record that was found.
+    pub(super) end: Position,
+    /// The working replicas of the segment of `end`.
+    pub(super) seen: ReplicaSet,
+    /// True if the log has a marker that is newer than `record`.
+    pub(super) has_newer_marker: bool,
+    /// The records after `acknowledged`.
+    tail_records: VecDeque<TailRecord>,
+    /// The number of walked segments that have been reported.
+    reported: usize,
+}
+
+impl<C: Chunks> ReadLog<C> {
+    /// Calls `each` with the events of the tail at its present addresses, and treats it as acknowledged from now on. The
+    /// caller must commit a floor that includes the tail.
+    pub(super) fn accept_tail(self, each: &mut dyn FnMut(Event<'_>)) -> Self {
+        let mut walk = Walk { log: self, each, is_salvage: false, checksums: Vec::new() };
+        let records = std::mem::take(&mut walk.log.tail_records);
+        // An absent replica may have every write, and lack only a final empty record.
+        let count = records.iter().rposition(|it| it.decode().has_operations()).map_or(0, |last| last + 1);
+        for record in records.iter().take(count) {
+            walk.replay(record.at, &record.decode(), &record.bytes);
+            walk.log.tail_start = walk.log.acknowledged;
+        }
+        walk.log.tail.clear();
+        walk.log
+    }
+}
+
+/// A segment of a run.
 pub(super) struct WalkedSegment {
     pub segment: SegmentId,
-    /// The replicas that the segment was created with (`replica_set`), and those that are still valid
-    /// (`members`).
-    pub replica_set: ReplicaSet,
-    pub members: ReplicaSet,
-    /// The members that this recovery excludes: unreachable, missing or on a failed device.
-    pub lost: ReplicaSet,
-    /// The members that stay valid even if they are `lost`, because too few others have the segment.
-    pub spared: ReplicaSet,
-    /// True if a decision says that the log ends here, which the next one must revoke.
-    pub is_provisional_end: bool,
-    /// The chain state at the position where the walk entered the segment.
-    pub entered: Chain,
-    /// The chain state before the first record that is not known to have been acknowledged.
-    pub unacknowledged: Chain,
-    /// True if the last record is the empty one of an idle log.
-    pub ends_with_empty_record: bool,
-    /// The agreed end, in bytes.
-    pub end: u32,
-    /// True if `end` comes from a decision or a seal.
-    pub is_sealed: bool,
-    /// The epoch of the segment's records; `None` if it has none.
-    pub epoch: Option<Epoch>,
-    /// The next segment and its replicas.
-    pub next: Option<(SegmentId, ReplicaSet)>,
+    /// The replicas of its run that are present.
+    pub present: ReplicaSet,
+    /// The length of its acknowledged records, in bytes.
+    pub length: u32,
+    /// The last acknowledged record that was read, or else the first of the tail. A replica that has it reaches `length`.
+    pub witness: Option<Chain>,
 }
 
-impl WalkedSegment {
-    /// Returns the seal for this segment.
-    pub fn seal(&self) -> Seal {
-        Seal { length: self.end, next: self.next.map(|(next, _)| next) }
-    }
+/// A record that is not known to be acknowledged.
+struct TailRecord {
+    at: Chain,
+    bytes: Vec<u8>,
+    key: TagKey,
+}
 
-    /// Returns a chain that covers the segment from its start to the agreed end. If the walk entered in
-    /// mid-segment, the first record's link is not checked: that record was acknowledged, and the rest chain
-    /// to it.
-    pub fn chain_from_start(&self) -> Chain {
-        let previous = self.entered.previous.filter(|_| self.entered.offset == 0);
-        Chain { offset: 0, limit: self.end, previous, ..self.entered }
+impl TailRecord {
+    fn decode(&self) -> Record<'_> {
+        decode_header(&self.bytes, self.key).expect("the record was decoded before")
     }
 }
 
-impl<C: Chunks> Recovery<'_, C> {
-    /// Follows the log from `from`, reporting every event to `each`. Returns the visited segments and the end
-    /// position.
-    pub async fn walk(
-        &self,
-        from: Position,
-        each: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(Vec<WalkedSegment>, Position), RecoverError> {
-        let mut walked: Vec<WalkedSegment> = Vec::new();
-        let mut at = from;
-        loop {
-            each(Event::Opened(at.segment));
-            let (visited, end) = self.segment(at, each).await?;
-            let next = visited.next;
-            walked.push(visited);
-            let Some((segment, replica_set)) = next else { return Ok((walked, end)) };
-            if walked.iter().any(|visited| visited.segment == segment) {
-                let corrupt = walked.last().expect("a segment was pushed above");
-                let (segment, length) = (corrupt.segment, corrupt.end);
-                return Err(RecoverError::Corrupt { segment, at: length, length });
-            }
-            at = Position { segment, offset: 0, replica_set, ..end };
+/// Reads the runs of `record` from position `from` on, and calls `each` with the events before the tail. Registers their
+/// segments in `segments`. Writes and commits nothing.
+///
+/// # Errors
+/// [`RecoverError`] if the stores that are visible do not show every acknowledged record.
+pub(crate) async fn read_log<C: Chunks>(
+    segments: &Segments<C>,
+    record: LaneRecord,
+    from: Position,
+    planted: Planted,
+    each: &mut dyn FnMut(Event<'_>),
+) -> Result<ReadLog<C>, RecoverError> {
+    let mut walk = Walk::new(segments, record, from, planted, each)?;
+    walk.read_runs().await?;
+    walk.report_segments_to(walk.log.tail_start.segment);
+    for record in walk.log.tail_records.iter().filter(|_| !planted.drop_tail()) {
+        push_operations(&record.decode(), &record.bytes, &mut walk.log.tail);
+    }
+    Ok(walk.log)
+}
+
+/// Returns `record` with a log that ends where the visible stores first lack a record, even an acknowledged one.
+///
+/// # Errors
+/// [`RecoverError::Interrupted`] if a store fails meanwhile; [`RecoverError::Missing`] if none has the first segment.
+pub(crate) async fn salvage_log<C: Chunks>(
+    segments: &Segments<C>,
+    record: LaneRecord,
+    from: Position,
+) -> Result<LaneRecord, RecoverError> {
+    let mut ignore = |_: Event<'_>| {};
+    let mut walk = Walk::new(segments, record, from, Planted::default(), &mut ignore)?;
+    walk.is_salvage = true;
+    match walk.read_runs().await {
+        Err(error @ RecoverError::Interrupted { .. }) => return Err(error),
+        Err(error @ RecoverError::Missing { .. }) if walk.log.end.offset > 0 => return Err(error),
+        _ => {}
+    }
+    let mut record = walk.log.record.ending_at(segments.next_version(), walk.log.end);
+    // The operator has given up the other replicas, so no takeover may wait for their copy of a damaged block.
+    for walked in walk.log.walked.iter().filter(|walked| !walked.present.is_empty()) {
+        if let Some(run) = record.runs.iter_mut().rfind(|run| run.first <= walked.segment) {
+            run.replicas = run.replicas.and(walked.present);
         }
     }
+    Ok(record)
+}
 
-    /// Reads one segment from `at` to its end.
-    async fn segment(
-        &self,
-        at: Position,
-        each: &mut dyn FnMut(Event<'_>),
-    ) -> Result<(WalkedSegment, Position), RecoverError> {
-        let segment = at.segment;
-        let decision = self.coordinator.decision(self.segments.lane(), segment);
-        let members = at.replica_set.without(decision.map_or(ReplicaSet::EMPTY, |decision| decision.without));
-        let available = members.and(self.reachable);
-        let decided = decision.map(|decision| Seal {
-            length: decision.length,
-            next: (!decision.next_replica_set.is_empty()).then_some(decision.next),
-        });
-        let available = available.without(self.sealed_short(segment, available, decided));
-        let present = self.segments.open(segment, SegmentKind::Log, available);
-        if present == 0 && decided.is_none_or(|seal| seal.length > 0) {
+struct Walk<'a, C: Chunks> {
+    log: ReadLog<C>,
+    each: &'a mut dyn FnMut(Event<'_>),
+    is_salvage: bool,
+    checksums: Vec<BlockChecksum>,
+}
+
+impl<'a, C: Chunks> Walk<'a, C> {
+    fn new(
+        segments: &Segments<C>,
+        record: LaneRecord,
+        from: Position,
+        planted: Planted,
+        each: &'a mut dyn FnMut(Event<'_>),
+    ) -> Result<Self, RecoverError> {
+        if !record.is_valid() || from.segment < record.runs[0].first {
+            return Err(RecoverError::Missing { segment: from.segment });
+        }
+        let log = ReadLog {
+            segments: segments.clone(),
+            planted,
+            record,
+            walked: Vec::new(),
+            acknowledged: from,
+            tail_start: from,
+            tail: Vec::new(),
+            end: from,
+            seen: ReplicaSet::EMPTY,
+            has_newer_marker: false,
+            tail_records: VecDeque::new(),
+            reported: 0,
+        };
+        Ok(Self { log, each, is_salvage: false, checksums: Vec::new() })
+    }
+
+    async fn read_runs(&mut self) -> Result<(), RecoverError> {
+        let runs = self.log.record.runs.clone();
+        let first = runs.partition_point(|run| run.first <= self.log.end.segment) - 1;
+        for (nth, run) in runs[first..].iter().enumerate() {
+            if nth > 0 {
+                self.log.end = Position { segment: run.first, offset: 0, ..self.log.end };
+                self.log.acknowledged = self.log.end;
+            }
+            let reported = self.log.reported;
+            while self.read_segment(run).await? {}
+            // The switch drops the last runs if they have no acknowledged operation. Each crash would otherwise cost a slot.
+            if nth == 0 || self.log.reported > reported {
+                self.log.tail_start = self.log.acknowledged;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the rest of the segment in which the walk is. Returns true if `run` continues in another.
+    async fn read_segment(&mut self, run: &Run) -> Result<bool, RecoverError> {
+        let segments = &self.log.segments.clone();
+        let Position { segment, offset, sequence, previous } = self.log.end;
+        let sealed_on = |at: u8| segments.sealed_on(segment, SegmentKind::Log, at);
+        let is_open = matches!(run.end, RunEnd::Open { .. });
+        // Only a replica of the run, or a complete copy, shows where an open run ends.
+        let is_usable = |at: &u8| !is_open || run.replicas.contains(*at) || sealed_on(*at).is_some();
+        segments.open(segment, SegmentKind::Log, segments.visible().iter().filter(is_usable).collect());
+        let replicas = segments.nearest_replicas(segment);
+        let present = segments.replica_set(segment).and(run.replicas);
+        self.log.seen =
+            replicas.iter().filter(|it| !it.chunk.is_failing()).map(|it| it.replica_index).collect();
+        self.log.walked.push(WalkedSegment { segment, present, length: offset, witness: None });
+
+        let planted = self.log.planted;
+        let mut chain = Chain {
+            offset,
+            sequence,
+            previous: Some(previous),
+            planted,
+            ..Chain::at_start(segments, segment)
+        };
+        let is_at_end = |chain: &Chain| match run.end {
+            RunEnd::Open { limit, .. } => limit == Some(chain.sequence),
+            RunEnd::Ended { segment, length } => (segment, length) == (chain.segment, chain.offset),
+        };
+        // The walk verifies only what it reads. Any other chunk may be an empty one that the run has left out.
+        let has_start = !present.is_empty()
+            || replicas.iter().any(|it| sealed_on(it.replica_index).unwrap_or(0) >= offset)
+            || (offset == 0 && is_at_end(&chain));
+        if !has_start {
             return Err(RecoverError::Missing { segment });
         }
-        let available = self.without_failing(segment, available);
-        let seal = if decided.is_some() { decided } else { self.seal(segment, available)? };
-        let mut chain = self.chain(at, seal);
-        let entered = chain;
-        let mut next = None;
-        let mut ends_with_empty_record = false;
-        let mut scan = self.scan(segment, members, seal.map_or(0, |seal| seal.length));
-        let (mut recent, mut before) = (VecDeque::new(), chain);
-        let mut checksums = Vec::new();
-        let mut offset = at.offset;
-        let is_asserted = !self.planted.skip_assertions();
-        let mut has_replayed_damage = false;
-        let scanned = scan.run(&mut chain, |record, bytes| {
+        // A writer seals only what it has acknowledged.
+        let sealed = segments.replica_set(segment).iter().filter_map(sealed_on).max();
+        let acknowledged_bytes = if is_open { sealed.unwrap_or(0) } else { u32::MAX };
+        let has_all = present == run.replicas.and(segments.all());
+        let mut scan = Scan::of(segments, segment, &replicas);
+        if self.is_salvage || (has_all && !present.iter().any(|at| segments.store(at).has_unlisted_holders()))
+        {
+            scan.accept_damage(acknowledged_bytes);
+        }
+        while !is_at_end(&chain) {
+            let Some((record, bytes)) = scan.next(&chain).await else { break };
+            let may_be_torn = chain.offset >= acknowledged_bytes;
+            // The scan accepts a damaged record only if a later one shows that it was acknowledged.
+            let is_damaged = may_be_torn && verify_payload(&record, bytes).is_err();
+            let next = record.next();
+            if next.is_some_and(|next| next <= segment) {
+                return Err(RecoverError::Corrupt { segment, at: chain.offset, length: chain.offset });
+            }
+            self.take(chain, &record, bytes, !may_be_torn || is_damaged);
+            chain.advance(&record);
             assert!(
-                record.header.sequence == before.sequence || !is_asserted,
-                "a record is replayed out of sequence"
+                !is_damaged || scan.has_damage() || planted.skip_assertions(),
+                "a torn record is replayed"
             );
-            // Only a segment without a seal can have a torn record.
-            has_replayed_damage |= seal.is_none() && verify_payload(record, bytes).is_err();
-            replay(record, bytes, segment, offset, &mut checksums, |op| each(Event::Applied(op)));
-            offset += record.total_bytes() as u32;
-            next = record.next();
-            ends_with_empty_record = record.extents_bytes() == 0 && record.header.in_flight == 0;
-            recent.push_back(before);
-            before.advance(record);
-            while recent.pop_front_if(|chain| chain.sequence < record.acknowledged_below()).is_some() {}
-        });
-        // A segment that was decided to be empty needs no replica.
-        if present > 0 {
-            scanned.await;
+            if next.is_some() {
+                return Ok(true);
+            }
+        }
+        if is_at_end(&chain) {
+            return Ok(false);
+        }
+
+        let length = match run.end {
+            RunEnd::Ended { segment: last, length } if last == segment => length,
+            _ => sealed.unwrap_or(chain.offset),
+        };
+        let may_end = matches!(run.end, RunEnd::Open { floor, .. } if chain.sequence >= floor);
+        let must_continue = !may_end || length > chain.offset || self.is_salvage;
+        if scan.is_interrupted() || (must_continue && scan.has_failed_replica()) {
+            Err(RecoverError::Interrupted { segment })
+        } else if must_continue {
+            Err(RecoverError::Corrupt { segment, at: chain.offset, length })
+        } else if sealed.is_some() {
+            // Only a switch seals a segment that has no *next* record.
+            Err(RecoverError::Unlisted { segment })
         } else {
-            drop(scanned);
+            check_end(segments, run, &scan, &chain, has_all).await.map(|()| false)
         }
-        assert!(!has_replayed_damage || scan.has_damage() || !is_asserted, "a torn record is replayed");
-        if present > 0 && scan.is_interrupted() {
-            return Err(RecoverError::Interrupted { segment });
+    }
+
+    /// Adds `record`, which was found `at` this place, to the log.
+    fn take(&mut self, at: Chain, record: &Record<'_>, bytes: &[u8], is_acknowledged: bool) {
+        let planted = self.log.planted;
+        assert!(
+            record.header.sequence == at.sequence || planted.skip_assertions(),
+            "a record is replayed out of sequence"
+        );
+        self.log.end = position_after(at, record);
+        self.log.has_newer_marker |= record.marker().is_some_and(|it| it.version > self.log.record.version);
+        let is_acknowledged = is_acknowledged || planted.keep_tail_in_place();
+        let is_proven =
+            |earlier: &mut TailRecord| is_acknowledged || earlier.at.sequence < record.acknowledged_below();
+        while let Some(earlier) = self.log.tail_records.pop_front_if(is_proven) {
+            self.replay(earlier.at, &earlier.decode(), &earlier.bytes);
         }
-        // The end is committed for good, although an absent replica may have the record that is unreadable here.
-        if self.segments.is_replicated()
-            && seal.is_none()
-            && next.is_none()
-            && (!scan.is_end_proven(&chain).await || self.hides_record(segment, members, chain.offset).await)
+        let at = Chain { limit: at.offset + record.total_bytes() as u32, ..at };
+        if is_acknowledged {
+            self.replay(at, record, bytes);
+        } else {
+            self.walked(at.segment).witness.get_or_insert(at);
+            self.log.tail_records.push_back(TailRecord {
+                at,
+                bytes: bytes[..record.total_bytes()].to_vec(),
+                key: record.key(),
+            });
+        }
+    }
+
+    /// Reports the operations of the acknowledged `record`, which fills the chain `at`.
+    fn replay(&mut self, at: Chain, record: &Record<'_>, bytes: &[u8]) {
+        if record.has_operations() {
+            self.report_segments_to(at.segment);
+            replay(record, bytes, at.segment, at.offset, &mut self.checksums, |op| {
+                (self.each)(Event::Applied(op))
+            });
+        }
+        let walked = self.walked(at.segment);
+        walked.length = at.limit;
+        walked.witness = Some(at);
+        self.log.acknowledged = position_after(at, record);
+    }
+
+    fn walked(&mut self, segment: SegmentId) -> &mut WalkedSegment {
+        self.log.walked.iter_mut().rfind(|walked| walked.segment == segment).expect("the segment was walked")
+    }
+
+    /// Reports that the log has entered the segments up to `last`.
+    fn report_segments_to(&mut self, last: SegmentId) {
+        while let Some(walked) =
+            self.log.walked.get(self.log.reported).filter(|walked| walked.segment <= last)
         {
-            return Err(RecoverError::Interrupted { segment });
-        }
-        if let Some(Seal { length, .. }) = seal
-            && chain.offset != length
-        {
-            // The replica that has the seal, and the missing record, may have failed during the scan.
-            if scan.has_failed_replica() {
-                return Err(RecoverError::Interrupted { segment });
-            }
-            return Err(RecoverError::Corrupt { segment, at: chain.offset, length });
-        }
-        let next = seal.and_then(|seal| seal.next).or(next);
-        let replica_set = decision.map_or(at.replica_set, |decision| decision.next_replica_set);
-        let walked = WalkedSegment {
-            segment,
-            replica_set: at.replica_set,
-            members,
-            lost: ReplicaSet::EMPTY,
-            spared: ReplicaSet::EMPTY,
-            is_provisional_end: decided.is_some_and(|seal| seal.next.is_none()),
-            entered,
-            unacknowledged: recent.front().copied().unwrap_or(entered),
-            ends_with_empty_record,
-            end: chain.offset,
-            is_sealed: seal.is_some(),
-            epoch: chain.epoch,
-            next: next.map(|next| (next, replica_set)),
-        };
-        let (sequence, previous) = (chain.sequence, chain.previous.unwrap_or(at.previous));
-        Ok((walked, Position { offset: chain.offset, sequence, previous, ..at }))
-    }
-
-    /// Returns true if one of the `members` of `segment` is absent, and a present one has written beyond `end`. Its last
-    /// record then looks torn, but is damaged, and may have been acknowledged.
-    async fn hides_record(&self, segment: SegmentId, members: ReplicaSet, end: u32) -> bool {
-        if self.segments.replica_set(segment) == members {
-            return false;
-        }
-        let probe = async |replica: Replica<C::Chunk>| {
-            self.segments.with_timeout(replica.chunk.append(self.epoch, end, &[])).await
-        };
-        let answers = join(self.segments.replicas(segment).into_iter().map(probe)).await;
-        answers.iter().any(|answer| matches!(answer, Err(StoreError::NotAtEnd { .. })))
-    }
-
-    /// Returns the replicas of `segment` that a superseded recovery has sealed before the end that was `decided` later.
-    fn sealed_short(&self, segment: SegmentId, available: ReplicaSet, decided: Option<Seal>) -> ReplicaSet {
-        let Some(decided) = decided else { return ReplicaSet::EMPTY };
-        let is_short = |at: &u8| {
-            self.stat(segment, *at).and_then(|stat| stat.sealed).is_some_and(|it| it.length < decided.length)
-        };
-        available.iter().filter(is_short).collect()
-    }
-
-    /// Returns a scan of the registered replicas of `segment`, which has at least `complete_bytes`. It accepts damaged
-    /// blocks if it has all `members`.
-    pub fn scan(&self, segment: SegmentId, members: ReplicaSet, complete_bytes: u32) -> Scan<C::Chunk> {
-        let replicas = self.segments.nearest_replicas(segment);
-        let mut scan = Scan::new(replicas, self.segments.cipher(), !self.segments.is_replicated());
-        let has_all = members.without(self.segments.replica_set(segment)).is_empty();
-        if has_all && !members.iter().any(|at| self.segments.store(at).has_unlisted_holders()) {
-            scan.accept_damage(complete_bytes);
-        }
-        scan
-    }
-
-    /// Unregisters the replicas of `segment` that cannot be sealed, if there are others,
-    /// and returns the rest of `available`. They will be excluded, so the end must not depend on their
-    /// records.
-    fn without_failing(&self, segment: SegmentId, available: ReplicaSet) -> ReplicaSet {
-        let replicas = self.segments.replicas(segment);
-        let failing = replicas.iter().filter(|replica| replica.chunk.is_failing());
-        let failing: ReplicaSet = failing.map(|replica| replica.replica_index).collect();
-        if failing.len() == replicas.len() {
-            return available;
-        }
-        self.segments.drop_replicas(segment, failing);
-        available.without(failing)
-    }
-
-    /// Returns the chain state at position `at`, in a segment with this `seal`.
-    pub fn chain(&self, at: Position, seal: Option<Seal>) -> Chain {
-        let stores = self.segments.stores().iter();
-        let limit = stores.map(|store| store.info().chunk_bytes).min().expect("there is a store");
-        Chain {
-            segment: at.segment,
-            offset: at.offset,
-            sequence: at.sequence,
-            previous: Some(at.previous),
-            epoch: None,
-            epoch_max: self.epoch,
-            limit: seal.map_or(limit, |seal| seal.length),
-            align_shift: self.segments.align_bytes().trailing_zeros() as u8,
-            planted: self.planted,
+            (self.each)(Event::Opened(walked.segment));
+            self.log.reported += 1;
         }
     }
+}
 
-    /// Returns the segment's seal if any replica in `replica_set` is sealed. Fails if their seals differ.
-    fn seal(&self, segment: SegmentId, replica_set: ReplicaSet) -> Result<Option<Seal>, RecoverError> {
-        let mut agreed: Option<Seal> = None;
-        for replica_index in replica_set.iter() {
-            let Some(seal) = self.stat(segment, replica_index).and_then(|stat| stat.sealed) else { continue };
-            if agreed.is_some_and(|agreed| agreed != seal) {
-                return Err(RecoverError::Conflict { segment });
-            }
-            agreed = Some(seal);
-        }
-        Ok(agreed)
-    }
+/// Returns the position of the record that follows `record`, which is the next of `chain`.
+fn position_after(mut chain: Chain, record: &Record<'_>) -> Position {
+    chain.advance(record);
+    let after = chain.position();
+    record.next().map_or(after, |segment| Position { segment, offset: 0, ..after })
+}
 
-    /// Returns the status of the segment's replica on store `replica_index`.
-    pub fn stat(&self, segment: SegmentId, replica_index: u8) -> Option<ChunkStat> {
-        let id = self.segments.find(segment, SegmentKind::Log, replica_index);
-        self.segments.store(replica_index).stat(id)
-    }
+/// Appends the operations of `record`, which starts at `bytes`, to `ops`.
+fn push_operations(record: &Record<'_>, bytes: &[u8], ops: &mut Vec<Op>) {
+    record.for_each(&mut Vec::new(), |extent, at| {
+        let payload = |length: usize| Buf::from_heap(bytes[at..at + length].into());
+        ops.push(match extent {
+            Extent::Data { volume, first, checksums } => Op::Data {
+                volume,
+                first,
+                payload: payload(stored_bytes(checksums)),
+                checksums: checksums.into(),
+                control: None,
+            },
+            Extent::Zero { volume, first, count } => Op::Zero { volume, first, count },
+            Extent::Unmap { volume, first, count } => Op::Unmap { volume, first, count },
+            Extent::Control { bytes, .. } => Op::Control(payload(bytes as usize)),
+            Extent::Next(_) | Extent::Marker(_) => return,
+        });
+    });
 }

@@ -326,7 +326,9 @@ fn lane_with_lost_slots_is_not_treated_as_deleted() {
         let report = world.check().await;
         let text = format!("{report:?}");
         assert!(
-            !report.is_healthy() && text.contains("is lost") && text.contains("no valid checkpoint"),
+            !report.is_healthy()
+                && text.contains("is lost")
+                && text.contains("no reachable replica has it intact"),
             "{text}"
         );
     });
@@ -355,7 +357,9 @@ fn every_structure_can_be_dumped() {
             (DumpTarget::Slot(0), &["header A", "header B", "sequence"]),
             (DumpTarget::Segment(KEY, 0, SegmentId(1)), &["segment 1 (log)", "record 1, epoch 1", "extents"]),
             (DumpTarget::Checkpoint(KEY, 0), &["volume 1 (00000000-", "snapshot 1", "granules live"]),
-            (DumpTarget::Record(KEY, 0, SegmentId(1), 0), &["link", "payload", "intact", "Create"]),
+            // The log starts with the marker of the first checkpoint.
+            (DumpTarget::Record(KEY, 0, SegmentId(1), 0), &["marker"]),
+            (DumpTarget::Record(KEY, 0, SegmentId(1), 512), &["link", "payload", "intact", "Create"]),
         ] {
             let text = world.dump(what).await;
             for word in words {

@@ -164,7 +164,7 @@ impl Fixture {
     /// Makes a sector in the middle of shard `index` of the oldest stripe unreadable. Returns its disk.
     fn break_sector(&self, index: u8) -> usize {
         let (at, start, _) = self.oldest_shard(index);
-        self.world.control.break_sectors(self.world.disks[at], start + (20 << 10), 512);
+        self.world.control.break_sectors(self.world.disks[at], start + (24 << 10), 512);
         at
     }
 

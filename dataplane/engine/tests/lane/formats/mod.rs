@@ -15,7 +15,7 @@ use ashlar_env::Rng;
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::ByteRange;
-use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
+use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use self::document::Document;
 use self::reader::Reader;
@@ -129,7 +129,7 @@ fn decode_during_workload(seed: u64) -> BTreeMap<&'static str, u64> {
     let config = LaneConfig { table_bytes_max: [200, 4 << 20][(seed % 2) as usize], ..tiny(seed) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(DISK_BYTES));
     world.slot_bytes = 128 << 10;
-    let node = world.node;
+    let node = control.node("driver", 1);
     let coverage = std::rc::Rc::new(std::cell::RefCell::new(BTreeMap::new()));
     let all = std::rc::Rc::clone(&coverage);
     control.goal_on(node, 0, |env| async move {
@@ -142,6 +142,11 @@ fn decode_during_workload(seed: u64) -> BTreeMap<&'static str, u64> {
         let mut work = Work { env, lane, volumes, snapshots: BTreeMap::new() };
         for step in 1..=1200 {
             work.step().await;
+            if step % 450 == 0 {
+                // A takeover starts another run.
+                world.restart(Crash::Power);
+                work.lane = world.open().await.unwrap().0;
+            }
             if step % 150 > 0 {
                 continue;
             }
@@ -171,7 +176,18 @@ fn volumes_can_be_read_using_only_the_document() {
             *coverage.entry(what).or_default() += times;
         }
     }
-    for what in ["LZ4", "control", "delta", "relocated", "page", "part", "record", "lists in parts", "zstd"] {
+    for what in [
+        "LZ4",
+        "control",
+        "delta",
+        "ended run",
+        "relocated",
+        "page",
+        "part",
+        "record",
+        "lists in parts",
+        "zstd",
+    ] {
         assert!(
             coverage.get(what).is_some_and(|times| *times > 0),
             "{what} was never encountered; {coverage:?}"

@@ -60,8 +60,6 @@ type Volumes = BTreeMap<u64, Version>;
 struct Chunk<'a> {
     kind: u64,
     secret: u128,
-    /// The segment in which the log continues, if this one is sealed.
-    next: u64,
     data: &'a [u8],
 }
 
@@ -118,10 +116,10 @@ impl<'a> Reader<'a> {
                 _ => continue,
             };
             if header.get("lane key") == key {
-                let (kind, next) = (header.get("kind"), header.get("next"));
+                let kind = header.get("kind");
                 chunks.insert(
                     header.get("segment"),
-                    Chunk { kind, secret: header.wide("secret"), next, data: &slot[8192..8192 + length] },
+                    Chunk { kind, secret: header.wide("secret"), data: &slot[8192..8192 + length] },
                 );
             }
         }
@@ -136,10 +134,11 @@ impl<'a> Reader<'a> {
             open: BTreeMap::new(),
             coverage: RefCell::default(),
         };
-        let newest = reader.newest();
+        let marker = reader.newest_marker();
+        let newest = reader.checkpoint_of(&marker);
         reader.begin(&newest);
         reader.apply_deltas(&newest);
-        reader.log(&newest);
+        reader.log(&newest, marker.list("runs"));
         reader
     }
 
@@ -161,24 +160,30 @@ impl<'a> Reader<'a> {
         (found.wide("tag") == tag(self.chunks[&segment].secret, byte, 5, &tagged)).then_some(found)
     }
 
-    fn newest(&self) -> Values {
-        let mut newest: Option<Values> = None;
-        for (segment, _) in self.chunks.iter().filter(|(_, chunk)| chunk.kind == 4) {
-            let mut byte = 0;
-            while let Some(found) = self.checkpoint(*segment, byte) {
-                byte += (found.get("length") as usize).next_multiple_of(self.align);
-                byte += if found.get("duplicate") == 1 {
-                    (found.get("length") as usize).next_multiple_of(self.align)
-                } else {
-                    0
-                };
-                let sequence = newest.as_ref().map_or(0, |newest| newest.get("sequence"));
-                if found.get("flags") & 4 == 0 && found.get("sequence") > sequence {
-                    newest = Some(found);
-                }
+    /// Returns the lane record with the highest version. Nothing is damaged here, so an invalid record ends its segment.
+    fn newest_marker(&self) -> Values {
+        let mut markers = Vec::new();
+        for (segment, _) in self.chunks.iter().filter(|(_, chunk)| chunk.kind == 1) {
+            let mut at = 0;
+            while let Some((record, length)) = self.record(*segment, at) {
+                markers.extend(record.list("extents").iter().flat_map(|it| it.list("lane record")).cloned());
+                at += length;
             }
         }
-        newest.expect("a checkpoint")
+        assert!(
+            markers.is_sorted_by_key(|it| (it.get("epoch"), it.get("revision"))),
+            "versions grow along the log"
+        );
+        markers.pop().expect("a marker")
+    }
+
+    /// Returns the checkpoint that `marker` names.
+    fn checkpoint_of(&self, marker: &Values) -> Values {
+        let root = &marker.list("root")[0];
+        let found = self.checkpoint(root.get("segment"), root.get("byte") as usize).expect("a checkpoint");
+        assert_eq!(found.get("sequence"), marker.get("checkpoint"));
+        assert_eq!(found.get("log segment"), root.get("log segment"));
+        found
     }
 
     /// Loads the lists from a checkpoint and its parts.
@@ -303,17 +308,24 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn log(&mut self, newest: &Values) {
+    /// Replays `runs` from the position in the checkpoint `newest`.
+    fn log(&mut self, newest: &Values, mut runs: &[Values]) {
         let (mut segment, mut at) = (newest.get("log segment"), newest.get("log byte") as usize);
         let (mut sequence, mut previous) = (newest.get("log sequence"), newest.get("log previous"));
         loop {
-            let Chunk { next, data, .. } = self.chunks[&segment];
-            let Some((record, end)) = self.record(segment, at, sequence, previous) else {
-                if next == 0 || at < data.len() {
-                    return;
-                }
-                (segment, at) = (next, 0);
+            let run = &runs[0];
+            let has_ended = run.get("ended") == 1;
+            if has_ended && (segment, at as u64) == (run.get("last"), run.get("length")) {
+                self.cover("ended run");
+                runs = &runs[1..];
+                (segment, at) = (runs[0].get("first"), 0);
                 continue;
+            }
+            let data = self.chunks[&segment].data;
+            let is_next = |it: &Values| (it.get("sequence"), it.get("previous")) == (sequence, previous);
+            let Some((record, end)) = self.record(segment, at).filter(|(record, _)| is_next(record)) else {
+                assert!(!has_ended && sequence >= run.get("floor"), "{run:?} lacks record {sequence}");
+                return;
             };
             self.cover("record");
             let mut place = at + (record.get("header length") as usize).next_multiple_of(self.align);
@@ -329,7 +341,8 @@ impl<'a> Reader<'a> {
                         self.change(&data[place..place + extent.get("count") as usize]);
                         place += stored(extent);
                     }
-                    _ => follows = Some(extent.get("first")),
+                    5 => follows = Some(extent.get("first")),
+                    _ => {}
                 }
             }
             at += end;
@@ -340,12 +353,11 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the record at byte `at` of `segment` and its length in bytes, if it is intact and next in sequence.
-    fn record(&self, segment: u64, at: usize, sequence: u64, previous: u64) -> Option<(Values, usize)> {
+    /// Returns the record at byte `at` of `segment` and its length in bytes, if it is intact.
+    fn record(&self, segment: u64, at: usize) -> Option<(Values, usize)> {
         let Chunk { secret, data, .. } = self.chunks[&segment];
         let bytes = &data[at..];
         let record = self.document.read("record", &mut &*bytes)?;
-        let is_next = (record.get("sequence"), record.get("previous")) == (sequence, previous);
         let length = record.get("header length") as usize;
         let payload = length.next_multiple_of(self.align);
         let end = payload + (record.get("payload length") as usize).next_multiple_of(self.align);
@@ -370,8 +382,7 @@ impl<'a> Reader<'a> {
                 _ => true,
             }
         };
-        let is_intact = is_next
-            && tag(secret, at, 1, &bytes[24..length]) == record.wide("tag")
+        let is_intact = tag(secret, at, 1, &bytes[24..length]) == record.wide("tag")
             && end <= bytes.len()
             && record.list("extents").iter().all(is_intact);
         is_intact.then_some((record, end))

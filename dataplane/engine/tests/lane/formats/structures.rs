@@ -10,6 +10,7 @@ use ashlar_engine::format::checkpoint::{
 };
 use ashlar_engine::format::control::{Control, StoreReference};
 use ashlar_engine::format::delta::{self, DeltaEvent};
+use ashlar_engine::format::lane_record::{self, LaneRecord, Run, RunEnd, Version};
 use ashlar_engine::format::lineage::Lineage;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{Extent, Header, encode_header};
@@ -122,7 +123,7 @@ fn superblock_and_fence_page() {
 fn slot_header_in_each_state() {
     let id = ChunkId { lane: LANE, segment: SegmentId(11), kind: SegmentKind::Relocated, replica_index: 6 };
     let label = Label { id, epoch: Epoch(12), secret: SECRET };
-    let seal = Seal { length: 4096, next: Some(SegmentId(13)) };
+    let seal = Seal { length: 4096 };
     let states = [Content::Free, Content::Open(label), Content::Sealed(label, seal), Content::Copying(label)];
     for (content, state) in states.into_iter().zip(1..) {
         let bytes = SlotHeader { device: DEVICE, slot: 14, sequence: 15, content }.encode();
@@ -133,7 +134,6 @@ fn slot_header_in_each_state() {
             ("state", state),
             ("kind", of_chunk(3)),
             ("replica", of_chunk(6)),
-            ("flags", of_seal(1)),
             ("device", uuid(DEVICE)),
             ("sequence", 15),
             ("slot", 14),
@@ -142,7 +142,6 @@ fn slot_header_in_each_state() {
             ("segment", of_chunk(11)),
             ("epoch", of_chunk(12)),
             ("length", of_seal(4096)),
-            ("next", of_seal(13)),
             ("secret", of_chunk(SECRET_NUMBER)),
         ];
         assert_fields(&read("slot header", &bytes), &expected);
@@ -196,6 +195,54 @@ fn a_record_with_all_kinds_of_extents() {
     expected.extend(extent(3, [4, 0, 0, 39, 40]));
     expected.extend(extent(4, [5, 0, 41, 0, 0]));
     assert_eq!(read("record", &bytes).flat(), expected);
+}
+
+#[test]
+fn a_marker_and_its_lane_record() {
+    let run = |epoch, first, replicas, end| Run {
+        epoch: Epoch(epoch),
+        first: SegmentId(first),
+        replicas: ReplicaSet(replicas),
+        end,
+    };
+    let root =
+        lane_record::Root { sequence: 3, segment: SegmentId(4), offset: 5, replay_start: SegmentId(11) };
+    let runs = vec![
+        run(8, 10, 6, RunEnd::Ended { segment: SegmentId(12), length: 13 }),
+        run(9, 14, 7, RunEnd::Open { floor: 15, limit: Some(16) }),
+    ];
+    let record = LaneRecord { version: Version { epoch: Epoch(1), revision: 2 }, root: Some(root), runs };
+    let encoded = record.encode();
+    let header =
+        Header { epoch: Epoch(1), sequence: 1, previous: 0, in_flight: 0, payload_bytes: 0, align_shift: 9 };
+    let mut bytes = Vec::new();
+    encode_header(&header, [Extent::Marker(&encoded)].into_iter(), SECRET.at(OFFSET as u32), &mut bytes);
+    let marker = read("record", &bytes);
+    let extent = &marker.list("extents")[0];
+    let fixed = ["kind", "volume", "first", "count", "checksum"].map(|name| extent.get(name));
+    assert_eq!(fixed, [6, 0, 0, encoded.len() as u64, 0]);
+    let expected = [
+        ("epoch", 1),
+        ("revision", 2),
+        ("checkpoint", 3),
+        ("root 0 segment", 4),
+        ("root 0 byte", 5),
+        ("root 0 log segment", 11),
+        ("runs 0 epoch", 8),
+        ("runs 0 first", 10),
+        ("runs 0 replicas", 6),
+        ("runs 0 ended", 1),
+        ("runs 0 last", 12),
+        ("runs 0 length", 13),
+        ("runs 1 epoch", 9),
+        ("runs 1 first", 14),
+        ("runs 1 replicas", 7),
+        ("runs 1 ended", 0),
+        ("runs 1 floor", 15),
+        ("runs 1 limit", 16),
+    ];
+    assert_fields(&extent.list("lane record")[0], &expected);
+    assert_eq!(read("lane record", &LaneRecord { root: None, ..record }.encode()).get("checkpoint"), 0);
 }
 
 /// Returns the map entry of a copied block, and its expected fields.
@@ -495,16 +542,9 @@ pub fn checkpoint() -> Checkpoint {
         is_part: true,
         lists_in_parts: false,
         has_duplicate: true,
-        lost: 11,
         sequence: 12,
         epoch: Epoch(13),
-        position: Position {
-            segment: SegmentId(14),
-            offset: 15,
-            sequence: 16,
-            previous: 17,
-            replica_set: ReplicaSet(5),
-        },
+        position: Position { segment: SegmentId(14), offset: 15, sequence: 16, previous: 17 },
         birth: Birth(18),
         next_segment: 19,
         next_volume: 21,
@@ -565,7 +605,6 @@ fn checkpoint_with_every_field() {
         ("sequence", 12),
         ("duplicate", 1),
         ("flags", 2 | 4),
-        ("lost", 11),
         ("lane key", KEY),
         ("lane index", 3),
         ("segment", 10),
@@ -576,7 +615,6 @@ fn checkpoint_with_every_field() {
         ("log byte", 15),
         ("log sequence", 16),
         ("log previous", 17),
-        ("log replicas", 5),
         ("birth", 18),
         ("next segment", 19),
         ("next volume", 21),

@@ -100,16 +100,18 @@ pub struct Sealed {
 }
 
 impl Sealed {
-    /// Returns true if all checksums in the chunk are valid.
-    fn is_valid(&self) -> bool {
-        scan(self.id.kind, self.secret, true, self.align_bytes, &self.bytes).corrupt.is_empty()
+    /// Returns true if the first `length` bytes are whole records or batches with valid checksums.
+    fn is_valid_to(&self, length: usize) -> bool {
+        scan(self.id.kind, self.secret, true, self.align_bytes, &self.bytes[..length]).corrupt.is_empty()
     }
 
-    /// Returns true if the lengths match and the chunks are either identical or both valid. Padding between
-    /// records and batches has no checksum, so a rebuilt replica holds whatever was read there.
+    /// Returns true if the chunks are either identical or both valid, up to the end of the shorter one. A takeover may end
+    /// a segment before the seal of an absent replica. Padding between records and batches has no checksum, so a rebuilt
+    /// replica holds whatever was read there.
     fn matches(&self, other: &Self) -> bool {
-        let is_equal = self.bytes == other.bytes || (self.is_valid() && other.is_valid());
-        self.seal.length == other.seal.length && is_equal
+        let length = self.bytes.len().min(other.bytes.len());
+        self.bytes[..length] == other.bytes[..length]
+            || (self.is_valid_to(length) && other.is_valid_to(length))
     }
 }
 
@@ -173,7 +175,7 @@ fn check_replicas_match(world: &World) -> Result<(), String> {
             cipher.decrypt(id.segment, 0, &mut chunk.bytes);
             if id.kind == SegmentKind::Log
                 && let Err(what) = check_epochs(chunk.secret, &chunk.bytes)
-                && chunk.is_valid()
+                && chunk.is_valid_to(chunk.bytes.len())
             {
                 return Err(format!("{id:?}: {what}"));
             }

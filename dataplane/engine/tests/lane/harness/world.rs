@@ -10,9 +10,7 @@ use ashlar_engine::chunks::{Chunks, Indexes, StoreError};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::lane::{DefragmentationConfig, Lane, LaneConfig, LaneError, Recovery, Stores};
-use ashlar_engine::log::{
-    CheckpointMin, Commit, Coordinator, Decision, Doubt, Inventory, LocalCoordinator, LogConfig,
-};
+use ashlar_engine::log::{Commit, Coordinator, Doubt, Inventory, LaneRecord, LocalCoordinator, LogConfig};
 use ashlar_engine::map::Shape;
 use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer};
 use ashlar_engine::store::pool::Pool;
@@ -103,7 +101,7 @@ pub fn tiny_defragmenting(seed: u64) -> LaneConfig {
     if seed % 5 < 3 { LaneConfig { defragmentation, ..tiny(seed) } } else { tiny(seed) }
 }
 
-/// A coordinator with random latency, whose decisions survive crashes.
+/// A coordinator with random latency, whose commits survive crashes.
 struct SlowCoordinator {
     env: SimEnv,
     inner: LocalCoordinator,
@@ -140,20 +138,12 @@ impl Coordinator for SlowCoordinator {
         self.inner.newest_epoch(lane)
     }
 
-    fn commit_seal(&self, decision: Decision) -> Commit<()> {
-        self.request(move |inner| inner.commit_seal(decision))
+    fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit<()> {
+        self.request(move |inner| inner.commit(lane, record))
     }
 
-    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
-        self.inner.decision(lane, segment)
-    }
-
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
-        self.request(move |inner| inner.commit_checkpoint(checkpoint))
-    }
-
-    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
-        self.inner.checkpoint(lane)
+    fn record(&self, lane: LaneId) -> Option<LaneRecord> {
+        self.inner.record(lane)
     }
 
     fn required_objects(&self, lane: LaneId) -> ashlar_engine::log::Objects {
@@ -164,13 +154,8 @@ impl Coordinator for SlowCoordinator {
         self.inner.doubt(lane)
     }
 
-    fn commit_derived(
-        &self,
-        lane: LaneId,
-        epoch: Epoch,
-        derived: Option<(CheckpointMin, Vec<Decision>)>,
-    ) -> Commit<()> {
-        self.request(move |inner| inner.commit_derived(lane, epoch, derived))
+    fn end_doubt(&self, lane: LaneId, epoch: Epoch) -> Commit<()> {
+        self.request(move |inner| inner.end_doubt(lane, epoch))
     }
 
     fn data_key(&self, _: LaneId) -> Result<Option<XtsKey>, String> {
@@ -198,7 +183,7 @@ pub struct World {
     pub codes: Vec<Code>,
     /// The erasure code that is set whenever the lane is opened.
     pub code: Rc<Cell<Option<Code>>>,
-    pub decisions: LocalCoordinator,
+    pub commits: LocalCoordinator,
     /// The key of all lanes, if they are encrypted.
     pub key: Option<XtsKey>,
     pub config: LaneConfig,
@@ -246,7 +231,7 @@ impl World {
             replicas: 1,
             codes: Vec::new(),
             code: Rc::default(),
-            decisions: LocalCoordinator::default(),
+            commits: LocalCoordinator::default(),
             key: None,
             disks,
             config,
@@ -282,8 +267,7 @@ impl World {
         copy.codes.clone_from(&self.codes);
         copy.code.set(self.code.get());
         copy.may_be_unreadable = self.may_be_unreadable;
-        let known = self.decisions.checkpoint(LANE).into_iter().collect();
-        copy.decisions = LocalCoordinator::with_commits(self.decisions.decisions(), known);
+        copy.commits = LocalCoordinator::with_records(self.commits.records());
         copy.reactor = 0;
         copy
     }
@@ -325,7 +309,7 @@ impl World {
     }
 
     pub fn coordinator(&self) -> Rc<dyn Coordinator> {
-        Rc::new(SlowCoordinator { env: self.env(), inner: self.decisions.clone(), key: self.key.clone() })
+        Rc::new(SlowCoordinator { env: self.env(), inner: self.commits.clone(), key: self.key.clone() })
     }
 
     /// Returns the stores of [`LANE`] in `pool`, local or remote depending on the lane's reactor.

@@ -1,5 +1,5 @@
 //! Corrupt checkpoints. Recovery falls back to the duplicate record of the newest checkpoint. If both records
-//! are corrupt, it must not use an older checkpoint whose segments have been deleted.
+//! are corrupt, the lane stays closed: the segments of an older checkpoint may have been deleted.
 
 use std::collections::BTreeMap;
 
@@ -117,7 +117,7 @@ fn corrupt_and_reopen(
             lane = match world.open().await {
                 Ok((lane, _)) => lane,
                 Err(error) => {
-                    assert!(matches!(error, LaneError::Corrupt(_)), "{error}");
+                    assert!(matches!(error, LaneError::Incomplete(_)), "{error}");
                     count.set(count.get() + 1);
                     world.restart(Crash::Process);
                     flip_bits(&world, &offsets, byte).await;

@@ -39,19 +39,19 @@ fn a_lane_without_a_required_object_deletes_nothing() {
         drop(lane);
         // This chunk stands for the map of a volume that the checkpoint has lost.
         world.restart(Crash::Power);
-        let epoch = world.decisions.newest_epoch(LANE).unwrap();
+        let epoch = world.commits.newest_epoch(LANE).unwrap();
         let unknown =
             ChunkId { lane: LANE, segment: SegmentId(500), kind: SegmentKind::Map, replica_index: 0 };
         world.open_pool().await.stores()[0].create(unknown, epoch, SegmentSecret::NONE).await.unwrap();
 
-        let committed = world.decisions.checkpoint(LANE);
-        world.decisions.require(LANE, objects(&[1, 2], &[snapshot]));
+        let committed = world.commits.record(LANE);
+        world.commits.require(LANE, objects(&[1, 2], &[snapshot]));
         assert_refused(&world, objects(&[2], &[])).await;
-        world.decisions.require(LANE, objects(&[1], &[snapshot, snapshot.next()]));
+        world.commits.require(LANE, objects(&[1], &[snapshot, snapshot.next()]));
         assert_refused(&world, objects(&[], &[snapshot.next()])).await;
-        assert_eq!(world.decisions.checkpoint(LANE), committed);
+        assert_eq!(world.commits.record(LANE), committed);
 
-        world.decisions.require(LANE, objects(&[1], &[snapshot]));
+        world.commits.require(LANE, objects(&[1], &[snapshot]));
         world.restart(Crash::Power);
         drop(world.open().await.unwrap());
         assert!(chunks(&world).await.iter().all(|stat| stat.id != unknown));
@@ -67,7 +67,7 @@ fn creations_and_deletions_since_the_checkpoint_count() {
         lane.create_volume(id(2), 1 << 20).await.unwrap();
         drop(lane);
         world.restart(Crash::Power);
-        world.decisions.require(LANE, objects(&[1, 2], &[]));
+        world.commits.require(LANE, objects(&[1, 2], &[]));
         let (lane, recovery) = world.open().await.unwrap();
         assert!(recovery.replayed > 0, "only the log has volume 2");
 

@@ -160,7 +160,7 @@ fn salvage_ends_the_log_before_a_header_that_no_replica_has() {
             disks_with(&world, first_lost).iter().for_each(|disk| break_block(&world, *disk, first_lost, -1));
             let opened = open_without(&world, &[2], Inventory::Complete).await;
             assert!(opened.is_none(), "{replicas} replicas without the header of block {first_lost}");
-            world.decisions.set_doubt(LANE, Doubt::Salvaged(ReplicaSet::first(replicas)));
+            world.commits.set_doubt(LANE, Doubt::Salvaged(ReplicaSet::first(replicas)));
             for _ in 0..2 {
                 let lane = open_without(&world, &[2], Inventory::Complete).await.unwrap();
                 for block in 0..24 {

@@ -232,7 +232,7 @@ fn full_lane_opens_after_a_power_failure_during_unmaps() {
 }
 
 #[test]
-fn lane_opens_degraded_if_no_slot_is_free_for_a_rebuild() {
+fn a_write_that_reached_one_device_needs_no_slot_for_a_rebuild() {
     run(2, |world, env| async move {
         let pool = world.format_pool().await;
         let lane = world.create(&world.lane_stores(pool.clone()).await).await;
@@ -253,7 +253,7 @@ fn lane_opens_degraded_if_no_slot_is_free_for_a_rebuild() {
         }
         let lane = world.open_on(&pool).await.unwrap().0;
         check(&lane, volume).await;
-        assert!(lane.replication_status().degraded_segments > 0);
+        assert_eq!(lane.replication_status().degraded_segments, 0);
         for id in taken {
             pool.delete(id, Epoch(1)).await.unwrap();
         }

@@ -317,7 +317,7 @@ fn relocated_blocks_survive_a_foreign_index_in_one_replica() {
     }
 }
 
-/// Recovery would commit that end of the log, and exclude the missing replica that has the record.
+/// Recovery would commit that end of the log, although the missing replica has the record.
 #[test]
 fn unreadable_record_does_not_end_the_log_while_a_device_is_missing() {
     device_loss::run(2, |world, _| async move {

@@ -94,11 +94,11 @@ fn clone_racing_a_delete_pins_the_snapshot_or_fails() {
 fn concurrent_creates_of_one_volume_succeed_once() {
     run(|world| async move {
         let (lane, number) = lane_with_snapshot(&world).await;
-        let create: Change<'_> = Box::pin(async { lane.create_volume(id(2), 4096).await.map(drop) });
-        let done = join([create, clone(&lane, number)]).await;
-        assert_eq!(done, [Ok(()), Err(LaneError::Exists)]);
+        let create = || -> Change<'_> { Box::pin(async { lane.create_volume(id(2), 4096).await.map(drop) }) };
+        let done = join([create(), create(), clone(&lane, number)]).await;
+        assert_eq!(done, [Ok(()), Err(LaneError::Exists), Err(LaneError::Exists)]);
         assert_eq!(lane.report().volumes.len(), 2);
-        // The rejected volume's number is not reused.
-        assert_eq!(lane.create_volume(id(3), 4096).await, Ok(4));
+        // The rejected volume's number is not reused. The clone reads a page first, and may be rejected without a number.
+        assert!(matches!(lane.create_volume(id(3), 4096).await, Ok(4 | 5)));
     });
 }

@@ -12,7 +12,7 @@ use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError, RebuildBudget};
 use ashlar_engine::lane_set::{LanePlacement, LaneSet, UnwrittenLane};
-use ashlar_engine::log::{CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator};
+use ashlar_engine::log::{Commit, CommitError, Coordinator, LaneRecord, LocalCoordinator};
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::join::join;
@@ -40,20 +40,12 @@ struct ControlState {
 }
 
 impl Coordinator for ControlState {
-    fn commit_seal(&self, decision: Decision) -> Commit<()> {
-        self.logs.borrow().commit_seal(decision)
+    fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit<()> {
+        self.logs.borrow().commit(lane, record)
     }
 
-    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
-        self.logs.borrow().decision(lane, segment)
-    }
-
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
-        self.logs.borrow().commit_checkpoint(checkpoint)
-    }
-
-    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
-        self.logs.borrow().checkpoint(lane)
+    fn record(&self, lane: LaneId) -> Option<LaneRecord> {
+        self.logs.borrow().record(lane)
     }
 
     fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Epoch> {

@@ -1,5 +1,5 @@
 //! A stand-in for the cluster's control state. It answers late, fails before or after it has applied a
-//! request, and cannot be reached from some nodes.
+//! request, receives duplicates of commits late, and cannot be reached from some nodes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -8,8 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::encryption::XtsKey;
-use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
-use ashlar_engine::log::{CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator};
+use ashlar_engine::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
+use ashlar_engine::log::{Commit, CommitError, Coordinator, LaneRecord, LocalCoordinator, Remedy};
+use ashlar_engine::protocol::BoxedFuture;
 use ashlar_engine::segment::Sites;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
@@ -25,13 +26,17 @@ pub struct ControlState {
     pub owner: Cell<usize>,
     /// The nodes that cannot reach the control state.
     pub cut_off: RefCell<BTreeSet<usize>>,
-    /// While true, some requests are late or fail.
+    /// While true, some requests are late, repeated or fail.
     pub is_faulty: Cell<bool>,
-    /// While true, commits of checkpoints fail.
+    /// While true, commits of a new root fail.
     pub refuses_checkpoints: Cell<bool>,
+    /// While true, a lane that lacks stores may continue on one replica.
+    pub permits_one_replica: Cell<bool>,
     /// The segment numbers reserved for each epoch.
     pub reserved: RefCell<Vec<(Epoch, Range<u64>)>>,
     pub sites: Cell<Option<Sites>>,
+    /// The duplicates of commits that are still on their way. They outlive their senders.
+    duplicates: RefCell<Vec<(LaneId, LaneRecord)>>,
 }
 
 impl ControlState {
@@ -42,9 +47,19 @@ impl ControlState {
             cut_off: RefCell::default(),
             is_faulty: Cell::new(false),
             refuses_checkpoints: Cell::new(false),
+            permits_one_replica: Cell::new(false),
             reserved: RefCell::default(),
             sites: Cell::new(None),
+            duplicates: RefCell::default(),
         }
+    }
+
+    fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit<()> {
+        let root = self.commits.record(lane).and_then(|known| known.root);
+        if self.refuses_checkpoints.get() && record.root != root {
+            return refuse("the control state is full");
+        }
+        self.commits.commit(lane, record)
     }
 }
 
@@ -69,11 +84,23 @@ impl Client {
         if is_lost { Err(CommitError("the control state did not answer".into())) } else { Ok(()) }
     }
 
+    /// Delivers some of the duplicates, whose originals may have been applied, overtaken or lost.
+    async fn deliver_duplicates(&self) {
+        let arrived: Vec<_> =
+            self.state.duplicates.borrow_mut().extract_if(.., |_| self.env.random_below(6) == 0).collect();
+        for (lane, record) in arrived {
+            // Nobody waits for the response.
+            let _ = self.state.commit(lane, record).await;
+        }
+    }
+
     fn request<T: 'static>(&self, apply: impl FnOnce(&Rc<ControlState>) -> Commit<T> + 'static) -> Commit<T> {
         let client = self.clone();
         Box::pin(async move {
             client.deliver().await?;
+            client.deliver_duplicates().await;
             let result = apply(&client.state).await;
+            client.deliver_duplicates().await;
             client.deliver().await.and(result)
         })
     }
@@ -107,27 +134,28 @@ impl Coordinator for Client {
         self.state.commits.newest_epoch(lane).filter(|_| !self.state.cut_off.borrow().contains(&self.node))
     }
 
-    fn commit_seal(&self, decision: Decision) -> Commit<()> {
-        self.request(move |state| state.commits.commit_seal(decision))
+    fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit<()> {
+        if self.state.is_faulty.get() && self.env.random_below(2) == 0 {
+            self.state.duplicates.borrow_mut().push((lane, record.clone()));
+        }
+        self.request(move |state| state.commit(lane, record))
     }
 
-    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
-        self.state.commits.decision(lane, segment)
-    }
-
-    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
-        self.request(move |state| match state.refuses_checkpoints.get() {
-            true => refuse("the control state is full"),
-            false => state.commits.commit_checkpoint(checkpoint),
-        })
-    }
-
-    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
-        self.state.commits.checkpoint(lane)
+    fn record(&self, lane: LaneId) -> Option<LaneRecord> {
+        self.state.commits.record(lane)
     }
 
     fn sites(&self, _: LaneId) -> Option<Sites> {
         self.state.sites.get()
+    }
+
+    fn find_remedy(&self, lane: LaneId, _: ReplicaSet, _: Duration) -> BoxedFuture<Remedy> {
+        let remedy = if self.permits_one_replica(lane) { Remedy::OneReplica } else { Remedy::Nothing };
+        Box::pin(std::future::ready(remedy))
+    }
+
+    fn permits_one_replica(&self, _: LaneId) -> bool {
+        self.state.permits_one_replica.get()
     }
 
     fn data_key(&self, _: LaneId) -> Result<Option<XtsKey>, String> {

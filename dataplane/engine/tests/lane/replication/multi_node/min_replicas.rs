@@ -11,7 +11,7 @@ fn writes_wait_for_a_second_store() {
     script(1, as_on_a_node, |cluster| async move {
         let lane = cluster.create().await;
         write(&lane, 0, 1).await.unwrap();
-        let committed = cluster.control_state.commits.checkpoint(LANE).unwrap().sequence;
+        let committed = cluster.control_state.commits.record(LANE).unwrap().root;
         [1, 2].into_iter().for_each(|at| cluster.crash(at));
         let (written, time) = cluster.timed(write(&lane, 1, 2)).await;
         assert_eq!(written, Err(DiskError::Gone));
@@ -20,7 +20,7 @@ fn writes_wait_for_a_second_store() {
             "{time:?}"
         );
         assert!(lane.reclaim_space().await.is_err());
-        assert_eq!(cluster.control_state.commits.checkpoint(LANE).unwrap().sequence, committed);
+        assert_eq!(cluster.control_state.commits.record(LANE).unwrap().root, committed);
         assert_eq!((read(&lane, 0).await, lane.failure()), (Ok(1), None));
         assert_eq!(lane.replication_status().writable, 1);
 
@@ -114,20 +114,26 @@ fn continuing_on_too_few_replicas_trips_an_assertion() {
 }
 
 #[test]
-fn recovery_that_leaves_a_segment_too_few_replicas_trips_an_assertion() {
-    let planted = Planted { exclude_below_minimum: true, ..Planted::default() };
-    let failure = failure_with(planted, async |cluster| {
+fn replica_that_misses_a_takeover_still_serves_the_next() {
+    script(1, as_on_a_node, |mut cluster| async move {
         let lane = cluster.create().await;
         cluster.crash(2);
         write(&lane, 0, 1).await.unwrap();
+        // Only this write is in the tail, which the takeover moves.
+        write(&lane, 1, 2).await.unwrap();
         lane.abandon().await;
         // The log's last segment is on nodes 0 and 1.
         cluster.restart(2);
         cluster.crash(1);
         cluster.notice_crashes().await;
-        cluster.open(Some(1)).await.unwrap();
+        cluster.open(Some(1)).await.unwrap().abandon().await;
+
+        cluster.crash(0);
+        cluster.restart(1);
+        cluster.set_owner(2);
+        let lane = cluster.open(Some(0)).await.unwrap();
+        assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Ok(2)));
     });
-    assert_trips(&failure, "excluded below the minimum");
 }
 
 #[test]

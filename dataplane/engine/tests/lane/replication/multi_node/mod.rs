@@ -15,6 +15,7 @@ mod process;
 mod rebuild;
 mod replica_count;
 mod sites;
+mod switch;
 mod takeover;
 mod uncommitted;
 

@@ -228,8 +228,13 @@ fn segments_with_the_fewest_replicas_come_first() {
 fn a_returning_node_receives_what_was_written_meanwhile_and_its_open_segments() {
     /// The log and its successor, map pages, checkpoints, and the checkpoints of the rebuild itself.
     const OPEN_SEGMENTS: u64 = 5;
+    // The data fills half of each store, which is where compaction starts to write too.
+    let without_compaction = |config: &mut LaneConfig| {
+        as_on_a_node(config);
+        config.free_share_min = 0;
+    };
     for is_reopened in [false, true] {
-        script(4, as_on_a_node, move |cluster| async move {
+        script(4, without_compaction, move |cluster| async move {
             let mut lane = cluster.create().await;
             let volume = lane.create_volume(VolumeId(Uuid::from_u128(9)), 2 << 20).await.unwrap();
             let fill = async |lane: &SimLane, blocks: std::ops::Range<u64>| {

@@ -113,7 +113,7 @@ fn duplicate_of_a_checkpoint_is_used_after_a_raise() {
         assert_eq!(offsets.len(), 2);
         flip_bits(&cluster.world, &offsets[..1], 0).await;
 
-        // This owner commits the checkpoint, and crashes before it writes one of its own.
+        // This owner crashes before it writes a checkpoint of its own.
         cluster.set_owner(1);
         drop(cluster.open(None).await.unwrap());
         cluster.crash(1);
@@ -135,7 +135,8 @@ fn next_checkpoint_does_not_pass_for_the_duplicate_of_a_corrupt_one() {
         write(&lane, 0, 1).await.unwrap();
         lane.roll().await.unwrap();
         let base = newest(&cluster.world).await;
-        // Incremental checkpoints of the same aligned length follow.
+        // Checkpoints of the same aligned length follow, but the root stays.
+        cluster.control_state.refuses_checkpoints.set(true);
         for _ in 0..2 {
             let previous = newest(&cluster.world).await;
             while newest(&cluster.world).await == previous {

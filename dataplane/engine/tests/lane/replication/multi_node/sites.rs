@@ -21,11 +21,11 @@ fn writes_need_the_other_site_until_it_is_declared_down() {
         declare_live(&cluster, EAST.with(WEST));
         let lane = cluster.create().await;
         write(&lane, 0, 1).await.unwrap();
-        let committed = cluster.control_state.commits.checkpoint(LANE).unwrap().sequence;
+        let committed = cluster.control_state.commits.record(LANE).unwrap().root;
         cluster.crash(2);
         assert_eq!(write(&lane, 1, 2).await, Err(DiskError::Gone));
         assert!(lane.reclaim_space().await.is_err());
-        assert_eq!(cluster.control_state.commits.checkpoint(LANE).unwrap().sequence, committed);
+        assert_eq!(cluster.control_state.commits.record(LANE).unwrap().root, committed);
         assert!(lane.replication_status().lacks_site);
 
         let steps = [true, false].map(async |is_writer| {

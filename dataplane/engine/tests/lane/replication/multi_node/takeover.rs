@@ -235,7 +235,7 @@ fn read_of_a_damaged_block_is_no_media_error_while_the_intact_replica_returns() 
     }
 }
 
-/// The first takeover excludes the absent replica from a sealed segment that the second one replays again.
+/// The first takeover lacks a replica of a sealed segment that the second one replays again.
 #[test]
 fn complete_replica_that_missed_a_takeover_still_repairs_damage() {
     script(

@@ -23,7 +23,7 @@ fn clones_and_restores_wait_for_the_commit_of_their_snapshot() {
         cluster.control_state.refuses_checkpoints.set(false);
         let number = lane.clone_volume(clone, snapshot, 2).await.unwrap();
 
-        // Another owner commits the checkpoint that the coordinator has, which makes all later ones invalid.
+        // The next owner reads only the root that the coordinator has.
         lane.abandon().await;
         let commits = &cluster.control_state.commits;
         commits.advance_epoch(LANE, commits.issue_epoch(LANE, lane.epoch()).await.unwrap());

@@ -1,0 +1,123 @@
+//! Takes the record of a lane from the markers on its stores: after a recovery of the control state, without any control
+//! state, and for a salvage. `docs/design/log.md` has the safety argument, and `tests/models/disks.pml` the model.
+
+use super::stored::{StoredLane, no_checkpoint, read_checkpoint};
+use crate::chunks::Chunks;
+use crate::ids::{Epoch, ReplicaSet, SegmentKind};
+use crate::lane::LaneError;
+use crate::lane::loading::records::check_key;
+use crate::log::recover::{MarkerSearch, RecoverError, salvage_log};
+use crate::log::{Coordinator, Inventory, LaneRecord, Planted};
+use crate::segment::Segments;
+
+/// Reads the lane by the newest record among its markers and the `known` one.
+///
+/// That record may never have been committed, and only some replicas may have the tail of its last run. The takeover
+/// writes that tail again, like any other.
+pub(super) async fn read_newest<C: Chunks>(
+    segments: &Segments<C>,
+    known: Option<LaneRecord>,
+    planted: Planted,
+) -> Result<StoredLane<C>, LaneError> {
+    let mut search =
+        MarkerSearch::new(segments, known.as_ref().map_or(Epoch(0), |it| it.version.epoch)).await;
+    let Some(newest) = search.next().await?.into_iter().chain(known).max_by_key(|record| record.version)
+    else {
+        check_keys(segments).await?;
+        return Err(no_checkpoint());
+    };
+    let stored = StoredLane::read(segments, newest, planted).await?;
+    search.check_reaches(&stored.log)?;
+    Ok(stored)
+}
+
+/// Fails if the lane was written with another key, which makes all its markers unreadable.
+async fn check_keys<C: Chunks>(segments: &Segments<C>) -> Result<(), LaneError> {
+    for (replica_index, stat) in segments.list(|_, stat| stat.id.kind == SegmentKind::Checkpoint).await {
+        if let Some(chunk) = segments.store(replica_index).open(stat.id) {
+            check_key(segments, &chunk, stat.id.segment).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that any `min_replicas` stores include one that lists all it has received. The `lost` ones do not.
+pub(super) async fn check_answers<C: Chunks>(
+    segments: &Segments<C>,
+    min_replicas: usize,
+    lost: ReplicaSet,
+) -> Result<(), LaneError> {
+    let mut answers = 0;
+    for store in segments.visible().without(lost).iter().map(|at| segments.store(at)) {
+        let inventory = segments.with_timeout(store.refresh_listing(segments.lane().key)).await;
+        answers +=
+            usize::from(inventory.is_ok_and(|it| it != Inventory::Partial) && !store.has_unlisted_holders());
+    }
+    let all = segments.all().len();
+    let needed = (all + 1).saturating_sub(min_replicas);
+    if answers >= needed {
+        return Ok(());
+    }
+    Err(LaneError::Incomplete(format!(
+        "since the recovery, {answers} of its {all} replicas have answered with all their devices, and it takes {needed} \
+         to find its latest writes"
+    )))
+}
+
+/// Commits the newest record whose checkpoint the `accepted` stores have, with as much of its log as they have.
+///
+/// # Errors
+/// [`LaneError::Incomplete`] if one of those stores does not respond, or if they have nothing and another may.
+/// [`LaneError::Lost`] if no store has a checkpoint.
+pub(super) async fn salvage<C: Chunks>(
+    segments: &Segments<C>,
+    coordinator: &dyn Coordinator,
+    accepted: ReplicaSet,
+) -> Result<(), LaneError> {
+    segments.restrict_to(accepted);
+    // The salvage would otherwise lose more than the operator has accepted.
+    if !accepted.and(segments.all()).without(segments.visible()).is_empty() {
+        return Err(LaneError::Incomplete("a replica that its salvage needs does not respond".into()));
+    }
+    let sequence = |record: &LaneRecord| record.root.map(|root| root.sequence);
+    let mut known = coordinator.record(segments.lane()).filter(|record| record.root.is_some());
+    let was_written = known.is_some();
+    let mut search = MarkerSearch::new(segments, Epoch(0)).await;
+    loop {
+        let marker = search.next().await?;
+        let is_last = marker.is_none();
+        // The coordinator's runs may have ended before writes that these stores have. Its root is a candidate
+        // nevertheless, because the marker of that root may be what is damaged.
+        let unmarked = known.take_if(|known| sequence(known) > marker.as_ref().and_then(sequence));
+        for candidate in unmarked.into_iter().chain(marker) {
+            match salvage_from(segments, candidate).await {
+                Ok(record) => {
+                    let committed = coordinator.commit(segments.lane(), record).await;
+                    return committed.map_err(|error| RecoverError::Commit(error.to_string()).into());
+                }
+                Err(LaneError::Corrupt(_) | LaneError::Incomplete(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if is_last {
+            break;
+        }
+    }
+    check_keys(segments).await?;
+    if !was_written {
+        Ok(())
+    } else if segments.visible() == segments.all() && segments.recovery_inventory() != Inventory::Partial {
+        Err(LaneError::Lost)
+    } else {
+        Err(LaneError::Incomplete("the replicas that its salvage has accepted have no state of it".into()))
+    }
+}
+
+async fn salvage_from<C: Chunks>(
+    segments: &Segments<C>,
+    record: LaneRecord,
+) -> Result<LaneRecord, LaneError> {
+    segments.clear().await;
+    let (checkpoint, _) = read_checkpoint(segments, record.root.ok_or_else(no_checkpoint)?).await?;
+    Ok(salvage_log(segments, record, checkpoint.position).await?)
+}

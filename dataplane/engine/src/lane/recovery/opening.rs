@@ -1,0 +1,273 @@
+//! The opening of a lane whose stores are fenced, as a sequence of states. Each step consumes one state and returns the next.
+//!
+//! | State | Step | Changes |
+//! |---|---|---|
+//! | [`Fenced`] | [`read`](Fenced::read) the checkpoint and the log | nothing |
+//! | [`Read`] | [`replay`](Read::replay) them, and check that the lane is complete | nothing |
+//! | [`Replayed`] | [`settle`](Replayed::settle) the end of the log | commits a new run or a limit, and seals the old log |
+//! | [`Settled`] | [`serve`](Settled::serve) | seals and deletes what the last owner has left |
+//!
+//! A lane that cannot be opened is therefore left as it was. Suppose that only device A is present, and has the log but not
+//! all data. If the log switched to A alone, the lane could no longer be opened without A, although it has served no host.
+
+use std::rc::Rc;
+
+use ashlar_env::Env;
+
+use super::contents::Contents;
+use super::from_disks::{check_answers, read_newest};
+use super::open_segments::Unsealed;
+use super::recoverer::Recoverer;
+use super::stored::StoredLane;
+use super::{Deferred, Recovery, end_doubt, only_replica_incomplete, replay};
+use crate::chunks::{Chunks, Inventory, StoreError};
+use crate::format::applied::Event;
+use crate::format::checkpoint::Checkpoint;
+use crate::format::control::Control;
+use crate::format::delta::DeltaEvent;
+use crate::ids::SegmentId;
+use crate::lane::base::Base;
+use crate::lane::handle::components::Components;
+use crate::lane::requests::Request;
+use crate::lane::state::LaneState;
+use crate::lane::{Lane, LaneConfig, LaneError};
+use crate::log::recover::ReadLog;
+use crate::log::{Coordinator, Doubt, Log, Recovered};
+use crate::map::Shape;
+use crate::segment::Segments;
+
+/// The owner has an epoch, and has fenced and listed the stores that respond.
+pub(super) struct Fenced<E, C: Chunks> {
+    pub env: E,
+    pub segments: Segments<C>,
+    pub coordinator: Rc<dyn Coordinator>,
+    pub config: LaneConfig,
+    /// The coordinator's doubt at the time of the listings.
+    pub doubt: Option<Doubt>,
+}
+
+/// The checkpoint and the log are in memory.
+struct Read<E, C: Chunks> {
+    fenced: Fenced<E, C>,
+    stored: StoredLane<C>,
+}
+
+/// The lane's state has everything before the tail of the log.
+struct Replayed<E: Env, C: Chunks> {
+    lane: ClosedLane<E, C>,
+    log: ReadLog<C>,
+}
+
+/// Every later takeover finds the same operations as this one.
+struct Settled<E: Env, C: Chunks> {
+    lane: ClosedLane<E, C>,
+    log: Recovered,
+}
+
+/// A lane that has its state, but no log and no tasks yet.
+struct ClosedLane<E: Env, C: Chunks> {
+    fenced: Fenced<E, C>,
+    components: Rc<Components<E, C>>,
+    checkpoint: Checkpoint,
+    unsealed: Vec<Unsealed>,
+    /// The lowest number of a segment that this owner can create.
+    first_new_segment: SegmentId,
+    needs_checkpoint: bool,
+    recovery: Recovery,
+}
+
+impl<E: Env, C: Chunks> Fenced<E, C> {
+    /// Runs all steps.
+    pub async fn open(self) -> Result<(Lane<E, C>, Recovery), LaneError> {
+        let read = Box::pin(self.read()).await?;
+        let replayed = Box::pin(read.replay()).await?;
+        let settled = Box::pin(replayed.settle()).await?;
+        Box::pin(settled.serve()).await
+    }
+
+    async fn read(self) -> Result<Read<E, C>, LaneError> {
+        let segments = &self.segments;
+        let planted = self.config.log.planted;
+        let known = self.coordinator.record(segments.lane());
+        let committed = match known.clone().filter(|record| record.root.is_some() && self.doubt.is_none()) {
+            Some(record) => StoredLane::read(segments, record, planted).await,
+            None => {
+                let stored = read_newest(segments, known, planted).await;
+                // A device may have left during the search, and taken the newest marker along.
+                self.check_answers().await?;
+                return Ok(Read { stored: stored?, fenced: self });
+            }
+        };
+        // No other node would notice that the control state of a single node was replaced by an older copy.
+        let may_be_outdated = segments.stores().iter().all(C::is_local)
+            && match &committed {
+                Ok(stored) => {
+                    stored.log.may_have_newer_marker() && segments.recovery_inventory() != Inventory::Partial
+                }
+                Err(error) => matches!(error, LaneError::Corrupt(_) | LaneError::Incomplete(_)),
+            };
+        let stored = if may_be_outdated { read_newest(segments, known, planted).await } else { committed };
+        Ok(Read { stored: stored?, fenced: self })
+    }
+
+    /// Fails if the coordinator may lack a record that only stores have which do not answer.
+    pub async fn check_answers(&self) -> Result<(), LaneError> {
+        match self.doubt {
+            Some(Doubt::Outdated { min_replicas, lost }) => {
+                check_answers(&self.segments, min_replicas, lost).await
+            }
+            Some(Doubt::Salvaged(_)) | None => Ok(()),
+        }
+    }
+}
+
+impl<E: Env, C: Chunks> Read<E, C> {
+    async fn replay(self) -> Result<Replayed<E, C>, LaneError> {
+        let components = self.components()?;
+        let Self { fenced, stored: StoredLane { mut checkpoint, deltas, events, log } } = self;
+        let segments = &fenced.segments;
+        let base = &components.base;
+        let recoverer = Recoverer::new(&components);
+        let needs_checkpoint = !checkpoint.table_parts.is_empty();
+
+        components.loader.begin(&mut checkpoint);
+        // An interrupted encoding may have used a number after the checkpoint.
+        segments.skip_to(segments.stripes().last_number(segments.horizon()).await);
+        segments.skip_to(checkpoint.next_segment.saturating_sub(1));
+        let mut unsealed = Vec::new();
+        if base.is_loaded() {
+            recoverer.load_segment_table().await?;
+            unsealed = recoverer.find_complete_replicas(&checkpoint).await;
+            recoverer.check_reachable(&checkpoint, &unsealed).await?;
+        } else {
+            components.loader.load_listed().await?;
+        }
+        // A later listing may have been less complete than the first.
+        if !segments.is_replicated() && segments.recovery_inventory() == Inventory::Partial {
+            return Err(only_replica_incomplete());
+        }
+        recoverer.apply_deltas(deltas).await?;
+        if base.is_loaded() {
+            // The deltas have made log segments live that the last full checkpoint did not count.
+            recoverer.check_reachable(&checkpoint, &unsealed).await?;
+        }
+        // The replayed deltas are bounded by their own limit and must not count towards throttling writers.
+        base.shared.logged_bytes.set(0);
+        recoverer.replay_all(&events).await?;
+
+        let mut contents = Contents::of(&base.state());
+        log.tail_controls().filter_map(Control::decode).for_each(|control| contents.apply(&control));
+        contents.check(fenced.coordinator.required_objects(segments.lane()))?;
+
+        let recovery =
+            Recovery { checkpoint: checkpoint.sequence, replayed: count_operations(&events), orphans: 0 };
+        let first_new_segment = SegmentId(segments.next_number());
+        let lane = ClosedLane {
+            fenced,
+            components,
+            checkpoint,
+            unsealed,
+            first_new_segment,
+            needs_checkpoint,
+            recovery,
+        };
+        Ok(Replayed { lane, log })
+    }
+
+    /// Validates the checkpoint, and returns a lane with its volumes and snapshots.
+    fn components(&self) -> Result<Rc<Components<E, C>>, LaneError> {
+        let Fenced { env, segments, coordinator, config, .. } = &self.fenced;
+        let checkpoint = &self.stored.checkpoint;
+        let shape = Shape::new(u32::from(checkpoint.fanout_bits))
+            .ok_or_else(|| LaneError::Corrupt("the checkpoint has an invalid map fan-out".into()))?;
+        let epoch = segments.epoch();
+        replay::check_numbers(checkpoint, epoch.max(checkpoint.epoch))?;
+        replay::check_maps(checkpoint, shape)?;
+        let last_writer = self.stored.log.record().version.epoch.max(checkpoint.epoch);
+        if epoch <= last_writer {
+            return Err(StoreError::Fenced { fence: last_writer.0 }.into());
+        }
+        let state = LaneState::from_checkpoint(checkpoint, shape);
+        let base = Base::new(env.clone(), LaneConfig { shape, ..*config }, segments.clone(), state);
+        base.set_loaded(!self.defers_loading());
+        // Prefix the epoch, so as not to reuse the number of a checkpoint that an earlier writer has not committed.
+        Ok(Components::new(base, coordinator, checkpoint.sequence.max(epoch.0 << 32)))
+    }
+
+    /// Returns true if the lane serves hosts before it has loaded its whole segment table.
+    fn defers_loading(&self) -> bool {
+        let Fenced { segments, config, .. } = &self.fenced;
+        let checkpoint = &self.stored.checkpoint;
+        let may_lack_data =
+            segments.with_all_devices().is_empty() && !config.planted.defer_despite_missing_devices();
+        // An owner writes a checkpoint once it has loaded a large lane. If the last owner has written none, it may have
+        // found data unreachable.
+        let was_loaded = self.stored.log.record().version.epoch == checkpoint.epoch;
+        !checkpoint.table_parts.is_empty() && !may_lack_data && was_loaded && self.fenced.doubt.is_none()
+    }
+}
+
+impl<E: Env, C: Chunks> Replayed<E, C> {
+    async fn settle(self) -> Result<Settled<E, C>, LaneError> {
+        let Self { mut lane, log } = self;
+        let Fenced { env, segments, coordinator, doubt, .. } = &lane.fenced;
+        let recoverer = Recoverer::new(&lane.components);
+        let mut events = Vec::new();
+        let mut each = |event: Event<'_>| events.push(DeltaEvent::from_event(event));
+        let log = log.resume(env, &**coordinator, &|id| recoverer.is_unlisted(id), &mut each).await?;
+        if doubt.is_some() {
+            end_doubt(segments, &**coordinator).await?;
+        }
+        let replay_start = lane.checkpoint.position.segment;
+        lane.components.committer.note_committed(replay_start);
+        recoverer.replay_all(&events).await?;
+        recoverer.seal_dropped_segments(replay_start, log.position.segment).await?;
+        lane.recovery.replayed += count_operations(&events);
+        Ok(Settled { lane, log })
+    }
+}
+
+impl<E: Env, C: Chunks> Settled<E, C> {
+    async fn serve(self) -> Result<(Lane<E, C>, Recovery), LaneError> {
+        let ClosedLane {
+            fenced,
+            components,
+            checkpoint,
+            unsealed,
+            first_new_segment,
+            needs_checkpoint,
+            mut recovery,
+        } = self.lane;
+        let Fenced { env, segments, coordinator, config, .. } = fenced;
+        let base = &components.base;
+        let recoverer = Recoverer::new(&components);
+        base.state_mut().count_unshared();
+        components.reservation.adjust(true).await;
+        if base.is_loaded() {
+            recovery.orphans = recoverer.clean_up(&checkpoint, &unsealed, first_new_segment).await?;
+        }
+        base.set_log(Log::resume(
+            env,
+            segments,
+            coordinator,
+            base.epoch,
+            config.log,
+            Rc::clone(&base.shared),
+            self.log,
+        ));
+        if needs_checkpoint
+            || components.checkpointer.should_release_empty_log_segments()
+            || recoverer.has_dead_stripe().await
+        {
+            components.requests.submit(Request::Checkpoint);
+        }
+        let deferred = (!base.is_loaded())
+            .then(|| Box::new(Deferred { record: checkpoint, new_segment: first_new_segment }));
+        Ok((Lane::start(components, deferred), recovery))
+    }
+}
+
+/// Open and seal events are reported even for empty segments, so they do not count as operations.
+fn count_operations(events: &[DeltaEvent]) -> u64 {
+    events.iter().filter(|it| !matches!(it, DeltaEvent::Opened(_) | DeltaEvent::Sealed(..))).count() as u64
+}

@@ -1,0 +1,201 @@
+//! The end of a takeover: the switch to a new run, and the seals of the old segments.
+
+use ashlar_env::Env;
+
+use super::scan::{Chain, Scan};
+use super::walk::WalkedSegment;
+use super::{ReadLog, RecoverError, Recovered};
+use crate::chunks::{ChunkStat, Chunks, Seal, StoreError};
+use crate::format::applied::Event;
+use crate::format::lane_record::{LaneRecord, RunEnd};
+use crate::ids::{ChunkId, ReplicaSet, SegmentKind};
+use crate::log::switch::{IfFull, NewRun, Switch};
+use crate::log::{Coordinator, Op};
+use crate::protocol::GONE;
+use crate::segment::{Replica, ReplicaError, Replicas};
+
+impl<C: Chunks> ReadLog<C> {
+    /// Returns the lane record whose runs were read.
+    pub fn record(&self) -> &LaneRecord {
+        &self.record
+    }
+
+    /// Returns the control operations in the tail.
+    pub fn tail_controls(&self) -> impl Iterator<Item = &[u8]> {
+        self.tail.iter().filter_map(Op::control)
+    }
+
+    /// Makes the log that was read the only one that any later takeover can find. Calls `each` with the events of the
+    /// tail, and then with the seals. If no slot is free, deletes the chunks for which `is_unlisted` is true.
+    ///
+    /// # Errors
+    /// [`RecoverError`]. The takeover may be repeated with a higher epoch.
+    pub async fn resume(
+        mut self,
+        env: &impl Env,
+        coordinator: &dyn Coordinator,
+        is_unlisted: &dyn Fn(ChunkId) -> bool,
+        each: &mut dyn FnMut(Event<'_>),
+    ) -> Result<Recovered, RecoverError> {
+        self.commit_cut(coordinator).await?;
+        let run = self.switch(env, coordinator, is_unlisted).await?;
+        if run.is_none() {
+            // Hosts will read the tail, so a replica that lacks it must no longer open the lane. One that has it still can.
+            self = self.accept_tail(each);
+            self.commit_limit(coordinator).await?;
+        }
+        let kept = self.walked.partition_point(|walked| walked.segment <= self.tail_start.segment);
+        let mut abandoned: Vec<_> = self.walked.drain(kept..).map(|walked| walked.segment).collect();
+        let mut position = self.tail_start;
+        if let Some(run) = run {
+            self.commit(coordinator, run.record.clone()).await?;
+            each(Event::Opened(run.open.segment));
+            run.report(&self.tail, |op| each(Event::Applied(op)));
+            position = run.end;
+            self.segments.delete_all(abandoned.drain(..), self.segments.epoch()).await?;
+        }
+        for walked in &self.walked {
+            self.register_complete_replicas(walked).await;
+            if walked.segment != position.segment {
+                self.seal(walked).await?;
+                each(Event::Sealed(walked.segment, walked.length));
+            }
+        }
+        Ok(Recovered { position, record: self.record, abandoned, has_tail: !self.tail.is_empty() })
+    }
+
+    /// Starts a run with the tail. Returns `None` if stores or space are lacking: the lane then serves reads, and
+    /// its writer switches when it can.
+    async fn switch(
+        &mut self,
+        env: &impl Env,
+        coordinator: &dyn Coordinator,
+        is_unlisted: &dyn Fn(ChunkId) -> bool,
+    ) -> Result<Option<NewRun<C::Chunk>>, RecoverError> {
+        // Only some replicas may have the tail of a run that was found in a marker and never committed.
+        let committed = coordinator.record(self.segments.lane()).map(|record| record.last_run().first);
+        let may_commit_limit = self.tail.is_empty() || committed == Some(self.record.last_run().first);
+        // After a switch to node A alone, the absent node B could no longer open the lane.
+        if may_commit_limit && self.lacks_stores() {
+            return Ok(None);
+        }
+        match self.start_run(env).await {
+            Err(RecoverError::Full) => {}
+            outcome => return outcome.map(Some),
+        }
+        if may_commit_limit {
+            // A later takeover could otherwise follow a *next* record on an absent replica to a deleted segment.
+            self.commit_limit(coordinator).await?;
+        }
+        let is_walked = |segment| self.walked.iter().any(|walked| walked.segment == segment);
+        let is_garbage = |at, &ChunkStat { id, .. }: &ChunkStat| match id.kind {
+            // An interrupted rebuild leaves a second chunk.
+            SegmentKind::Log if is_walked(id.segment) => self.segments.find(id.segment, id.kind, at) != id,
+            SegmentKind::Log if id.segment > self.end.segment => {
+                may_commit_limit || self.seen == self.segments.all()
+            }
+            _ => may_commit_limit && is_unlisted(id),
+        };
+        let garbage = self.segments.list(is_garbage).await;
+        let deleted = self.segments.delete_chunks(&garbage, self.segments.epoch()).await;
+        deleted.map_err(|error| ReplicaError { replica_index: 0, error })?;
+        // A chunk on a device that hangs cannot be deleted, which suspends its store. That store may have other devices.
+        self.segments.resume_if_needed();
+        match self.start_run(env).await {
+            Err(RecoverError::Full) if may_commit_limit => Ok(None),
+            outcome => outcome.map(Some),
+        }
+    }
+
+    /// Returns true if the coordinator has permitted this takeover although it has reached too few stores.
+    fn lacks_stores(&self) -> bool {
+        self.segments.visible().len() < self.segments.configured_minimum()
+    }
+
+    async fn start_run(&self, env: &impl Env) -> Result<NewRun<C::Chunk>, RecoverError> {
+        let segments = &self.segments;
+        let switch =
+            Switch { env, segments, record: &self.record, tail_start: self.tail_start, tail: &self.tail };
+        segments.set_minimum_waived(self.lacks_stores());
+        let started = switch.start_run(segments.visible(), IfFull::Fail).await;
+        segments.set_minimum_waived(false);
+        Ok(started?)
+    }
+
+    /// Commits that no later takeover replays more than this one has found, or less than it knows to be acknowledged.
+    async fn commit_limit(&mut self, coordinator: &dyn Coordinator) -> Result<(), RecoverError> {
+        let mut record = LaneRecord { version: self.segments.next_version(), ..self.record.clone() };
+        if let Some(RunEnd::Open { floor, limit }) = record.runs.last_mut().map(|run| &mut run.end) {
+            *floor = self.acknowledged.sequence.max(*floor);
+            *limit = Some(self.end.sequence);
+        }
+        self.commit(coordinator, record).await
+    }
+
+    async fn commit(
+        &mut self,
+        coordinator: &dyn Coordinator,
+        record: LaneRecord,
+    ) -> Result<(), RecoverError> {
+        assert!(record.is_valid(), "a takeover commits {record:?}");
+        self.record = record.clone();
+        let committed = coordinator.commit(self.segments.lane(), record).await;
+        committed.map_err(|error| RecoverError::Commit(error.to_string()))
+    }
+
+    /// Registers the replicas that reach the end of `walked`. A device that has lost flushed writes has a shorter one,
+    /// which the rebuild replaces.
+    async fn register_complete_replicas(&self, walked: &WalkedSegment) {
+        let segments = &self.segments;
+        if segments.open(walked.segment, SegmentKind::Log, segments.all()) < 2 {
+            return;
+        }
+        let replicas = segments.replicas(walked.segment).into_iter();
+        let responsive = replicas.filter(|replica| !segments.absent().contains(replica.replica_index));
+        let checks = responsive.map(|replica| (replica.replica_index, self.is_complete(walked, replica)));
+        let checked = segments.join_stores(segments.timer(), checks).await.into_iter();
+        let complete: ReplicaSet =
+            checked.filter(|(_, result)| *result == Ok(true)).map(|(at, _)| at).collect();
+        // If every replica is damaged, each may have blocks that the others lack.
+        if let Some(kept) = [complete, walked.present].into_iter().find(|set| !set.is_empty()) {
+            segments.drop_replicas(walked.segment, segments.all().without(kept));
+        }
+    }
+
+    /// Returns true if `replica` reaches the end of `walked`. Hosts are waiting, so one record suffices as evidence.
+    async fn is_complete(
+        &self,
+        walked: &WalkedSegment,
+        replica: Replica<C::Chunk>,
+    ) -> Result<bool, StoreError> {
+        let segments = &self.segments;
+        if let Some(sealed) = segments.sealed_on(walked.segment, SegmentKind::Log, replica.replica_index) {
+            return Ok(sealed >= walked.length);
+        }
+        let mut scan = Scan::of(segments, walked.segment, &Replicas::from_iter([replica]));
+        let whole = Chain { limit: walked.length, ..Chain::at_start(segments, walked.segment) };
+        for mut chain in walked.witness.into_iter().chain([whole]) {
+            scan.run(&mut chain, |_, _| {}).await;
+            if chain.offset == chain.limit {
+                return Ok(true);
+            }
+        }
+        if scan.is_interrupted() { Err(GONE) } else { Ok(false) }
+    }
+
+    /// Seals the registered replicas of `walked`, and unregisters those that fail, provided that another one remains.
+    async fn seal(&self, walked: &WalkedSegment) -> Result<(), RecoverError> {
+        let segments = &self.segments;
+        let WalkedSegment { segment, length, .. } = *walked;
+        let is_open = |at: &u8| segments.sealed_on(segment, SegmentKind::Log, *at).is_none();
+        let open = segments.replica_set(segment).iter().filter(is_open).collect();
+        for (replica_index, sealed) in segments.seal(segment, open, Seal { length }, segments.timer()).await {
+            let Err(error) = sealed else { continue };
+            if matches!(error, StoreError::Fenced { .. }) || segments.replica_set(segment).len() == 1 {
+                return Err(ReplicaError { replica_index, error }.into());
+            }
+            segments.drop_replicas(segment, ReplicaSet::single(replica_index));
+        }
+        Ok(())
+    }
+}

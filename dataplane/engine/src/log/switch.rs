@@ -1,0 +1,219 @@
+//! The switch: the one procedure that moves the log to other replicas. The writer uses it after a failed or slow append
+//! and when a replica returns, and a new owner uses it to end its takeover.
+//!
+//! 1. The caller stops acknowledging in the old run, for good. Every replica of that run has the acknowledged records.
+//!    The later records are the *tail*.
+//! 2. [`Switch::start_run`] creates a segment on working stores.
+//! 3. [`Switch::write`] writes the tail there as new records, followed by a marker, and waits for all these stores.
+//! 4. The caller commits the marker's lane record: the old run ends before the tail, and the new run follows.
+//! 5. The caller applies the tail at its new addresses, and acknowledges it.
+//!
+//! No replica of the old run is excluded or repaired. A crash before step 4 leaves only a segment that nothing lists.
+//! `docs/design/log.md` has the safety argument, and `tests/models/log.pml` the model.
+
+use ashlar_env::join::join;
+use ashlar_env::{DiskError, Env};
+
+use super::apply::each_applied;
+use super::assemble::{Assembler, RecordBuffers};
+use super::op::Op;
+use super::send::{Size, extents};
+use super::state::OpenSegment;
+use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::format::applied::{AppliedOp, Position};
+use crate::format::lane_record::{LaneRecord, RUNS_MAX, Run, RunEnd};
+use crate::format::record::{Extent, Header, encode_header};
+use crate::ids::{ReplicaSet, SegmentKind};
+use crate::segment::{Replica, ReplicaError, Segments};
+
+/// A log that has stopped acknowledging in its last run.
+pub(super) struct Switch<'a, E, C: Chunks> {
+    pub env: &'a E,
+    pub segments: &'a Segments<C>,
+    /// The lane record that lists the old run.
+    pub record: &'a LaneRecord,
+    /// The position after the last acknowledged record.
+    pub tail_start: Position,
+    /// The operations of the tail.
+    pub tail: &'a [Op],
+}
+
+/// What [`Switch::start_run`] does about a store without a free slot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfFull {
+    /// It fails, because the caller may be able to free a slot.
+    Fail,
+    /// It continues without that store.
+    Skip,
+}
+
+/// A run whose replicas all have the tail and the marker. It is not committed yet.
+pub(super) struct NewRun<K> {
+    /// Its first segment.
+    pub open: OpenSegment<K>,
+    /// The lane record in the marker.
+    pub record: LaneRecord,
+    /// The position after the marker.
+    pub end: Position,
+    /// The minimum of replicas that applied when its stores were chosen.
+    pub min_replicas: usize,
+    /// For each operation of the tail: the sequence number of its record, and the offset of its payload in bytes.
+    places: Vec<(u64, u32)>,
+}
+
+impl<K> NewRun<K> {
+    /// Calls `each` with the operations of `tail`, at the addresses that they have in this run.
+    pub fn report(&self, tail: &[Op], mut each: impl FnMut(AppliedOp<'_>)) {
+        assert_eq!(tail.len(), self.places.len(), "the run has another tail");
+        for (op, &(sequence, payload_at)) in tail.iter().zip(&self.places) {
+            each_applied(op, self.open.segment, payload_at, |op| each(AppliedOp { sequence, op }));
+        }
+    }
+}
+
+/// Returns true if no choice of stores can avoid `failed`: the writer is deposed, or its coordinator does not commit.
+pub(super) const fn is_fatal(failed: &ReplicaError) -> bool {
+    matches!(failed.error, StoreError::Fenced { .. } | StoreError::NoSegmentNumber)
+}
+
+/// Returns true if a store has no free slot, or the storage below its device has no space.
+pub(super) const fn is_full(failed: &ReplicaError) -> bool {
+    matches!(failed.error, StoreError::Full | StoreError::Disk(DiskError::NoSpace))
+}
+
+impl<E: Env, C: Chunks> Switch<'_, E, C> {
+    /// Starts a run on as many of the `candidates` as work, and on at least the minimum of replicas.
+    ///
+    /// # Errors
+    /// The error of the last store that has failed, or [`StoreError::NoDevice`] if there were too few to try.
+    pub async fn start_run(
+        &self,
+        mut candidates: ReplicaSet,
+        if_full: IfFull,
+    ) -> Result<NewRun<C::Chunk>, ReplicaError> {
+        let segments = self.segments;
+        let mut failed = ReplicaError { replica_index: 0, error: StoreError::NoDevice };
+        loop {
+            let stores = segments.placeable_among(candidates, ReplicaSet::EMPTY);
+            let min_replicas = segments.min_replicas();
+            if !segments.suffices(stores) {
+                return Err(failed);
+            }
+            // Use the reserve if necessary: a lane frees no space until its log takes records.
+            let created =
+                segments.create_until(segments.timer(), true, SegmentKind::Log, segments.epoch(), stores);
+            let written = match created.await {
+                Ok((segment, replicas)) => {
+                    self.write(OpenSegment { segment, replicas, end: 0 }, min_replicas).await
+                }
+                Err(failed) => Err(failed),
+            };
+            let Err(error) = written else { return written };
+            failed = error;
+            let must_report = is_fatal(&failed) || (is_full(&failed) && if_full == IfFull::Fail);
+            if must_report || !candidates.contains(failed.replica_index) {
+                return Err(failed);
+            }
+            candidates = candidates.without(ReplicaSet::single(failed.replica_index));
+        }
+    }
+
+    /// Writes the tail and a marker to every replica of the empty segment `open`, which no record names.
+    ///
+    /// # Errors
+    /// The error of a store that has failed or lagged. The segment is then deleted in the background.
+    pub async fn write(
+        &self,
+        open: OpenSegment<C::Chunk>,
+        min_replicas: usize,
+    ) -> Result<NewRun<C::Chunk>, ReplicaError> {
+        let (run, records) = self.encode(open, min_replicas);
+        let epoch = self.segments.epoch();
+        let append_all = async |replica: &Replica<C::Chunk>| {
+            if run.record.runs.len() > RUNS_MAX {
+                return Err(StoreError::Full);
+            }
+            let appends =
+                records.iter().map(|(offset, buffers)| replica.chunk.append(epoch, *offset, buffers));
+            join(appends).await.into_iter().collect::<Result<(), _>>()
+        };
+        let appends = run.open.replicas.iter().map(|replica| (replica.replica_index, append_all(replica)));
+        let results = self.segments.join_stores(self.segments.timer(), appends).await.into_iter();
+        let failures = results
+            .filter_map(|(replica_index, result)| Some(ReplicaError { replica_index, error: result.err()? }));
+        let Some(failed) = failures.max_by_key(is_fatal) else { return Ok(run) };
+        let segments = self.segments.clone();
+        let segment = run.open.segment;
+        // If the deletion fails, the sweep finds the segment.
+        self.env.spawn(async move { _ = segments.delete(segment, epoch).await });
+        Err(failed)
+    }
+
+    /// Returns the run that starts in `open`, and its records with their offsets in bytes.
+    fn encode(
+        &self,
+        open: OpenSegment<C::Chunk>,
+        min_replicas: usize,
+    ) -> (NewRun<C::Chunk>, Vec<(u32, RecordBuffers)>) {
+        let segments = self.segments;
+        let align = segments.align_bytes();
+        let batches = self.batches();
+        let mut record = self.record.ending_at(segments.next_version(), self.tail_start);
+        // The tail of a takeover may have been acknowledged by the previous owner, and is now in this run only.
+        let end = RunEnd::Open { floor: self.tail_start.sequence + batches.len() as u64, limit: None };
+        record.runs.push(Run {
+            epoch: segments.epoch(),
+            first: open.segment,
+            replicas: open.replica_set(),
+            end,
+        });
+        let marker = record.encode();
+        let end = Position { segment: open.segment, offset: 0, ..self.tail_start };
+        let mut run = NewRun { open, record, end, min_replicas, places: Vec::new() };
+
+        let mut assembler = Assembler::new(self.env, segments.cipher().clone(), align as usize, usize::MAX);
+        let mut records = Vec::new();
+        for (ops, size) in batches.into_iter().chain([(&[][..], Size::of_marker(&marker))]) {
+            let Position { segment, offset, sequence, previous } = run.end;
+            let header = Header {
+                epoch: segments.epoch(),
+                sequence,
+                previous,
+                in_flight: records.len() as u16,
+                payload_bytes: size.payload as u32,
+                align_shift: align.trailing_zeros() as u8,
+            };
+            let key = run.open.next_key();
+            let marker = ops.is_empty().then_some(Extent::Marker(&marker));
+            let mut encoded = Vec::new();
+            let link = encode_header(
+                &header,
+                ops.iter().flat_map(|op| extents(op, key)).chain(marker),
+                key,
+                &mut encoded,
+            );
+            records.push((offset, assembler.assemble(segment, offset, &encoded, ops.iter())));
+            let mut payload_at = offset + size.header.next_multiple_of(align as usize) as u32;
+            for op in ops {
+                run.places.push((sequence, payload_at));
+                payload_at += Size::EMPTY.plus(op).payload as u32;
+            }
+            run.open.end += size.total(align) as u32;
+            run.end = Position { segment, offset: run.open.end, sequence: sequence + 1, previous: link };
+        }
+        (run, records)
+    }
+
+    /// Divides the tail into as few records as possible. The run counts only with all of them, so operations that were
+    /// atomic stay atomic.
+    fn batches(&self) -> Vec<(&[Op], Size)> {
+        let mut batches: Vec<(&[Op], Size)> = Vec::new();
+        for (at, op) in self.tail.iter().enumerate() {
+            match batches.last_mut().filter(|(_, size)| size.plus(op).is_record()) {
+                Some(last) => *last = (&self.tail[at - last.0.len()..=at], last.1.plus(op)),
+                None => batches.push((&self.tail[at..=at], Size::EMPTY.plus(op))),
+            }
+        }
+        batches
+    }
+}

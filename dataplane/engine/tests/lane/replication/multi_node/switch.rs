@@ -1,0 +1,292 @@
+//! Scripted switches of the log to a new run: interrupted, postponed and repeated ones, and the replicas that they leave
+//! behind. Node A is the first owner.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+use ashlar_engine::log::{Coordinator, LaneRecord};
+use ashlar_env::join::join;
+
+use super::takeover::{read, write};
+use super::*;
+use crate::harness::helpers::pool;
+
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+
+/// A seed whose lane is not encrypted, so that its blocks can be found on the disks.
+const SEED: u64 = 1;
+
+/// The byte that fills the block which a test follows.
+const TRACED: u8 = 0xA7;
+
+/// Configures a minimum of 2 replicas, and keeps the writes of a test in the log.
+fn without_checkpoints(config: &mut LaneConfig) {
+    as_on_a_node(config);
+    config.checkpoint_bytes = 32 << 20;
+    config.checkpoint_bytes_max = 32 << 20;
+    config.free_share_min = 0;
+}
+
+impl Cluster {
+    fn lane_record(&self) -> LaneRecord {
+        self.control_state.commits.record(LANE).expect("the lane was created")
+    }
+
+    fn has_switched(&self, lane: &SimLane) -> bool {
+        self.lane_record().last_run().epoch == lane.epoch()
+    }
+
+    /// Returns the byte offset of the traced block on the disk of node `at`, if it is durable there.
+    fn find_traced(&self, at: usize) -> Option<u64> {
+        let image = self.world.control.image(self.world.disks[at]);
+        (0..image.size_bytes).step_by(512).find(|start| image.read(*start, 512) == [TRACED; 512])
+    }
+
+    /// Creates a lane on A and B that may continue on one of them, and fills block 0 with 1.
+    async fn create_pair(&self) -> SimLane {
+        self.control_state.permits_one_replica.set(true);
+        let lane = self.create_on(2).await;
+        write(&lane, 0, 1).await.unwrap();
+        lane
+    }
+
+    /// Restarts node `at`, and opens the lane there. A and B must both have crashed.
+    async fn open_alone(&mut self, at: usize) -> SimLane {
+        self.restart(at);
+        self.set_owner(at);
+        self.open_on(2, Some(if at == A { B } else { A })).await.unwrap()
+    }
+
+    /// Crashes A and B during a traced write to `block` that has reached only node `at`.
+    async fn crash_during_write(&self, lane: SimLane, block: u64, at: usize) {
+        let others = [A, B, C].into_iter().filter(|other| *other != at);
+        self.wire.hung.replace(others.map(|other| self.nodes[other]).collect());
+        self.world.control.spawn_on(self.nodes[A], 0, move |_| async move {
+            let written = write(&lane, block, TRACED).await;
+            panic!("the write returned {written:?} before the crash");
+        });
+        self.wait_for("one replica has the write", || self.find_traced(at).is_some()).await;
+        self.crash(A);
+        self.crash(B);
+        self.wire.hung.take();
+    }
+
+    /// Drives a takeover without B until its run is committed. It never gets the coordinator's response.
+    async fn take_over_until_commit(&self) {
+        let old_epoch = self.lane_record().last_run().epoch;
+        let mut opening = pin!(self.open(Some(B)));
+        poll_fn(|cx| match opening.as_mut().poll(cx) {
+            Poll::Ready(opened) => panic!("the takeover was not interrupted: {:?}", opened.err()),
+            Poll::Pending if self.lane_record().last_run().epoch > old_epoch => Poll::Ready(()),
+            Poll::Pending => Poll::Pending,
+        })
+        .await;
+    }
+
+    /// Loses A right after a takeover has adopted a write that only A had. The old run has `replicas` replicas.
+    async fn lose_the_source_of_the_tail(mut self, replicas: usize) {
+        let lane = self.create().await;
+        if replicas == 2 {
+            self.crash(C);
+        }
+        write(&lane, 0, 1).await.unwrap();
+        write(&lane, 1, 2).await.unwrap();
+        assert_eq!(self.lane_record().last_run().replicas.len(), replicas);
+        self.crash_during_write(lane, 2, A).await;
+        if replicas == 2 {
+            self.restart(C);
+        }
+        self.restart(A);
+        self.take_over_until_commit().await;
+
+        self.crash(A);
+        self.restart(B);
+        self.set_owner(C);
+        let lane = match self.open(Some(A)).await {
+            Ok(lane) => lane,
+            Err(error) => return self.fail(format!("B and C do not suffice: {error}")),
+        };
+        assert_eq!(join([0, 1, 2].map(|block| read(&lane, block))).await, [Ok(1), Ok(2), Ok(TRACED)]);
+    }
+
+    /// Returns a lane on A alone, whose tail is an acknowledged, traced write to block 1.
+    async fn open_without_switch(&mut self) -> SimLane {
+        let old = self.create_pair().await;
+        write(&old, 1, 2).await.unwrap();
+        write(&old, 1, TRACED).await.unwrap();
+        self.crash(A);
+        self.crash(B);
+        let lane = self.open_alone(A).await;
+        assert!(!self.has_switched(&lane));
+        lane
+    }
+}
+
+#[test]
+fn tail_survives_the_loss_of_its_source_right_after_the_commit() {
+    for replicas in [2, 3] {
+        script(SEED, without_checkpoints, |cluster| cluster.lose_the_source_of_the_tail(replicas));
+    }
+}
+
+#[test]
+fn keeping_the_tail_in_place_is_detected() {
+    let configure = |config: &mut LaneConfig| {
+        without_checkpoints(config);
+        config.log.planted =
+            Planted { keep_tail_in_place: true, skip_assertions: true, ..Planted::default() };
+    };
+    let body = |cluster: Cluster| cluster.lose_the_source_of_the_tail(2);
+    let failure = simulate(SEED, Profile::fault_free(), &mut Marks::default(), configure, body).unwrap_err();
+    assert!(failure.to_string().contains("B and C do not suffice"), "{failure}");
+}
+
+#[test]
+fn reads_before_a_postponed_switch_leave_the_absent_replica_sufficient() {
+    script(SEED, without_checkpoints, |mut cluster| async move {
+        let lane = cluster.open_without_switch().await;
+        assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Ok(TRACED)));
+        cluster.sleep(FAULT_DURATION_MAX).await;
+        assert!(!cluster.has_switched(&lane));
+
+        cluster.crash(A);
+        let lane = cluster.open_alone(B).await;
+        assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Ok(TRACED)));
+    });
+}
+
+#[test]
+fn replica_that_lacks_a_tail_which_was_read_does_not_open_the_lane() {
+    script(SEED, without_checkpoints, |mut cluster| async move {
+        let old = cluster.create_pair().await;
+        cluster.crash_during_write(old, 1, A).await;
+        assert_eq!(read(&cluster.open_alone(A).await, 1).await, Ok(TRACED));
+
+        cluster.crash(A);
+        cluster.restart(B);
+        cluster.set_owner(B);
+        assert!(matches!(cluster.open_on(2, Some(A)).await, Err(LaneError::Unavailable(_))));
+    });
+}
+
+#[test]
+fn partial_write_makes_the_postponed_switch() {
+    script(SEED, without_checkpoints, |mut cluster| async move {
+        let lane = cluster.open_without_switch().await;
+        lane.disk(2, 512).write(4096 + 512, filled(512, 3), Durability::Fua).await.unwrap();
+        assert!(cluster.has_switched(&lane));
+        let mut expected = filled(4096, TRACED).to_vec();
+        expected[512..1024].fill(3);
+        let check = async |lane: &SimLane| {
+            assert_eq!(lane.disk(2, 512).read(4096, pool().alloc(4096).await).await.unwrap()[..], expected);
+        };
+        check(&lane).await;
+        cluster.crash(A);
+        check(&cluster.open_alone(A).await).await;
+    });
+}
+
+#[test]
+fn write_on_the_absent_replica_is_not_replayed_after_the_old_block_was_read() {
+    for offline in [None, Some(A)] {
+        script(SEED, without_checkpoints, |mut cluster| async move {
+            let old = cluster.create_pair().await;
+            // Keeps block 0 out of the tail on A.
+            write(&old, 1, 2).await.unwrap();
+            cluster.crash_during_write(old, 0, B).await;
+            let lane = cluster.open_alone(A).await;
+            assert_eq!(read(&lane, 0).await, Ok(1));
+            assert!(!cluster.has_switched(&lane), "only the limit of the run excludes the write");
+
+            cluster.crash(A);
+            [A, B].into_iter().filter(|at| Some(*at) != offline).for_each(|at| cluster.restart(at));
+            cluster.set_owner(B);
+            let lane = cluster.open_on(2, offline).await.unwrap();
+            assert_eq!((read(&lane, 1).await, read(&lane, 0).await), (Ok(2), Ok(1)));
+        });
+    }
+}
+
+#[test]
+fn replica_that_was_left_behind_supplies_a_damaged_record() {
+    script(SEED, without_checkpoints, |cluster| async move {
+        let old = cluster.create_pair().await;
+        let root = cluster.lane_record().root;
+        write(&old, 1, TRACED).await.unwrap();
+        cluster.crash(B);
+        write(&old, 2, 3).await.unwrap();
+        cluster.corrupt(A, &[TRACED; 512]).await;
+        cluster.crash(A);
+        assert_eq!(cluster.lane_record().root, root, "the record must be replayed");
+
+        cluster.restart(A);
+        cluster.restart(B);
+        let lane = cluster.open_on(2, None).await.unwrap();
+        assert_eq!(join([0, 1, 2].map(|block| read(&lane, block))).await, [Ok(1), Ok(TRACED), Ok(3)]);
+    });
+}
+
+#[test]
+fn replica_that_has_lost_flushed_writes_is_degraded_and_rebuilt() {
+    // After a checkpoint, the replay does not pass the lost records.
+    for has_checkpoint in [false, true] {
+        script(SEED, without_checkpoints, |mut cluster| async move {
+            let old = cluster.create_pair().await;
+            let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[B]);
+            let (earlier, root) = (control.image(disk), cluster.lane_record().root);
+            write(&old, 1, TRACED).await.unwrap();
+            write(&old, 2, 3).await.unwrap();
+            if has_checkpoint {
+                old.check().await.unwrap();
+            }
+            assert_eq!(cluster.lane_record().root != root, has_checkpoint);
+            cluster.crash(A);
+            cluster.crash(B);
+
+            // Rolls back the slot of the log segment.
+            let slot_bytes = THREE_NODES.slot_bytes as usize;
+            let traced_at = cluster.find_traced(B).unwrap();
+            let start = traced_at - traced_at % slot_bytes as u64;
+            let mut slot = pool().alloc(slot_bytes).await;
+            slot.copy_from_slice(&earlier.read(start, slot_bytes));
+            control.restart(cluster.nodes[B]);
+            let env = control.env(cluster.nodes[B], 0);
+            env.open_disk(disk).write(start, slot.freeze(), Durability::Fua).await.unwrap();
+            cluster.start(B);
+            cluster.restart(A);
+
+            let lane = cluster.open_on(2, None).await.unwrap();
+            assert!(lane.replication_status().degraded_segments > 0);
+            cluster.rebuild_all(&lane).await;
+            cluster.crash(A);
+            cluster.crash(B);
+            let lane = cluster.open_alone(B).await;
+            assert_eq!(join([0, 1, 2].map(|block| read(&lane, block))).await, [Ok(1), Ok(TRACED), Ok(3)]);
+        });
+    }
+}
+
+#[test]
+fn repeated_takeovers_accumulate_neither_chunks_nor_runs() {
+    script(SEED, without_checkpoints, |cluster| async move {
+        let mut lane = cluster.create().await;
+        write(&lane, 0, 1).await.unwrap();
+        write(&lane, 1, 2).await.unwrap();
+        let root = cluster.lane_record().root;
+        let mut first = None;
+        for nth in 0..20 {
+            lane.abandon().await;
+            lane = cluster.open(None).await.unwrap();
+            // The log preallocates a segment, but writes no record after the tail, so every takeover moves that again.
+            cluster.sleep(cluster.world.config.log.idle_delay / 2).await;
+            assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Ok(2)));
+            let record = cluster.lane_record();
+            assert_eq!(record.root, root, "a checkpoint would hide any growth");
+            let counts = (record.runs.len(), [A, B, C].map(|at| cluster.chunks_on(at).len()));
+            assert_eq!(counts, *first.get_or_insert(counts), "runs and chunks after takeover {nth}");
+        }
+    });
+}
