@@ -231,7 +231,8 @@ fn planted_loss_of_the_tail_is_found() {
     assert_race_detects(
         "planted_loss_of_the_tail",
         races::takeover_from_active_owner,
-        &["register"],
+        // The first tail has the creation of the volume, without which the group stays closed.
+        &["liveness"],
         |planted| {
             planted.log.drop_tail = true;
             planted.log.skip_assertions = true;
