@@ -141,6 +141,11 @@ pub(super) fn closed_volume_finding(state: &State, volume: &Volume, fault: &Data
     if volume.failure.is_some() && volume.backing.is_log() {
         // A base is hidden, and is deleted with its last clone.
         let clone = catalog.children_of(volume.id).find(|it| volume.is_base() && catalog.is_listed(it));
+        if volume.is_base() && catalog.children_of(volume.id).next().is_none() {
+            // No command can name the base, and its deletion is already under way.
+            let cause = format!("Group {} is still deleting the lost origin of a clone.", volume.group());
+            return Finding::new(&data::GROUP_UNAVAILABLE, volume.group(), cause);
+        }
         let name = clone.map_or(name, |clone| &clone.name);
         let cause = format!("Group {} has lost the data of volume {name}.", volume.group());
         return Finding::new(&data::VOLUME_LOST, name, cause);
