@@ -7,6 +7,10 @@
 //! The control state names the checkpoint by its address and its sequence number, so the last checkpoint is overwritten
 //! in place. It must have been committed: the cluster must have been idle, and had a quorum, when it was killed.
 
+use ashlar_engine::format::chunk_list::ChunkList;
+use ashlar_engine::ids::{
+    BLOCK_BYTES, BLOCK_GRANULES, ChunkId, CreationNumber, SegmentId, SegmentKind, SegmentSecret,
+};
 use std::fs::File;
 use std::io::{Error, Result};
 use std::os::unix::fs::FileExt;
@@ -19,7 +23,6 @@ use ashlar_engine::format::relocation_index;
 use ashlar_engine::format::store::{Content, HEADER_BYTES, Label, PAGE_BYTES, SlotHeader, Superblock};
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::{Run, Runs, Target, granules as granules_of};
-use ashlar_engine::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChunkId, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::lane::LaneConfig;
 use ashlar_engine::stripe::Code;
 
@@ -109,7 +112,7 @@ impl Device {
         let Some(Label { id, epoch, .. }) = self.newest(SegmentKind::Checkpoint) else { return Ok(()) };
         self.add(
             Label {
-                id: ChunkId { segment, kind, replica_index: id.position(), ..id },
+                id: ChunkId { segment, kind, replica_index: id.replica_index, ..id },
                 epoch,
                 secret: SECRET,
             },
@@ -195,7 +198,13 @@ fn add_segments(
     let blocks = length / (BLOCK_BYTES as u32 + 72) / 6 * 6;
     let count = ((u64::from(gib) << 30) / u64::from(geometry.slot_bytes)).next_multiple_of(2 * width);
     let (first_target, first_stripe) = (first + count / 2 * 3, first + count / 2 * 5);
-    let entry = |id, targets, stripe, live| SegmentRecord {
+    // Each device gets the chunks of the replica index and the shard index that it has already.
+    let indexes = |kind| {
+        devices.iter().filter_map(|it| it.newest(kind)).fold(0, |mask, it| mask | 1 << it.id.replica_index)
+    };
+    let listed = indexes(if code.is_some() { SegmentKind::Shard } else { SegmentKind::Checkpoint });
+    let entry = |id, targets: Option<_>, stripe, live| SegmentRecord {
+        chunks: ChunkList::originals(if targets.is_none() { listed } else { 0 }),
         id: SegmentId(id),
         kind: SegmentKind::Relocated,
         targets,
@@ -239,10 +248,15 @@ fn add_segments(
             match (&stripe, device.newest(SegmentKind::Shard)) {
                 (None, _) => device.add_replica(target, SegmentKind::Relocated, length, &index)?,
                 (Some(source), Some(Label { id, epoch, .. })) => {
-                    let id = ChunkId::shard(id.lane, source.stripe.number, id.position(), false);
-                    if id.position() == source.index {
+                    let id = ChunkId::shard(
+                        id.lane,
+                        source.stripe.number,
+                        id.replica_index,
+                        CreationNumber::ORIGINAL,
+                    );
+                    if id.replica_index == source.index {
                         device.add(Label { id, epoch, secret: SegmentSecret::NONE }, length, &index)?;
-                    } else if source.index == 0 && u64::from(id.position()) >= width {
+                    } else if source.index == 0 && u64::from(id.replica_index) >= width {
                         device.add(Label { id, epoch, secret: SegmentSecret::NONE }, length, &[])?;
                     }
                 }

@@ -4,7 +4,7 @@
 
 use ashlar_engine::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Seal, StoreError};
 use ashlar_engine::ids::{
-    ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret,
+    ChunkId, CreationNumber, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret,
 };
 use ashlar_engine::protocol::{
     ChunkState, Detail, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus,
@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 /// The maximum size of an encoded [`ChunkState`], in bytes.
-const STATE_BYTES_MAX: usize = 96;
+const STATE_BYTES_MAX: usize = 104;
 
 /// The offset in an append at which its omitted padding ends, in bytes: the end of a log record's header.
 pub(crate) const PADDING_END: usize = 4096;
@@ -263,6 +263,7 @@ impl Wire for ChunkId {
         self.lane.put(out);
         self.segment.put(out);
         out.extend([self.kind as u8, self.replica_index]);
+        self.creation.get().put(out);
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
@@ -271,6 +272,7 @@ impl Wire for ChunkId {
             segment: Wire::take(input)?,
             kind: SegmentKind::from_code(u8::take(input)?)?,
             replica_index: u8::take(input)?,
+            creation: CreationNumber::checked(u64::take(input)?)?,
         })
         .filter(|id| id.is_valid())
     }
@@ -401,8 +403,10 @@ mod tests {
     const LANE: LaneId = LaneId { key: LaneKey(0x0807_0605_0403_0201), index: 0x0A09 };
 
     fn state(segment: u64) -> ChunkState {
-        let id =
-            ChunkId { lane: LANE, segment: SegmentId(segment), kind: SegmentKind::Map, replica_index: 5 };
+        let id = ChunkId {
+            creation: CreationNumber::MAX,
+            ..ChunkId::original(LANE, SegmentId(segment), SegmentKind::Map, 1)
+        };
         let sealed = Some(Seal { length: 4096 });
         let stat = ChunkStat { id, epoch: Epoch(3), secret: SegmentSecret([4; 16]), sealed };
         let place = Place { device: Uuid::max(), driver: ReactorId(6), slot: 7 };
@@ -413,7 +417,8 @@ mod tests {
     fn the_layout_of_an_append_is_stable() {
         let ChunkState { stat, place, .. } = state(11);
         let append = Header::Append { id: stat.id, place, offset: 8192, epoch: Epoch(3), padding_bytes: 64 };
-        let id = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 0, 0, 0, 0, 0, 0, 0, 2, 5];
+        let id = [&[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 0, 0, 0, 0, 0, 0, 0, 2, 1][..], &[255; 6], &[0, 0]]
+            .concat();
         let place = [&[255; 16][..], &[6, 0], &[7, 0, 0, 0]].concat();
         let bytes = [&[1], &id[..], &place, &[0, 32, 0, 0], &[3, 0, 0, 0, 0, 0, 0, 0], &[64, 0]].concat();
         assert_eq!(append.encode()[..], bytes);

@@ -13,7 +13,7 @@ use ashlar_env::buf::{Buf, BufMut, PoolPlan};
 use ashlar_env::disk::DiskError;
 use rustc_hash::FxHasher;
 
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentSecret};
 use crate::slices::walk;
 
 /// A range of segment or stripe numbers.
@@ -354,19 +354,6 @@ pub trait Chunks: Clone + 'static {
         self.create(id, epoch, secret)
     }
 
-    /// Creates a chunk like [`Self::create_reserved`], on the node that has chunk `old`. A later listing then
-    /// cannot show `old` without its replacement.
-    fn create_colocated(
-        &self,
-        id: ChunkId,
-        old: ChunkId,
-        epoch: Epoch,
-        secret: SegmentSecret,
-    ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        let _ = old;
-        self.create_reserved(id, epoch, secret)
-    }
-
     /// Returns a handle to the chunk, if it exists.
     fn open(&self, id: ChunkId) -> Option<Self::Chunk>;
 
@@ -381,6 +368,25 @@ pub trait Chunks: Clone + 'static {
     fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
         let all = self.list(Some(lane.key)).into_iter();
         all.filter(|stat| stat.id.lane == lane && Some(stat.id) > after).take(count).collect()
+    }
+
+    /// Returns the chunks of one segment or stripe of `lane`, ordered by ID.
+    fn chunks_of(&self, lane: LaneId, segment: SegmentId) -> Vec<ChunkStat> {
+        let mut chunks: Vec<ChunkStat> = Vec::new();
+        loop {
+            let after = chunks.last().map(|last| last.id).or(ChunkId::before(lane, segment.0));
+            match self.list_after(lane, after, 1).pop() {
+                Some(next) if next.id.segment == segment => chunks.push(next),
+                _ => return chunks,
+            }
+        }
+    }
+
+    /// Returns true if the store may have chunks of lane `key` that it does not show now: it is unreachable, a device is
+    /// missing, or its cached listing is outdated. A chunk that any other store does not show is lost.
+    fn may_hide_chunks(&self, key: LaneKey) -> bool {
+        let _ = key;
+        false
     }
 
     /// Returns the number of chunks of `lane`, which may include those that are being created or deleted. A store that

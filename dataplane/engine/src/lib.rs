@@ -43,3 +43,4 @@ pub mod stripe;
 #[doc(hidden)]
 pub mod testing;
 mod timeout;
+mod uncommitted;

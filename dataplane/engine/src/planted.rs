@@ -23,9 +23,14 @@ ashlar_env::planted_bugs! {
         position_ahead,
         /// Reports a replica as complete without its draining holders before it has been rebuilt.
         release_early,
-        /// Lets a large lane continue its log before it has checked that its data is reachable, although every store
-        /// lacks a device.
-        defer_despite_missing_devices,
+        /// Deletes the chunk that a copy has replaced, before a checkpoint with the new list is committed.
+        sweep_before_commit,
+        /// Treats the chunk lists of a checkpoint as committed although the coordinator has not confirmed that.
+        lists_without_commit,
+        /// Lists a copy before its contents have been written.
+        list_before_copy,
+        /// Deletes an unlisted chunk although no listed one of its segment can be reached.
+        sweep_last_copy,
         /// Deletes the replicas of encoded segments although their parity shards are not sealed.
         free_before_parity,
         /// Repairs a replica from another whose data does not match its checksums.

@@ -19,11 +19,11 @@ use ashlar_env::Clock;
 use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
-use crate::chunks::revision_of;
 use crate::chunks::{
-    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Reservation, StoreError, StoreInfo,
+    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Reservation, StoreError,
+    StoreInfo, revision_of,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentSecret};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::segment::probe;
 
 /// The time for which a deletion waits for a draining holder. Half of the lag timeout of a lane, so
@@ -145,18 +145,10 @@ impl<C: Chunks> SpanStore<C> {
         self.visible().filter_map(move |holder| Some((holder, holder.store.stat(id)?)))
     }
 
-    /// Returns the holder whose chunk stands for `id`. A duplicate arises when the lane rebuilds a chunk of
-    /// an invisible holder.
+    /// Returns the holder of chunk `id`. Two holders have the chunk only if a disk with a duplicate has moved between them.
     fn holder_of(&self, id: ChunkId) -> Option<(&Holder<C>, ChunkStat)> {
-        self.holders_of(id).reduce(|best, other| {
-            // If the seals differ, a deposed owner has sealed the original, and the later copy is valid.
-            let differs = best.1.sealed != other.1.sealed;
-            let rank = |(holder, stat): (&Holder<C>, ChunkStat)| {
-                let epoch = differs.then_some(stat.epoch);
-                (stat.sealed.is_some(), epoch, !holder.is_failing(id), !holder.is_draining)
-            };
-            if rank(other) > rank(best) { other } else { best }
-        })
+        self.holders_of(id)
+            .max_by_key(|(holder, stat)| (stat.sealed.is_some(), !holder.is_failing(id), !holder.is_draining))
     }
 
     /// Creates a chunk on the primary, or on the holder with the most free slots if the primary is short of
@@ -306,19 +298,6 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         self.place(id, epoch, secret, true)
     }
 
-    fn create_colocated(
-        &self,
-        id: ChunkId,
-        old: ChunkId,
-        epoch: Epoch,
-        secret: SegmentSecret,
-    ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
-        match self.holder_of(old) {
-            Some((holder, _)) => boxed(holder.store.create_reserved(id, epoch, secret)),
-            None => self.place(id, epoch, secret, true),
-        }
-    }
-
     fn open(&self, id: ChunkId) -> Option<C::Chunk> {
         self.holder_of(id)?.0.store.open(id)
     }
@@ -339,7 +318,16 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         ids.into_iter().take(count).filter_map(|id| self.stat(id)).collect()
     }
 
-    /// A chunk that has been moved counts on both holders, which both store it.
+    fn chunks_of(&self, lane: LaneId, segment: SegmentId) -> Vec<ChunkStat> {
+        let listed = self.visible().flat_map(|holder| holder.store.chunks_of(lane, segment));
+        let ids: BTreeSet<_> = listed.map(|stat| stat.id).collect();
+        ids.into_iter().filter_map(|id| self.stat(id)).collect()
+    }
+
+    fn may_hide_chunks(&self, key: LaneKey) -> bool {
+        self.0.holders.iter().any(|holder| !self.is_visible(holder) || holder.store.may_hide_chunks(key))
+    }
+
     fn chunk_count(&self, lane: LaneId) -> usize {
         self.chunk_counts(lane).into_iter().sum()
     }

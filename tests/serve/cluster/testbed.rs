@@ -254,10 +254,10 @@ fn assert_no_orphans(nodes: &[(String, NodeDir)]) {
         {
             let segment = line.split_whitespace().nth(2).unwrap();
             let lane = GroupId(u64::from_str_radix(segment.split('/').next().unwrap(), 16).unwrap());
-            let index =
-                line.split(", ").find_map(|part| part.strip_prefix("replica ")?.parse::<usize>().ok());
-            // A rebuilt replica may have its alternate name.
-            let index = index.unwrap() % usize::from(ashlar_state::REPLICAS_MAX);
+            let index = line
+                .split(", ")
+                .find_map(|part| part.strip_prefix("replica ")?.split(' ').next()?.parse::<usize>().ok());
+            let index = index.unwrap();
             let expected =
                 state.catalog().group_of_lane(lane).and_then(|(_, group)| group.replica_index(node));
             assert_eq!(expected, Some(index), "an orphan on node {name}: {line}");

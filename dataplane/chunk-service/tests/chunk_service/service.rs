@@ -27,7 +27,7 @@ const FIRST: Epoch = Epoch(1);
 const INDEXES: Indexes = Indexes { active: 1 << 1, draining: 0 };
 
 fn id(segment: u64) -> ChunkId {
-    ChunkId { lane: LANE, segment: SegmentId(segment), kind: SegmentKind::Log, replica_index: 1 }
+    ChunkId::original(LANE, SegmentId(segment), SegmentKind::Log, 1)
 }
 
 fn page(byte: u8) -> Buf {
@@ -125,7 +125,7 @@ fn a_listing_spans_pages_and_shows_only_its_replica_index() {
     run_with_slots(1, 640, async |cluster| {
         let server = cluster.node(1);
         let ids = (1..=1100)
-            .map(|segment| ChunkId { replica_index: [0, 1, 5][segment as usize % 3], ..id(segment) });
+            .map(|segment| ChunkId { replica_index: [0, 1, 1][segment as usize % 3], ..id(segment) });
         for id in ids.chain([ChunkId { lane: LaneId { key: LaneKey(8), index: 0 }, ..id(1) }]) {
             server.pool().create(id, FIRST, SegmentSecret::NONE).await.unwrap();
         }
@@ -538,21 +538,6 @@ fn chunks_of_an_abandoned_device_leave_the_listing() {
 }
 
 #[test]
-fn a_handle_does_not_pass_an_incomplete_duplicate_for_its_chunk() {
-    run(1, async |cluster| {
-        let (store, incomplete) = cluster.written().await;
-        cluster.lose_device(1, device_of(&incomplete));
-        let rebuilt = store.create(id(1), FIRST, SegmentSecret::NONE).await.unwrap();
-        rebuilt.append(FIRST, 0, &[page(1), page(2)]).await.unwrap();
-        rebuilt.seal(FIRST, seal_at(8192)).await.unwrap();
-        cluster.lose_device(1, device_of(&rebuilt));
-        cluster.open_device(1, device_of(&incomplete)).await;
-        store.refresh_listing(LANE.key).await.unwrap();
-        assert!(rebuilt.is_failing() && store.stat(id(1)).unwrap().sealed.is_none());
-    });
-}
-
-#[test]
 fn a_pool_with_another_chunk_size_is_unreachable() {
     run(1, async |cluster| {
         let node = cluster.node(0);
@@ -582,14 +567,14 @@ fn arbitrary_requests_are_answered_and_leave_other_lanes_intact() {
         let ((_, chunk), env) = (cluster.written().await, &cluster.env);
         let client = cluster.node(2).view.connect(1).unwrap();
         // The tags and lengths of the requests. Small values make most fields valid.
-        let io = [([1, 0], 57), ([2, 0], 47), ([0, 0], 2), ([4, 0], 2)];
-        let pool = (1..).zip([2, 55, 35, 30, 22, 26, 13, 33, 12, 13, 3]).map(|(tag, len)| ([3, tag], len));
+        let io = [([1, 0], 65), ([2, 0], 55), ([0, 0], 2), ([4, 0], 2)];
+        let pool = (1..).zip([2, 63, 43, 38, 30, 26, 13, 33, 12, 13, 3]).map(|(tag, len)| ([3, tag], len));
         let kinds: Vec<([u8; 2], usize)> = io.into_iter().chain(pool).collect();
         for _ in 0..3000 {
             let (tags, len) = kinds[env.random_below(kinds.len() as u64) as usize];
             let (mut args, start) = (vec![0; len], if tags[0] == 3 { 2 } else { 1 });
             args[..2].copy_from_slice(&tags);
-            for at in [0, 10, 18, 20].map(|at| start + at).into_iter().filter(|at| *at < len) {
+            for at in [0, 10, 18, 20, 28].map(|at| start + at).into_iter().filter(|at| *at < len) {
                 args[at] = 1;
             }
             for _ in 0..env.random_below(3).min((len - start) as u64) {

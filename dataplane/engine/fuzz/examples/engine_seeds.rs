@@ -45,7 +45,7 @@ fn formats() {
         structure("store_format", &format!("superblock-{name}"), (0, 3), &superblock.encode());
     }
     let lane = LaneId { key: LaneKey(0x1234), index: 5 };
-    let id = ChunkId { lane, segment: SegmentId(6), kind: SegmentKind::Relocated, replica_index: 2 };
+    let id = ChunkId::original(lane, SegmentId(6), SegmentKind::Relocated, 2);
     let label = Label { id, epoch: Epoch(9), secret: SegmentSecret([10; 16]) };
     let seal = Seal { length: 12345 };
     let contents = [

@@ -65,7 +65,7 @@ fn page_start(page: u64) -> u64 {
 
 fn id(segment: u64) -> ChunkId {
     let lane = LaneId { key: LaneKey(1), index: 0 };
-    ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, replica_index: 0 }
+    ChunkId::original(lane, SegmentId(segment), SegmentKind::Log, 0)
 }
 
 /// Runs `task` in a simulation with one disk, initialized from `image` or else empty. Returns the resulting
@@ -155,12 +155,7 @@ async fn use_all(env: &SimEnv, store: &ChunkStore<SimEnv, SimDisk>) {
     }
     for segment in 0..=info.free {
         let lane = LaneId { key: LaneKey(u64::MAX), index: u16::MAX };
-        let id = ChunkId {
-            lane,
-            segment: SegmentId(segment.into()),
-            kind: SegmentKind::Relocated,
-            replica_index: u8::MAX,
-        };
+        let id = ChunkId::original(lane, SegmentId(segment.into()), SegmentKind::Relocated, 3);
         let taken = store.stat(id).is_some();
         match store.create(id, Epoch(u64::MAX), SegmentSecret::NONE).await.err() {
             None => assert!(segment < info.free && !taken && !info.failed),

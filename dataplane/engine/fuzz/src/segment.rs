@@ -10,12 +10,11 @@ use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta::{self, DeltaEvent};
 use ashlar_engine::format::extent_header::ExtentHeader;
 use ashlar_engine::format::lane_record::LaneRecord;
-use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{self, Extent, decode_header, encode_header};
-use ashlar_engine::format::relocation_index;
 use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::store::Label;
 use ashlar_engine::format::translation::Runs;
+use ashlar_engine::format::{map_page, relocation_index};
 use ashlar_engine::ids::{
     ChunkId, Epoch, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret, TagKey, TagPurpose,
 };
@@ -56,7 +55,7 @@ pub fn segment_format(data: &[u8]) {
             SegmentKind::Checkpoint | SegmentKind::Shard => reseal_checkpoint(&mut bytes),
         }
     }
-    let id = ChunkId { lane: LANE, segment: SEGMENT, kind, replica_index: 0 };
+    let id = ChunkId::original(LANE, SEGMENT, kind, 0);
     let label = Label { id, epoch: Epoch(1), secret: SECRET };
     for is_sealed in [false, true] {
         let found = scan(kind, SECRET, is_sealed, ALIGN, &bytes);

@@ -11,12 +11,11 @@ use crate::format::control::Control;
 use crate::format::delta::{self, DeltaEvent};
 use crate::format::lane_record::{LaneRecord, RunEnd};
 use crate::format::lineage::Lineage;
-use crate::format::map_page;
 use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
-use crate::format::relocation_index;
 use crate::format::scan::{batch_at, checkpoint_at, record_at};
 use crate::format::store::{Content, DecodeError, Label, Superblock};
-use crate::ids::{ChecksumSeed, GRANULE_BYTES, SegmentKind, SnapshotNumber};
+use crate::format::{map_page, relocation_index};
+use crate::ids::{ChecksumSeed, CreationNumber, GRANULE_BYTES, SegmentKind, SnapshotNumber};
 use crate::map::Entry;
 
 pub(super) fn line(out: &mut String, depth: usize, text: impl std::fmt::Display) {
@@ -70,7 +69,7 @@ pub(super) fn content(content: &Content) -> String {
         id.lane.index,
         id.segment.0,
         kind(id.kind),
-        id.replica_index,
+        chunk_text(id.replica_index, id.creation),
         label.epoch.0
     )
 }
@@ -110,7 +109,7 @@ pub fn contents(Label { id, secret, .. }: Label, is_sealed: bool, align: usize, 
                 .map(|(total, items)| (total, format!("batch of {} items", items.len()))),
             SegmentKind::Checkpoint => checkpoint_at(secret, bytes, at, align)
                 .and_then(|(total, state)| Some((total, format!("checkpoint {}", state?.sequence)))),
-            SegmentKind::Shard => Some((bytes.len(), format!("shard {} of a stripe", id.position()))),
+            SegmentKind::Shard => Some((bytes.len(), format!("shard {} of a stripe", id.replica_index))),
         };
         let Some((total, text)) = found else { break };
         line(&mut out, 1, format!("byte {at:>9}, {total:>8} bytes: {text}"));
@@ -361,9 +360,6 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
     for removed in &state.removed_segments {
         line(out, 1, format!("segment {} was removed", removed.0));
     }
-    for (segment, bytes) in &state.open {
-        line(out, 1, format!("segment {} is open, with {bytes} valid bytes", segment.0));
-    }
     for block in &state.reflinks {
         let (address, original) = (block.address, if block.original { "the original and " } else { "" });
         let byte = u64::from(address.position) * GRANULE_BYTES as u64;
@@ -382,7 +378,18 @@ fn segment_text(segment: &SegmentRecord) -> String {
     let stripe = segment.stripe.as_ref().map_or(String::new(), |source| {
         format!(", shard {} of stripe {} ({})", source.index, source.stripe.number.0, source.stripe.code)
     });
-    format!("segment {id} ({kind}), {length}, {live} granules live, birth {}{target}{stripe}", segment.birth)
+    let chunks: Vec<_> = segment.chunks.iter().map(|(index, creation)| chunk_text(index, creation)).collect();
+    let chunks = if chunks.is_empty() { String::new() } else { format!(", chunks {}", chunks.join(", ")) };
+    let birth = segment.birth;
+    format!("segment {id} ({kind}), {length}, {live} granules live, birth {birth}{target}{stripe}{chunks}")
+}
+
+/// Describes the chunk of a replica or shard `index`.
+fn chunk_text(index: u8, creation: CreationNumber) -> String {
+    match creation {
+        CreationNumber::ORIGINAL => index.to_string(),
+        copy => format!("{index} (copy {:x})", copy.get()),
+    }
 }
 
 /// Prints the metadata delta of a checkpoint.

@@ -17,6 +17,7 @@ use super::map_entry::{Address, Entry};
 use super::stripe::StripeSource;
 use super::translation::{Target, Targets};
 use super::wire::{Reader, Writer};
+use crate::format::chunk_list::ChunkList;
 use crate::ids::{
     Birth, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret, SnapshotNumber, TAG_BYTES, Tag,
     TagKey, TagPurpose,
@@ -26,7 +27,7 @@ use crate::ids::{
 pub const HEADER_BYTES: usize = TAG_AT + TAG_BYTES;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 15;
+const VERSION: u32 = 16;
 const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
 const LOCATION_AT: usize = 32;
@@ -49,7 +50,7 @@ pub const VOLUME_BYTES: usize = 69;
 const SNAPSHOT_BYTES: usize = 9;
 /// Encoded size of a volume within a snapshot, in bytes.
 pub const SNAPSHOT_VOLUME_BYTES: usize = 53;
-/// Minimum encoded size of a segment, in bytes.
+/// Encoded size of a segment without its targets, stripe and chunk list, in bytes.
 const SEGMENT_BYTES: usize = 23;
 /// The highest root level: 2^63 blocks at the smallest fan-out.
 const LEVEL_MAX: u8 = 63;
@@ -105,8 +106,6 @@ pub struct Checkpoint {
     pub reflinks: Vec<ReflinkRecord>,
     /// The numbers of the thick volumes.
     pub thick: Vec<u32>,
-    /// The unsealed batch segments, with the durable length of each in bytes.
-    pub open: Vec<(SegmentId, u32)>,
     /// The checkpoints that contain the earlier metadata deltas, oldest first.
     pub earlier_deltas: Vec<CheckpointAddress>,
     /// The addresses of the parts with volumes and snapshots, and then that of the base.
@@ -240,7 +239,11 @@ pub struct SegmentRecord {
     pub targets: Option<Targets>,
     /// The stripe that stores the segment instead of replicas. A relocated segment has none.
     pub stripe: Option<StripeSource>,
-    /// The length in bytes, once the segment is sealed.
+    /// The replicas of the segment, or the shards of its stripe. A relocated segment has none, and neither has a log
+    /// segment without a length, which its run lists.
+    pub chunks: ChunkList,
+    /// The length in bytes. Only a log segment that the replay reads can lack it. A map or relocation segment that is
+    /// still being written has the length that is durable, and ends there if the lane is recovered from this record.
     pub sealed: Option<u32>,
     /// The birth of the first data written to the segment.
     pub birth: Birth,
@@ -276,6 +279,7 @@ impl SegmentRecord {
         SEGMENT_BYTES
             + self.targets.as_ref().map_or(0, |targets| 4 + 13 * targets.len())
             + self.stripe.as_ref().map_or(0, StripeSource::bytes)
+            + self.chunks.bytes()
     }
 }
 
@@ -283,7 +287,7 @@ impl Checkpoint {
     /// Encodes the record for its offset in the segment with `secret`, without alignment padding.
     #[must_use]
     pub fn encode(&self, secret: SegmentSecret) -> Vec<u8> {
-        let mut out = Writer(Vec::with_capacity(256 + self.segments.len() * 32 + self.delta.len()));
+        let mut out = Writer(Vec::with_capacity(256 + self.segments.len() * 40 + self.delta.len()));
         let bit = |is_set, bit| if is_set { bit } else { 0 };
         let flags = bit(self.restoring, RESTORING)
             | bit(self.is_part, PART)
@@ -337,6 +341,7 @@ impl Checkpoint {
             }
             out.u32(segment.sealed.unwrap_or(OPEN));
             out.u32(segment.birth.0).u64(segment.live as u64);
+            segment.chunks.encode(&mut out);
         }
         out.u32(self.reflinks.len() as u32);
         for block in &self.reflinks {
@@ -347,7 +352,7 @@ impl Checkpoint {
         for volume in &self.thick {
             out.u32(*volume);
         }
-        for addresses in [&self.open, &self.earlier_deltas, &self.parts] {
+        for addresses in [&self.earlier_deltas, &self.parts] {
             out.u32(addresses.len() as u32);
             addresses.iter().fold(&mut out, |out, (segment, byte)| out.segment(*segment).u32(*byte));
         }
@@ -495,7 +500,6 @@ impl Checkpoint {
             segments: list(fields, SEGMENT_BYTES, segment)?,
             reflinks: list(fields, 15, reflinks)?,
             thick: list(fields, 4, |fields| fields.u32())?,
-            open: list(fields, 9, segment_offset)?,
             earlier_deltas: list(fields, 9, segment_offset)?,
             parts: list(fields, 9, segment_offset)?,
             table_parts: list(fields, 22, table_part)?,
@@ -614,6 +618,7 @@ fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
         sealed,
         birth: fields.birth()?,
         live: fields.u64()? as i64,
+        chunks: ChunkList::decode(fields)?,
     })
 }
 
@@ -701,6 +706,7 @@ pub(crate) mod tests {
                         [5, 6].map(|it| Target { segment: SegmentId(it), granules: 32, end: 40 }).into(),
                     ),
                     stripe: None,
+                    chunks: ChunkList::default(),
                     sealed: Some(65536),
                     birth: Birth(1),
                     live: 40,
@@ -710,6 +716,7 @@ pub(crate) mod tests {
                     kind: SegmentKind::Log,
                     targets: None,
                     stripe: None,
+                    chunks: ChunkList::originals(5),
                     sealed: None,
                     birth: Birth(1),
                     live: 0,
@@ -722,7 +729,6 @@ pub(crate) mod tests {
                 count: 3,
             }],
             thick: vec![2],
-            open: vec![(SegmentId(7), 8192)],
             earlier_deltas: vec![(SegmentId(5), 512)],
             parts: vec![(SegmentId(4), 0), (SegmentId(5), 0)],
             table_parts: vec![TablePart { address: (SegmentId(6), 4096), last: SegmentId(2), live: 640 }],

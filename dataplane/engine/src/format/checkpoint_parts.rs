@@ -44,7 +44,6 @@ impl Checkpoint {
             segments,
             reflinks: Vec::new(),
             thick: Vec::new(),
-            open: Vec::new(),
             earlier_deltas: Vec::new(),
             parts: Vec::new(),
             table_parts: Vec::new(),

@@ -4,6 +4,7 @@ pub mod applied;
 pub mod batch;
 pub mod checkpoint;
 mod checkpoint_parts;
+pub mod chunk_list;
 pub mod compression;
 pub mod control;
 pub mod delta;

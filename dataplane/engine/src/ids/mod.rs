@@ -4,6 +4,7 @@ mod replica_set;
 mod secret;
 
 use std::fmt;
+use std::ops::RangeInclusive;
 
 pub use replica_set::{REPLICAS_MAX, ReplicaSet};
 pub use secret::{ChecksumSeed, SecretGenerator, SegmentSecret, TAG_BYTES, Tag, TagKey, TagPurpose};
@@ -189,8 +190,50 @@ impl SegmentKind {
     }
 }
 
-/// A chunk's ID: a segment and a replica index. The replicas of a segment have indexes 0, 1, ... and are on
-/// different stores.
+/// Tells the chunks apart that have stored the same replica or shard. No owner ever uses the number of a copy again for
+/// the same segment or stripe, so a late request for one chunk cannot reach another.
+///
+/// It has 48 bits, most significant first, which fit into the padding of a [`ChunkId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CreationNumber([u16; 3]);
+
+impl CreationNumber {
+    /// The number of the chunks to which a segment or a stripe was first written.
+    pub const ORIGINAL: Self = Self([0; 3]);
+    /// The highest number.
+    pub const MAX: Self = Self([u16::MAX; 3]);
+    /// The bits that count the copies of one owner. The other 31 have its epoch.
+    const COUNT_BITS: u32 = 17;
+
+    /// Returns the number of the `nth` copy of a segment or a stripe that the owner with `epoch` begins, counted from 1.
+    /// Later copies have higher numbers. Returns `None` if that owner has used up its numbers.
+    #[must_use]
+    pub const fn of_copy(epoch: Epoch, nth: u32) -> Option<Self> {
+        if nth >> Self::COUNT_BITS == 0 {
+            Self::checked(epoch.0 << Self::COUNT_BITS | nth as u64)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the creation with a `number` from a device or a peer, or `None` if it exceeds [`Self::MAX`].
+    #[must_use]
+    pub const fn checked(number: u64) -> Option<Self> {
+        if number >> 48 == 0 {
+            Some(Self([(number >> 32) as u16, (number >> 16) as u16, number as u16]))
+        } else {
+            None
+        }
+    }
+
+    /// Returns the number.
+    #[must_use]
+    pub const fn get(self) -> u64 {
+        (self.0[0] as u64) << 32 | (self.0[1] as u64) << 16 | self.0[2] as u64
+    }
+}
+
+/// A chunk's ID. The replicas of a segment have indexes 0, 1, ... and are on different stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkId {
     /// The lane.
@@ -199,45 +242,49 @@ pub struct ChunkId {
     pub segment: SegmentId,
     /// The segment's kind.
     pub kind: SegmentKind,
-    /// The replica or shard index. A rebuilt chunk may have an alternate value: see [`Self::position`].
+    /// The replica or shard index.
     pub replica_index: u8,
+    /// Whether the chunk is the original, or which copy it is.
+    pub creation: CreationNumber,
 }
 
-/// The difference between the alternate and the primary index of a shard.
-const SHARD_NAMES: u8 = 32;
+/// The number of shard indexes that a chunk ID can have.
+const SHARD_INDEXES: u8 = 32;
 
 impl ChunkId {
-    /// Returns the primary or the alternate ID of shard `index` of a stripe. `lane` is a [`LaneId::shards`].
+    /// Returns the ID of the original chunk of a replica.
     #[must_use]
-    pub const fn shard(lane: LaneId, stripe: SegmentId, index: u8, is_alternate: bool) -> Self {
-        let replica_index = if is_alternate { index + SHARD_NAMES } else { index };
-        Self { lane, segment: stripe, kind: SegmentKind::Shard, replica_index }
+    pub const fn original(lane: LaneId, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Self {
+        Self { lane, segment, kind, replica_index, creation: CreationNumber::ORIGINAL }
+    }
+
+    /// Returns the ID of a chunk of shard `index` of a stripe. `lane` is a [`LaneId::shards`].
+    #[must_use]
+    pub const fn shard(lane: LaneId, stripe: SegmentId, index: u8, creation: CreationNumber) -> Self {
+        Self { lane, segment: stripe, kind: SegmentKind::Shard, replica_index: index, creation }
+    }
+
+    /// Returns the IDs of all chunks of a segment or a stripe.
+    pub(crate) const fn all_of(lane: LaneId, segment: SegmentId) -> RangeInclusive<Self> {
+        let last = Self::shard(lane, segment, SHARD_INDEXES - 1, CreationNumber::MAX);
+        Self::original(lane, segment, SegmentKind::Log, 0)..=last
     }
 
     /// Returns the highest ID in `lane` that precedes all those of segment `number`.
     pub(crate) fn before(lane: LaneId, number: u64) -> Option<Self> {
-        Some(Self::shard(lane, SegmentId(number.checked_sub(1)?), SHARD_NAMES - 1, true))
-    }
-
-    /// Returns the replica or shard index, which the primary and the alternate ID have in common.
-    #[must_use]
-    pub const fn position(self) -> u8 {
-        self.replica_index % self.positions()
+        Some(*Self::all_of(lane, SegmentId(number.checked_sub(1)?)).end())
     }
 
     /// Returns the replica index of the store that lists the chunk. A store for shards has index 0.
     #[must_use]
     pub const fn store_index(self) -> u8 {
-        if matches!(self.kind, SegmentKind::Shard) { 0 } else { self.position() }
+        if matches!(self.kind, SegmentKind::Shard) { 0 } else { self.replica_index }
     }
 
-    /// Returns true if [`Self::replica_index`] is a primary or an alternate index.
+    /// Returns true if [`Self::replica_index`] is possible for the chunk's kind.
     #[must_use]
     pub const fn is_valid(self) -> bool {
-        self.replica_index < 2 * self.positions()
-    }
-
-    const fn positions(self) -> u8 {
-        if matches!(self.kind, SegmentKind::Shard) { SHARD_NAMES } else { REPLICAS_MAX as u8 }
+        self.replica_index
+            < if matches!(self.kind, SegmentKind::Shard) { SHARD_INDEXES } else { REPLICAS_MAX as u8 }
     }
 }

@@ -166,7 +166,8 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
                 Ok(()) => self.round(full, space).await,
                 failed => failed,
             };
-            if result != Err(StoreError::NoDevice.into()) {
+            // A checkpoint needs the map pages that have changes, and waits for them like for a store.
+            if result != Err(StoreError::NoDevice.into()) && result != Err(LaneError::Unreachable) {
                 return result;
             }
             if self.base.env.now() >= deadline {

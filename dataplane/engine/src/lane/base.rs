@@ -15,7 +15,7 @@ use ashlar_env::sync::{Detacher, WaitList};
 
 use crate::chunks::{Chunks, StoreError};
 use crate::format::relocation_index;
-use crate::ids::{ChecksumSeed, Epoch, LaneId, SegmentId, SegmentKind};
+use crate::ids::{ChecksumSeed, CreationNumber, Epoch, LaneId, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::activity::ActivityCounters;
 use crate::lane::config::LaneConfig;
@@ -149,6 +149,16 @@ impl<E: Env, C: Chunks> Base<E, C> {
             StoreError::Full => LaneError::Full,
             error => error.into(),
         })
+    }
+
+    /// Returns the creation number for a new copy of the segment or stripe `number`, or `None` if no copy can be made.
+    pub(super) fn new_creation(&self, number: SegmentId) -> Option<CreationNumber> {
+        let creation = self.segments.new_creation(number);
+        if creation == Err(StoreError::NoSegmentNumber) {
+            // The next opening has a new epoch, and with it new numbers.
+            self.fail(LaneError::Unavailable(format!("too many copies of segment {} have failed", number.0)));
+        }
+        creation.ok()
     }
 
     /// Converts the error of an operation like [`disk_error`]. Once the lane has failed, hosts get a

@@ -78,6 +78,8 @@ pub struct LaneConfig {
     pub table_bytes_max: usize,
     /// A takeover first lists only the chunks from this many segment numbers before the start of the replay on.
     pub recent_segments: u64,
+    /// True if a lane whose segment table has parts serves hosts before it has loaded them.
+    pub defers_loading: bool,
     /// The number of segments or chunks that a walk over all of them visits before other tasks run.
     pub slice_items: usize,
     /// The number of segments that each status examines although they are not known to have changed. The status of a
@@ -152,6 +154,7 @@ impl Default for LaneConfig {
             relocated_ratio_max: 2,
             table_bytes_max: 256 << 10,
             recent_segments: 4096,
+            defers_loading: true,
             slice_items: SLICE_ITEMS,
             sample_segments: 2048,
             status_segments_max: 4096,

@@ -43,6 +43,9 @@ pub enum LaneError {
     /// Data that the group needs is temporarily unreachable.
     #[error("{0}. The group needs its devices and the control state to be available")]
     Unavailable(String),
+    /// Only a node or a device that does not respond may have the requested data intact. Other data remains usable.
+    #[error("no replica of some of the group's data is reachable; nothing is known to be lost")]
+    Unreachable,
     /// The lane was not opened, because the reachable replicas may lack acknowledged writes. A salvage accepts that.
     #[error("{0}")]
     Incomplete(String),
@@ -109,7 +112,9 @@ pub(crate) fn disk_error(error: LaneError) -> DiskError {
     match error {
         LaneError::Full => DiskError::NoSpace,
         LaneError::OutOfRange => DiskError::OutOfRange,
-        LaneError::Closed | LaneError::NoVolume | LaneError::Key(_) => DiskError::Gone,
+        LaneError::Closed | LaneError::NoVolume | LaneError::Key(_) | LaneError::Unreachable => {
+            DiskError::Gone
+        }
         // A path error: the host retries, and reaches the new owner.
         error if error.is_fenced() => DiskError::Gone,
         LaneError::Store(StoreError::Disk(error)) => error,

@@ -84,6 +84,32 @@ impl<E: Env, C: Chunks> Requests<E, C> {
         self.base.check()
     }
 
+    /// Waits until a committed checkpoint lists the copies that have been made so far.
+    ///
+    /// # Errors
+    /// The error of the checkpoint; [`LaneError::Unavailable`] if it was not written or not committed.
+    pub(super) async fn commit_copies(&self) -> Result<(), LaneError> {
+        let uncommitted = self.base.segments.uncommitted();
+        let version = uncommitted.version();
+        if uncommitted.has_copies() {
+            self.execute(Request::Log).await?;
+            if !uncommitted.is_committed(version) {
+                return Err(LaneError::Unavailable(
+                    "no checkpoint with the new copies could be committed".into(),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Requests a checkpoint for the copies that have been made so far, and does not wait for it. Without enough stores,
+    /// the next rebuild does that.
+    pub(super) fn submit_copies(&self) {
+        if self.base.segments.uncommitted().has_copies() && !self.base.segments.lacks_stores() {
+            self.submit(Request::Log);
+        }
+    }
+
     /// Writes the checkpoint of a lane that is closing. Does not wait for stores to return.
     pub(super) async fn final_checkpoint(&self) -> Result<(), LaneError> {
         // Hosts wait for it, and a full one writes the whole segment table.

@@ -71,6 +71,9 @@ struct Inner<E: Env, D: Disk> {
     domains: RefCell<Option<Rc<dyn Domains>>>,
     /// The erasure codes of the lanes that have not been materialized.
     pending_codes: RefCell<BTreeMap<LaneKey, Code>>,
+    /// The lanes that have failed to load their segment table while they served hosts. Their next opening loads it
+    /// first, so that a lane with an unreadable table stays closed, and does not open and stop in a loop.
+    failed_loads: RefCell<BTreeSet<LaneKey>>,
 }
 
 impl<E: Env, D: Disk> LaneSet<E, D> {
@@ -98,6 +101,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             peer_pools,
             domains,
             pending_codes: RefCell::default(),
+            failed_loads: RefCell::default(),
         });
         inner.env.spawn(budget::run(inner.env.clone(), Rc::downgrade(&inner)));
         if config.scrub_bytes_per_second > 0 {
@@ -251,6 +255,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     fn insert(&self, key: LaneKey, lane: &PoolLane<E, D>) {
         self.inner.lanes.borrow_mut().insert(key, lane.clone());
+        self.inner.failed_loads.borrow_mut().remove(&key);
         lane.set_leaves_max(self.inner.initial_leaves());
         self.inner.domains.borrow().iter().for_each(|domains| lane.set_domains(Rc::clone(domains)));
         if let Some(code) = self.inner.pending_codes.borrow_mut().remove(&key) {
@@ -275,7 +280,11 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             unwritten.attempt_ended.notify();
         }
         self.inner.pending_codes.borrow_mut().remove(&key);
-        self.inner.lanes.borrow_mut().remove(&key)
+        let lane = self.inner.lanes.borrow_mut().remove(&key)?;
+        if !lane.is_loaded() && matches!(lane.failure(), Some(LaneError::Unavailable(_))) {
+            self.inner.failed_loads.borrow_mut().insert(key);
+        }
+        Some(lane)
     }
 
     /// Sets the number of lanes on the node's other reactors, which share the leaf cache limit and the scrub
@@ -312,19 +321,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         if let Some(lane) = self.remove(key).await {
             lane.abandon().await;
         }
-    }
-
-    /// Returns the open lanes that need a segment without a replica on any device in the pool.
-    pub async fn with_unreachable_data(&self) -> Vec<LaneKey> {
-        self.inner.pool.refresh().await;
-        let lanes = self.inner.lanes.borrow().clone();
-        let mut keys = Vec::new();
-        for (key, lane) in lanes {
-            if lane.has_unreachable_data().await {
-                keys.push(key);
-            }
-        }
-        keys
     }
 
     /// Returns a volume as a disk with blocks of `block_bytes`. Returns `None` for a lane that was never

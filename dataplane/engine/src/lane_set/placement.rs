@@ -177,6 +177,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             by_holder.extend(stores.into_iter().map(|(index, store)| ((node, index), store)));
         }
         let mut config = self.inner.config;
+        config.defers_loading &= !self.inner.failed_loads.borrow().contains(&key);
         if (0..).zip(&placement.nodes).any(|(index, node)| !by_holder[&(*node, index)].is_local()) {
             config = config.across_nodes();
             config.log.stand_in_timeout = (placement.min_replicas > 1).then_some(STAND_IN_TIMEOUT);

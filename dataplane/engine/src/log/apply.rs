@@ -6,14 +6,13 @@ use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
 use super::op::{LogError, Op, Sink, runs};
-use super::state::{InFlight, Proof, Queued, Spare, State};
+use super::state::{InFlight, Proof, Queued, State};
 use super::writer::{Completion, Shared};
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
 use crate::format::record::stored_bytes;
 use crate::ids::{GRANULE_BYTES, ReplicaSet, SegmentId};
 use crate::segment::{Replica, ReplicaError};
-use crate::stripe::is_outage;
 use crate::timeout::pause_tolerant_sleep;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
@@ -114,72 +113,17 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     pub fn seal_in_background(self: &Rc<Self>, segment: SegmentId, length: u32) {
         self.assert_may_seal(segment);
         let shared = Rc::clone(self);
-        self.env.spawn(async move { shared.seal(segment, Seal { length }).await });
+        self.env.spawn(async move { shared.seal(segment, length).await });
     }
 
-    /// Seals the replicas of `segment` and returns the failures, or `None` if the log has ended. Retries
-    /// while no replica is reachable, and for a limited time while no device can replace a failed one.
-    async fn seal_replicas(self: &Rc<Self>, segment: SegmentId, seal: Seal) -> Option<Vec<ReplicaError>> {
-        let given_up_at = self.env.now().plus(self.config.replica_wait_max);
-        let mut timeout_at = given_up_at;
-        loop {
-            let replicas = self.segments.replica_set(segment);
-            let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
-            let mut failures = Vec::new();
-            for (replica_index, sealed) in self.segments.seal(segment, replicas, seal, deadline).await {
-                match sealed {
-                    Ok(()) => {}
-                    Err(StoreError::Fenced { fence }) => {
-                        self.fail(LogError::Fenced { fence });
-                        return None;
-                    }
-                    Err(error) => failures.push(ReplicaError { replica_index, error }),
-                }
-            }
-            let may_return = |failed: &ReplicaError| {
-                let lacks_device = matches!(failed.error, StoreError::NoDevice | StoreError::Full);
-                is_outage(&failed.error) || (lacks_device && self.env.now() < given_up_at)
-            };
-            if failures.len() < replicas.len() || !failures.iter().any(may_return) {
-                return Some(failures);
-            }
-            if self.env.now() >= timeout_at {
-                timeout_at = self.env.now().plus(self.config.replica_wait_max);
-                self.time_out_seal_waiters();
-            }
-            self.env.sleep_until(self.env.now().plus(self.config.create_retry_interval)).await;
-            let state = self.state.borrow();
-            if state.failed.is_some() || state.closed {
-                return None;
-            }
-        }
-    }
-
-    /// Fails everything that waits for the seals, because hosts wait behind it.
-    fn time_out_seal_waiters(&self) {
-        let mut state = self.state.borrow_mut();
-        state.seal_timeouts += 1;
-        // The next segment may need the devices that the unsealed one pins: see `is_wanted_after_roll`.
-        let is_blocked = state.full && matches!(state.spare, Spare::Creating(_));
-        let mut rejected = if is_blocked { state.queue.drain(..).collect() } else { Vec::new() };
-        let seal_waiters = std::mem::take(&mut state.seal_waiters);
-        drop(state);
-        self.complete_all(&mut rejected, &Err(LogError::TooFewReplicas));
-        seal_waiters.notify();
-    }
-
-    async fn seal(self: &Rc<Self>, segment: SegmentId, seal: Seal) {
-        let replica_set = self.segments.replica_set(segment);
-        let Some(mut failures) = self.seal_replicas(segment, seal).await else { return };
-        if failures.len() == replica_set.len()
-            && let Some(failed) = failures.pop()
-        {
-            // No replica could be sealed. Keep them: they hold the only copies and may still be readable.
-            return self.fail(failed.into());
-        }
+    async fn seal(self: &Rc<Self>, segment: SegmentId, length: u32) {
         let old = self.segments.replicas(segment);
+        let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
+        let failures = match self.segments.seal(segment, length, deadline).await {
+            Ok(failures) => failures,
+            Err(fenced) => return self.fail(fenced.into()),
+        };
         for failed in failures {
-            self.segments.drop_replicas(segment, ReplicaSet::single(failed.replica_index));
             let fails = |replica: &Replica<C::Chunk>| {
                 replica.replica_index == failed.replica_index && replica.chunk.is_failing()
             };
@@ -196,7 +140,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             drop(state);
             self.wake();
         }
-        self.sink.segment_sealed(segment, seal.length);
+        self.sink.segment_sealed(segment, length);
         let seal_waiters = {
             let mut state = self.state.borrow_mut();
             state.unsealed -= 1;

@@ -67,7 +67,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 || (self.config.planted.continue_below_minimum() && !open.replicas.is_empty());
             // Segment numbers must increase along the log.
             if prepared.is_none() && suffices && open.segment > current && open.failing().is_empty() {
-                self.segments.drop_replicas(open.segment, broken);
+                self.segments.unlist(open.segment, broken);
                 prepared = Some(open);
             } else {
                 self.discard(open.segment);
@@ -188,8 +188,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let mut state = self.state.borrow_mut();
         let ended = state.applied;
         if self.segments.suffices(state.healthy()) {
-            // Checkpoints wait for the seal, which must not wait for a broken replica again. The rebuild replaces it.
-            self.segments.drop_replicas(ended.segment, state.broken);
+            // Checkpoints wait for the seal, which must not wait for a broken replica again.
+            self.segments.set_aside(ended.segment, state.broken);
         }
         for replica_index in std::mem::take(&mut state.broken).iter() {
             state.latency[usize::from(replica_index)] = Default::default();

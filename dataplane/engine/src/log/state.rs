@@ -165,8 +165,6 @@ pub(super) struct State<K> {
     /// The number of unsealed segments before that of `applied`, and the tasks waiting for it to reach 0.
     pub unsealed: usize,
     pub seal_waiters: WaitList,
-    /// How often a seal has waited `replica_wait_max` for an unreachable replica. Each time, the waiters give up.
-    pub seal_timeouts: u64,
     /// The segments from the stores' reserve that a recovery would still replay, or that the log has yet to enter.
     pub from_reserve: Vec<SegmentId>,
     /// True if the driver should exit once it is idle.

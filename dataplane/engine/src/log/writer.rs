@@ -176,7 +176,6 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             last_error: None,
             unsealed: 0,
             seal_waiters: WaitList::default(),
-            seal_timeouts: 0,
             from_reserve: Vec::new(),
             closed: false,
             latency: Default::default(),
@@ -293,17 +292,14 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// that moment. Recovery can start there, so a checkpoint takes its barrier before the next await.
     ///
     /// # Errors
-    /// The log's latched error, or [`LogError::TooFewReplicas`] if all replicas of a segment stay unreachable.
+    /// The log's latched error.
     pub fn sealed_position(&self) -> impl Future<Output = Result<Position, LogError>> + use<E, C, S> {
         let shared = Rc::clone(&self.handle.0);
-        let mut timeouts_before = None;
         poll_fn(move |cx| {
             let state = shared.state.borrow();
-            let has_timed_out = *timeouts_before.get_or_insert(state.seal_timeouts) != state.seal_timeouts;
             match &state.failed {
                 Some(failed) => Poll::Ready(Err(failed.clone())),
                 None if state.unsealed == 0 => Poll::Ready(Ok(state.applied)),
-                None if has_timed_out => Poll::Ready(Err(LogError::TooFewReplicas)),
                 None => {
                     state.seal_waiters.register(cx.waker());
                     Poll::Pending

@@ -12,7 +12,7 @@ use crate::chunks::{
     Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Seal, StoreError,
     StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, ChunkState};
 use crate::span::SpanStore;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
@@ -208,16 +208,6 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         make!(self, store => store.create_reserved(id, epoch, secret))
     }
 
-    fn create_colocated(
-        &self,
-        id: ChunkId,
-        old: ChunkId,
-        epoch: Epoch,
-        secret: SegmentSecret,
-    ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create_colocated(id, old, epoch, secret))
-    }
-
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
         match self {
             Self::Local(store) => store.open(id).map(AnyChunk::Local),
@@ -238,6 +228,14 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
 
     fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
         query!(self, store => store.list_after(lane, after, count))
+    }
+
+    fn chunks_of(&self, lane: LaneId, segment: SegmentId) -> Vec<ChunkStat> {
+        query!(self, store => store.chunks_of(lane, segment))
+    }
+
+    fn may_hide_chunks(&self, key: LaneKey) -> bool {
+        query!(self, store => store.may_hide_chunks(key))
     }
 
     fn chunk_count(&self, lane: LaneId) -> usize {

@@ -50,6 +50,8 @@ pub(super) struct Store {
     doubts: Cell<u64>,
     /// The fence and the inventory with which all chunks were last listed.
     listed_under: Cell<Option<(Epoch, Inventory)>>,
+    /// The inventory of the last page. A device can be invisible to this lane alone.
+    inventory: Cell<Inventory>,
     /// The granted space reservation, which another node forgets when it restarts.
     reserved_segments: Cell<u32>,
     gc: SharedGc,
@@ -125,6 +127,7 @@ impl RemoteStore {
             listing: Cell::new(Listing::Unused),
             doubts: Cell::new(0),
             listed_under: Cell::new(None),
+            inventory: Cell::default(),
             reserved_segments: Cell::new(0),
             gc: SharedGc::default(),
         });
@@ -141,10 +144,6 @@ impl RemoteStore {
     ) -> Call<Result<RemoteChunk, StoreError>> {
         let request = PoolRequest::Create { id, epoch, secret, from_reserve, indexes: self.0.indexes };
         self.0.request(request, move |store, response| {
-            if response.as_ref().is_ok_and(|(reply, _)| reply.error.is_none()) {
-                // The cache may retain a chunk of this ID that is on a missing device.
-                store.remove(id);
-            }
             store.apply_change(id, response)?;
             store.open(id).ok_or(GONE)
         })
@@ -315,7 +314,7 @@ impl Store {
         let is_unlisted = |id: &ChunkId| listed.binary_search_by_key(id, |state| state.stat.id).is_err();
         let unlisted: Vec<_> =
             self.chunks.borrow().range(range).map(|(id, _)| *id).filter(is_unlisted).collect();
-        let mut has_changed = !unlisted.is_empty();
+        let mut has_changed = self.inventory.replace(inventory) != inventory || !unlisted.is_empty();
         unlisted.into_iter().for_each(|id| self.note_absent(id, inventory));
         listed.iter().for_each(|state| has_changed |= self.note_present(*state));
         self.note_change(has_changed);
@@ -519,6 +518,13 @@ impl Chunks for RemoteStore {
         let entries =
             chunks.range(slices::after(after)).take_while(|_| lane == self.0.lane).map(|(_, it)| it);
         entries.filter(|it| !it.is_deleted.get()).map(|it| it.state.get().stat).take(count).collect()
+    }
+
+    fn may_hide_chunks(&self, _: LaneKey) -> bool {
+        self.0.status().is_none_or(|status| {
+            self.0.listing.get() != Listing::AsOf { generation: status.generation }
+                || [status.inventory, self.0.inventory.get()].contains(&Inventory::Partial)
+        })
     }
 
     fn chunk_count(&self, lane: LaneId) -> usize {

@@ -120,7 +120,7 @@ impl<C: Chunks> Segments<C> {
     /// replicas and have not been rebuilt since. No checkpoint may be written while there is one.
     pub(crate) fn below_minimum(&self) -> Vec<SegmentId> {
         let mut marked = self.inner.below_minimum.borrow_mut();
-        marked.retain(|id| self.contains(*id) && !self.suffices(self.replica_set(*id)));
+        marked.retain(|id| self.contains(*id) && !self.suffices(self.chunk_list(*id).replica_set()));
         marked.iter().copied().collect()
     }
 

@@ -21,7 +21,7 @@ use ashlar_erasure::{Code, SHARDS_MAX};
 use smallvec::SmallVec;
 
 use super::{Inner, Segments};
-use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer};
+use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::ids::{REPLICAS_MAX, SegmentId};
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 
@@ -113,9 +113,9 @@ impl<C: Chunks> Inner<C> {
 }
 
 impl<C: Chunks> Segments<C> {
-    /// Returns the number of replicas of `segment`, or the number of its sources if it has only a stripe.
+    /// Returns the number of replicas and fallbacks of `segment`, or the number of its sources if it has only a stripe.
     pub(crate) fn source_count(&self, segment: SegmentId) -> usize {
-        match self.replica_set(segment).len() {
+        match self.chunks_found(segment) {
             0 => self.inner.stripes.of(segment).map_or(0, |(stripe, _)| source_count(stripe.record().code)),
             replicas => replicas,
         }
@@ -126,7 +126,7 @@ impl<C: Chunks> Segments<C> {
         let responds =
             |chunk: &C::Chunk| !chunk.is_failing() && !self.inner.watchdog.is_unresponsive(chunk.device());
         let mut mask = 0u32;
-        for replica in self.replicas(segment) {
+        for replica in self.sources(segment) {
             let is_reachable = responds(&replica.chunk) && !self.absent().contains(replica.replica_index);
             mask |= u32::from(is_reachable) << replica.replica_index;
         }
@@ -281,52 +281,18 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the error of a read that has found fewer than k shards. A shard that may return is not lost.
     fn too_few_shards(&self, stripe: &Stripe<C::Chunk>, error: Option<StoreError>) -> StoreError {
-        match self.has_unreachable_shard(stripe) {
+        match self.inner.stripes.may_regain_shard(stripe) {
             true => DiskError::Gone.into(),
             false => error.unwrap_or(StoreError::NotFound),
         }
     }
 
-    /// Returns true if a shard of `stripe` may be on a node or device that can return.
-    pub(crate) fn has_unreachable_shard(&self, stripe: &Stripe<C::Chunk>) -> bool {
-        let is_unreachable = |shard: &Shard<C::Chunk>| !shard.chunk.is_local() && shard.chunk.is_failing();
-        let is_unlisted = self.inner.stripes.inventory() == Inventory::Partial
-            && stripe.count(|_| true) < stripe.record().code.shards();
-        is_unlisted || stripe.count(is_unreachable) > 0
-    }
-
-    /// Returns true if a store may have a replica of `segment` that is not in use yet.
-    fn may_regain_replica(&self, segment: SegmentId, replica_index: u8) -> bool {
-        let store = self.store(replica_index);
-        // A node that is down becomes a draining holder, which is invisible until it returns.
-        if store.has_unlisted_holders() {
-            return true;
-        }
-        let Some(kind) = self.kind(segment) else { return false };
-        let Some(chunk) = store.open(self.find(segment, kind, replica_index)) else { return false };
-        if chunk.is_failing() {
-            return !chunk.is_local();
-        }
-        // The lane adopts a valid replica only some time after its holder has become visible.
-        let seal_on = |at: u8| self.store(at).stat(self.find(segment, kind, at)).and_then(|stat| stat.sealed);
-        seal_on(replica_index).is_some_and(|seal| {
-            self.replica_set(segment).iter().filter_map(seal_on).map(|valid| valid.length).min()
-                <= Some(seal.length)
-        })
-    }
-
-    /// Returns true if a replica or a shard of `segment` may be on another node that does not respond.
+    /// Returns true if a failed read of `segment` is an outage: a chunk that the read could not use may be intact. Also
+    /// locates the chunks of devices that have returned, for the next attempt.
     pub(crate) fn has_unreachable_source(&self, segment: SegmentId) -> bool {
-        let replicas = self.replicas(segment);
-        match self.inner.stripes.of(segment).filter(|_| replicas.is_empty()) {
-            Some((stripe, _)) => self.has_unreachable_shard(&stripe),
-            None => {
-                let unused = self.all().without(self.replica_set(segment));
-                !self.absent().is_empty()
-                    || unused.iter().any(|at| self.may_regain_replica(segment, at))
-                    || replicas.iter().any(|it| !it.chunk.is_local() && it.chunk.is_failing())
-            }
-        }
+        let may_regain = self.may_regain_source(segment);
+        self.locate_again(segment, self.all());
+        may_regain
     }
 }
 

@@ -1,11 +1,11 @@
 //! The deletion of segments and of unreferenced chunks.
 
-use std::future::{Future, ready};
+use std::future::ready;
 
 use ashlar_env::join::join_until;
 
 use super::{ReplicaError, Segments, Timer};
-use crate::chunks::{ChunkStat, Chunks, StoreError, timeout_error};
+use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::ids::{ChunkId, Epoch, ReplicaSet, SegmentId};
 use crate::stripe::is_outage;
 
@@ -69,11 +69,22 @@ impl<C: Chunks> Segments<C> {
     ) -> Result<(), ReplicaError> {
         let mut has_timed_out = false;
         for segment in segments {
-            let deadline: Timer = match has_timed_out {
-                true => Box::pin(ready(())),
-                false => self.delete_timer(),
-            };
-            has_timed_out |= !self.delete_until(deadline, segment, epoch).await?;
+            if self.inner.set(segment, None).is_some() {
+                self.delete_where(segment, epoch, &|_, _| true, &mut has_timed_out).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the chunks that the lists of `segments` have lost, once those lists are committed.
+    ///
+    /// # Errors
+    /// As [`Self::delete_all`].
+    pub(crate) async fn delete_unlisted(&self, segments: &[SegmentId]) -> Result<(), ReplicaError> {
+        let mut has_timed_out = false;
+        for segment in segments {
+            let is_garbage = |replica_index, stat: &ChunkStat| self.is_garbage(replica_index, stat);
+            self.delete_where(*segment, self.epoch(), &is_garbage, &mut has_timed_out).await?;
         }
         Ok(())
     }
@@ -83,48 +94,38 @@ impl<C: Chunks> Segments<C> {
         self.lag_timer(1).unwrap_or_else(|| self.timer())
     }
 
-    /// Deletes a segment. Once `deadline` has completed and one store has responded, the remaining deletes
-    /// continue in the background. Returns true if all stores responded.
-    async fn delete_until(
+    /// Deletes the chunks of `segment` that satisfy `condition`. If a store does not respond in time, its deletions
+    /// continue in the background, and `has_timed_out` is set. From then on, only the first response is awaited.
+    async fn delete_where(
         &self,
-        deadline: impl Future<Output = ()>,
         segment: SegmentId,
         epoch: Epoch,
-    ) -> Result<bool, ReplicaError> {
-        let Some(entry) = self.inner.set(segment, None) else { return Ok(true) };
-        // In a replicated lane, any store may still hold an excluded replica.
-        let replica_set: Vec<u8> = match self.is_replicated() {
-            true => self.all().iter().collect(),
-            false => entry.replicas.iter().map(|replica| replica.replica_index).collect(),
-        };
-        let chunk_ids: Vec<(u8, ChunkId)> = replica_set
-            .into_iter()
-            // The chunks on an absent store are deleted when it returns.
-            .filter(|replica_index| !self.absent().contains(*replica_index))
-            .flat_map(|replica_index| {
-                let (first, alternate) = (
-                    self.chunk_id(segment, entry.kind, replica_index),
-                    self.alternate_id(segment, entry.kind, replica_index),
-                );
-                [(replica_index, first), (replica_index, alternate)]
-            })
-            .filter(|(replica_index, id)| {
-                !self.is_replicated() || self.store(*replica_index).stat(*id).is_some()
-            })
-            .collect();
+        condition: &dyn Fn(u8, &ChunkStat) -> bool,
+        has_timed_out: &mut bool,
+    ) -> Result<(), ReplicaError> {
+        let mut chunk_ids = Vec::new();
+        // The chunks on an absent store are deleted when it returns.
+        for replica_index in self.all().without(self.absent()).iter() {
+            let chunks = self.store(replica_index).chunks_of(self.lane(), segment).into_iter();
+            chunk_ids.extend(
+                chunks.filter(|stat| condition(replica_index, stat)).map(|stat| (replica_index, stat.id)),
+            );
+        }
         self.assert_fenced(epoch, chunk_ids.iter().map(|(replica_index, _)| *replica_index).collect());
+        let deadline: Timer = if *has_timed_out { Box::pin(ready(())) } else { self.delete_timer() };
         let deletes =
             chunk_ids.iter().map(|(replica_index, id)| self.store(*replica_index).delete(*id, epoch));
         let deletes = join_until(deadline, deletes).await;
-        let mut result = Ok(deletes.iter().all(Option::is_some));
-        for ((replica_index, _), deletes) in chunk_ids.iter().zip(deletes) {
-            match deletes.unwrap_or_else(|| Err(timeout_error())) {
-                Ok(()) | Err(StoreError::NotFound) => {}
-                // The leftover chunk is found when the device returns.
-                Err(error) if error.is_device_error() => {}
-                Err(error) => result = result.and(Err(ReplicaError { replica_index: *replica_index, error })),
+        *has_timed_out |= deletes.iter().any(Option::is_none);
+        for ((replica_index, _), deleted) in chunk_ids.into_iter().zip(deletes) {
+            match deleted {
+                // The sweep finds a chunk that its device has not deleted.
+                Some(Err(error)) if error != StoreError::NotFound && !error.is_device_error() => {
+                    return Err(ReplicaError { replica_index, error });
+                }
+                _ => {}
             }
         }
-        result
+        Ok(())
     }
 }

@@ -272,7 +272,7 @@ impl<C: Chunks> Inner<C> {
         let mut chunks = registry
             .get(&segment)
             .into_iter()
-            .flat_map(|entry| &entry.replicas)
+            .flat_map(super::SegmentEntry::sources)
             .map(|replica| &replica.chunk);
         chunks.any(|chunk| {
             chunk.device().is_some_and(|other| other != device && !self.watchdog.is_unresponsive(Some(other)))

@@ -4,10 +4,9 @@
 //! every segment in use. [`SegmentWriter`] appends raw bytes to its own segment; the log ([`crate::log`])
 //! appends records.
 //!
-//! A store's index in the list is the replica index of its chunks. Chunks are append-only, so
-//! nothing is repaired in place. A rebuilt replica is written under an alternate ID
-//! ([`Segments::alternate_id`]) and replaces the original once it is sealed, so redundancy never decreases.
-//! Log recovery rebuilds replicas this way, as does the lane's repair of missing or corrupt replicas.
+//! A store's position among the lane's stores is the replica index of its chunks. Each segment has a list of its chunks
+//! (`lists.rs`). Chunks are append-only, so nothing is repaired in place: a sealed copy takes the place of a chunk in
+//! that list.
 //!
 //! An *encoded* segment is stored in a [stripe](crate::stripe). Once its replicas are deleted it is no longer
 //! registered here, and only the read methods know it.
@@ -18,6 +17,7 @@ mod degraded;
 mod delete;
 mod failover;
 mod fencing;
+mod lists;
 mod redundancy;
 mod seal;
 mod sites;
@@ -38,16 +38,20 @@ use degraded::DecodeBuffers;
 use failover::ReadWatchdog;
 use smallvec::SmallVec;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError, heap_buffer, timeout_error};
-use crate::chunks::{revision_of, select_chunks_from};
+use crate::chunks::{
+    Chunk, ChunkStat, Chunks, StoreError, heap_buffer, revision_of, select_chunks_from, timeout_error,
+};
 use crate::encryption::LaneCipher;
+use crate::format::chunk_list::ChunkList;
 use crate::ids::{
-    ChunkId, LaneId, REPLICAS_MAX, ReplicaSet, SecretGenerator, SegmentId, SegmentKind, SegmentSecret,
+    ChunkId, CreationNumber, LaneId, REPLICAS_MAX, ReplicaSet, SecretGenerator, SegmentId, SegmentKind,
+    SegmentSecret,
 };
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
 use crate::stripe::{ShardStore, Stripes};
 pub(crate) use fencing::{FenceBug, probe};
 pub use fencing::{FenceMode, Fencing, Listings};
+pub(crate) use lists::Availability;
 pub use sites::Sites;
 pub use writer::SegmentWriter;
 
@@ -72,10 +76,6 @@ pub struct Replica<K> {
 
 /// The replicas of a segment, ordered by replica index.
 pub type Replicas<K> = SmallVec<[Replica<K>; 2]>;
-
-fn secret_of<K: Chunk>(replicas: &Replicas<K>) -> Option<SegmentSecret> {
-    replicas.first().map(|replica| replica.chunk.secret())
-}
 
 /// A lane's segments. Clones share state.
 pub struct Segments<C: Chunks> {
@@ -102,10 +102,11 @@ struct Inner<C: Chunks> {
     fencing: Fencing,
     secrets: Cell<SecretGenerator>,
     next: Cell<u64>,
+
     /// The segments that are being created, and so are not registered yet.
     creating: RefCell<Vec<SegmentId>>,
-    registry: RefCell<BTreeMap<SegmentId, SegmentHandles<C::Chunk>>>,
-    /// The number of registered segments that have a replica.
+    registry: RefCell<BTreeMap<SegmentId, SegmentEntry<C::Chunk>>>,
+    /// The number of registered segments that have a replica or a fallback.
     count: Cell<usize>,
     changed_ranges: ChangedRanges,
     slice_items: Cell<usize>,
@@ -125,18 +126,17 @@ impl<C: Chunks> Inner<C> {
         registry.get(&segment).and_then(|entry| entry.nth(nth, self)).cloned()
     }
 
-    /// Replaces the handles of `segment`, and returns the previous ones.
+    /// Replaces the entry of `segment`, and returns the previous one.
     fn set(
         &self,
         segment: SegmentId,
-        handles: Option<SegmentHandles<C::Chunk>>,
-    ) -> Option<SegmentHandles<C::Chunk>> {
-        let weight = |it: &Option<SegmentHandles<_>>| {
-            usize::from(it.as_ref().is_some_and(|it| !it.replicas.is_empty()))
-        };
-        let (added, mut registry) = (weight(&handles), self.registry.borrow_mut());
-        let previous = match handles {
-            Some(handles) => registry.insert(segment, handles),
+        entry: Option<SegmentEntry<C::Chunk>>,
+    ) -> Option<SegmentEntry<C::Chunk>> {
+        let weight =
+            |it: &Option<SegmentEntry<_>>| usize::from(it.as_ref().is_some_and(|it| it.source_count() > 0));
+        let (added, mut registry) = (weight(&entry), self.registry.borrow_mut());
+        let previous = match entry {
+            Some(entry) => registry.insert(segment, entry),
             None => registry.remove(&segment),
         };
         self.count.update(|count| count + added - weight(&previous));
@@ -144,13 +144,12 @@ impl<C: Chunks> Inner<C> {
         previous
     }
 
-    /// Changes the replicas of `segment`, if it is registered.
-    fn update(&self, segment: SegmentId, change: impl FnOnce(&mut Replicas<C::Chunk>)) {
-        if let Some(SegmentHandles { replicas, secret, .. }) = self.registry.borrow_mut().get_mut(&segment) {
-            let had_any = !replicas.is_empty();
-            change(replicas);
-            *secret = secret_of(replicas).or(*secret);
-            self.count.update(|count| count + usize::from(!replicas.is_empty()) - usize::from(had_any));
+    /// Changes the entry of `segment`, if it is registered.
+    fn update(&self, segment: SegmentId, change: impl FnOnce(&mut SegmentEntry<C::Chunk>)) {
+        if let Some(entry) = self.registry.borrow_mut().get_mut(&segment) {
+            let had_any = entry.source_count() > 0;
+            change(entry);
+            self.count.update(|count| count + usize::from(entry.source_count() > 0) - usize::from(had_any));
             self.changed_ranges.mark(segment);
         }
     }
@@ -173,19 +172,81 @@ impl Drop for Creation<'_> {
     }
 }
 
-struct SegmentHandles<K> {
-    kind: SegmentKind,
-    /// The secret in the slot headers. `None` until a replica has been seen; it is kept when the last replica is dropped.
-    secret: Option<SegmentSecret>,
-    replicas: Replicas<K>,
+/// A chunk that reads may use although it is no replica: see [`lists`].
+struct Fallback<K> {
+    replica: Replica<K>,
+    creation: CreationNumber,
 }
 
-impl<K: Chunk> SegmentHandles<K> {
-    /// Returns the `nth` replica in read order. Replicas on healthy, responsive devices come first,
-    /// and among them the local ones.
+/// What is recorded about a segment, and the handles of those chunks that have been found.
+struct SegmentEntry<K> {
+    kind: SegmentKind,
+    /// The length in bytes. `None` while the segment is being written, and for a checkpoint segment.
+    length: Option<u32>,
+    list: ChunkList,
+    /// The number of copies that this owner has begun.
+    copies: Cell<u32>,
+    /// The secret in the slot headers. `None` until a chunk has been seen; it is kept when the last handle is dropped.
+    secret: Option<SegmentSecret>,
+    /// Each store has a replica, a fallback or neither.
+    replicas: Replicas<K>,
+    fallbacks: Vec<Fallback<K>>,
+}
+
+impl<K: Chunk> SegmentEntry<K> {
+    fn new(kind: SegmentKind, length: Option<u32>, list: ChunkList) -> Self {
+        Self {
+            kind,
+            length,
+            list,
+            copies: Cell::new(0),
+            secret: None,
+            replicas: Replicas::new(),
+            fallbacks: Vec::new(),
+        }
+    }
+
+    /// Replaces the handle on the store `replica_index` by a `replica` or a `fallback`.
+    fn set(&mut self, replica_index: u8, replica: Option<K>, fallback: Option<(CreationNumber, K)>) {
+        assert!(replica.is_none() || fallback.is_none(), "a store has one source of a segment");
+        assert!(replica.is_none() || self.list.get(replica_index).is_some(), "a replica is not listed");
+        self.replicas.retain(|other| other.replica_index != replica_index);
+        self.fallbacks.retain(|other| other.replica.replica_index != replica_index);
+        self.replicas.extend(replica.map(|chunk| Replica { replica_index, chunk }));
+        self.replicas.sort_by_key(|replica| replica.replica_index);
+        self.fallbacks.extend(
+            fallback
+                .map(|(creation, chunk)| Fallback { replica: Replica { replica_index, chunk }, creation }),
+        );
+        let secret = self.sources().next().map(|source| source.chunk.secret());
+        self.secret = secret.or(self.secret);
+    }
+
+    fn is_listed(&self, fallback: &Fallback<K>) -> bool {
+        self.list.get(fallback.replica.replica_index) == Some(fallback.creation)
+    }
+
+    /// Returns the replicas, and then the fallbacks.
+    fn sources(&self) -> impl Iterator<Item = &Replica<K>> {
+        self.replicas.iter().chain(self.fallbacks.iter().map(|fallback| &fallback.replica))
+    }
+
+    fn source_count(&self) -> usize {
+        self.replicas.len() + self.fallbacks.len()
+    }
+
+    fn replica(&self, replica_index: u8) -> Option<&K> {
+        self.replicas.iter().find(|it| it.replica_index == replica_index).map(|it| &it.chunk)
+    }
+
+    fn source(&self, replica_index: u8) -> Option<&K> {
+        self.sources().find(|it| it.replica_index == replica_index).map(|it| &it.chunk)
+    }
+
+    /// Returns the `nth` source in read order. Those on healthy, responsive devices come first: the local replicas, the
+    /// other replicas, and then the fallbacks.
     fn nth<C: Chunks<Chunk = K>>(&self, nth: usize, lane: &Inner<C>) -> Option<&Replica<K>> {
-        let nth = nth % self.replicas.len().max(1);
-        if self.replicas.len() < 2 {
+        if self.fallbacks.is_empty() && self.replicas.len() < 2 {
             return self.replicas.first();
         }
         let is_healthy = |replica: &&Replica<K>| {
@@ -194,9 +255,10 @@ impl<K: Chunk> SegmentHandles<K> {
                 && !lane.suspended.get().contains(replica.replica_index)
         };
         let on = |is_local| self.replicas.iter().filter(move |replica| replica.chunk.is_local() == is_local);
-        let healthy = on(true).chain(on(false)).filter(is_healthy);
-        let others = self.replicas.iter().filter(|replica| !is_healthy(replica));
-        healthy.chain(others).nth(nth)
+        let fallbacks = self.fallbacks.iter().map(|fallback| &fallback.replica);
+        let healthy = on(true).chain(on(false)).chain(fallbacks).filter(is_healthy);
+        let others = self.sources().filter(|replica| !is_healthy(replica));
+        healthy.chain(others).nth(nth % self.source_count())
     }
 }
 
@@ -251,6 +313,7 @@ impl<C: Chunks> Segments<C> {
             fencing,
             secrets: Cell::new(secrets),
             next,
+
             creating: RefCell::default(),
             registry,
             count: Cell::new(0),
@@ -394,36 +457,10 @@ impl<C: Chunks> Segments<C> {
         Ok(segment)
     }
 
-    /// Returns the primary chunk ID of a replica.
+    /// Returns the ID of the original chunk of a replica.
     #[must_use]
     pub fn chunk_id(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
-        ChunkId { lane: self.inner.lane, segment, kind, replica_index }
-    }
-
-    /// Returns the alternate chunk ID of a replica, used for rebuilding it. Once that chunk is sealed, it
-    /// supersedes the one with the primary ID.
-    #[must_use]
-    pub fn alternate_id(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
-        self.chunk_id(segment, kind, replica_index + REPLICAS_MAX as u8)
-    }
-
-    /// Returns the chunk ID under which store `replica_index` holds its replica, if it has one. If both IDs
-    /// are sealed the alternate wins, unless it is on a failed device or a draining holder: the primary ID
-    /// may then have been reused.
-    #[must_use]
-    pub fn find(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
-        let (first, alternate) =
-            (self.chunk_id(segment, kind, replica_index), self.alternate_id(segment, kind, replica_index));
-        let store = self.store(replica_index);
-        let is_complete = |id| store.stat(id).is_some_and(|stat| stat.sealed.is_some());
-        let fails = |id| store.open(id).is_none_or(|chunk| chunk.is_failing());
-        let is_rebuilt = is_complete(alternate) && !(fails(alternate) && is_complete(first) && !fails(first));
-        let has_moved = || {
-            let (Some(old), Some(new)) = (store.stat(alternate), store.stat(first)) else { return false };
-            let is_copy = new.sealed == old.sealed || (new.sealed.is_some() && new.epoch > old.epoch);
-            is_copy && store.is_draining(alternate) && !store.is_draining(first) && !fails(first)
-        };
-        if is_rebuilt && !has_moved() { alternate } else { first }
+        ChunkId::original(self.inner.lane, segment, kind, replica_index)
     }
 
     /// Returns the stores that have draining holders.
@@ -436,8 +473,9 @@ impl<C: Chunks> Segments<C> {
         if self.inner.draining.is_empty() {
             return ReplicaSet::EMPTY;
         }
-        let Some(kind) = self.kind(segment) else { return ReplicaSet::EMPTY };
-        let is_draining = |at: &u8| self.store(*at).is_draining(self.find(segment, kind, *at));
+
+        let is_draining =
+            |at: &u8| self.listed_id(segment, *at).is_some_and(|id| self.store(*at).is_draining(id));
         self.inner.draining.iter().filter(is_draining).collect()
     }
 
@@ -450,11 +488,12 @@ impl<C: Chunks> Segments<C> {
         &self.inner.stores[usize::from(replica_index)]
     }
 
-    /// Registers an existing segment.
-    pub fn insert(&self, segment: SegmentId, kind: SegmentKind, replicas: Replicas<C::Chunk>) {
-        self.skip_to(segment.0);
-        let secret = secret_of(&replicas).or_else(|| self.secret(segment));
-        self.inner.set(segment, Some(SegmentHandles { kind, secret, replicas }));
+    /// Registers a new segment, whose list is the original chunks `replicas`.
+    fn insert(&self, segment: SegmentId, kind: SegmentKind, replicas: Replicas<C::Chunk>) {
+        let stores: ReplicaSet = replicas.iter().map(|replica| replica.replica_index).collect();
+        let mut entry = SegmentEntry::new(kind, None, ChunkList::originals(stores.0.into()));
+        replicas.into_iter().for_each(|replica| entry.set(replica.replica_index, Some(replica.chunk), None));
+        self.inner.set(segment, Some(entry));
     }
 
     /// Returns the secret that verifies the structures of `segment`. Returns `None` if the segment has been freed, or if
@@ -462,19 +501,6 @@ impl<C: Chunks> Segments<C> {
     #[must_use]
     pub fn secret(&self, segment: SegmentId) -> Option<SegmentSecret> {
         self.inner.stripes.secret(segment).or_else(|| self.inner.registry.borrow().get(&segment)?.secret)
-    }
-
-    /// Opens the existing replicas of a segment on `replica_set` and registers them. Returns their number.
-    pub fn open(&self, segment: SegmentId, kind: SegmentKind, replica_set: ReplicaSet) -> usize {
-        let mut replicas = Replicas::new();
-        for replica_index in replica_set.and(self.visible()).iter() {
-            if let Some(chunk) = self.store(replica_index).open(self.find(segment, kind, replica_index)) {
-                replicas.push(Replica { replica_index, chunk });
-            }
-        }
-        let count = replicas.len();
-        self.insert(segment, kind, replicas);
-        count
     }
 
     /// Returns the number of items that a walk visits in one step.
@@ -512,7 +538,9 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns a number that changes whenever the state of any number of replicas or shards may have.
     pub(crate) fn revision(&self) -> u64 {
-        let stores = self.stores().iter().map(|store| store.revision(self.lane().key));
+        let key = self.lane().key;
+        let stores =
+            self.stores().iter().flat_map(|store| [store.revision(key), store.may_hide_chunks(key).into()]);
         let sets = [self.absent(), self.placeable(ReplicaSet::EMPTY)].map(|set| u64::from(set.0));
         revision_of(stores.chain(sets).chain([self.inner.stripes.revision()]))
     }
@@ -527,12 +555,12 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Returns the number of segments that have a replica.
+    /// Returns the number of segments that have a replica or a fallback.
     pub(crate) fn count(&self) -> usize {
         self.inner.count.get()
     }
 
-    /// Returns the number of the lane's replicas on the visible stores, including stale ones.
+    /// Returns the number of the lane's chunks on the visible stores, including unlisted ones.
     pub(crate) fn chunk_count(&self) -> usize {
         self.visible().iter().map(|replica_index| self.store(replica_index).chunk_count(self.lane())).sum()
     }
@@ -554,29 +582,6 @@ impl<C: Chunks> Segments<C> {
         Creation(&self.inner.creating, segment)
     }
 
-    /// Returns true if chunk `id` of store `replica_index` belongs to no registered segment, or if the replica in use
-    /// is another sealed chunk on a working device of the same store. An interrupted rebuild leaves such a chunk.
-    pub(crate) fn is_garbage(&self, replica_index: u8, id: ChunkId) -> bool {
-        let seal_of = |id| self.store(replica_index).stat(id).and_then(|stat| stat.sealed);
-        // A draining holder keeps its chunks for the reads in flight.
-        let is_second_copy = || {
-            let names = [Self::chunk_id, Self::alternate_id]
-                .map(|name| name(self, id.segment, id.kind, replica_index));
-            let other = names[usize::from(names[0] == id)];
-            !self.inner.draining.contains(replica_index)
-                && !self.is_replica(replica_index, id)
-                && self.is_replica(replica_index, other)
-                && seal_of(other) == seal_of(id)
-        };
-        let is_working = |it: &Replica<C::Chunk>| it.replica_index == replica_index && !it.chunk.is_failing();
-        let is_superseded = || {
-            (seal_of(id).is_none() || is_second_copy())
-                && seal_of(self.find(id.segment, id.kind, replica_index)).is_some()
-                && self.replicas(id.segment).iter().any(is_working)
-        };
-        !self.inner.creating.borrow().contains(&id.segment) && (!self.contains(id.segment) || is_superseded())
-    }
-
     /// Returns the stores that have a replica of the segment.
     #[must_use]
     pub fn replica_set(&self, segment: SegmentId) -> ReplicaSet {
@@ -592,16 +597,28 @@ impl<C: Chunks> Segments<C> {
         self.inner.registry.borrow().get(&segment).map(|entry| entry.replicas.clone()).unwrap_or_default()
     }
 
+    /// Returns the replicas of the segment, and then its fallbacks.
+    pub(crate) fn sources(&self, segment: SegmentId) -> Replicas<C::Chunk> {
+        self.inner
+            .registry
+            .borrow()
+            .get(&segment)
+            .into_iter()
+            .flat_map(SegmentEntry::sources)
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the number of the replicas and fallbacks of the segment.
+    pub(crate) fn chunks_found(&self, segment: SegmentId) -> usize {
+        self.inner.registry.borrow().get(&segment).map_or(0, SegmentEntry::source_count)
+    }
+
     /// Returns the replicas of the segment like [`Self::replicas`], but those on this node first.
     pub(crate) fn nearest_replicas(&self, segment: SegmentId) -> Replicas<C::Chunk> {
         let mut replicas = self.replicas(segment);
         replicas.sort_by_key(|replica| !replica.chunk.is_local());
         replicas
-    }
-
-    /// Unregisters the segment's replicas on the stores in `without`.
-    pub fn drop_replicas(&self, segment: SegmentId, without: ReplicaSet) {
-        self.inner.update(segment, |replicas| replicas.retain(|it| !without.contains(it.replica_index)));
     }
 
     /// Returns the lane's chunks on the visible stores that satisfy `condition`, each with its store's replica
@@ -639,7 +656,7 @@ impl<C: Chunks> Segments<C> {
     pub async fn read(&self, segment: SegmentId, offset: u32, buf: BufMut) -> Result<BufMut, StoreError> {
         let len = buf.len();
         let mut read = self.read_from(segment, 0, offset, buf).await;
-        for nth in 1..self.replica_set(segment).len() {
+        for nth in 1..self.chunks_found(segment) {
             if read.is_ok() {
                 break;
             }
@@ -712,10 +729,10 @@ impl<C: Chunks> Segments<C> {
         self.inner.nth(segment, nth).map(|replica| replica.replica_index)
     }
 
-    /// Returns the replica indexes of a segment, in read order.
+    /// Returns the stores with a replica or a fallback of a segment, in read order.
     #[must_use]
     pub fn read_order(&self, segment: SegmentId) -> SmallVec<[u8; REPLICAS_MAX]> {
-        (0..self.replica_set(segment).len()).filter_map(|nth| self.replica_index_of(segment, nth)).collect()
+        (0..self.chunks_found(segment)).filter_map(|nth| self.replica_index_of(segment, nth)).collect()
     }
 
     /// Fills `buf` from byte `offset` of the segment's replica on store `replica_index`.
@@ -737,26 +754,8 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Returns the segment's chunk on store `replica_index`, if there is one.
+    /// Returns the segment's replica or fallback on store `replica_index`, if there is one.
     pub(crate) fn chunk_on(&self, segment: SegmentId, replica_index: u8) -> Option<C::Chunk> {
-        let replica =
-            self.replicas(segment).into_iter().find(|replica| replica.replica_index == replica_index);
-        replica.map(|replica| replica.chunk)
-    }
-
-    /// Registers `replica`, replacing any previous replica with the same index.
-    pub fn replace(&self, segment: SegmentId, replica: Replica<C::Chunk>) {
-        self.inner.update(segment, |replicas| {
-            replicas.retain(|other| other.replica_index != replica.replica_index);
-            replicas.push(replica);
-            replicas.sort_by_key(|replica| replica.replica_index);
-        });
-    }
-
-    /// Returns true if chunk `id` is the registered replica `replica_index` of its segment.
-    #[must_use]
-    pub fn is_replica(&self, replica_index: u8, id: ChunkId) -> bool {
-        self.replica_set(id.segment).contains(replica_index)
-            && self.find(id.segment, id.kind, replica_index) == id
+        self.inner.registry.borrow().get(&segment)?.source(replica_index).cloned()
     }
 }

@@ -6,8 +6,8 @@ use ashlar_env::buf::BufPool;
 use ashlar_env::spawn::yield_now;
 
 use super::Segments;
-use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
-use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
+use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::ids::{Epoch, ReplicaSet, SegmentId};
 use crate::protocol::PAGE_CHUNKS_MAX;
 
 /// Size of each append to a replacement chunk, in bytes.
@@ -47,7 +47,7 @@ impl<C: Chunks> Segments<C> {
     pub(crate) fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
         let healthy = self.healthy_replicas(segment);
         let placed = healthy.without(self.draining_replicas(segment));
-        if placed.with(self.absent()) == self.all() || self.replica_set(segment).is_empty() {
+        if placed.with(self.absent()) == self.all() || !self.has_complete_chunk(segment) {
             return ReplicaSet::EMPTY;
         }
         self.placeable(healthy).without(placed)
@@ -56,43 +56,6 @@ impl<C: Chunks> Segments<C> {
     /// Returns false if the lane has only 1 replica, and that one stays where it is.
     pub(crate) fn may_need_rebuild(&self) -> bool {
         self.is_replicated() || !self.with_draining_holders().is_empty()
-    }
-
-    /// Returns the length in bytes at which a replica was sealed, or `None` if it is not sealed.
-    pub(crate) fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<u32> {
-        let stat = self.store(replica_index).stat(self.find(segment, kind, replica_index));
-        stat?.sealed.map(|seal| seal.length)
-    }
-
-    /// Returns a store's chunk of `segment` if it is reachable, is not in use, and has the epoch of a healthy replica.
-    pub(crate) fn stale_chunk(
-        &self,
-        segment: SegmentId,
-        kind: SegmentKind,
-        replica_index: u8,
-    ) -> Option<C::Chunk> {
-        let epoch_on = |at: u8| self.store(at).stat(self.find(segment, kind, at)).map(|it| it.epoch);
-        if self.absent().with(self.replica_set(segment)).contains(replica_index)
-            || self.healthy_replicas(segment).iter().all(|valid| epoch_on(valid) != epoch_on(replica_index))
-        {
-            return None;
-        }
-        let chunk = self.store(replica_index).open(self.find(segment, kind, replica_index));
-        chunk.filter(|chunk| !chunk.is_failing())
-    }
-
-    /// Returns each [`Self::stale_chunk`] of `segment`. It has a prefix of the segment, and is the last source of a
-    /// read or a repair.
-    pub(crate) fn stale_chunks(&self, segment: SegmentId) -> Vec<C::Chunk> {
-        let chunk_on = |at| self.stale_chunk(segment, self.kind(segment)?, at);
-        self.all().iter().filter_map(chunk_on).collect()
-    }
-
-    /// Returns true if `segment` is encoded, and neither its data shard nor k others are available.
-    pub(crate) fn is_undecodable(&self, segment: SegmentId) -> bool {
-        self.stripes().of(segment).is_some_and(|(stripe, index)| {
-            !stripe.is_decodable() && stripe.shard(index).is_none_or(|shard| shard.chunk.is_failing())
-        })
     }
 
     /// Returns the interval between two sweeps of a store that is in use.
@@ -104,12 +67,6 @@ impl<C: Chunks> Segments<C> {
     /// Returns the time that a listing of all the lane's chunks may take in addition to that of a single request.
     pub(crate) fn listing_time(&self) -> Duration {
         LISTING_TIME_PER_PAGE * ((self.count() + self.stripes().count()) / PAGE_CHUNKS_MAX) as u32
-    }
-
-    /// Returns [`Inventory::Partial`] if a shard that no store lists may still exist.
-    pub(crate) fn shard_inventory(&self) -> Inventory {
-        let stripes = self.stripes();
-        if stripes.has_stores() { stripes.inventory() } else { Inventory::Partial }
     }
 
     /// Fills `chunk` with `bytes`: the plaintext of `segment`, or without one the contents of a shard.

@@ -1,50 +1,49 @@
-//! Sealing the replicas of a segment, even if their devices have failed.
+//! The end of a segment: its length is recorded, and its replicas are sealed.
 //!
-//! A failed device is readable, but cannot record a seal. If no replica can be sealed, one is therefore copied to
-//! its alternate ID on another device, and sealed there. The copy counts only from then on, so after a crash the
-//! next recovery finds the open chunk and starts over.
+//! A listed chunk has all bytes of its segment whether or not it is sealed. A replica that cannot record the seal, because
+//! its device has failed or its node does not answer, therefore stays listed. It is a fallback until it has been
+//! verified and sealed, or replaced.
 
 use std::future::Future;
 
-use ashlar_env::buf::MAX_BYTES;
-
-use super::{Replica, Segments};
-use crate::chunks::{Chunk, Chunks, Seal, StoreError, heap_buffer};
+use super::{ReplicaError, Segments};
+use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{ReplicaSet, SegmentId};
-use crate::stripe::is_outage;
 
 impl<C: Chunks> Segments<C> {
-    /// Seals the registered replicas of `segment` on `stores`, each of which must have all its contents, and returns
-    /// the result for each. A store times out as in [`Self::join_stores`].
+    /// Ends `segment` at `length` bytes, which each of its listed chunks must have received, and seals its replicas.
+    /// Returns the errors of the stores that have failed, or have timed out as in [`Self::join_stores`].
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if a newer writer has taken over.
     pub(crate) async fn seal(
         &self,
         segment: SegmentId,
-        stores: ReplicaSet,
-        seal: Seal,
+        length: u32,
         deadline: impl Future<Output = ()>,
-    ) -> Vec<(u8, Result<(), StoreError>)> {
+    ) -> Result<Vec<ReplicaError>, ReplicaError> {
+        // An earlier owner may have sealed a replica already, possibly after bytes that are no part of the segment.
+        let is_open = |at: &u8| self.sealed_on(segment, *at) < Some(length);
+        let open: ReplicaSet = self.replica_set(segment).iter().filter(is_open).collect();
+        if self.suffices(self.replica_set(segment).without(self.absent())) {
+            self.set_aside(segment, open.and(self.absent()));
+        }
         let mut replicas = self.replicas(segment);
-        replicas.retain(|replica| stores.contains(replica.replica_index));
-        self.assert_fenced(self.epoch(), replicas.iter().map(|replica| replica.replica_index).collect());
-        let seals = replicas.iter().map(|it| {
-            // A takeover that has not seen a sealed replica may have ended the segment earlier.
-            let sealed = self.kind(segment).and_then(|kind| self.sealed_on(segment, kind, it.replica_index));
-            (
-                it.replica_index,
-                it.chunk.seal(self.epoch(), Seal { length: seal.length.max(sealed.unwrap_or(0)) }),
-            )
-        });
-        let mut results = self.join_stores(deadline, seals).await;
-        for (at, replica) in replicas.iter().enumerate() {
-            let is_settled =
-                |(_, result): &(u8, _)| matches!(result, Ok(()) | Err(StoreError::Fenced { .. }));
-            let has_failed =
-                results[at].1.as_ref().is_err_and(|error| error.is_device_error() && !is_outage(error));
-            if has_failed && replica.chunk.is_failing() && !results.iter().any(is_settled) {
-                results[at].1 = self.seal_copy(segment, replica, seal).await;
+        replicas.retain(|replica| open.contains(replica.replica_index));
+        self.assert_fenced(self.epoch(), open);
+        let seals =
+            replicas.iter().map(|it| (it.replica_index, it.chunk.seal(self.epoch(), Seal { length })));
+        let mut failures = Vec::new();
+        for (replica_index, sealed) in self.join_stores(deadline, seals).await {
+            match sealed {
+                Ok(()) => {}
+                Err(error @ StoreError::Fenced { .. }) => return Err(ReplicaError { replica_index, error }),
+                Err(error) => failures.push(ReplicaError { replica_index, error }),
             }
         }
-        results
+        self.set_aside(segment, failures.iter().map(|failed| failed.replica_index).collect());
+        self.inner.update(segment, |entry| entry.length = Some(length));
+        Ok(failures)
     }
 
     /// Seals `chunk`, which is on the store `replica_index` and need not be registered. Fails if that store does not
@@ -57,34 +56,6 @@ impl<C: Chunks> Segments<C> {
     ) -> Result<(), StoreError> {
         self.assert_fenced(self.epoch(), ReplicaSet::single(replica_index));
         self.with_timeout(chunk.seal(self.epoch(), seal)).await
-    }
-
-    /// Replaces `replica` with a sealed copy. The old chunk is garbage from then on.
-    async fn seal_copy(
-        &self,
-        segment: SegmentId,
-        replica: &Replica<C::Chunk>,
-        seal: Seal,
-    ) -> Result<(), StoreError> {
-        let (replica_index, epoch) = (replica.replica_index, self.epoch());
-        let store = self.store(replica_index);
-        let id = self.alternate_id(segment, self.kind(segment).ok_or(StoreError::NotFound)?, replica_index);
-        let _creation = self.begin_creation(segment);
-        if store.stat(id).is_some() {
-            // Left by an earlier attempt. On a failed device it causes no conflict.
-            let _ = self.delete_chunk(replica_index, id).await;
-        }
-        // Use the reserve: a lane frees no space until it can write a checkpoint.
-        let chunk = self.with_timeout(store.create_reserved(id, epoch, replica.chunk.secret())).await?;
-        let length = seal.length.next_multiple_of(self.align_bytes());
-        for offset in (0..length).step_by(MAX_BYTES) {
-            let buf = heap_buffer(MAX_BYTES.min((length - offset) as usize)).await;
-            let piece = self.with_timeout(replica.chunk.read(offset, buf)).await?;
-            self.with_timeout(chunk.append(epoch, offset, &[piece.freeze()])).await?;
-        }
-        self.seal_chunk(replica_index, &chunk, seal).await?;
-        self.replace(segment, Replica { replica_index, chunk });
-        Ok(())
     }
 }
 

@@ -8,15 +8,14 @@ use ashlar_env::Buf;
 use smallvec::SmallVec;
 
 use super::{Replica, ReplicaError, Replicas, Segments};
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind, SegmentSecret};
 
 /// Writes one segment from creation to seal.
 ///
-/// A replica is dropped if its device fails, or times out while another responds. The segment continues on
-/// the other replicas without a coordinator commit. That is safe because every reference into such a segment
-/// carries a checksum, which detects missing data, and because a dropped replica is never sealed and so is
-/// invalid once the segment is.
+/// A replica is dropped if its device fails, or times out while another responds. It leaves the segment's list, and the
+/// segment continues on the other replicas without a commit. That is safe because the committed checkpoint has the
+/// segment with the length at which the dropped replica still had all of it.
 ///
 /// If fewer than [`Segments::min_replicas`] remain, the writer continues too, but no checkpoint is written
 /// until the segment has been rebuilt.
@@ -66,7 +65,7 @@ fn merge_results<C: Chunks>(
         let lost = StoreError::Disk(ashlar_env::DiskError::Medium("every replica has failed".into()));
         return Err(first.unwrap_or(ReplicaError { replica_index: 0, error: lost }));
     }
-    segments.drop_replicas(segment, failed);
+    segments.unlist(segment, failed);
     // A checkpoint segment is not rebuilt: its writer checks the replica count after each record.
     if kind != SegmentKind::Checkpoint && !segments.suffices(all.without(dropped.get())) {
         segments.mark_below_minimum(segment);
@@ -142,7 +141,7 @@ impl<C: Chunks> SegmentWriter<C> {
         let absent = self.replica_set().and(self.segments.absent());
         if self.segments.suffices(self.replica_set().without(absent)) {
             self.dropped.set(self.dropped.get().with(absent));
-            self.segments.drop_replicas(self.segment, absent);
+            self.segments.unlist(self.segment, absent);
         }
     }
 
@@ -190,24 +189,13 @@ impl<C: Chunks> SegmentWriter<C> {
         }
     }
 
-    /// Seals the segment at its current length. All appends must have completed.
+    /// Seals the segment at its current length, and returns its number and that length in bytes. All appends must have
+    /// completed.
     ///
     /// # Errors
-    /// The first store error.
+    /// [`StoreError::Fenced`] if a newer writer has taken over.
     pub async fn seal(self) -> Result<(SegmentId, u32), ReplicaError> {
-        let seal = Seal { length: self.end };
-        self.drop_absent();
-        let mut results =
-            self.segments.seal(self.segment, self.replica_set(), seal, self.segments.timer()).await;
-        for (_, result) in &mut results {
-            // A copy has failed. The caller must not retry as it would after a creation, since the writer is gone.
-            if let Err(error @ (StoreError::Full | StoreError::NoDevice)) = result {
-                *error = StoreError::Disk(ashlar_env::DiskError::Latched(format!(
-                    "a segment cannot be moved: {error}"
-                )));
-            }
-        }
-        merge_results(&self.segments, (self.segment, self.kind), &self.dropped, self.all(), results)?;
+        self.segments.seal(self.segment, self.end, self.segments.timer()).await?;
         Ok((self.segment, self.end))
     }
 }

@@ -119,5 +119,5 @@ impl Table {
 /// Returns the lowest possible chunk ID of lane `key`.
 pub(crate) fn first_of(key: LaneKey) -> ChunkId {
     let lane = LaneId { key, index: 0 };
-    ChunkId { lane, segment: SegmentId(0), kind: SegmentKind::Log, replica_index: 0 }
+    ChunkId::original(lane, SegmentId(0), SegmentKind::Log, 0)
 }

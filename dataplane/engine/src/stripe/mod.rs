@@ -20,11 +20,12 @@ use ashlar_env::join::join;
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::with_deadline;
 
-use crate::chunks::revision_of;
-use crate::chunks::{Chunk, ChunkStat, Chunks, Inventory, Numbers, StoreError, StoreInfo};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Numbers, StoreError, StoreInfo, revision_of};
+use crate::format::chunk_list::ChunkList;
 use crate::format::stripe::{StripeRecord, StripeSource};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentSecret};
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
+use crate::uncommitted::{ListChange, UncommittedLists};
 pub use ashlar_erasure::{Code, SHARDS_MAX};
 pub use status::ShardStatus;
 pub use stores::ShardStore;
@@ -47,6 +48,8 @@ pub(crate) struct Shard<K> {
     pub is_beyond_repair: bool,
     /// True if the drain of its device cannot copy it.
     pub is_undrainable: bool,
+    /// False if the stripe does not list it. It is then read in place of a chunk that cannot be reached, until a copy is listed.
+    is_listed: bool,
     /// False if a deposed owner may still be able to delete it. It is then read, but does not count as redundancy.
     is_fenced: bool,
 }
@@ -60,6 +63,7 @@ impl<K: Chunk> Shard<K> {
             is_corrupt: false,
             is_beyond_repair: false,
             is_undrainable: false,
+            is_listed: true,
             is_fenced: true,
         }
     }
@@ -71,7 +75,15 @@ impl<K: Chunk> Shard<K> {
 
     /// Returns true if the shard counts as redundancy. Damage beyond repair costs only its blocks.
     pub fn is_usable(&self) -> bool {
-        self.is_fenced && (!self.is_corrupt || self.is_beyond_repair) && !self.chunk.is_failing()
+        self.is_listed
+            && self.is_fenced
+            && (!self.is_corrupt || self.is_beyond_repair)
+            && !self.chunk.is_failing()
+    }
+
+    /// Returns true if nothing but damage could be a reason to replace the shard on its store.
+    pub fn may_stay(&self) -> bool {
+        self.is_listed && !self.is_undrainable && !self.chunk.is_failing()
     }
 
     fn is_same(&self, other: &Self) -> bool {
@@ -91,6 +103,10 @@ pub(crate) struct Stripe<K> {
     record: Arc<StripeRecord>,
     /// The sources that have not been freed.
     sources: RefCell<Vec<SegmentId>>,
+    list: RefCell<ChunkList>,
+    /// The number of copies of shards that this owner has begun.
+    pub copies: Cell<u32>,
+    /// The chunks that have been found.
     shards: RefCell<Vec<Option<Shard<K>>>>,
     /// True if it was written since the lane was opened. A shard that it lacks has then never existed.
     is_new: bool,
@@ -100,6 +116,11 @@ pub(crate) struct Stripe<K> {
 impl<K: Chunk> Stripe<K> {
     pub fn record(&self) -> &StripeRecord {
         &self.record
+    }
+
+    /// Returns the list of the stripe's chunks.
+    pub fn chunk_list(&self) -> ChunkList {
+        self.list.borrow().clone()
     }
 
     /// Returns the sources that have not been freed. The stripe is deleted with the last one.
@@ -177,15 +198,29 @@ pub(crate) struct Stripes<C: Chunks> {
     suspects: RefCell<BTreeSet<SegmentId>>,
     /// Notified when there is a new suspect, or new garbage.
     work: WaitList,
+    uncommitted: UncommittedLists,
 }
 
 impl<C: Chunks> Stripes<C> {
     /// Creates the empty set of the stripes of `lane`. No store is visible yet.
     pub fn new(lane: LaneId, stores: Vec<ShardStore<C>>) -> Self {
-        let (all, by_source, codes, changed_ranges, claimed, suspects, work) = Default::default();
+        let (all, by_source, codes, changed_ranges, claimed, suspects, work, uncommitted) =
+            Default::default();
         let stores = stores.into_iter().map(TrackedStore::new).collect();
         let (lane, slice_items) = (lane.shards(), Cell::new(SLICE_ITEMS));
-        Self { lane, stores, all, by_source, codes, changed_ranges, slice_items, claimed, suspects, work }
+        Self {
+            lane,
+            stores,
+            all,
+            by_source,
+            codes,
+            changed_ranges,
+            slice_items,
+            claimed,
+            suspects,
+            work,
+            uncommitted,
+        }
     }
 
     /// Sets the number of stripes or chunks that a walk visits in one step.
@@ -193,15 +228,29 @@ impl<C: Chunks> Stripes<C> {
         self.slice_items.set(count);
     }
 
+    /// Returns the lists of the lane's stripes and segments that the committed checkpoint may lack.
+    pub fn uncommitted(&self) -> &UncommittedLists {
+        &self.uncommitted
+    }
+
     /// Returns a stripe without sources, which is not registered yet.
     fn new_stripe(
         &self,
         record: Arc<StripeRecord>,
+        list: ChunkList,
         shards: Vec<Option<Shard<C::Chunk>>>,
         is_new: bool,
     ) -> Rc<Stripe<C::Chunk>> {
         let (shards, changed_ranges) = (RefCell::new(shards), Rc::clone(&self.changed_ranges));
-        Rc::new(Stripe { record, sources: RefCell::default(), shards, is_new, changed_ranges })
+        Rc::new(Stripe {
+            record,
+            sources: RefCell::default(),
+            list: RefCell::new(list),
+            copies: Cell::new(0),
+            shards,
+            is_new,
+            changed_ranges,
+        })
     }
 
     /// Returns the ranges of stripe and segment numbers in which something has changed since the last call.
@@ -212,9 +261,9 @@ impl<C: Chunks> Stripes<C> {
     /// Returns a number that changes whenever the state of any number of shards may have.
     pub fn revision(&self) -> u64 {
         let key = self.lane.key;
-        revision_of(
-            self.stores.iter().map(|it| (it.is_visible(), it.store.can_hold(0), it.store.revision(key))),
-        )
+        revision_of(self.stores.iter().map(|it| {
+            (it.is_visible(), it.store.can_hold(0), it.store.may_hide_chunks(key), it.store.revision(key))
+        }))
     }
 
     /// Forgets all stripes. The future frees their memory.
@@ -291,11 +340,6 @@ impl<C: Chunks> Stripes<C> {
     /// Returns true if a store has not been fenced and listed yet.
     pub fn has_invisible_store(&self) -> bool {
         self.stores.iter().any(|store| !store.is_visible())
-    }
-
-    /// Returns how complete the listings of the stores are together.
-    pub fn inventory(&self) -> Inventory {
-        self.stores.iter().map(TrackedStore::inventory).max().unwrap_or_default()
     }
 
     /// Returns the highest stripe number on any visible store, or 0 if all are below `first`.
@@ -387,20 +431,56 @@ impl<C: Chunks> Stripes<C> {
         Some(StripeSource { stripe: Arc::clone(&stripe.record), index: *index, secret: *secret })
     }
 
-    /// Registers a source that a checkpoint lists, and locates the shards of its stripe. Returns false if it
-    /// contradicts another source.
-    pub fn restore(&self, segment: SegmentId, source: &StripeSource) -> bool {
-        let stripe = self.get(source.stripe.number).unwrap_or_else(|| {
-            let stripe =
-                self.new_stripe(Arc::clone(&source.stripe), vec![None; source.stripe.code.shards()], false);
-            self.locate(&stripe);
-            stripe
+    /// Registers a source that a checkpoint has saved with the `list` of its stripe, and locates the shards. Returns false
+    /// if it contradicts another source.
+    pub fn restore(&self, segment: SegmentId, source: &StripeSource, list: &ChunkList) -> bool {
+        let code = source.stripe.code;
+        let known = self.get(source.stripe.number);
+        let must_locate = known.as_ref().is_none_or(|known| *known.list.borrow() != *list);
+        let stripe = known.unwrap_or_else(|| {
+            self.new_stripe(Arc::clone(&source.stripe), list.clone(), vec![None; code.shards()], false)
         });
-        let is_consistent = stripe.record == source.stripe && self.of(segment).is_none();
-        if is_consistent {
-            self.add_source(&stripe, source.index, segment, source.secret);
+        let has_valid_indexes = list.iter().all(|(index, _)| usize::from(index) < code.shards());
+        if stripe.record != source.stripe || self.of(segment).is_some() || !has_valid_indexes {
+            return false;
         }
-        is_consistent
+        if *stripe.list.borrow() != *list {
+            // A shard was copied while the checkpoint saved the sources. The next checkpoint saves the newer list with all.
+            let mut merged = stripe.list.borrow_mut();
+            for (index, creation) in list.iter() {
+                if merged.get(index) < Some(creation) {
+                    merged.insert(index, creation);
+                }
+            }
+            self.uncommitted.note(stripe.record.number, ListChange::Correction);
+        }
+        if must_locate {
+            self.locate(&stripe);
+        }
+        self.add_source(&stripe, source.index, segment, source.secret);
+        true
+    }
+
+    /// Returns true if `segment` is encoded, and its data shard or k others are on working devices.
+    pub fn can_read(&self, segment: SegmentId) -> bool {
+        self.of(segment).is_some_and(|(stripe, index)| {
+            stripe.is_decodable() || stripe.shard(index).is_some_and(|shard| !shard.chunk.is_failing())
+        })
+    }
+
+    /// Returns true if a node or a device that may return can have a shard of `stripe` that reads cannot use now.
+    pub fn may_regain_shard(&self, stripe: &Stripe<C::Chunk>) -> bool {
+        stripe.chunk_list().iter().any(|(index, creation)| {
+            let id = ChunkId::shard(self.lane, stripe.record.number, index, creation);
+            let may_have = |it: &TrackedStore<C>| {
+                // The chunk may not have been located since its device has returned.
+                let is_pending =
+                    || it.store.open(id).is_some_and(|chunk| !chunk.is_failing() || !chunk.is_local());
+                !it.is_listed() || it.store.may_hide_chunks(self.lane.key) || is_pending()
+            };
+            stripe.shard(index).is_none_or(|shard| shard.chunk.is_failing())
+                && self.stores.iter().filter(|it| it.indexes.held() >> index & 1 == 1).any(may_have)
+        })
     }
 
     fn add_source(
@@ -430,22 +510,24 @@ impl<C: Chunks> Stripes<C> {
         .await;
     }
 
-    /// Chooses the best chunk for each shard of `stripe`. Retains the last handle of a shard that no store lists.
+    /// Finds the listed chunk of each shard of `stripe`. If that is on no working device, takes any other complete chunk
+    /// of the shard. Retains the last handle of a shard that no store shows.
     pub fn locate(&self, stripe: &Stripe<C::Chunk>) {
         let StripeRecord { number, length, .. } = *stripe.record;
         for (index, current) in (0..).zip(stripe.shards.borrow_mut().iter_mut()) {
             let stores = self.stores.iter().enumerate().filter(|(_, store)| store.may_serve(index));
-            let names =
-                [false, true].map(|is_alternate| ChunkId::shard(self.lane, number, index, is_alternate));
-            let found = stores.flat_map(|store| names.map(|id| (store, id))).filter_map(|((at, it), id)| {
-                it.store.stat(id)?.sealed.filter(|seal| seal.length == length)?;
+            let chunks = stores.flat_map(|store| {
+                store.1.store.chunks_of(self.lane, number).into_iter().map(move |stat| (store, stat))
+            });
+            let found = chunks.filter_map(|((at, it), ChunkStat { id, sealed, .. })| {
+                sealed.filter(|seal| seal.length == length && id.replica_index == index)?;
                 let mut shard = Shard::new(it.store.open(id)?, at, id);
-                let same = current.as_ref().filter(|current| current.is_same(&shard));
-                if let Some(same) = same {
+                if let Some(same) = current.as_ref().filter(|current| current.is_same(&shard)) {
                     shard = Shard { chunk: shard.chunk, ..*same };
                 }
+                shard.is_listed = stripe.list.borrow().get(index) == Some(id.creation);
                 shard.is_fenced = it.is_visible();
-                Some(((shard.is_usable(), it.is_home_of(index), same.is_some()), shard))
+                Some(((!shard.chunk.is_failing(), shard.is_listed, id.creation), shard))
             });
             // The writer of a claimed shard decides which chunk is used.
             if let Some((_, best)) = found.max_by_key(|(rank, _)| *rank)
@@ -494,7 +576,7 @@ impl<C: Chunks> Stripes<C> {
 
     /// Returns true if shard `index` of `stripe` is not healthy at its home, and a source and a device are available.
     pub fn is_rebuildable(&self, stripe: &Stripe<C::Chunk>, index: u8) -> bool {
-        if self.is_at_home(stripe, index, Shard::is_healthy) {
+        if self.is_at_home(stripe, index, |shard| shard.is_listed && shard.is_healthy()) {
             return false;
         }
         let is_working = |shard: &Shard<C::Chunk>| !shard.chunk.is_failing();

@@ -82,10 +82,6 @@ impl<C: Chunks> TrackedStore<C> {
         self.is_visible() || self.is_read_only.get()
     }
 
-    pub fn inventory(&self) -> Inventory {
-        self.inventory.get().unwrap_or(Inventory::Partial)
-    }
-
     /// Lists the store from stripe `first` on, after fencing it unless it is visible already.
     pub async fn refresh(&self, lane: LaneId, epoch: Epoch, first: u64) -> Result<(), StoreError> {
         if !self.is_visible() {

@@ -1,6 +1,6 @@
 //! Creation, replacement and deletion of shards.
 //!
-//! A chunk that no stripe uses is garbage, whichever crash or error has left it. A sweep of its store deletes it.
+//! A chunk that no stripe lists is garbage, whichever crash or error has left it. A sweep of its store deletes it.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,8 +10,10 @@ use ashlar_env::timeout::with_deadline;
 
 use super::{Shard, Stripe, Stripes, TrackedStore, is_outage};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, timeout_error};
+use crate::format::chunk_list::ChunkList;
 use crate::format::stripe::StripeRecord;
-use crate::ids::{ChunkId, Epoch, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, CreationNumber, Epoch, SegmentId, SegmentSecret};
+use crate::uncommitted::ListChange;
 
 /// Maximum number of deletions in flight.
 const CONCURRENT_DELETES: usize = 24;
@@ -21,13 +23,13 @@ pub(crate) struct Claim<'a, C: Chunks> {
     stripes: &'a Stripes<C>,
     id: ChunkId,
     store: usize,
-    /// True if the claim leaves a chunk that no stripe uses: the new one, or the one that it replaces.
+    /// True until a stripe lists the new chunk.
     leaves_garbage: bool,
 }
 
 impl<C: Chunks> Drop for Claim<'_, C> {
     fn drop(&mut self) {
-        self.stripes.claimed.borrow_mut().remove(&(self.id.segment, self.id.position()));
+        self.stripes.claimed.borrow_mut().remove(&(self.id.segment, self.id.replica_index));
         if self.leaves_garbage {
             self.stripes.note_garbage(self.store);
         }
@@ -39,13 +41,6 @@ impl<C: Chunks> Claim<'_, C> {
     pub async fn create(&self, epoch: Epoch, is_urgent: bool) -> Result<C::Chunk, StoreError> {
         let tracked @ TrackedStore { store, has_replica, .. } = &self.stripes.stores[self.store];
         tracked.assert_fenced(epoch);
-        if store.stat(self.id).is_some() {
-            // Left by an earlier attempt. On a failed device it causes no conflict.
-            match store.delete(self.id, epoch).await {
-                Ok(()) | Err(StoreError::NotFound | StoreError::Disk(_)) => {}
-                Err(error) => return Err(error),
-            }
-        }
         match is_urgent && *has_replica {
             true => store.create_reserved(self.id, epoch, SegmentSecret::NONE).await,
             false => store.create(self.id, epoch, SegmentSecret::NONE).await,
@@ -62,11 +57,16 @@ impl<C: Chunks> Claim<'_, C> {
         self.stripes.seal_on(self.store, chunk, epoch, length)
     }
 
-    /// Makes the sealed `chunk` the shard of `stripe`, in place of any other. Returns its ID.
+    /// Lists the sealed `chunk` as the shard of `stripe`, in place of any other. Returns its ID. The sweep spares the older
+    /// chunk until a checkpoint with the new list is committed.
     pub fn replace(mut self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) -> ChunkId {
-        let old = stripe.shards.borrow_mut()[usize::from(self.id.position())].replace(self.shard(chunk));
+        let ChunkId { segment: number, replica_index: index, creation, .. } = self.id;
+        let old = stripe.shards.borrow_mut()[usize::from(index)].replace(self.shard(chunk));
+        let is_move = old.is_some_and(|old| old.is_usable());
+        stripe.list.borrow_mut().insert(index, creation);
+        self.stripes.uncommitted.note(number, if is_move { ListChange::Move } else { ListChange::Repair });
         stripe.mark_changed();
-        self.leaves_garbage = old.is_some_and(|old| old.store == self.store) || stripe.sources().is_empty();
+        self.leaves_garbage = stripe.sources().is_empty();
         self.id
     }
 
@@ -76,14 +76,11 @@ impl<C: Chunks> Claim<'_, C> {
 }
 
 impl<C: Chunks> Stripes<C> {
-    /// Claims shard `index` of stripe `number`, under a name that the chunk in use does not have. Returns `None`
-    /// if another task has claimed it, or if its store is not visible.
-    pub fn claim(&self, number: SegmentId, index: u8) -> Option<Claim<'_, C>> {
+    /// Claims shard `index` of stripe `number`, for a chunk with the number `creation`. Returns `None` if another task has
+    /// claimed it, or if its store is not visible.
+    pub fn claim(&self, number: SegmentId, index: u8, creation: CreationNumber) -> Option<Claim<'_, C>> {
         let store = self.home(index)?;
-        let current = self.get(number).and_then(|stripe| stripe.shard(index));
-        let primary = ChunkId::shard(self.lane, number, index, false);
-        let is_alternate = current.is_some_and(|shard| shard.store == store && shard.id == primary);
-        let id = ChunkId::shard(self.lane, number, index, is_alternate);
+        let id = ChunkId::shard(self.lane, number, index, creation);
         let is_free = self.claimed.borrow_mut().insert((number, index));
         is_free.then(|| Claim { stripes: self, id, store, leaves_garbage: true })
     }
@@ -119,11 +116,13 @@ impl<C: Chunks> Stripes<C> {
     ) {
         assert!(shards.len() >= record.code.data(), "stripe {} cannot be decoded", record.number.0);
         let mut by_index = vec![None; record.code.shards()];
+        let mut list = ChunkList::default();
         for (mut claim, chunk) in shards {
+            list.insert(claim.id.replica_index, claim.id.creation);
             claim.leaves_garbage = sources.is_empty();
-            by_index[usize::from(claim.id.position())] = Some(claim.shard(chunk));
+            by_index[usize::from(claim.id.replica_index)] = Some(claim.shard(chunk));
         }
-        let stripe = self.new_stripe(Arc::new(record), by_index, true);
+        let stripe = self.new_stripe(Arc::new(record), list, by_index, true);
         sources
             .iter()
             .for_each(|(index, segment, secret)| self.add_source(&stripe, *index, *segment, *secret));
@@ -153,16 +152,33 @@ impl<C: Chunks> Stripes<C> {
             }
             self.all.borrow_mut().remove(&stripe.record.number);
             self.count_code(stripe.record.code, -1);
-            for (at, store) in self.stores.iter().enumerate() {
-                let indexes = stripe.indexes().filter(|index| store.may_have(*index));
-                let name = |index, is_alternate| {
-                    ChunkId::shard(self.lane, stripe.record.number, index, is_alternate)
-                };
-                let names = indexes.flat_map(|index| [name(index, false), name(index, true)]);
-                chunks.extend(names.filter(|id| store.store.stat(*id).is_some()).map(|id| (at, id)));
-            }
+            chunks.extend(self.chunks_of(stripe.record.number).map(|(at, stat)| (at, stat.id)));
         }
         self.delete(&chunks, epoch, timer).await
+    }
+
+    /// Deletes the chunks that the lists of the stripes with these `numbers` have lost, once those lists are committed.
+    ///
+    /// # Errors
+    /// As [`Self::free`].
+    pub async fn delete_unlisted<T: Future<Output = ()>>(
+        &self,
+        numbers: &[SegmentId],
+        epoch: Epoch,
+        timer: impl Fn() -> T,
+    ) -> Result<(), StoreError> {
+        let chunks = numbers.iter().flat_map(|number| self.chunks_of(*number));
+        let garbage: Vec<_> =
+            chunks.filter(|(at, stat)| self.is_garbage(*at, stat)).map(|(at, stat)| (at, stat.id)).collect();
+        self.delete(&garbage, epoch, timer).await
+    }
+
+    /// Returns the chunks of stripe `number` on the visible stores, each with the position of its store.
+    fn chunks_of(&self, number: SegmentId) -> impl Iterator<Item = (usize, ChunkStat)> {
+        let visible = self.stores.iter().enumerate().filter(|(_, store)| store.is_visible());
+        visible.flat_map(move |(at, it)| {
+            it.store.chunks_of(self.lane, number).into_iter().map(move |stat| (at, stat))
+        })
     }
 
     /// Has the next sweep examine all stores.
@@ -191,7 +207,7 @@ impl<C: Chunks> Stripes<C> {
             for stat in
                 store.list(self.lane, 0, self.slice_items.get(), |stat| self.is_garbage(at, stat)).await
             {
-                // A rebuild may take the name into use during the previous deletion.
+                // The listed chunk may have failed during the previous deletion.
                 if self.is_garbage(at, &stat) {
                     self.delete(&[(at, stat.id)], epoch, &timer).await?;
                     if store.may_have_garbage.get() {
@@ -205,18 +221,22 @@ impl<C: Chunks> Stripes<C> {
 
     /// Returns true if no stripe needs the chunk `stat` of the store at position `store`.
     ///
-    /// The source of a move is not garbage: a deposed owner may be moving the shard in the other direction.
+    /// An unlisted chunk is retained while it may be the only one of its shard, as for replicas.
     fn is_garbage(&self, store: usize, stat: &ChunkStat) -> bool {
-        let (number, index) = (stat.id.segment, stat.id.position());
+        let (number, index) = (stat.id.segment, stat.id.replica_index);
         if self.claimed.borrow().contains(&(number, index)) {
             return false;
         }
         let stripe = self.get(number).filter(|stripe| stripe.indexes().contains(&index));
         let Some(stripe) = stripe.filter(|_| self.stores[store].may_have(index)) else { return true };
-        match stripe.shard(index) {
-            Some(shard) if (shard.store, shard.id) == (store, stat.id) => false,
-            Some(shard) if shard.store == store && shard.is_usable() => true,
-            _ => self.stores[store].store.stat(stat.id).is_some_and(|stat| stat.sealed.is_none()),
+        let is_listed = stripe.list.borrow().get(index) == Some(stat.id.creation);
+        let has_other = |shard: Shard<_>| {
+            shard.id != stat.id && (shard.is_usable() || (!shard.is_listed && shard.is_healthy()))
+        };
+        match stat.sealed {
+            _ if is_listed || self.uncommitted.contains(number) => false,
+            None => true,
+            Some(_) => stripe.shard(index).is_some_and(has_other),
         }
     }
 
@@ -264,7 +284,7 @@ mod tests {
 
     /// Returns stripes whose only store has been listed without a fence, and the sealed shard 0 on that store.
     async fn read_only(store: TestStore) -> (Stripes<TestStore>, Shard<<TestStore as Chunks>::Chunk>) {
-        let id = ChunkId::shard(LANE.shards(), NUMBER, 0, false);
+        let id = ChunkId::shard(LANE.shards(), NUMBER, 0, CreationNumber::ORIGINAL);
         let chunk = Chunks::create(&store, id, EPOCH, SegmentSecret::NONE).await.unwrap();
         chunk.seal(EPOCH, Seal { length: 0 }).await.unwrap();
         let indexes = Indexes { active: 1, draining: 0 };
@@ -281,7 +301,8 @@ mod tests {
                     if let Some(fence) = fence {
                         stripes.refresh_stores(fence, 0, true, pending(), pending()).await.unwrap();
                     }
-                    let claim = Claim { stripes: &stripes, id, store: 0, leaves_garbage: false };
+                    let copy = ChunkId { creation: CreationNumber::of_copy(EPOCH, 1).unwrap(), ..id };
+                    let claim = Claim { stripes: &stripes, id: copy, store: 0, leaves_garbage: false };
                     match change {
                         "create" => drop(claim.create(EPOCH, false).await.unwrap()),
                         "seal" => claim.seal(&chunk, EPOCH, 0).await.unwrap(),
@@ -303,7 +324,14 @@ mod tests {
                 let code = Code::new(2, 1).unwrap();
                 let record = StripeRecord { number: NUMBER, code, length: 0, checksums: vec![0; 3] };
                 let shards = vec![Some(Shard { is_fenced, ..shard }), None, None];
-                stripes.reseal(&stripes.new_stripe(Arc::new(record), shards, false), 0, EPOCH).await.unwrap();
+                stripes
+                    .reseal(
+                        &stripes.new_stripe(Arc::new(record), ChunkList::originals(1), shards, false),
+                        0,
+                        EPOCH,
+                    )
+                    .await
+                    .unwrap();
             })
         };
         run(false).unwrap_or_else(|failure| panic!("{failure}"));

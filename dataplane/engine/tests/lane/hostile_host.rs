@@ -153,7 +153,7 @@ impl Knowledge {
                 index.encode(key, SECTOR_BYTES, SECTOR_BYTES).unwrap()
             }
             Structure::SlotHeader => {
-                let id = ChunkId { lane: LANE, segment, kind: SegmentKind::Checkpoint, replica_index: 0 };
+                let id = ChunkId::original(LANE, segment, SegmentKind::Checkpoint, 0);
                 let content = Content::Open(Label { id, epoch: self.epoch, secret });
                 SlotHeader { device, slot: offset / 4096, sequence, content }.encode().into()
             }

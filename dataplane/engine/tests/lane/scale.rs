@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 use ashlar_engine::chunks::{Chunks, Inventory};
-use ashlar_engine::lane::{LaneConfig, LaneError, ReplicationStatus};
+use ashlar_engine::lane::{LaneConfig, ReplicationStatus};
 use ashlar_engine::map::Shape;
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::stripe::Code;
@@ -247,7 +247,7 @@ fn a_takeover_serves_before_it_has_loaded_the_segment_table() {
 }
 
 #[test]
-fn a_lane_that_loses_devices_while_it_loads_stops_without_a_checkpoint() {
+fn a_lane_that_loses_devices_while_it_loads_deletes_nothing() {
     run(None, async |aged: Aged| {
         let mut aged = aged.take_over_in_parts().await;
         aged.write(5).await;
@@ -256,15 +256,29 @@ fn a_lane_that_loses_devices_while_it_loads_stops_without_a_checkpoint() {
             aged.pool.remove(device.device(), true).unwrap();
         }
         let chunks = aged.pool.list(None);
-        assert!(matches!(aged.lane.loaded().await, Err(LaneError::Unavailable(_))));
+        // The outcome depends on which devices have the parts of the table.
+        let _ = aged.lane.loaded().await;
         assert_eq!(aged.lane.activity().checkpoints, 0);
         assert!(chunks.iter().all(|stat| stat.sealed.is_none() || aged.pool.stat(stat.id).is_some()));
 
         (aged.pool, aged.lane) = reopen(&aged.world).await;
-        assert!(aged.lane.is_loaded(), "the next recovery defers nothing");
+        assert!(!aged.lane.is_loaded());
         aged.verify(0..BLOCKS).await;
-        (aged.pool, aged.lane) = reopen(&aged.world).await;
-        assert!(!aged.lane.is_loaded(), "but the one after it does");
+    });
+}
+
+#[test]
+fn neither_an_interrupted_takeover_nor_a_missing_device_makes_the_next_takeover_load_the_whole_table() {
+    run(None, async |aged: Aged| {
+        let mut aged = aged.take_over_in_parts().await;
+        for missing in [None, Some(0), Some(3), None] {
+            assert!(!aged.lane.is_loaded(), "the crash interrupts the loading");
+            *aged.world.absent.borrow_mut() = missing.into_iter().collect();
+            (aged.pool, aged.lane) = reopen(&aged.world).await;
+            let entries = aged.lane.activity().entries_loaded;
+            assert!(entries <= 150, "{entries} entries without {missing:?}");
+        }
+        aged.verify(0..BLOCKS).await;
     });
 }
 

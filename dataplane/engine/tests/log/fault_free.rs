@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::format::record::{Extent, control_checksum, decode_header, encode_header};
-use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
-use ashlar_engine::ids::{ReplicaSet, SegmentSecret};
+use ashlar_engine::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::log::{
     Applied, AppliedOp, BlockChecksum, Coordinator, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
     RecoverError, RunEnd, Sink,
@@ -448,24 +447,21 @@ async fn disappear_during_a_seal(env: &SimEnv, log: &TestLog, media: &[Medium]) 
 }
 
 #[test]
-fn wait_for_a_seal_ends_while_all_replicas_are_unreachable() {
+fn a_checkpoint_does_not_wait_for_the_seal_of_unreachable_replicas() {
     run(|env| async move {
-        let media = media(1, 16);
+        let media = media(2, 16);
         let coordinator = LocalCoordinator::default();
         let segments = segments(&env, &media, &coordinator, 1).await;
         let log = create(&env, &segments, &coordinator, &Seen::default()).await;
         disappear_during_a_seal(&env, &log, &media).await;
         let limit = LogConfig::default().replica_wait_max + Duration::from_secs(1);
-        for _ in 0..2 {
-            assert_eq!(within(&env, limit, log.sealed_position()).await, Some(Err(LogError::TooFewReplicas)));
-        }
-        media[0].set_faults(|faults| faults.gone = false);
-        log.sealed_position().await.unwrap();
+        assert_eq!(within(&env, limit, log.sealed_position()).await, Some(Ok(log.position())));
+        media.iter().for_each(|medium| medium.set_faults(|faults| faults.gone = false));
         log.append(control("after")).await.unwrap();
     });
 }
 
-/// Lets the only store fail a seal, which fails the log, and an append that it persists nevertheless. Returns the
+/// Lets the only store fail a seal, and an append that it persists nevertheless. Returns the
 /// operations that recovery finds.
 async fn fail_during_an_append(env: SimEnv, planted: Planted) -> Vec<String> {
     let media = media(1, 16);
@@ -485,7 +481,7 @@ async fn fail_during_an_append(env: SimEnv, planted: Planted) -> Vec<String> {
     let failed = log.append(control("failed"));
     env.sleep_until(env.now().plus(Duration::from_millis(2))).await;
     media[0].set_faults(|faults| faults.failed = true);
-    assert!(matches!(failed.await, Err(LogError::Failed(_))));
+    assert_eq!(failed.await.err(), Some(LogError::TooFewReplicas));
     // The draw 0 persists the append.
     media[0].crash(|_| 0);
     env.sleep_until(env.now().plus(Duration::from_millis(20))).await;
@@ -498,10 +494,10 @@ async fn fail_during_an_append(env: SimEnv, planted: Planted) -> Vec<String> {
 }
 
 #[test]
-fn operation_that_fails_with_the_log_is_not_replayed() {
+fn operation_that_fails_with_its_only_store_is_not_replayed() {
     run(|env| async move {
         assert_eq!(fail_during_an_append(env.clone(), Planted::default()).await, ["acknowledged"]);
-        let planted = Planted { fail_uncommitted: true, ..Planted::default() };
+        let planted = Planted { fail_uncommitted: true, skip_assertions: true, ..Planted::default() };
         assert_eq!(fail_during_an_append(env, planted).await, ["acknowledged", "failed"]);
     });
 }

@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::ids::ReplicaSet;
-use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
+use ashlar_engine::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
 use ashlar_engine::log::{
     Coordinator, LocalCoordinator, Log, LogConfig, LogError, Planted, Position, RecoverError,
 };
@@ -403,8 +402,7 @@ impl World {
 async fn open_sealed(segments: &Segments<Store>, start: SegmentId) {
     let mut replica_set: BTreeMap<SegmentId, ReplicaSet> = BTreeMap::new();
     for (replica_index, stat) in segments.list(|_, stat| stat.id.segment < start).await {
-        let counts = segments.find(stat.id.segment, SegmentKind::Log, replica_index) == stat.id;
-        if counts && stat.sealed.is_some() && !segments.contains(stat.id.segment) {
+        if stat.sealed.is_some() && !segments.contains(stat.id.segment) {
             let set = replica_set.entry(stat.id.segment).or_default();
             *set = set.with(ReplicaSet::single(replica_index));
         }

@@ -360,7 +360,7 @@ pub fn check_replicas(
     for segment in numbers {
         let mut first: Option<(Vec<u8>, _)> = None;
         for replica_index in segments.replica_set(segment).iter() {
-            let id = segments.find(segment, SegmentKind::Log, replica_index);
+            let id = segments.chunk_id(segment, SegmentKind::Log, replica_index);
             let Some((bytes, seal)) = media[usize::from(replica_index)].chunk(id) else {
                 return Err(format!("{segment:?} has no replica {replica_index}"));
             };

@@ -11,7 +11,7 @@ use ashlar_env::{Disk, Env};
 /// Returns the id of the log chunk for `segment` of lane `key`.
 pub fn id(key: u64, segment: u64) -> ChunkId {
     let lane = LaneId { key: LaneKey(key), index: 0 };
-    ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, replica_index: 0 }
+    ChunkId::original(lane, SegmentId(segment), SegmentKind::Log, 0)
 }
 
 /// Returns the test pattern byte at offset `at` of a chunk. The pattern differs per chunk and granule.

@@ -6,8 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Reservation, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind};
-use ashlar_engine::ids::{REPLICAS_MAX, SecretGenerator, SegmentSecret};
+use ashlar_engine::ids::{
+    ChunkId, CreationNumber, Epoch, LaneKey, SecretGenerator, SegmentKind, SegmentSecret,
+};
 use ashlar_engine::log::{Coordinator, LocalCoordinator, Planted, fencing};
 use ashlar_engine::remote::AnyStore;
 use ashlar_engine::segment::{FenceMode, Segments};
@@ -196,6 +197,10 @@ fn a_reservation_with_more_replicas_than_devices_leaves_space_for_other_lanes() 
 
 /// Recovery may find both replicas of the last log segment incomplete, and the next segment's replicas on the
 /// opposite devices.
+fn copy_id(segment: u64, replica_index: u8) -> ChunkId {
+    ChunkId { creation: CreationNumber::of_copy(Epoch(1), 1).unwrap(), ..chunk_id(segment, replica_index) }
+}
+
 #[test]
 fn both_replicas_are_rebuilt_on_their_original_devices() {
     with(&[geometry(), geometry()], |_, pool, _| async move {
@@ -216,9 +221,10 @@ fn both_replicas_are_rebuilt_on_their_original_devices() {
             }
             assert!(devices_of(1)[0] == devices_of(2)[1] && devices_of(1)[1] == devices_of(2)[0]);
             for at in 0..2 {
-                let other_name = chunk_id(1, at + REPLICAS_MAX as u8);
-                let again =
-                    stores[usize::from(at)].create(other_name, Epoch(2), SegmentSecret::NONE).await.unwrap();
+                let again = stores[usize::from(at)]
+                    .create(copy_id(1, at), Epoch(2), SegmentSecret::NONE)
+                    .await
+                    .unwrap();
                 assert_eq!(again.device(), devices_of(1)[usize::from(at)]);
             }
         }
@@ -614,7 +620,7 @@ fn rebuild_moves_to_another_device_if_its_target_is_removed() {
     let bench = Bench::new(&sim, &[larger(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
-        let again = chunk_id(1, REPLICAS_MAX as u8);
+        let again = copy_id(1, 0);
         // Operation 1 is the flush on open, and 2 is the first header.
         let (pool, count) = bench.pool_on_failing(&env, 2, true).await;
         let creating = pool.create(again, Epoch(1), SegmentSecret::NONE);

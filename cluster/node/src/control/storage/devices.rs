@@ -398,7 +398,6 @@ impl<P: Platform> Devices<P> {
         }
         self.detach(id).await?;
         self.disks.unregister(id);
-        let _ = self.close_unreachable().await;
         tracing::error!(device = %id, "device is offline: {}", fault.cause);
         self.missing.insert(id, fault);
         Ok(())
@@ -427,17 +426,6 @@ impl<P: Platform> Devices<P> {
             self.rejoin(device).await?;
         }
         self.inventory.update(state).await;
-        Ok(())
-    }
-
-    /// Closes the groups that have data only on devices outside the pool. Hosts of a closed group wait, whereas an open
-    /// one would fail their reads.
-    async fn close_unreachable(&self) -> Result<(), Stopped> {
-        let lanes = self.dispatcher.on_all(async |engine| engine.lanes().with_unreachable_data().await);
-        for key in lanes.await?.concat() {
-            let group = self.dispatcher.placement().lane(key).group;
-            self.dispatcher.abandon(group).await;
-        }
         Ok(())
     }
 

@@ -21,7 +21,7 @@ pub(super) fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) 
     let replicas = u32::from(group.replica_indexes(state.local_node()));
     let shards = group.shard_indexes(state.local_node());
     let is_lost = move |id: ChunkId| {
-        let lacks = |mask: u32| mask.checked_shr(id.position().into()).is_none_or(|rest| rest & 1 == 0);
+        let lacks = |mask: u32| mask.checked_shr(id.replica_index.into()).is_none_or(|rest| rest & 1 == 0);
         (id.lane == lane_of(key) && lacks(replicas)) || (id.lane == lane_of(key).shards() && lacks(shards))
     };
     (replicas | shards != 0).then_some(is_lost)

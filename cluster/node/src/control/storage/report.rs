@@ -245,7 +245,10 @@ fn outage(lane: &dyn DynLane) -> Option<DataFault> {
     match (lane.failure(), lane.lost_segments()) {
         (Some(LaneError::Corrupt(defect)), _) => Some(DataFaultKind::MetadataCorrupt.because(defect)),
         (Some(failure), _) => Some(format!("writes fail: {}", detail(&failure)).into()),
-        (None, 0) => None,
+        (None, 0) => Some(lane.unreachable_segments()).filter(|count| *count > 0).map(|count| {
+            format!("live data in {count} of its segments has no replica on the devices that are present")
+                .into()
+        }),
         (None, lost) => {
             Some(DataFaultKind::BlocksCorrupt.because(format!("{lost} of its segments have no replica left")))
         }

@@ -113,7 +113,6 @@ interface! {
         fn report(&self, key: LaneKey) -> Option<LaneReport>;
         async fn reports(&self) -> BTreeMap<LaneKey, LaneReport>;
         async fn replication(&self) -> BTreeMap<LaneKey, ReplicationStatus>;
-        async fn with_unreachable_data(&self) -> Vec<LaneKey>;
         fn holder_bytes(&self, key: LaneKey) -> BTreeMap<u64, u64>;
         fn scrub_totals(&self) -> (u64, u64);
         fn scrubs(&self) -> BTreeMap<LaneKey, ScrubProgress>;
@@ -193,6 +192,7 @@ interface! {
         fn snapshot_bytes(&self) -> u64;
         fn replication_status(&self) -> ReplicationStatus;
         fn lost_segments(&self) -> usize;
+        fn unreachable_segments(&self) -> usize;
         fn scrub_progress(&self) -> ScrubProgress;
         fn scrub_totals(&self) -> (u64, u64);
     }

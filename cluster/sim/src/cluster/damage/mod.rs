@@ -186,7 +186,7 @@ fn review(bed: &Testbed) -> Survey {
         if is_beyond_seal {
             marks.hit("damage: left beyond a seal");
         } else if was_read
-            && chunks.iter().any(|it| it.id.position() == chunk.id.position() && it.seal.is_some())
+            && chunks.iter().any(|it| it.id.replica_index == chunk.id.replica_index && it.seal.is_some())
         {
             marks.hit("damage: read and repaired");
             marks.hit(&format!("damage: {fault:?} read and repaired"));

@@ -81,7 +81,7 @@ pub fn survey(bed: &Testbed) -> Survey {
             survey.entry(chunk.key()).or_default().push(chunk);
         }
     }
-    survey.values_mut().for_each(|chunks| chunks.sort_by_key(|chunk| chunk.id.position()));
+    survey.values_mut().for_each(|chunks| chunks.sort_by_key(|chunk| chunk.id.replica_index));
     survey
 }
 
@@ -120,7 +120,7 @@ pub fn redundancy(state: &State, chunks: &[Stored]) -> Option<u8> {
             true => group.shard_nodes.get(index) == Some(&node),
             false => group.replica_index(node) == Some(index),
         };
-        is_home && usize::from(chunk.id.position()) == index && chunk.seal == first.seal
+        is_home && usize::from(chunk.id.replica_index) == index && chunk.seal == first.seal
     };
     if first.length < SECTOR_BYTES || !chunks.iter().enumerate().all(is_in_place) {
         return None;

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use ashlar_control::service::Scope;
 use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks};
-use ashlar_engine::ids::REPLICAS_MAX;
 use ashlar_engine::ids::{ChunkId, SegmentKind};
 use ashlar_engine::store::ChunkStore;
 use ashlar_engine::stripe::Code;
@@ -181,15 +180,14 @@ async fn chunk_problem(bed: &Testbed) -> Option<String> {
         let node = state.membership().find_node(&machine.name).expect("a member has a record").node_id;
         for (chunk, data) in chunks_on(bed, &machine, &machine.bays.disks()).await {
             let group = state.catalog().group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
-            let home = group.filter(|it| it.shard_nodes.get(usize::from(chunk.position())) == Some(&node));
+            let home = group.filter(|it| it.shard_nodes.get(usize::from(chunk.replica_index)) == Some(&node));
             if let Some(code) = home.and_then(|it| it.policy.erasure_code).filter(|_| !data.is_empty()) {
                 let code = Code::new(code.data(), code.parity()).expect("a valid code");
                 let entry = stripes.entry((chunk.lane.key, chunk.segment));
-                entry.or_insert((code, Vec::new())).1.push((chunk.position(), data));
+                entry.or_insert((code, Vec::new())).1.push((chunk.replica_index, data));
                 continue;
             }
-            // A rebuilt replica may have its alternate name.
-            let index = chunk.replica_index % REPLICAS_MAX as u8;
+            let index = chunk.replica_index;
             let group = group.filter(|_| chunk.kind != SegmentKind::Shard);
             let Some(group) = group.filter(|it| it.replica_index(node) == Some(index.into())) else {
                 return Some(format!("{} has the orphan {chunk:?}", machine.name));

@@ -194,7 +194,7 @@ async fn return_with_other_index(script: &Script) {
     script.submit(add_replica).await;
     bed.wait_until(|| script.group().replica_index(from) == Some(3)).await;
     machine.bays.plug(&path, disk);
-    let has_former = chunks_on(bed, &machine, &[disk]).await.iter().any(|(id, _)| id.position() != 3);
+    let has_former = chunks_on(bed, &machine, &[disk]).await.iter().any(|(id, _)| id.replica_index != 3);
     script.ensure("script", has_former, "the disk has no chunk of the former replica").await;
     bed.await_health().await;
 }

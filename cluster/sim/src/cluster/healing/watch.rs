@@ -77,7 +77,7 @@ fn was_missing(earlier: &Survey, chunk: &Stored) -> bool {
     let is_whole = |it: &Stored| chunk.id.kind != SegmentKind::Log || it.length >= chunk.length;
     chunk.length > 0
         && was_sealed
-        && !chunks.iter().any(|it| it.id.position() == chunk.id.position() && is_whole(it))
+        && !chunks.iter().any(|it| it.id.replica_index == chunk.id.replica_index && is_whole(it))
 }
 
 /// Takes each replica node in turn through a maintenance during which it misses writes. When the last watch ends,

@@ -5,19 +5,21 @@ use ashlar_engine::format::checkpoint::{
     Checkpoint, DiscardedVersionRecord, ReflinkRecord, Root, SegmentRecord, SnapshotRecord,
     SnapshotVolumeRecord, TablePart, VolumeRecord,
 };
+use ashlar_engine::format::chunk_list::ChunkList;
 use ashlar_engine::format::control::Control;
-use ashlar_engine::format::delta;
 use ashlar_engine::format::lane_record::{self, LaneRecord, Run, RunEnd, Version};
 use ashlar_engine::format::lineage::Lineage;
-use ashlar_engine::format::map_page;
-use ashlar_engine::format::record::decode_header;
-use ashlar_engine::format::record::{BlockChecksum, Extent, Header, control_checksum, encode_header};
+use ashlar_engine::format::record::{
+    BlockChecksum, Extent, Header, control_checksum, decode_header, encode_header,
+};
 use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::Target;
-use ashlar_engine::ids::ReplicaSet;
-use ashlar_engine::ids::{Birth, Epoch, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
+use ashlar_engine::format::{delta, map_page};
+use ashlar_engine::ids::{
+    Birth, CreationNumber, Epoch, GRANULE_BYTES, ReplicaSet, SegmentId, SegmentKind, SnapshotNumber,
+};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
@@ -209,11 +211,14 @@ fn checkpoint() -> Checkpoint {
         VolumeRecord { number: VOLUME, id, size_bytes, origin, mapped, stored, deduplicated: 0, root };
     let code = Code::new(2, 1).expect("a valid code");
     let stripe = StripeRecord { number: SegmentId(3), code, length: 65536, checksums: vec![1, 2, 3] };
+    let mut chunks = ChunkList::originals(0b111);
+    chunks.insert(1, CreationNumber::MAX);
     let segment = |id, kind, hosts, sealed| SegmentRecord {
         stripe: None,
         id,
         kind,
         targets: hosts,
+        chunks: chunks.clone(),
         sealed,
         birth: Birth(1),
         live: 40,
@@ -263,7 +268,6 @@ fn checkpoint() -> Checkpoint {
             count: 1,
         }],
         thick: vec![VOLUME],
-        open: vec![(SegmentId(7), 8192)],
         earlier_deltas: vec![(SegmentId(5), 512)],
         parts: vec![(SegmentId(5), 0)],
         table_parts: vec![TablePart { address: (SegmentId(9), 4096), last: SegmentId(3), live: 64 }],

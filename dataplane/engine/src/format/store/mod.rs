@@ -38,7 +38,7 @@ pub const PAGE_BYTES: u32 = 4096;
 pub const SLOT_HEADERS_BYTES: u32 = 2 * PAGE_BYTES;
 
 /// The only version that is written and read. Development builds have used 1 to 5.
-pub const VERSION: u16 = 6;
+pub const VERSION: u16 = 7;
 
 /// Known incompatible feature flags (none so far). A device with any other incompatible flag cannot be read.
 pub const INCOMPATIBLE_KNOWN: u64 = 0;

@@ -10,14 +10,15 @@ use super::DecodeError;
 use super::bytes::{check, put, reserved, seal, u8_at, u16_at, u32_at, u64_at, uuid_at, valid};
 use crate::chunks::Seal;
 use crate::ids::{
-    CHUNK_GRANULES_MAX, ChunkId, Epoch, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind,
-    SegmentSecret, TAG_BYTES,
+    CHUNK_GRANULES_MAX, ChunkId, CreationNumber, Epoch, GRANULE_BYTES, LaneId, LaneKey, SegmentId,
+    SegmentKind, SegmentSecret, TAG_BYTES,
 };
 
 /// The encoded length, in bytes: one sector of any device.
 pub const HEADER_BYTES: usize = 512;
 
 const MAGIC: [u8; 8] = *b"ASHLSLOT";
+const CREATION_AT: usize = 80;
 const SECRET: std::ops::Range<usize> = 88..88 + TAG_BYTES;
 
 const FREE: u8 = 1;
@@ -92,7 +93,7 @@ impl SlotHeader {
         check(bytes, MAGIC)?;
         reserved(&bytes[15..16])?;
         reserved(&bytes[46..48])?;
-        reserved(&bytes[76..SECRET.start])?;
+        reserved(&bytes[76..CREATION_AT])?;
         reserved(&bytes[SECRET.end..])?;
         let state = u8_at(bytes, 12);
         if state != SEALED {
@@ -100,7 +101,8 @@ impl SlotHeader {
         }
         let content = match state {
             FREE => {
-                let unused = [&bytes[13..15], &bytes[44..46], &bytes[48..72], &bytes[SECRET]];
+                let unused =
+                    [&bytes[13..15], &bytes[44..46], &bytes[48..72], &bytes[CREATION_AT..SECRET.end]];
                 valid(unused.iter().all(|part| part.iter().all(|&byte| byte == 0)), "chunk")?;
                 Content::Free
             }
@@ -122,6 +124,7 @@ fn put_label(bytes: &mut [u8], state: u8, Label { id, epoch, secret }: Label) {
     put(bytes, 48, id.lane.key.0.to_le_bytes());
     put(bytes, 56, id.segment.0.to_le_bytes());
     put(bytes, 64, epoch.0.to_le_bytes());
+    put(bytes, CREATION_AT, id.creation.get().to_le_bytes());
     put(bytes, SECRET.start, secret.0);
 }
 
@@ -130,7 +133,10 @@ fn label(bytes: &[u8]) -> Result<Label, DecodeError> {
     let lane = LaneId { key: LaneKey(u64_at(bytes, 48)), index: u16_at(bytes, 44) };
     let segment = SegmentId::checked(u64_at(bytes, 56)).ok_or(DecodeError::Field("segment"))?;
     let secret = SegmentSecret(bytes[SECRET].try_into().expect("the range has the size of a secret"));
-    let id = ChunkId { lane, segment, kind, replica_index: u8_at(bytes, 14) };
+    let creation =
+        CreationNumber::checked(u64_at(bytes, CREATION_AT)).ok_or(DecodeError::Field("creation"))?;
+    let id = ChunkId { lane, segment, kind, replica_index: u8_at(bytes, 14), creation };
+    valid(id.is_valid(), "replica")?;
     Ok(Label { id, epoch: Epoch(u64_at(bytes, 64)), secret })
 }
 
@@ -148,16 +154,24 @@ mod tests {
 
     fn labels() -> impl Strategy<Value = Label> {
         let kind = (1_u8..=4).prop_map(|code| SegmentKind::from_code(code).unwrap());
-        (any::<(u64, u16, u8, u64, [u8; TAG_BYTES])>(), 0..=SegmentId::MAX.0, kind).prop_map(
-            |((key, lane, replica_index, epoch, secret), segment, kind)| {
-                let lane = LaneId { key: LaneKey(key), index: lane };
-                Label {
-                    id: ChunkId { lane, segment: SegmentId(segment), kind, replica_index },
-                    epoch: Epoch(epoch),
-                    secret: SegmentSecret(secret),
-                }
-            },
-        )
+        let creation = (1..100_u64, 0..100_u32).prop_map(|(epoch, count)| {
+            CreationNumber::of_copy(Epoch(epoch), count).unwrap_or(CreationNumber::ORIGINAL)
+        });
+        let fields = (
+            any::<(u64, u16, u64, [u8; TAG_BYTES])>(),
+            0..=SegmentId::MAX.0,
+            kind,
+            0..crate::ids::REPLICAS_MAX as u8,
+            creation,
+        );
+        fields.prop_map(|((key, lane, epoch, secret), segment, kind, replica_index, creation)| {
+            let lane = LaneId { key: LaneKey(key), index: lane };
+            Label {
+                id: ChunkId { lane, segment: SegmentId(segment), kind, replica_index, creation },
+                epoch: Epoch(epoch),
+                secret: SegmentSecret(secret),
+            }
+        })
     }
 
     fn headers() -> impl Strategy<Value = SlotHeader> {

@@ -119,6 +119,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Catches up with the changes of the segments and stores, while other tasks run. After an opening or a failure,
     /// [`Self::replication_status`] and [`Self::lost_segments`] would otherwise be unknown.
     pub async fn update_status(&self) {
+        self.0.stores.follow_changes().await;
         self.0.census.update().await;
     }
 
@@ -152,14 +153,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.loaded().await.is_ok() && self.0.health.is_complete_on(count).await
     }
 
-    /// Returns true if devices left the pool with every healthy replica of a segment that is in use. That
-    /// includes the segments that only a recovery would read. A replica on a failed device does not count as
-    /// a substitute, because it may be unreadable.
-    pub async fn has_unreachable_data(&self) -> bool {
-        self.loaded().await.is_err() || self.0.health.has_unreachable_data().await
+    /// Returns the number of segments with live data that only a node or a device has which may return, or 0 while the
+    /// [status is unknown](ReplicationStatus::is_unknown). Their reads fail with a path error.
+    #[must_use]
+    pub fn unreachable_segments(&self) -> usize {
+        self.0.census.current().map_or(0, |summary| summary.unreachable_segments)
     }
 
-    /// Returns the number of segments with live data that have no replica on any device in the pool, or 0 while the
+    /// Returns the number of segments with live data that no node or device has any more, or 0 while the
     /// [status is unknown](ReplicationStatus::is_unknown).
     #[must_use]
     pub fn lost_segments(&self) -> usize {

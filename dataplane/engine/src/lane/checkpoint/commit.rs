@@ -113,8 +113,12 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         assert!(!self.base.state().is_checkpoint_running(), "segments are freed during a full checkpoint");
         let root @ Root { replay_start, .. } = self.root();
         if !self.committer.commit_checkpoint(root).await? {
-            // Recovery could still choose an older checkpoint, so retain the segments that it needs.
-            return Ok(());
+            // Recovery could still choose an older checkpoint, so retain the segments and the chunks that it needs.
+            return if self.base.config.planted.lists_without_commit() {
+                self.free_unlisted().await
+            } else {
+                Ok(())
+            };
         }
         self.base.state_mut().checkpoint_committed();
         self.relocations.checkpoint_committed();
@@ -128,6 +132,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         unneeded.extend(&dead);
         // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
         self.base.segments.delete_all(unneeded, self.base.epoch).await?;
+        self.free_unlisted().await?;
         self.base.log().catch_up_marker().await;
         // The marker has taken log space, with its share of a segment's unused end. Freeing that later is no progress.
         self.space.add_reclaimed(reclaimed_bytes - 2 * self.base.align_bytes as i64);
@@ -135,5 +140,13 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             self.base.log().set_replay_start(replay_start);
         }
         self.encoder.free_encoded(&dead).await
+    }
+
+    /// Deletes the chunks that only the lists of older checkpoints have. The last checkpoint must be committed.
+    async fn free_unlisted(&self) -> Result<(), LaneError> {
+        let segments = &self.base.segments;
+        let numbers = segments.uncommitted().commit(self.recorded_lists.get());
+        segments.delete_unlisted(&numbers).await?;
+        Ok(segments.stripes().delete_unlisted(&numbers, self.base.epoch, || segments.delete_timer()).await?)
     }
 }

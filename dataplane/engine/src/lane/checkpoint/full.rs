@@ -17,6 +17,7 @@ use crate::format::checkpoint::{
     Checkpoint, DiscardedVersionRecord, Root, SegmentRecord, SnapshotRecord, SnapshotVolumeRecord, TablePart,
     VolumeRecord,
 };
+use crate::format::chunk_list::ChunkList;
 use crate::format::compression::Compression;
 use crate::format::lineage::Lineage;
 use crate::format::translation::Targets;
@@ -102,7 +103,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.headroom.set_out_of_space(written == Err(LaneError::Full));
         match &written {
             Ok(()) => {
-                self.complete_checkpoint(&frozen).await;
+                self.complete_checkpoint(&frozen);
                 self.reservation.adjust(false).await;
                 self.base.activity.update(|activity| activity.checkpoints += 1);
             }
@@ -182,7 +183,11 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         };
         // Leaves that are saved from here on must stay cached until their pages are durable.
         self.base.state_mut().begin_page_writes(stream.end());
-        let saved = self.save_all(frozen, &mut stream).await;
+        let mut saved = self.save_all(frozen, &mut stream).await;
+        if saved == Err(LaneError::Unreachable) {
+            // The stream may now stay unused for long, and nothing would poll its last append.
+            saved = self.batches.finish_stream(&mut stream).await.and(saved);
+        }
         if saved.is_ok() {
             self.base.state_mut().mark_all_pages_durable();
         }
@@ -194,6 +199,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Durably writes the record of a full checkpoint, preceded by parts for any lists that do not fit in it.
     async fn write_full(&self, frozen: &Frozen) -> Result<(), LaneError> {
         let bytes_max = self.base.config.table_bytes_max.min(self.base.segments.segment_bytes() as usize / 4);
+        self.drop_dead_segments(frozen).await;
         let mut record = self.build_record(frozen);
         self.save_table(&mut record, bytes_max).await?;
         record.next_segment = self.base.segments.next_number();
@@ -218,17 +224,19 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
 
     /// Writes the segment table in parts of up to `bytes_max` bytes, and leaves its end in `record`.
     ///
-    /// Only the log and the encoder change entries meanwhile. A recovery replays the former, and each source of a
-    /// stripe is valid whether or not its entry names that yet.
+    /// Only the log, the encoder and repairs change entries meanwhile. A recovery replays the log. Each source of a
+    /// stripe is valid whether or not its entry names that stripe yet. A list that a repair changes stays uncommitted.
     async fn save_table(&self, record: &mut Checkpoint, bytes_max: usize) -> Result<(), LaneError> {
         self.base.state_mut().begin_table_save();
         self.encoder.checkpoint_built();
+        self.recorded_lists.set(self.base.segments.uncommitted().version());
+        let open = self.unsealed_segments();
         let (mut last, mut bytes) = (None, 0);
         for at in 1.. {
             let entry = {
                 let mut state = self.base.state_mut();
                 let Some(saved) = state.save_segment_after(last) else { break };
-                self.segment_record(saved, false)
+                self.segment_record(saved, &open, false)
             };
             (last, bytes) = (Some(entry.id), bytes + entry.bytes());
             if bytes > bytes_max && !record.segments.is_empty() {
@@ -256,10 +264,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.relocations.seal_streams().await
     }
 
-    /// Returns the unsealed batch segments, with the durable length of each in bytes.
+    /// Returns the map and relocation segments that are being written, with the durable length of each in bytes.
     pub(super) fn unsealed_segments(&self) -> Vec<(SegmentId, u32)> {
-        let written = self.open_streams().into_iter().map(|stream| (stream.segment, stream.bytes));
-        written.chain(self.unsealed_corrupt.borrow().iter().copied()).collect()
+        self.open_streams().into_iter().map(|stream| (stream.segment, stream.bytes)).collect()
     }
 
     async fn save_all(&self, frozen: &Frozen, stream: &mut Stream<C>) -> Result<(), LaneError> {
@@ -349,7 +356,6 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             segments: Vec::new(),
             reflinks: state.table().reflinks.at_barrier().collect(),
             thick: frozen.volumes.iter().filter(|volume| volume.thick).map(|volume| volume.number).collect(),
-            open: self.unsealed_segments(),
             earlier_deltas: interim.since.clone(),
             parts: Vec::new(),
             table_parts: Vec::new(),
@@ -362,13 +368,29 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
     /// now or had some at the last full checkpoint, because an unreferenced target may be deleted as soon as the
     /// checkpoint is durable. `has_old_addresses` is true if the checkpoint's maps predate a readdressing. They
-    /// then have references that the live counts omit, so all targets are listed.
+    /// then have references that the live counts omit, so all targets are listed. `open` has the durable lengths of the
+    /// map and relocation segments that are being written.
     pub(super) fn segment_record(
         &self,
         (id, segment): (SegmentId, &Segment),
+        open: &[(SegmentId, u32)],
         has_old_addresses: bool,
     ) -> SegmentRecord {
         let is_referenced = has_old_addresses || segment.saved > 0 || segment.live > 0;
+        let segments = &self.base.segments;
+        let durable = || open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
+        let sealed = segment.sealed.or_else(durable);
+        assert!(
+            sealed.is_some() || segment.kind == SegmentKind::Log,
+            "the length of segment {} is unknown",
+            id.0
+        );
+        let chunks = match segments.stripes().of(id) {
+            // The run of an open log segment lists its chunks, and a takeover may drop that run.
+            _ if !segment.has_chunks() || sealed.is_none() => ChunkList::default(),
+            Some((stripe, _)) => stripe.chunk_list(),
+            None => segments.chunk_list(id),
+        };
         SegmentRecord {
             id,
             kind: segment.kind,
@@ -377,27 +399,26 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
                 Location::Relocated { targets } if is_referenced => Some(targets.clone()),
                 Location::Relocated { .. } => Some(Targets::new()),
             },
-            stripe: self
-                .base
-                .segments
-                .stripes()
-                .source(id)
-                .filter(|_| matches!(segment.location, Location::OwnChunks)),
-            sealed: segment.sealed,
+            stripe: segments.stripes().source(id).filter(|_| segment.has_chunks()),
+            chunks,
+            sealed,
             birth: segment.birth,
             live: segment.saved,
         }
     }
 
-    /// Updates the in-memory state after the checkpoint has become durable, and queues the segments that it does not
-    /// need for deletion.
-    async fn complete_checkpoint(&self, frozen: &Frozen) {
+    /// Removes the segments that the checkpoint does not need from the table, so that it lists no chunk that its commit frees.
+    async fn drop_dead_segments(&self, frozen: &Frozen) {
         let following = |last: Option<&_>, count| self.base.state().table().dead_after(last, count);
         let mut remove = |id: &SegmentId| {
             self.base.state_mut().remove_if_dead(*id, frozen.position.segment);
             None::<()>
         };
         walk(self.base.segments.slice_items(), &following, &mut remove).await;
+    }
+
+    /// Updates the in-memory state after the checkpoint has become durable.
+    fn complete_checkpoint(&self, frozen: &Frozen) {
         self.base.state_mut().finish_checkpoint();
         // An interim checkpoint, if there was one, has already subtracted these bytes.
         if self.interim.borrow().since.is_empty() {

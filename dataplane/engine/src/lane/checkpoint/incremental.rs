@@ -33,6 +33,10 @@ use crate::map::{Changes, Entry};
 const RETAINED_SEGMENTS_MAX: usize = 2;
 const SLOTS_PER_RETAINED_SEGMENT: u32 = 256;
 
+/// A checkpoint is full once more entries of the segment table have changed since the base, as they do during a rebuild.
+/// An incremental one repeats them all, and encodes them in one step.
+const CHANGED_SEGMENTS_MAX: usize = 8192;
+
 /// Memory overhead of a dirty leaf, excluding its changes, in bytes.
 const CHANGED_LEAF_BYTES: usize = 320;
 
@@ -52,6 +56,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let pending = self.base.shared.delta.borrow().len();
         self.delta_bytes.get() + pending <= self.delta_bytes_max()
             && self.incrementals_left(pending) > 0
+            && self.base.state().table().changed_count() <= CHANGED_SEGMENTS_MAX
             && !self.must_roll.get()
             && !self.relocations.has_uncommitted_addresses()
             && !self.budget.is_leaf_cache_overfull()
@@ -115,7 +120,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let placeable = self.base.segments.placeable(ReplicaSet::EMPTY).len();
         let segments = self.records.borrow();
         let mut needed = segments.iter().flat_map(CheckpointSegments::needed);
-        needed.any(|segment| self.base.segments.replica_set(segment).len() < placeable)
+        needed.any(|segment| self.base.segments.healthy_replicas(segment).len() < placeable)
     }
 
     /// Invalidates the base, which forces the next checkpoint to be a full one.
@@ -154,8 +159,9 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         pages: Option<(SegmentId, u32)>,
     ) -> Result<CheckpointAddress, LaneError> {
         let delta_bytes = delta.len();
-        let mut record = self.build_incremental(position, delta);
-        record.open.extend(pages);
+        let mut open = self.unsealed_segments();
+        open.extend(pages);
+        let mut record = self.build_incremental(position, delta, &open);
         let (address, bytes) = match self.write_record(&mut record).await {
             Ok(written) => written,
             Err(error) => {
@@ -177,9 +183,28 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         Ok(address)
     }
 
+    /// Makes this and the following incremental checkpoints have the entries whose chunk lists are uncommitted.
+    fn mark_changed_lists(&self) {
+        let segments = &self.base.segments;
+        let mut state = self.base.state_mut();
+        self.recorded_lists.set(segments.uncommitted().version());
+        for number in segments.uncommitted().numbers() {
+            match segments.stripes().get(number) {
+                Some(stripe) => {
+                    stripe.sources().iter().for_each(|source| state.mark_segment_changed(*source))
+                }
+                None if state.table().get(number).is_some() => state.mark_segment_changed(number),
+                None => {}
+            }
+        }
+    }
+
     /// Builds the record of an incremental checkpoint: the base plus `delta`, which leads to `position`.
-    fn build_incremental(&self, position: Position, delta: Vec<u8>) -> Checkpoint {
+    /// `open` has the durable lengths of the map and relocation segments that are being written.
+    fn build_incremental(&self, position: Position, delta: Vec<u8>, open: &[(SegmentId, u32)]) -> Checkpoint {
         self.encoder.checkpoint_built();
+        self.mark_changed_lists();
+        open.iter().for_each(|(id, _)| self.base.state_mut().mark_segment_changed(*id));
         let base = self.base_record.borrow();
         let written = self.records.borrow();
         let state = self.base.state();
@@ -189,7 +214,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         for (id, segment) in state.table().changed() {
             match segment {
                 // Record the base's live count: recovery accounts for the deltas when it applies them.
-                Some(segment) => segments.push(self.segment_record((id, segment), has_old_addresses)),
+                Some(segment) => segments.push(self.segment_record((id, segment), open, has_old_addresses)),
                 None => removed_segments.push(id),
             }
         }
@@ -200,7 +225,6 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             scrub: state.scrub_cursor(),
             segments,
             removed_segments,
-            open: self.unsealed_segments(),
             earlier_deltas: written.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),
             delta,
             ..base.as_ref().expect("an incremental checkpoint has a base").clone()

@@ -36,6 +36,7 @@ use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::log::Root;
 use crate::segment::SegmentWriter;
+use crate::uncommitted::ListVersion;
 
 /// The checkpoint segments of a lane: the one being appended to, and the older ones.
 struct CheckpointSegments<C: Chunks> {
@@ -88,9 +89,8 @@ pub(crate) struct Checkpointer<E: Env, C: Chunks> {
     /// The total size of the deltas written on top of the base, in bytes.
     delta_bytes: Cell<usize>,
     interim: RefCell<Interim>,
-    /// Batch segments that recovery found corrupt and left unsealed, with the durable length of each in
-    /// bytes.
-    unsealed_corrupt: RefCell<Vec<(SegmentId, u32)>>,
+    /// The changes of chunk lists that the last checkpoint record has.
+    recorded_lists: Cell<ListVersion>,
 }
 
 impl<E: Env, C: Chunks> Checkpointer<E, C> {
@@ -139,7 +139,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             base_bytes: Cell::default(),
             delta_bytes: Cell::default(),
             interim: RefCell::default(),
-            unsealed_corrupt: RefCell::default(),
+            recorded_lists: Cell::default(),
         }
     }
 
@@ -174,11 +174,6 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     /// Returns the status of the map page stream, unless there is none or a checkpoint is writing to it.
     pub(super) fn page_stream(&self) -> Option<StreamStatus> {
         self.pages.borrow().as_ref().map(Stream::status)
-    }
-
-    /// Lists a corrupt batch segment as open in all future checkpoints, with a durable length of `bytes`.
-    pub(super) fn keep_unsealed(&self, segment: SegmentId, bytes: u32) {
-        self.unsealed_corrupt.borrow_mut().push((segment, bytes));
     }
 
     /// Returns the address of the checkpoint that has just been written.

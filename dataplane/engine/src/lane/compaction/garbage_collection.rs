@@ -35,6 +35,7 @@ use crate::lane::space::budget::Budget;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::lane::{LaneError, RebuildBudget};
+use crate::protocol::GONE;
 use crate::stripe::ShardRef;
 
 /// Items processed between yields.
@@ -142,7 +143,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
             let reachable = self.base.segments.reachable_chunks(*victim);
             let live = match self.read_live(*victim, &mut relocation.bytes).await {
                 // Unreadable data stays in place and pins its segment. Continue with the other victims.
-                Err(error) if error.is_data_error() => {
+                Err(error) if error.is_data_error() || error == GONE.into() => {
                     self.findings.exclude(*victim, reachable & self.base.segments.reachable_chunks(*victim));
                     continue;
                 }

@@ -17,7 +17,7 @@ use ashlar_env::sync::WaitList;
 use super::Encoder;
 use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::format::stripe::StripeRecord;
-use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
+use crate::ids::{CreationNumber, GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::LaneError;
 use crate::lane::io::join_two;
 use crate::lane::segment_reader::StreamVerifier;
@@ -193,7 +193,10 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let longest = sources.iter().map(|source| source.len).max().expect("a stripe has sources");
         let length = longest.next_multiple_of(self.base.segments.align_bytes());
         let number = self.base.segments.allocate_number().await?;
-        let claims = attempt.shards.indexes().map(|index| self.base.segments.stripes().claim(number, index));
+        let claims = attempt
+            .shards
+            .indexes()
+            .map(|index| self.base.segments.stripes().claim(number, index, CreationNumber::ORIGINAL));
         let claims = claims.collect::<Option<Vec<_>>>().ok_or(StoreError::NoDevice)?;
         let is_urgent = self.space.is_low_on_space() || self.space.free_bytes() == 0;
         let chunks = self

@@ -21,6 +21,7 @@ use crate::lane::base::Base;
 use crate::lane::findings::Findings;
 use crate::lane::pacing::rebuild_budget::{Direction, RebuildBudget};
 use crate::lane::pools::Pools;
+use crate::lane::requests::Requests;
 use crate::lane::segment_reader::damage::READS;
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 use crate::timeout::pause_tolerant_sleep;
@@ -32,12 +33,23 @@ const PAUSE_INTERVALS: u32 = 3;
 pub(crate) struct ShardRepair<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     pools: Rc<Pools>,
+    requests: Rc<Requests<E, C>>,
     findings: Rc<Findings<E, C>>,
 }
 
 impl<E: Env, C: Chunks> ShardRepair<E, C> {
-    pub(crate) fn new(base: &Rc<Base<E, C>>, pools: &Rc<Pools>, findings: &Rc<Findings<E, C>>) -> Self {
-        Self { base: Rc::clone(base), pools: Rc::clone(pools), findings: Rc::clone(findings) }
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        pools: &Rc<Pools>,
+        requests: &Rc<Requests<E, C>>,
+        findings: &Rc<Findings<E, C>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            pools: Rc::clone(pools),
+            requests: Rc::clone(requests),
+            findings: Rc::clone(findings),
+        }
     }
 
     /// Takes returning stores into use, deletes garbage and repairs suspect stripes, until the lane is closed or has
@@ -84,19 +96,6 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         let _ = self.base.check_fence(stripes.refresh_stores(self.base.epoch, 0, all, lag, deadline).await);
     }
 
-    /// Returns true if a stripe cannot be decoded because devices have left the pool with its shards.
-    pub(crate) async fn has_unreachable_stripe(&self) -> bool {
-        let undecodable = |stripe: &Rc<Stripe<_>>| (!stripe.is_decodable()).then(|| Rc::clone(stripe));
-        for stripe in self.base.segments.stripes().select(undecodable).await {
-            for shard in stripe.indexes().filter_map(|index| stripe.shard(index)) {
-                if shard.chunk.device_slot().await.is_none() && !stripe.sources().is_empty() {
-                    return true;
-                }
-            }
-        }
-        false
-    }
-
     /// Returns the shards that can be rebuilt now. Each ranks like a replica: by the number of failures that would
     /// destroy its stripe before it is written. Moves come last.
     pub(crate) async fn shards_to_rebuild(&self) -> Vec<(usize, ShardRef<C::Chunk>)> {
@@ -135,7 +134,10 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             verified => verified.map(|bytes| (bytes, true)),
         };
         let Some((bytes, is_intact)) = bytes else { return Ok(false) };
-        let Some(claim) = stripes.claim(stripe.record().number, *index).filter(|_| is_due()) else {
+        let number = stripe.record().number;
+        let claim =
+            self.base.new_creation(number).and_then(|creation| stripes.claim(number, *index, creation));
+        let Some(claim) = claim.filter(|_| is_due()) else {
             return Ok(false);
         };
         self.base.check()?;
@@ -176,9 +178,9 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     ) -> Option<(Vec<u8>, bool)> {
         let (segments, (stripe, index)) = (&self.base.segments, shard);
         self.findings.count_unrepaired();
-        let is_complete = || !segments.has_unreachable_shard(stripe) && self.base.check().is_ok();
+        let is_complete = || !segments.stripes().may_regain_shard(stripe) && self.base.check().is_ok();
         is_complete().then_some(())?;
-        if segments.stripes().is_at_home(stripe, *index, |it| !it.is_undrainable && !it.chunk.is_failing()) {
+        if segments.stripes().is_at_home(stripe, *index, Shard::may_stay) {
             self.give_up(stripe, stripe.shard(*index)?.id);
             return None;
         }
@@ -212,7 +214,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
 
     fn give_up(&self, stripe: &Stripe<C::Chunk>, id: ChunkId) {
         stripe.set_beyond_repair(id);
-        self.findings.record_corrupt_shard(id.segment, id.position());
+        self.findings.record_corrupt_shard(id.segment, id.replica_index);
     }
 
     /// Returns the verified contents of a shard, decoded from the others if necessary.
@@ -262,6 +264,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         for index in stripe.indexes().filter(is_corrupt) {
             // The rebuild retries.
             let _ = self.rebuild_shard(&(Rc::clone(stripe), index), &RebuildBudget::default()).await;
+            self.requests.submit_copies();
         }
         stripe.indexes().filter(|index| is_corrupt(index) && !stripe.sources().is_empty()).collect()
     }
@@ -343,8 +346,10 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         let is_unplaced =
             |stripe: &Stripe<_>, index: u8| indexes >> index & 1 == 1 && !stripes.is_placed(stripe, index);
         let left = stripes.select(|stripe| stripe.indexes().find(|index| is_unplaced(stripe, *index))).await;
+
         match left.into_iter().min() {
-            None => Ok(()),
+            // The committed checkpoint may still list the chunks that the copies have replaced.
+            None => self.requests.commit_copies().await,
             Some(index) => Err(LaneError::Unavailable(format!("shard {index} is not complete yet"))),
         }
     }

@@ -6,16 +6,14 @@ mod runs;
 pub(super) mod translator;
 
 use std::future::poll_fn;
-use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
-use ashlar_env::disk::DiskError;
 use ashlar_env::memcpy::{self, CopyPath};
 
-use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
-use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChecksumSeed, GRANULE_BYTES, SegmentId};
+use crate::chunks::{Chunks, StoreError};
+use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChecksumSeed, GRANULE_BYTES};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::compression::decompress;
@@ -58,7 +56,7 @@ impl Fault {
     /// [`Fetcher::may_be_intact_elsewhere`] for `is_outage`.
     pub(super) fn into_error(self, is_outage: bool, what: std::fmt::Arguments<'_>) -> LaneError {
         match self {
-            _ if is_outage => LaneError::Store(DiskError::Gone.into()),
+            _ if is_outage => LaneError::Unreachable,
             Self::Store(error) => LaneError::Store(error),
             Self::Checksum => LaneError::Corrupt(format!("{what}: checksum mismatch")),
         }
@@ -125,8 +123,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// between attempts, and a replica that is being rebuilt may disappear during a read.
     pub(super) fn attempts_to_confirm(&self, fault: &Fault) -> usize {
         match fault {
-            _ if !self.base.segments.is_replicated() => 1,
             Fault::Store(StoreError::NotFound) => ATTEMPTS_MAX,
+            _ if !self.base.segments.is_replicated() => 1,
             _ => 2 * self.base.segments.all().len(),
         }
     }
@@ -152,7 +150,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// hosts retry, and not a loss. Callers ask after every attempt, because the node may return during the last one.
     pub(super) fn may_be_intact_elsewhere(&self, entries: &[Entry]) -> bool {
         if !self.base.is_loaded() {
-            // The recovery has yet to find out whether a device is missing.
+            // The chunks of the segment may not have been listed yet.
             return true;
         }
         let state = self.base.state();
@@ -181,14 +179,6 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                     is_outage |= self.may_be_intact_elsewhere(&[page]);
                     last = fault;
                 }
-            }
-        }
-        if let Ok(location) = location {
-            let start = location.position as usize * GRANULE_BYTES;
-            let end = start + usize::from(page.granules()) * GRANULE_BYTES;
-            let is_intact = |stored: &[u8]| self.base.checksum_seed().checksum(stored) == page.checksum();
-            if let Some(bytes) = Box::pin(self.read_stale(location.segment, start..end, is_intact)).await {
-                return Ok(bytes);
             }
         }
         Err(last.into_error(is_outage, format_args!("a map page")))
@@ -256,9 +246,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 self.findings.suspect(run.segment, replica + nth - 1);
                 fetched = self.fetch_run(entries, run, out, replica + nth, form).await;
             }
-            if let Err(fault) = fetched
-                && !Box::pin(self.fetch_stale_run(entries, run, out, form)).await
-            {
+            if let Err(fault) = fetched {
                 return (buf, Some(fault));
             }
         }
@@ -332,38 +320,6 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         let zstd = &mut self.pools.zstd.borrow_mut();
         decode_blocks(entries, stored, out, form, zstd, self.base.checksum_seed(), self.skips_checksums())
             .ok_or(Fault::Checksum)
-    }
-
-    /// Fills `out` with the blocks of one run from a stale replica. Returns false if none has them intact.
-    async fn fetch_stale_run(&self, entries: &[Entry], run: &Run, out: &mut [u8], form: Form) -> bool {
-        let decode = |stored: &[u8]| {
-            let zstd = &mut self.pools.zstd.borrow_mut();
-            decode_blocks(entries, stored, out, form, zstd, self.base.checksum_seed(), false).is_some()
-        };
-        self.read_stale(run.segment, run.start..run.end, decode).await.is_some()
-    }
-
-    /// Returns the `bytes` of `segment` from the first stale replica in which they satisfy `is_intact`. A read cannot
-    /// leave that to the repair, which may take longer than its attempts.
-    async fn read_stale(
-        &self,
-        segment: SegmentId,
-        bytes: Range<usize>,
-        mut is_intact: impl FnMut(&[u8]) -> bool,
-    ) -> Option<BufMut> {
-        let (segments, (from, to)) = (&self.base.segments, self.base.aligned_range(bytes.start, bytes.end));
-        for chunk in segments.stale_chunks(segment) {
-            let read = chunk.read(from as u32, heap_buffer(to - from).await);
-            let Ok(cover) = segments.with_timeout(read).await else { continue };
-            let mut stored = segments.cipher().decrypted(segment, from as u32, cover);
-            // architecture: allows copy_within, because this follows a failed read
-            stored.copy_within(bytes.start - from..bytes.end - from, 0);
-            stored.truncate(bytes.len());
-            if is_intact(&stored) {
-                return Some(stored);
-            }
-        }
-        None
     }
 
     /// Reads a single run of uncompressed blocks directly into `buf` (zero-copy).

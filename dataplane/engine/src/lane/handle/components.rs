@@ -65,14 +65,11 @@ pub(crate) struct Components<E: Env, C: Chunks> {
     pub requests: Rc<Requests<E, C>>,
     pub budget: Rc<Budget<E, C>>,
     pub range_locks: Rc<RangeLocks<E, C>>,
-    pub findings: Rc<Findings<E, C>>,
     pub space: Rc<FreeSpace<E, C>>,
     pub committer: Rc<Committer<E, C>>,
     pub loader: Rc<TableLoader<E, C>>,
-    pub translator: Rc<Translator<E, C>>,
     pub fetcher: Rc<Fetcher<E, C>>,
     pub maps: Rc<Maps<E, C>>,
-    pub segment_reader: Rc<SegmentReader<E, C>>,
     pub dedup: Rc<DedupClient<E, C>>,
     pub reader: Rc<Reader<E, C>>,
     pub reservation: Rc<SpaceReservation<E, C>>,
@@ -139,7 +136,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &relocations,
             &appender,
         ));
-        let shards = Rc::new(ShardRepair::new(&base, &pools, &findings));
+        let shards = Rc::new(ShardRepair::new(&base, &pools, &requests, &findings));
         let encoder = Rc::new(Encoder::new(
             &base,
             &requests,
@@ -183,8 +180,9 @@ impl<E: Env, C: Chunks> Components<E, C> {
         let readdresser =
             Rc::new(Readdresser::new(&base, &budget, &range_locks, &fetcher, &maps, &relocations));
         let reclaimer = Rc::new(Reclaimer::new(&base, &maps, &checkpointer));
-        let repair = Rc::new(Repair::new(&base, &pools, &findings, &committer, &segment_reader, &shards));
-        let stores = Rc::new(StoreWatcher::new(&base, &reservation, &shards));
+        let repair =
+            Rc::new(Repair::new(&base, &pools, &requests, &findings, &committer, &segment_reader, &shards));
+        let stores = Rc::new(StoreWatcher::new(&base, &reservation, &shards, &repair));
         let minimum = Rc::new(ReplicaMinimum::new(&base, &requests, Rc::clone(coordinator)));
         let rebuilder = Rc::new(Rebuilder::new(
             &base,
@@ -200,8 +198,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &minimum,
         ));
         let census = Rc::new(Census::new(&base, &victims, &rebuilder));
-        let health =
-            Health::new(&base, &findings, &shards, &encoder, &checkpointer, &census, &minimum, &rebuilder);
+        let health = Health::new(&base, &findings, &encoder, &checkpointer, &census, &minimum, &rebuilder);
         let scrubber = Rc::new(Scrubber::new(
             &base,
             &pools,
@@ -252,14 +249,11 @@ impl<E: Env, C: Chunks> Components<E, C> {
             requests,
             budget,
             range_locks,
-            findings,
             space,
             committer,
             loader,
-            translator,
             fetcher,
             maps,
-            segment_reader,
             dedup,
             reader,
             reservation,

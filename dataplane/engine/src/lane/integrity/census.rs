@@ -17,6 +17,7 @@ use crate::ids::{ReplicaSet, SegmentId};
 use crate::lane::base::Base;
 use crate::lane::compaction::victims::{Garbage, VictimSelector};
 use crate::lane::integrity::rebuild::Rebuilder;
+use crate::segment::Availability;
 use crate::slices::{self, SegmentRange};
 use crate::stripe::ShardStatus;
 
@@ -39,6 +40,8 @@ pub(crate) struct Summary {
     pub has_unstored_segment: bool,
     /// The segments with live data that have no replica on any device.
     pub lost_segments: usize,
+    /// The segments with live data that only a node or a device has which may return.
+    pub unreachable_segments: usize,
     pub shards: ShardStatus,
     pub garbage: Garbage,
 }
@@ -56,6 +59,7 @@ impl Summary {
         self.has_degraded_victim |= other.has_degraded_victim;
         self.has_unstored_segment |= other.has_unstored_segment;
         self.lost_segments += other.lost_segments;
+        self.unreachable_segments += other.unreachable_segments;
         self.shards.add(&other.shards);
         self.garbage.replica_bytes += other.garbage.replica_bytes;
         self.garbage.shard_bytes += other.garbage.shard_bytes;
@@ -183,7 +187,14 @@ impl<E: Env, C: Chunks> Census<E, C> {
         }
         summary.shards = segments.stripes().status(&stripes);
         summary.garbage = self.victims.garbage_in(&stored, &stripes);
-        summary.lost_segments = stored.iter().filter(|id| self.is_lost(**id)).count();
+        for id in &stored {
+            match segments.availability(*id) {
+                Availability::Readable => {}
+                _ if self.base.state().table().is_empty(*id) => {}
+                Availability::Unreachable => summary.unreachable_segments += 1,
+                Availability::Lost => summary.lost_segments += 1,
+            }
+        }
         if segments.may_need_rebuild() {
             registered.into_iter().for_each(|id| self.add_replicas(&mut summary, id));
         }
@@ -223,7 +234,7 @@ impl<E: Env, C: Chunks> Census<E, C> {
         let state = self.base.state();
         let table = state.table();
         let Some(segment) = table.get(id) else { return };
-        let (len, is_stored) = (u64::from(segment.sealed.unwrap_or(0)), !segments.replica_set(id).is_empty());
+        let (len, is_stored) = (u64::from(segment.sealed.unwrap_or(0)), segments.chunks_found(id) > 0);
         if !lacking.is_empty() {
             summary.degraded_segments += 1;
             summary.degraded_bytes += len;
@@ -243,19 +254,5 @@ impl<E: Env, C: Chunks> Census<E, C> {
         summary.rebuild_bytes += len * (lacking.len() + moving) as u64;
         let is_rebuildable = segment.sealed.is_some() && !segments.missing_replicas(id).is_empty();
         summary.rebuildable_segments += u64::from(is_rebuildable);
-    }
-
-    /// Returns true if segment `id` has live data, but no replica on any device and no stripe that can be decoded.
-    fn is_lost(&self, id: SegmentId) -> bool {
-        let segments = &self.base.segments;
-        let is_present = |at| {
-            segments
-                .kind(id)
-                .is_some_and(|kind| segments.store(at).stat(segments.find(id, kind, at)).is_some())
-        };
-        segments.healthy_replicas(id).is_empty()
-            && !segments.replica_set(id).iter().any(is_present)
-            && (segments.stripes().of(id).is_none() || segments.is_undecodable(id))
-            && !self.base.state().table().is_empty(id)
     }
 }

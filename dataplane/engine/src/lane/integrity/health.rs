@@ -4,13 +4,12 @@ use std::rc::Rc;
 
 use ashlar_env::Env;
 
-use crate::chunks::{Chunk, Chunks};
+use crate::chunks::Chunks;
 use crate::ids::ReplicaSet;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::compaction::victims::Garbage;
 use crate::lane::erasure::Encoder;
-use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::findings::Findings;
 use crate::lane::integrity::census::{Census, Summary};
 use crate::lane::integrity::minimum::ReplicaMinimum;
@@ -74,7 +73,6 @@ pub struct ReplicationStatus {
 pub(crate) struct Health<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     findings: Rc<Findings<E, C>>,
-    shards: Rc<ShardRepair<E, C>>,
     encoder: Rc<Encoder<E, C>>,
     checkpointer: Rc<Checkpointer<E, C>>,
     census: Rc<Census<E, C>>,
@@ -83,11 +81,9 @@ pub(crate) struct Health<E: Env, C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Health<E, C> {
-    #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
     pub(crate) fn new(
         base: &Rc<Base<E, C>>,
         findings: &Rc<Findings<E, C>>,
-        shards: &Rc<ShardRepair<E, C>>,
         encoder: &Rc<Encoder<E, C>>,
         checkpointer: &Rc<Checkpointer<E, C>>,
         census: &Rc<Census<E, C>>,
@@ -97,7 +93,6 @@ impl<E: Env, C: Chunks> Health<E, C> {
         Self {
             base: Rc::clone(base),
             findings: Rc::clone(findings),
-            shards: Rc::clone(shards),
             encoder: Rc::clone(encoder),
             checkpointer: Rc::clone(checkpointer),
             census: Rc::clone(census),
@@ -170,10 +165,12 @@ impl<E: Env, C: Chunks> Health<E, C> {
         let records = self.checkpointer.record_segments().into_iter();
         let lacking = records.map(|segment| segments.all().without(segments.healthy_replicas(segment)));
         let lacking = lacking.fold(ReplicaSet::EMPTY, ReplicaSet::with);
-        status.degraded_segments += u64::from(!lacking.is_empty());
+        // A copy counts once a committed checkpoint lists it.
+        status.degraded_segments += u64::from(!lacking.is_empty() || segments.uncommitted().has_repairs());
         status.incomplete = status.incomplete.with(lacking);
         status.replicas_min = status.replicas_min.min(wanted - usize::from(status.degraded_segments > 0));
         let needs_checkpoint = self.rebuilder.has_under_replicated_stream()
+            || segments.uncommitted().has_copies()
             || summary.has_degraded_victim
             || (summary.has_unstored_segment && !self.rebuilder.has_dropped_obsolete());
         status.rebuildable_segments = summary.rebuildable_segments + u64::from(needs_checkpoint);
@@ -201,24 +198,9 @@ impl<E: Env, C: Chunks> Health<E, C> {
         let kept = ReplicaSet::first(count.min(segments.stores().len()));
         // A segment that is lost already does not depend on the other stores.
         let is_complete =
-            |id| segments.replica_set(id).is_empty() || segments.placed_replicas(id).and(kept) == kept;
-        !segments.any(|id| !is_complete(id)).await && segments.absent().and(kept).is_empty()
-    }
-
-    /// Returns true if devices left the pool with every healthy replica of a segment that is in use. See
-    /// [`crate::lane::Lane::has_unreachable_data`].
-    pub(crate) async fn has_unreachable_data(&self) -> bool {
-        let segments = &self.base.segments;
-        if self.shards.has_unreachable_stripe().await {
-            return true;
-        }
-        for segment in segments.select(|id| segments.healthy_replicas(id).is_empty().then_some(id)).await {
-            for replica in segments.replicas(segment) {
-                if replica.chunk.device_slot().await.is_none() && segments.contains(segment) {
-                    return true;
-                }
-            }
-        }
-        false
+            |id| segments.placed_replicas(id).and(kept) == kept || self.rebuilder.is_dead_or_lost(id);
+        !segments.any(|id| !is_complete(id)).await
+            && segments.absent().and(kept).is_empty()
+            && !segments.uncommitted().has_copies()
     }
 }

@@ -1,7 +1,7 @@
 //! The rebuild: copies every replica that is missing, has failed or is on a draining holder.
 //!
-//! It has no persistent state. Each call derives its work from the chunks that exist, so it resumes after any
-//! crash. A replica is streamed from the nearest healthy one in large reads, and verified before it is sealed.
+//! Each call derives its work from the chunk lists, and commits a checkpoint with the new lists after each batch of
+//! copies. A crash thus costs at most one batch. A replica is streamed from the nearest healthy one in large reads, and verified before it is sealed.
 //! If that source turns out to be corrupt, `repair` assembles the segment from all replicas instead.
 
 use std::cell::{Cell, RefCell};
@@ -16,7 +16,7 @@ use ashlar_env::sync::WaitList;
 
 use super::repair::MissingReplica;
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
-use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
@@ -31,8 +31,15 @@ use crate::lane::requests::{Request, Requests};
 use crate::lane::reservation::SpaceReservation;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::state::segment_table::{Segment, Table};
+use crate::segment::Availability;
 use crate::slices::pace;
 use crate::stripe::ShardRef;
+
+/// The bounds on the number of copies between two checkpoints. Until the checkpoint, a copy takes a slot beside the chunk
+/// that it replaces, so a batch also has at most one copy for every [`SLOTS_PER_BATCHED_COPY`] slots of a store.
+const BATCH_COPIES_MIN: u32 = 8;
+const BATCH_COPIES_MAX: u32 = 256;
+const SLOTS_PER_BATCHED_COPY: u32 = 16;
 
 /// A chunk to rebuild.
 enum Work<K> {
@@ -119,7 +126,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         }
         self.stores.list_draining(segments.all()).await;
         self.roll_degraded_streams().await?;
-        self.stores.reconcile_chunks(segments.all()).await;
+        segments.locate_all(segments.all()).await;
+        self.stores.sweep(segments.all()).await;
         if !segments.stripes().is_empty() {
             self.shards.refresh_stores(true).await;
         }
@@ -141,6 +149,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             queue.borrow_mut().next().filter(|_| !has_ended.get())
         };
         let (done, rebuilt_count, full) = (Cell::new(0u64), Cell::new(0u64), Cell::new(0u32));
+        let batch_copies =
+            (segments.slots() / SLOTS_PER_BATCHED_COPY).clamp(BATCH_COPIES_MIN, BATCH_COPIES_MAX);
         let copy_all = async |stream| {
             let mut result: Result<(), LaneError> = Ok(());
             while let Some(work) = next(stream).await {
@@ -159,7 +169,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                     Work::Shard(shard) => self.shards.rebuild_shard(shard, budget).await,
                 };
                 let bytes = work.bytes();
-                if copied == Ok(true) {
+                let is_copied = copied == Ok(true);
+                if is_copied {
                     rebuilt_count.set(rebuilt_count.get() + 1);
                     done.set(done.get() + bytes);
                 } else {
@@ -172,6 +183,10 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                     Err(error) => result = result.and(Err(error)),
                 }
                 (progress.borrow_mut())(done.get(), total.get());
+                if is_copied && rebuilt_count.get().is_multiple_of(batch_copies.into()) {
+                    // If this checkpoint fails, the one at the end reports why.
+                    let _ = self.requests.execute_optional(Request::Log).await;
+                }
                 self.base.check()?;
                 yield_now().await;
             }
@@ -183,7 +198,12 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             streams_changed.notify();
             result
         };
-        join((0..STREAMS_MAX).map(&run_stream)).await.into_iter().collect::<Result<(), _>>()?;
+        let copied = join((0..STREAMS_MAX).map(&run_stream)).await.into_iter().collect::<Result<(), _>>();
+        if copied.is_err() {
+            self.requests.submit_copies();
+        }
+        copied?;
+        self.requests.commit_copies().await?;
         if full.get() == 0 { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
     }
 
@@ -191,9 +211,12 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     /// [`crate::lane::Lane::unblock_drain`].
     pub(crate) fn unblock_drain(self: &Rc<Self>, chunks: &[ChunkStat]) {
         let segments = &self.base.segments;
-        let sealed = chunks.iter().filter(|stat| stat.sealed.is_some()).map(|stat| stat.id);
-        let (shards, replicas): (Vec<_>, Vec<_>) = sealed.partition(|id| id.kind == SegmentKind::Shard);
-        for (id, stripe) in shards.iter().filter_map(|id| Some((*id, segments.stripes().get(id.segment)?))) {
+        let is_listed = |id: &ChunkId| segments.listed_id(id.segment, id.replica_index) == Some(*id);
+        let replicas: Vec<_> = chunks.iter().map(|stat| stat.id).filter(is_listed).collect();
+        let shards = chunks.iter().filter(|stat| stat.sealed.is_some() && stat.id.kind == SegmentKind::Shard);
+        for (id, stripe) in
+            shards.filter_map(|stat| Some((stat.id, segments.stripes().get(stat.id.segment)?)))
+        {
             stripe.set_undrainable(id);
             segments.stripes().suspect(&stripe);
         }
@@ -201,7 +224,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             let repair = Rc::clone(&self.repair);
             self.base.env.spawn(async move {
                 for id in replicas {
-                    repair.replace_undrainable(id.segment, id.position()).await;
+                    repair.replace_undrainable(id.segment, id.replica_index).await;
                 }
             });
         }
@@ -227,7 +250,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         }
         self.base.check()?;
         if self.is_complete_without_draining(replica_index).await && !replays_older() {
-            return Ok(());
+            // The committed checkpoint may still list the chunks that the copies have replaced.
+            return self.requests.commit_copies().await;
         }
         Err(LaneError::Unavailable(format!("replica {replica_index} of the group is not complete yet")))
     }
@@ -244,15 +268,20 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     /// Returns true if segment `id` is needed, and no active holder of `replica_index` has a valid replica of it.
     pub(super) fn lacks_active_replica(&self, id: SegmentId, replica_index: u8) -> bool {
         let segments = &self.base.segments;
-        let is_complete = |(kind, len)| segments.sealed_on(id, kind, replica_index) >= Some(len);
-        let is_valid = segments.placed_replicas(id).contains(replica_index)
-            && self.base.sealed_at(id).is_none_or(is_complete);
+        let is_valid = segments.placed_replicas(id).contains(replica_index);
         // The log's next segment is empty and on active holders. It is never rebuilt, and an idle log keeps
         // it.
         let is_preallocated = id > self.base.log().segment() && segments.kind(id) == Some(SegmentKind::Log);
-        // A segment without any replica is dead or lost: the lane would not have opened without a holder
-        // that may have its live data.
-        !is_valid && !is_preallocated && !segments.replica_set(id).is_empty()
+        !is_valid && !is_preallocated && !self.is_dead_or_lost(id)
+    }
+
+    /// Returns true if segment `id` cannot be copied, and no store that returns would make that necessary and possible.
+    pub(super) fn is_dead_or_lost(&self, id: SegmentId) -> bool {
+        match self.base.segments.availability(id) {
+            Availability::Readable => false,
+            Availability::Unreachable => self.base.state().table().is_empty(id),
+            Availability::Lost => true,
+        }
     }
 
     /// Prepares for a checkpoint: rebuilds the segments that were written with too few replicas, and leaves
@@ -302,8 +331,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                 self.requests.execute(Request::Checkpoint).await?;
             }
         }
-        if self.to_rebuild().await.iter().any(|(_, replica)| replica.kind == SegmentKind::Log) {
-            // A segment of a run cannot be rebuilt under every name: see `Repair::replace_replica`.
+        if self.to_rebuild().await.iter().any(|(_, replica)| self.repair.is_in_run(*replica)) {
             self.requests.execute(Request::Log).await?;
         }
         if self.has_obsolete_degraded_segment().await {
@@ -319,7 +347,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     async fn has_obsolete_degraded_segment(&self) -> bool {
         let segments = &self.base.segments;
         let is_obsolete = |id| match self.base.state().table().get(id).map(Segment::has_chunks) {
-            Some(true) => segments.replica_set(id).is_empty() && !self.has_dropped_obsolete.get(),
+            Some(true) => segments.chunks_found(id) == 0 && !self.has_dropped_obsolete.get(),
             Some(false) => segments.placed_replicas(id) != segments.all(),
             None => false,
         };
@@ -391,7 +419,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         self.requests.execute(Request::Checkpoint).await?;
         // The second checkpoint deletes the previous checkpoint segment.
         self.requests.execute(Request::Checkpoint).await?;
-        // A device that was slow or absent can have stale open chunks, and a drain does not wait for a sweep.
+        // A device that was slow or absent can have open chunks that are garbage, and a drain does not wait for a sweep.
         self.stores.reconcile_chunks(self.base.segments.all()).await;
         Ok(())
     }

@@ -90,7 +90,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
         let is_obsolete =
             || !self.base.segments.contains(segment) || !self.base.state().table().has_chunks(segment);
         if self.segment_reader.verified_end(segment, kind, replica_index, len).await == len || is_obsolete() {
-            return self.repair.restore_header(segment, kind, replica_index).await || is_obsolete();
+            return self.repair.restore_header(segment, replica_index).await || is_obsolete();
         }
         if self.base.check().is_err() || self.base.segments.is_unresponsive(segment, replica_index) {
             return false;

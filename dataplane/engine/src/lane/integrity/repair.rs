@@ -1,12 +1,12 @@
-//! Replica repair: rebuilds corrupt replicas, and those lost with a device, from the remaining ones.
+//! Replica repair: replaces the replicas that are corrupt or missing by copies, and seals those that have missed their seal.
 //!
-//! Chunks are append-only, so a replica is rebuilt in full under its alternate chunk name. Each record or
-//! batch is taken from any replica in which its checksums verify. The new chunk replaces the old one once it
-//! is sealed; the old one is then deleted, if its device still works. A crash in between leaves either an
-//! open chunk that no table refers to, or two sealed chunks of which either is valid.
+//! Chunks are append-only, so a replica is written again in full, to a chunk with a new creation number. Each record or
+//! batch is taken from any chunk in which its checksums verify. The copy enters the segment's list once it is sealed. It
+//! counts from the commit of the next checkpoint on, and only then is the old chunk deleted. A crash before that commit
+//! leaves a chunk that nothing lists.
 //!
-//! Open segments (log, map pages, checkpoints) are not repaired in place. They are closed, writing continues
-//! in new segments on all available devices, and the closed segments are rebuilt like any other.
+//! Open segments and those of the log's runs are never copied. The lane first continues in new segments and writes a
+//! checkpoint, which makes them entries of the segment table like any other.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -14,6 +14,7 @@ use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::{Buf, CLASS_BYTES, PoolPlan};
+use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
@@ -26,8 +27,8 @@ use crate::lane::findings::Findings;
 use crate::lane::io::join_two;
 use crate::lane::pacing::rebuild_budget::{Direction, RebuildBudget};
 use crate::lane::pools::Pools;
+use crate::lane::requests::{Request, Requests};
 use crate::lane::segment_reader::{SegmentReader, StreamVerifier};
-use crate::segment::Replica;
 
 /// Releases a claimed replica when it is dropped.
 struct Claim<'a>(&'a RefCell<BTreeSet<(SegmentId, u8)>>, (SegmentId, u8));
@@ -60,12 +61,13 @@ pub(super) struct MissingReplica {
 pub(crate) struct Repair<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     pools: Rc<Pools>,
+    requests: Rc<Requests<E, C>>,
     findings: Rc<Findings<E, C>>,
     committer: Rc<Committer<E, C>>,
     segment_reader: Rc<SegmentReader<E, C>>,
     shards: Rc<ShardRepair<E, C>>,
 
-    /// The replicas that are being written. A second writer would delete the chunk of the first.
+    /// The replicas that are being written. A second copy would only replace the first.
     claimed: RefCell<BTreeSet<(SegmentId, u8)>>,
     /// The replicas that are being replaced because the drain of their device cannot read them.
     undrainable: RefCell<BTreeSet<(SegmentId, u8)>>,
@@ -75,6 +77,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     pub(crate) fn new(
         base: &Rc<Base<E, C>>,
         pools: &Rc<Pools>,
+        requests: &Rc<Requests<E, C>>,
         findings: &Rc<Findings<E, C>>,
         committer: &Rc<Committer<E, C>>,
         segment_reader: &Rc<SegmentReader<E, C>>,
@@ -83,6 +86,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         Self {
             base: Rc::clone(base),
             pools: Rc::clone(pools),
+            requests: Rc::clone(requests),
             findings: Rc::clone(findings),
             committer: Rc::clone(committer),
             segment_reader: Rc::clone(segment_reader),
@@ -92,12 +96,74 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         }
     }
 
-    /// Replaces a replica that its drain cannot read, even if no replica has all of the segment intact.
+    /// Seals or replaces a listed chunk that its drain cannot move, even if no replica has all of the segment intact.
     pub(super) async fn replace_undrainable(&self, segment: SegmentId, replica_index: u8) {
-        if self.undrainable.borrow_mut().insert((segment, replica_index)) {
-            let _claim = Claim(&self.undrainable, (segment, replica_index));
-            self.verify_and_repair(segment, replica_index).await;
+        let Some((kind, len)) = self.base.sealed_at(segment) else { return };
+        if !self.undrainable.borrow_mut().insert((segment, replica_index)) {
+            return;
         }
+        let _claim = Claim(&self.undrainable, (segment, replica_index));
+        if self.base.segments.replica_set(segment).contains(replica_index) {
+            self.verify_and_repair(segment, replica_index).await;
+        } else if !self.seal_fallback(segment, replica_index).await {
+            self.repair(MissingReplica { segment, kind, len, replica_index }).await;
+        }
+    }
+
+    /// Verifies and seals the listed chunk of `segment` on a store, if that chunk has missed its seal. Returns true if it is
+    /// a replica now.
+    ///
+    /// The list promises that the chunk has all bytes. But a device that has lost writes, or was rolled back, has an open
+    /// chunk too. That chunk stays a fallback until the rebuild has replaced it.
+    pub(crate) async fn seal_fallback(&self, segment: SegmentId, replica_index: u8) -> bool {
+        let segments = &self.base.segments;
+        let is_unsealed =
+            || self.base.check().is_ok() && segments.unsealed_replicas(segment).contains(replica_index);
+        let Some((kind, length)) = self.base.sealed_at(segment).filter(|_| is_unsealed()) else {
+            return false;
+        };
+        // Nothing could replace the only chunk, whatever its verification found.
+        if segments.is_replicated() {
+            let verified = self.segment_reader.verified_end(segment, kind, replica_index, length);
+            if segments.read_unless_unresponsive(segment, replica_index, verified).await != Some(length) {
+                return false;
+            }
+        }
+        if let Some(chunk) = segments.chunk_on(segment, replica_index).filter(|_| is_unsealed()) {
+            // After an error, the chunk stays a fallback.
+            let _ = self.base.check_fence(segments.seal_chunk(replica_index, &chunk, Seal { length }).await);
+        }
+        segments.locate_again(segment, ReplicaSet::single(replica_index));
+        let is_sealed = segments.replica_set(segment).contains(replica_index);
+        if is_sealed {
+            self.findings.include(segment);
+        }
+        is_sealed
+    }
+
+    /// Runs [`Self::seal_fallback`] on `stores`, for each segment that satisfies `condition`.
+    pub(crate) async fn seal_fallbacks(&self, stores: ReplicaSet, condition: impl Fn(SegmentId) -> bool) {
+        let segments = &self.base.segments;
+        let is_due =
+            |segment| !segments.unsealed_replicas(segment).and(stores).is_empty() && condition(segment);
+        for segment in segments.select(|segment| is_due(segment).then_some(segment)).await {
+            join(stores.iter().map(|replica_index| self.seal_fallback(segment, replica_index))).await;
+        }
+    }
+
+    /// Replaces one replica outside a rebuild, and requests the checkpoint that lists the copy. Returns true on success.
+    async fn repair(&self, what: MissingReplica) -> bool {
+        if self.is_in_run(what) && self.requests.execute_optional(Request::Log).await.is_err() {
+            return false;
+        }
+        let is_rebuilt = self.rebuild_replica(what).await == Ok(true);
+        self.requests.submit_copies();
+        is_rebuilt
+    }
+
+    /// Returns true if a run of the committed lane record has the segment. A run lists only original chunks.
+    pub(super) fn is_in_run(&self, what: MissingReplica) -> bool {
+        what.kind == SegmentKind::Log && what.segment >= self.committer.replay_start()
     }
 
     /// Returns the exclusive right to write a replica, unless another task has it.
@@ -135,7 +201,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         {
             return;
         }
-        let _ = self.rebuild_replica(MissingReplica { segment, kind, len, replica_index }).await;
+        self.repair(MissingReplica { segment, kind, len, replica_index }).await;
     }
 
     /// Rebuilds the corrupt replica of `segment` on `replica_index`. Returns true on success.
@@ -150,10 +216,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             healthy.contains(replica_index) || segments.placeable(healthy).contains(replica_index);
         segments.is_replicated()
             && has_device
-            && self
-                .rebuild_replica(MissingReplica { segment, kind, len, replica_index })
-                .await
-                .is_ok_and(|rebuilt_count| rebuilt_count)
+            && self.repair(MissingReplica { segment, kind, len, replica_index }).await
     }
 
     /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.
@@ -169,11 +232,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             bytes.iter().for_each(|_| self.findings.count_unrepaired());
         }
         let Some(bytes) = bytes else {
-            if segments
-                .replica_set(segment)
-                .iter()
-                .any(|replica_index| segments.is_unresponsive(segment, replica_index))
-            {
+            if segments.all().iter().any(|replica_index| segments.is_unresponsive(segment, replica_index)) {
                 return Err(timeout_error().into());
             }
             if self.base.sealed_at(segment).is_some() && segments.contains(segment) {
@@ -185,92 +244,65 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         self.replace_replica(what, Source::Assembled(&bytes)).await
     }
 
-    /// Writes a replica from `source`, and uses it in place of the old one. Returns true if it has done so.
+    /// Writes a copy from `source`, and lists it in place of the old chunk. Returns true if it has done so.
     async fn replace_replica(&self, what: MissingReplica, source: Source<'_>) -> Result<bool, LaneError> {
         let segments = &self.base.segments;
         let MissingReplica { segment, kind, replica_index, .. } = what;
-        let Some(_claim) = self.claim(segment, replica_index) else { return Ok(false) };
-        // Keeps a concurrent sweep from deleting the new chunk, which is no replica yet.
-        let _creation = segments.begin_creation(segment);
-        let seal = Seal { length: what.len };
-        let (first, copy) = (
-            segments.chunk_id(segment, kind, replica_index),
-            segments.alternate_id(segment, kind, replica_index),
-        );
-        let store = segments.store(replica_index);
-        let old = segments.find(segment, kind, replica_index);
-        // A takeover with only this store would take a partial copy under the primary ID for the end of the log.
-        let is_replayed = kind == SegmentKind::Log && segment >= self.committer.replay_start();
-        let name = if old == copy || (store.stat(old).is_none() && !is_replayed) { first } else { copy };
-        let seal_under = |id| store.stat(id).and_then(|stat| stat.sealed);
-        // A sealed chunk under that name is deleted first, and may be the source of the stream.
-        let needs_contents = seal_under(name).is_some() && matches!(source, Source::Nearest(_));
-        if needs_contents || (is_replayed && name == first) {
+        let Some(_claim) = self.claim(segment, replica_index).filter(|_| !self.is_in_run(what)) else {
             return Ok(false);
-        }
-        // Reads in flight may use it, and have no other replica to retry on. It is deleted with its holder.
-        let keeps_old = store.is_draining(old) && seal_under(old).is_some_and(|old| old.length >= what.len);
-        let chunk = match self.write_replica(what, name, source, seal).await {
-            Ok(Some(chunk)) => chunk,
-            Ok(None) => {
-                // A draining holder may have returned with a valid chunk of that name, which would be deleted
-                // too.
-                if seal_under(name).is_none() {
-                    let _ = segments.delete_chunk(replica_index, name).await;
+        };
+        // Keeps a concurrent sweep from deleting the copy, which is not listed yet.
+        let _creation = segments.begin_creation(segment);
+        let Some(creation) = self.base.new_creation(segment) else { return Ok(false) };
+        let id = ChunkId { creation, ..segments.chunk_id(segment, kind, replica_index) };
+        let written = self.write_copy(what, id, source).await;
+        // Compaction or encoding may have freed the segment, and deleted the copy with it.
+        let is_needed = self.base.sealed_at(segment).is_some() && segments.contains(segment);
+        let outcome = match written {
+            Ok(Some(chunk)) if is_needed => {
+                let old = segments.listed_id(segment, replica_index);
+                segments.list_copy(id, chunk);
+                if let Some(old) = old.filter(|_| self.base.config.planted.sweep_before_commit()) {
+                    let _ = segments.delete_chunk(replica_index, old).await;
                 }
-                return Ok(false);
+                self.findings.include(segment);
+                self.findings.forget_corruptions(segment, replica_index);
+                self.findings.count_repaired();
+                return Ok(true);
             }
-            // Another task is rebuilding the replica, or it was deleted concurrently.
-            Err(StoreError::Exists | StoreError::NotFound) => return Ok(false),
-            Err(StoreError::Full) => return Err(LaneError::Full),
-            Err(StoreError::NoDevice) => return Ok(false),
             Err(fenced @ StoreError::Fenced { .. }) => return Err(self.base.fail(fenced.into())),
-            // A freed segment is deleted with its unfinished copy, whose next append looks like a device failure.
-            Err(_) if !segments.contains(segment) => return Ok(false),
+            Ok(_) | Err(StoreError::Exists | StoreError::NotFound | StoreError::NoDevice) => Ok(false),
+            Err(_) if !is_needed => Ok(false),
+            Err(StoreError::Full) => Err(LaneError::Full),
             Err(error) => {
                 if error.is_device_error() {
                     segments.suspend(ReplicaSet::single(replica_index));
                 }
+                // The sweep deletes the copy once its device responds.
                 return Err(error.into());
             }
         };
-        // Compaction or encoding may have freed the segment during the copy.
-        if self.base.sealed_at(segment).is_none() || !segments.contains(segment) {
-            let _ = segments.delete_chunk(replica_index, name).await;
-            return Ok(false);
+        if segments.store(replica_index).stat(id).is_some() {
+            let _ = segments.delete_chunk(replica_index, id).await;
         }
-        segments.replace(segment, Replica { replica_index, chunk });
-        self.findings.include(segment);
-        self.findings.forget_corruptions(segment, replica_index);
-        self.findings.count_repaired();
-        if old != name && !keeps_old {
-            // On a failed device the old chunk remains, and is recognised as stale when the device returns.
-            let _ = segments.delete_chunk(replica_index, old).await;
-        }
-        Ok(true)
+        outcome
     }
 
-    /// Writes and seals chunk `name`. Returns `None`, and leaves it open, if `source` is not intact.
-    async fn write_replica(
+    /// Writes and seals chunk `id`. Returns `None`, and leaves the chunk open, if `source` is not intact.
+    async fn write_copy(
         &self,
         what: MissingReplica,
-        name: ChunkId,
+        id: ChunkId,
         source: Source<'_>,
-        seal: Seal,
     ) -> Result<Option<C::Chunk>, StoreError> {
         let segments = &self.base.segments;
         let replica_index = what.replica_index;
-        let store = segments.store(replica_index);
-        if store.stat(name).is_some() && !segments.is_replica(replica_index, name) {
-            // Left by an earlier attempt, or on a failed device, where it can remain without causing a
-            // conflict.
-            match segments.delete_chunk(replica_index, name).await {
-                Err(error) if error.is_device_error() => {}
-                deleted => deleted?,
-            }
-        }
         let secret = segments.secret(what.segment).ok_or(StoreError::NotFound)?;
-        let chunk = segments.with_timeout(store.create(name, self.base.epoch, secret)).await?;
+        let chunk =
+            segments.with_timeout(segments.store(replica_index).create(id, self.base.epoch, secret)).await?;
+        if self.base.config.planted.list_before_copy() {
+            return Ok(Some(chunk));
+        }
         match source {
             Source::Assembled(bytes) => {
                 segments
@@ -280,7 +312,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             Source::Nearest(budget) if self.stream_replica(what, &chunk, budget).await? => {}
             Source::Nearest(_) => return Ok(None),
         }
-        segments.seal_chunk(replica_index, &chunk, seal).await?;
+        segments.seal_chunk(replica_index, &chunk, Seal { length: what.len }).await?;
         Ok(Some(chunk))
     }
 
@@ -292,6 +324,14 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     ) -> Result<bool, LaneError> {
         // Check again: the intended device may have become unresponsive.
         if !self.base.segments.missing_replicas(what.segment).contains(what.replica_index) {
+            return Ok(false);
+        }
+        // A chunk that has only missed its seal needs no copy, unless it is on a draining holder.
+        let is_sealed = self.seal_fallback(what.segment, what.replica_index).await;
+        if is_sealed && self.base.segments.placed_replicas(what.segment).contains(what.replica_index) {
+            return Ok(true);
+        }
+        if self.is_in_run(what) {
             return Ok(false);
         }
         if self.replace_replica(what, Source::Nearest(budget)).await? {
@@ -358,17 +398,13 @@ impl<E: Env, C: Chunks> Repair<E, C> {
 
     /// Has the store verify and repair the slot header of a sealed replica. Returns false if it cannot. The header of
     /// an open replica is rewritten when it is sealed.
-    pub(super) async fn restore_header(
-        &self,
-        segment: SegmentId,
-        kind: SegmentKind,
-        replica_index: u8,
-    ) -> bool {
+    pub(super) async fn restore_header(&self, segment: SegmentId, replica_index: u8) -> bool {
         let segments = &self.base.segments;
         if self.base.check().is_err() || segments.is_unresponsive(segment, replica_index) {
             return false;
         }
-        let (store, id) = (segments.store(replica_index), segments.find(segment, kind, replica_index));
+        let store = segments.store(replica_index);
+        let Some(id) = segments.listed_id(segment, replica_index) else { return false };
         let Some((stat, chunk)) = store.stat(id).zip(store.open(id)) else { return false };
         match stat.sealed {
             Some(seal) => segments.seal_chunk(replica_index, &chunk, seal).await.is_ok(),

@@ -253,7 +253,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
             .run()
             .await;
             // After a failure, the next pass retries.
-            self.repair.restore_header(number, kind, replica_index).await;
+            self.repair.restore_header(number, replica_index).await;
         }
     }
 

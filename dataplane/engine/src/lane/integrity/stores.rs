@@ -1,6 +1,7 @@
 //! Takes the stores that were unreachable into use again, and reconciles their chunks with the lane's
 //! segments.
 
+use std::cell::Cell;
 use std::future::pending;
 use std::rc::Rc;
 
@@ -8,13 +9,14 @@ use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
-use crate::chunks::{Chunk, Chunks, StoreError, timeout_error};
+use crate::chunks::{Chunks, StoreError, timeout_error};
 use crate::ids::ReplicaSet;
 use crate::lane::LaneConfig;
 use crate::lane::base::Base;
 use crate::lane::erasure::repair::ShardRepair;
+use crate::lane::integrity::repair::Repair;
 use crate::lane::reservation::SpaceReservation;
-use crate::segment::{FenceMode, Listings, Replica};
+use crate::segment::{FenceMode, Listings};
 use crate::timeout::pause_tolerant_sleep;
 
 /// Maximum interval between attempts to use a store again, in retry intervals. Each attempt with a store that
@@ -29,6 +31,9 @@ pub(crate) struct StoreWatcher<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     reservation: Rc<SpaceReservation<E, C>>,
     shards: Rc<ShardRepair<E, C>>,
+    repair: Rc<Repair<E, C>>,
+    /// The [revision](crate::segment::Segments::revision) of the stores at which all chunks were last located.
+    located_at: Cell<Option<u64>>,
 }
 
 impl<E: Env, C: Chunks> StoreWatcher<E, C> {
@@ -36,8 +41,15 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         base: &Rc<Base<E, C>>,
         reservation: &Rc<SpaceReservation<E, C>>,
         shards: &Rc<ShardRepair<E, C>>,
+        repair: &Rc<Repair<E, C>>,
     ) -> Self {
-        Self { base: Rc::clone(base), reservation: Rc::clone(reservation), shards: Rc::clone(shards) }
+        Self {
+            base: Rc::clone(base),
+            reservation: Rc::clone(reservation),
+            shards: Rc::clone(shards),
+            repair: Rc::clone(repair),
+            located_at: Cell::default(),
+        }
     }
 
     /// Lists the chunks on the stores again, so that [`crate::lane::Lane::replication_status`] reflects
@@ -52,7 +64,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         }
         segments.join_stores(segments.timer(), present.iter().map(|at| (at, list(at)))).await;
         self.list_draining(present).await;
-        self.adopt_listings(present).await;
+        segments.locate_all(present).await;
         self.shards.refresh_stores(true).await;
     }
 
@@ -126,7 +138,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         if segments.absent().contains(replica_index) {
             return false;
         }
-        self.adopt_listings(store).await;
+        segments.locate_all(store).await;
         self.reservation.renew().await;
         true
     }
@@ -140,60 +152,38 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         }
     }
 
-    /// Adopts the valid replicas on `stores` that the lane does not use, so that they need no rebuild, and
-    /// drops those of sealed segments that the stores no longer have.
-    pub(crate) async fn adopt_listings(&self, stores: ReplicaSet) {
+    /// Locates the chunks again if a device or a node has left or returned since the last call.
+    pub(crate) async fn follow_changes(&self) {
         let segments = &self.base.segments;
-        let adopt = |segment| {
-            let (kind, length) = self.base.sealed_at(segment)?;
-            let stores = stores.without(segments.absent());
-            for replica_index in stores.iter() {
-                let (store, id) =
-                    (segments.store(replica_index), segments.find(segment, kind, replica_index));
-                let (stat, used) = (store.stat(id), segments.replica_set(segment));
-                // The last handle is retained, because the chunk's device may return.
-                if stat.is_none() && used.len() > 1 {
-                    segments.drop_replicas(segment, ReplicaSet::single(replica_index));
-                }
-                // A handle does not survive the removal of its device. Another may be on a draining holder,
-                // if an interrupted rebuild has sealed its copy.
-                let is_failing = used.without(segments.healthy_replicas(segment)).contains(replica_index);
-                let may_differ =
-                    !used.contains(replica_index) || segments.with_draining_holders().contains(replica_index);
-                if (is_failing || may_differ)
-                    && stat.and_then(|stat| stat.sealed).is_some_and(|seal| seal.length >= length)
-                    && let Some(chunk) = store.open(id).filter(|chunk| !chunk.is_failing())
-                {
-                    segments.replace(segment, Replica { replica_index, chunk });
-                }
-            }
-            None::<()>
-        };
-        segments.select(adopt).await;
+        let revision = Some(segments.revision());
+        if self.base.is_loaded() && self.located_at.get() != revision {
+            segments.locate_all(segments.all()).await;
+            segments.stripes().locate_all().await;
+            self.located_at.set(revision);
+        }
     }
 
-    /// Adopts the valid replicas on `stores`, and deletes the chunks that the lane does not need.
+    /// Locates the listed chunks on `stores`, seals those that have missed their seal, and deletes the garbage.
     pub(super) async fn reconcile_chunks(&self, stores: ReplicaSet) {
+        self.base.segments.locate_all(stores).await;
+        self.sweep(stores).await;
+        self.repair.seal_fallbacks(stores, |_| true).await;
+    }
+
+    /// Deletes the garbage on `stores`, one chunk at a time.
+    pub(super) async fn sweep(&self, stores: ReplicaSet) {
         assert!(self.base.is_loaded(), "the chunks of a segment that is not loaded pass for garbage");
         let segments = &self.base.segments;
-        self.adopt_listings(stores).await;
-        let chunks = segments.list_on(stores, &mut |at, stat| segments.is_garbage(at, stat.id)).await;
+        let chunks = segments.list_on(stores, &mut |at, stat| segments.is_garbage(at, stat)).await;
         for (replica_index, stat) in chunks {
             let is_reachable = stores.without(segments.absent()).contains(replica_index);
-            if self.base.check().is_err() || !is_reachable || !segments.is_garbage(replica_index, stat.id) {
+            if self.base.check().is_err() || !is_reachable || !segments.is_garbage(replica_index, &stat) {
                 continue;
-            }
-            let (store, segment) = (segments.store(replica_index), stat.id.segment);
-            if stat.sealed.is_some() && segments.contains(segment) {
-                // The handle in use may lead to either copy.
-                let retained = store.open(segments.find(segment, stat.id.kind, replica_index));
-                let Some(chunk) = retained.filter(|chunk| !chunk.is_failing()) else { continue };
-                segments.replace(segment, Replica { replica_index, chunk });
             }
             match segments.delete_chunk(replica_index, stat.id).await {
                 Ok(()) | Err(StoreError::NotFound) => {}
                 Err(fenced @ StoreError::Fenced { .. }) => return drop(self.base.fail(fenced.into())),
-                // A drain of a failed device waits for an attempt to delete each of its stale chunks.
+                // A drain of a failed device waits for an attempt to delete each of its unlisted chunks.
                 Err(error) if error.is_device_error() && error != timeout_error() => {}
                 // The next call continues.
                 Err(_) => return,

@@ -15,7 +15,7 @@ use ashlar_env::sync::WaitList;
 use self::records::record_at;
 use crate::chunks::{Chunks, Numbers};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord, TablePart};
-use crate::ids::{ReplicaSet, SegmentId};
+use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::state::segment_table::{Location, Segment};
@@ -174,34 +174,26 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
         if self.base.state().table().get(id).is_some() {
             return Ok(());
         }
+        if sealed.is_none() && kind != SegmentKind::Log {
+            return Err(LaneError::Corrupt(format!("segment {} has no length", id.0)));
+        }
         if let Some(source) = &entry.stripe {
             let length = source.stripe.length;
             let fits = sealed.is_some_and(|len| len <= length)
                 && length <= segments.segment_bytes()
                 && length.is_multiple_of(segments.align_bytes());
-            if !fits || !segments.stripes().restore(id, source) {
+            if !fits || !segments.stripes().restore(id, source, &entry.chunks) {
                 return Err(LaneError::Corrupt(format!("segment {} has an invalid stripe", id.0)));
             }
-        } else if entry.targets.is_none() {
-            // Without any replica its live data is unreadable, but the rest of the group stays available.
-            segments.open(id, kind, self.usable_replicas(entry));
+        } else if entry.targets.is_none() && !segments.contains(id) {
+            // Only the segments that the replay has read are registered already, with the lists of their runs.
+            // If no chunk is found, the reads of this segment fail, and the rest of the group stays available.
+            segments.register(id, kind, sealed, entry.chunks.clone());
         }
         let location =
             entry.targets.clone().map_or(Location::OwnChunks, |targets| Location::Relocated { targets });
         self.base.state_mut().load_segment(id, Segment { kind, sealed, birth, live, saved: live, location });
         self.base.activity.update(|activity| activity.entries_loaded += 1);
         Ok(())
-    }
-
-    /// Returns the replicas to use for a segment: for a sealed one, those sealed at the recorded length or beyond, or
-    /// all replicas if there are none.
-    fn usable_replicas(&self, entry: &SegmentRecord) -> ReplicaSet {
-        let segments = &self.base.segments;
-        if entry.sealed.is_none() || !segments.is_replicated() {
-            return segments.all();
-        }
-        let is_complete = |at: &u8| segments.sealed_on(entry.id, entry.kind, *at) >= entry.sealed;
-        let complete: ReplicaSet = segments.visible().iter().filter(is_complete).collect();
-        if complete.is_empty() { segments.all() } else { complete }
     }
 }

@@ -47,14 +47,13 @@ pub(crate) async fn record_at<C: Chunks>(
     let (segment, at) = address;
     let mut failure =
         LaneError::Corrupt(format!("unreadable checkpoint part in segment {} at byte {at}", segment.0));
-    let replicas = open_record_segment(segments, segment).await?;
-    let is_only_copy = replicas.len() == 1;
+    open_record_segment(segments, segment).await?;
     // A replica that lacks the newest record of the segment may have the only intact copy of an earlier one.
-    let chunks: Vec<_> = replicas
-        .into_iter()
-        .map(|Replica { chunk, .. }| chunk)
-        .chain(segments.stale_chunks(segment))
-        .collect();
+    let mut chunks: Vec<_> =
+        segments.sources(segment).into_iter().map(|Replica { chunk, .. }| chunk).collect();
+    chunks.sort_by_key(|chunk| !chunk.is_local());
+    let is_only_copy = chunks.len() == 1;
+
     for (nth, chunk) in chunks.iter().enumerate() {
         // Hosts may be waiting for a part of the segment table.
         let deadline =

@@ -5,21 +5,18 @@ use ashlar_env::timeout::with_deadline;
 
 use super::recoverer::Recoverer;
 use crate::chunks::{Chunks, timeout_error};
-use crate::format::checkpoint::Checkpoint;
 use crate::ids::SegmentId;
 use crate::lane::LaneError;
 use crate::lane::handle::components::Components;
 
 /// The rest of a recovery.
 pub(crate) struct Deferred {
-    /// The recovered checkpoint, without its segment table.
-    pub(super) record: Checkpoint,
     /// The lowest number of a segment that this owner can have created.
     pub(super) new_segment: SegmentId,
 }
 
 impl Deferred {
-    /// Completes the recovery of `lane`, or fails the lane. Its next recovery then defers nothing.
+    /// Completes the recovery of `lane`, or fails the lane. The lane set then opens it without deferring anything.
     pub(crate) async fn run<E: Env, C: Chunks>(&self, lane: &Components<E, C>) {
         let base = &lane.base;
         base.segments.begin_serving();
@@ -48,11 +45,9 @@ impl Deferred {
         // Devices may have left or returned since a part was loaded.
         segments.list_range(self.new_segment.0..=u64::MAX).await?;
         segments.list_stripes(self.new_segment.0..=u64::MAX).await?;
-        lane.stores.adopt_listings(segments.all()).await;
+        segments.locate_all(segments.all()).await;
         segments.stripes().locate_all().await;
 
-        let unsealed = recoverer.find_complete_replicas(&self.record).await;
-        recoverer.check_reachable(&self.record, &unsealed).await?;
-        recoverer.clean_up(&self.record, &unsealed, self.new_segment).await.map(drop)
+        recoverer.clean_up().await.map(drop)
     }
 }

@@ -49,7 +49,9 @@ pub(super) async fn check_answers<C: Chunks>(
 ) -> Result<(), LaneError> {
     let mut answers = 0;
     for store in segments.visible().without(lost).iter().map(|at| segments.store(at)) {
-        let inventory = segments.with_timeout(store.refresh_listing(segments.lane().key)).await;
+        let inventory = segments
+            .with_timeout(store.refresh_range(segments.lane().key, segments.horizon()..=u64::MAX))
+            .await;
         answers +=
             usize::from(inventory.is_ok_and(|it| it != Inventory::Partial) && !store.has_unlisted_holders());
     }

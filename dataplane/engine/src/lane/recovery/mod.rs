@@ -6,22 +6,20 @@
 //!
 //! A lane that lacks a volume or snapshot which the coordinator requires is not opened (`contents`).
 //!
-//! While devices are missing, an absent chunk is unreachable, not lost. The lane then opens only if every
-//! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
+//! The checkpoint lists the chunks of every segment, so a recovery needs only the checkpoint, the log and the map pages
+//! that the replay changes. Any other segment may be unreachable: only its own reads fail then.
 //!
 //! A lane whose segment table has parts lists and loads only its recent segments before it serves hosts. The rest
-//! is `deferred`, and precedes all background work. Nothing is deferred if every store lacks a device.
+//! is `deferred`, and precedes all background work.
 
 mod contents;
 mod deferred;
 mod from_disks;
 mod leftovers;
-mod open_segments;
 mod opening;
 mod recoverer;
 mod replay;
 mod stored;
-mod stripes;
 mod takeover;
 
 use std::rc::Rc;
@@ -79,12 +77,6 @@ pub struct Recovery {
     pub replayed: u64,
     /// The number of unreferenced chunks that were deleted before the lane opened.
     pub orphans: u64,
-}
-
-fn unreachable_segments(count: usize) -> LaneError {
-    LaneError::Unavailable(format!(
-        "live data in {count} of its segments has no replica on the devices that are present"
-    ))
 }
 
 /// Only the missing device can show that it has no later part of the log.
@@ -296,6 +288,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             if doubt.is_some() {
                 // A store that is merely slow may be the only one with the latest writes.
                 fencing.log.fence_timeout = config.log.fence_timeout.max(config.log.response_timeout);
+            }
+            if matches!(doubt, Some(Doubt::Salvaged(_))) {
+                // A salvage may go back to any earlier checkpoint.
                 fencing.recent_segments = u64::MAX;
             }
             let (segments, listings) = take_over(&env, &stores, id, &coordinator, &fencing).await?;
@@ -382,7 +377,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             Err(LaneError::Incomplete(what)) if is_partial() && !is_in_doubt => {
                 Err(LaneError::Unavailable(what))
             }
-            Err(LaneError::Store(StoreError::NotFound)) if is_partial() => Err(unreachable_segments(1)),
+            Err(error)
+                if error == LaneError::Unreachable
+                    || (error == StoreError::NotFound.into() && is_partial()) =>
+            {
+                Err(LaneError::Unavailable(
+                    "a part of its metadata has no replica on the devices that are present".into(),
+                ))
+            }
             recovered => recovered,
         }
     }

@@ -8,7 +8,8 @@
 //! | [`Settled`] | [`serve`](Settled::serve) | seals and deletes what the last owner has left |
 //!
 //! A lane that cannot be opened is therefore left as it was. Suppose that only device A is present, and has the log but not
-//! all data. If the log switched to A alone, the lane could no longer be opened without A, although it has served no host.
+//! the map pages that the replay needs. If the log switched to A alone, the lane could no longer be opened without A,
+//! although it has served no host.
 
 use std::rc::Rc;
 
@@ -16,13 +17,11 @@ use ashlar_env::Env;
 
 use super::contents::Contents;
 use super::from_disks::{check_answers, read_newest};
-use super::open_segments::Unsealed;
 use super::recoverer::Recoverer;
 use super::stored::StoredLane;
 use super::{Deferred, Recovery, end_doubt, only_replica_incomplete, replay};
 use crate::chunks::{Chunks, Inventory, StoreError};
 use crate::format::applied::Event;
-use crate::format::checkpoint::Checkpoint;
 use crate::format::control::Control;
 use crate::format::delta::DeltaEvent;
 use crate::ids::SegmentId;
@@ -68,8 +67,8 @@ struct Settled<E: Env, C: Chunks> {
 struct ClosedLane<E: Env, C: Chunks> {
     fenced: Fenced<E, C>,
     components: Rc<Components<E, C>>,
-    checkpoint: Checkpoint,
-    unsealed: Vec<Unsealed>,
+    /// The log segment in which the replay has started.
+    replay_start: SegmentId,
     /// The lowest number of a segment that this owner can create.
     first_new_segment: SegmentId,
     needs_checkpoint: bool,
@@ -128,17 +127,15 @@ impl<E: Env, C: Chunks> Read<E, C> {
         let segments = &fenced.segments;
         let base = &components.base;
         let recoverer = Recoverer::new(&components);
+        // The first checkpoint of an opening is a full one, and hosts must not wait for that when the lane moves again.
         let needs_checkpoint = !checkpoint.table_parts.is_empty();
 
         components.loader.begin(&mut checkpoint);
         // An interrupted encoding may have used a number after the checkpoint.
         segments.skip_to(segments.stripes().last_number(segments.horizon()).await);
         segments.skip_to(checkpoint.next_segment.saturating_sub(1));
-        let mut unsealed = Vec::new();
         if base.is_loaded() {
             recoverer.load_segment_table().await?;
-            unsealed = recoverer.find_complete_replicas(&checkpoint).await;
-            recoverer.check_reachable(&checkpoint, &unsealed).await?;
         } else {
             components.loader.load_listed().await?;
         }
@@ -147,10 +144,6 @@ impl<E: Env, C: Chunks> Read<E, C> {
             return Err(only_replica_incomplete());
         }
         recoverer.apply_deltas(deltas).await?;
-        if base.is_loaded() {
-            // The deltas have made log segments live that the last full checkpoint did not count.
-            recoverer.check_reachable(&checkpoint, &unsealed).await?;
-        }
         // The replayed deltas are bounded by their own limit and must not count towards throttling writers.
         base.shared.logged_bytes.set(0);
         recoverer.replay_all(&events).await?;
@@ -165,8 +158,7 @@ impl<E: Env, C: Chunks> Read<E, C> {
         let lane = ClosedLane {
             fenced,
             components,
-            checkpoint,
-            unsealed,
+            replay_start: checkpoint.position.segment,
             first_new_segment,
             needs_checkpoint,
             recovery,
@@ -189,21 +181,9 @@ impl<E: Env, C: Chunks> Read<E, C> {
         }
         let state = LaneState::from_checkpoint(checkpoint, shape);
         let base = Base::new(env.clone(), LaneConfig { shape, ..*config }, segments.clone(), state);
-        base.set_loaded(!self.defers_loading());
+        base.set_loaded(checkpoint.table_parts.is_empty() || !config.defers_loading);
         // Prefix the epoch, so as not to reuse the number of a checkpoint that an earlier writer has not committed.
         Ok(Components::new(base, coordinator, checkpoint.sequence.max(epoch.0 << 32)))
-    }
-
-    /// Returns true if the lane serves hosts before it has loaded its whole segment table.
-    fn defers_loading(&self) -> bool {
-        let Fenced { segments, config, .. } = &self.fenced;
-        let checkpoint = &self.stored.checkpoint;
-        let may_lack_data =
-            segments.with_all_devices().is_empty() && !config.planted.defer_despite_missing_devices();
-        // An owner writes a checkpoint once it has loaded a large lane. If the last owner has written none, it may have
-        // found data unreachable.
-        let was_loaded = self.stored.log.record().version.epoch == checkpoint.epoch;
-        !checkpoint.table_parts.is_empty() && !may_lack_data && was_loaded && self.fenced.doubt.is_none()
     }
 }
 
@@ -218,7 +198,7 @@ impl<E: Env, C: Chunks> Replayed<E, C> {
         if doubt.is_some() {
             end_doubt(segments, &**coordinator).await?;
         }
-        let replay_start = lane.checkpoint.position.segment;
+        let replay_start = lane.replay_start;
         lane.components.committer.note_committed(replay_start);
         recoverer.replay_all(&events).await?;
         recoverer.seal_dropped_segments(replay_start, log.position.segment).await?;
@@ -229,22 +209,15 @@ impl<E: Env, C: Chunks> Replayed<E, C> {
 
 impl<E: Env, C: Chunks> Settled<E, C> {
     async fn serve(self) -> Result<(Lane<E, C>, Recovery), LaneError> {
-        let ClosedLane {
-            fenced,
-            components,
-            checkpoint,
-            unsealed,
-            first_new_segment,
-            needs_checkpoint,
-            mut recovery,
-        } = self.lane;
+        let ClosedLane { fenced, components, first_new_segment, needs_checkpoint, mut recovery, .. } =
+            self.lane;
         let Fenced { env, segments, coordinator, config, .. } = fenced;
         let base = &components.base;
         let recoverer = Recoverer::new(&components);
         base.state_mut().count_unshared();
         components.reservation.adjust(true).await;
         if base.is_loaded() {
-            recovery.orphans = recoverer.clean_up(&checkpoint, &unsealed, first_new_segment).await?;
+            recovery.orphans = recoverer.clean_up().await?;
         }
         base.set_log(Log::resume(
             env,
@@ -255,14 +228,10 @@ impl<E: Env, C: Chunks> Settled<E, C> {
             Rc::clone(&base.shared),
             self.log,
         ));
-        if needs_checkpoint
-            || components.checkpointer.should_release_empty_log_segments()
-            || recoverer.has_dead_stripe().await
-        {
+        if needs_checkpoint || components.checkpointer.should_release_empty_log_segments() {
             components.requests.submit(Request::Checkpoint);
         }
-        let deferred = (!base.is_loaded())
-            .then(|| Box::new(Deferred { record: checkpoint, new_segment: first_new_segment }));
+        let deferred = (!base.is_loaded()).then(|| Box::new(Deferred { new_segment: first_new_segment }));
         Ok((Lane::start(components, deferred), recovery))
     }
 }

@@ -9,24 +9,18 @@ use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::{ChunkStat, Chunks};
-use crate::format::checkpoint::Checkpoint;
 use crate::format::control::Control;
 use crate::format::delta::{DeltaEvent, decode};
 use crate::ids::{ChunkId, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
-use crate::lane::fetch::translator::Translator;
-use crate::lane::findings::Findings;
 use crate::lane::handle::components::Components;
+use crate::lane::integrity::repair::Repair;
 use crate::lane::loading::TableLoader;
 use crate::lane::maps::Maps;
-use crate::lane::recovery::open_segments::Unsealed;
-use crate::lane::recovery::unreachable_segments;
-use crate::lane::segment_reader::SegmentReader;
 use crate::lane::state::VolumeNumber;
-use crate::lane::state::segment_table::{Segment, Table};
-use crate::log::Inventory;
+use crate::lane::state::segment_table::Segment;
 
 /// The number of events whose map pages are loaded together.
 const REPLAYED_PER_STEP: usize = 128;
@@ -62,25 +56,21 @@ fn named_segments(event: &DeltaEvent) -> impl Iterator<Item = SegmentId> {
 
 /// Loads a lane's state during its recovery, before its background task runs.
 pub(crate) struct Recoverer<E: Env, C: Chunks> {
-    pub(super) base: Rc<Base<E, C>>,
-    pub(super) findings: Rc<Findings<E, C>>,
+    base: Rc<Base<E, C>>,
     loader: Rc<TableLoader<E, C>>,
     maps: Rc<Maps<E, C>>,
-    pub(super) segment_reader: Rc<SegmentReader<E, C>>,
-    pub(super) translator: Rc<Translator<E, C>>,
-    pub(super) checkpointer: Rc<Checkpointer<E, C>>,
+    checkpointer: Rc<Checkpointer<E, C>>,
+    repair: Rc<Repair<E, C>>,
 }
 
 impl<E: Env, C: Chunks> Recoverer<E, C> {
     pub(crate) fn new(lane: &Components<E, C>) -> Self {
         Self {
             base: Rc::clone(&lane.base),
-            findings: Rc::clone(&lane.findings),
             loader: Rc::clone(&lane.loader),
             maps: Rc::clone(&lane.maps),
-            segment_reader: Rc::clone(&lane.segment_reader),
-            translator: Rc::clone(&lane.translator),
             checkpointer: Rc::clone(&lane.checkpointer),
+            repair: Rc::clone(&lane.repair),
         }
     }
 
@@ -95,37 +85,6 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         }
         self.checkpointer.adopt_record_segments(ids.into_iter().collect());
         Ok(())
-    }
-
-    /// Fails if devices are missing and a segment with live data has no valid replica. Log recovery checks
-    /// the segments from the checkpoint's position on.
-    pub(super) async fn check_reachable(
-        &self,
-        record: &Checkpoint,
-        unsealed: &[Unsealed],
-    ) -> Result<(), LaneError> {
-        self.check_stripes_reachable().await?;
-        if self.base.segments.recovery_inventory() != Inventory::Partial {
-            return Ok(());
-        }
-        let segments = &self.base.segments;
-        let has_replica = |id, segment: &Segment| match segment.sealed {
-            _ if segments.stripes().of(id).is_some() => true,
-            _ if unsealed.iter().any(|it| it.segment == id) => true,
-            Some(length) => {
-                segments.visible().iter().any(|at| segments.sealed_on(id, segment.kind, at) >= Some(length))
-            }
-            None => !segments.replica_set(id).is_empty(),
-        };
-        let unreachable = |table: &Table, id, segment: &Segment| {
-            let is_replayed = segment.kind == SegmentKind::Log && id >= record.position.segment;
-            (segment.has_chunks() && !is_replayed && !has_replica(id, segment) && !table.is_empty(id))
-                .then_some(())
-        };
-        match self.base.select_segments(unreachable).await.len() {
-            0 => Ok(()),
-            count => Err(unreachable_segments(count)),
-        }
     }
 
     /// Applies the deltas of the checkpoint's incremental checkpoints.
@@ -197,54 +156,20 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         self.replay_all(&seals).await
     }
 
-    /// Seals what earlier owners have left open at the checkpoint `record`, and deletes what they have left unlisted. Their
-    /// segments have numbers below `new`. Returns the number of chunks deleted.
-    pub(super) async fn clean_up(
-        &self,
-        record: &Checkpoint,
-        unsealed: &[Unsealed],
-        new: SegmentId,
-    ) -> Result<u64, LaneError> {
-        self.seal_open_segments(record).await?;
-        self.seal_complete_replicas(unsealed).await?;
-        self.delete_orphans(new).await
-    }
-
-    /// Deletes unreferenced chunks, and the stale replicas that no repair can use, of the segments before `new`.
-    async fn delete_orphans(&self, new: SegmentId) -> Result<u64, LaneError> {
+    /// Seals the segments that earlier owners have left open, and deletes the chunks that they have left unlisted. Returns
+    /// the number of chunks deleted.
+    pub(super) async fn clean_up(&self) -> Result<u64, LaneError> {
         let segments = &self.base.segments;
-        let is_stale = |replica_index: u8, id: ChunkId, segment: &Segment| {
-            segments.is_replicated()
-                && segment.sealed.is_some()
-                && !segments.is_replica(replica_index, id)
-                && !segments.replica_set(id.segment).is_empty()
+        // A segment that has a replica can leave its other chunks to the rebuild.
+        self.repair.seal_fallbacks(segments.all(), |segment| segments.replica_set(segment).is_empty()).await;
+        self.base.check()?;
+        let sweeps_last_copy = self.base.config.planted.sweep_last_copy();
+        let is_garbage = |replica_index, stat: &ChunkStat| {
+            segments.is_garbage(replica_index, stat)
+                || (sweeps_last_copy && segments.listed_id(stat.id.segment, replica_index) != Some(stat.id))
         };
-        let is_orphan = |replica_index: u8, stat: &ChunkStat| {
-            let state = self.base.state();
-            let (id, table) = (stat.id, state.table());
-            let is_known = table.get(id.segment).is_some_and(|segment| {
-                segment.has_chunks()
-                    && (!is_stale(replica_index, id, segment)
-                        || self.segment_reader.is_repair_source(replica_index, stat))
-                    && segments.stripes().of(id.segment).is_none()
-            });
-            // While the switch is postponed, the lane record lists log segments that the table does not.
-            let is_in_run = id.kind == SegmentKind::Log
-                && table.get(id.segment).is_none()
-                && segments.contains(id.segment);
-            id.kind != SegmentKind::Checkpoint && id.segment < new && !is_known && !is_in_run
-        };
-        let orphans = segments.list(is_orphan).await;
-        segments.delete_chunks(&orphans, self.base.epoch).await?;
-        // A dead segment may have had only a stale replica, which recovery has deleted. Its handle must not
-        // pass for a replica on a device that left the pool.
-        let state = self.base.state();
-        for (id, segment) in state.table().emptied().filter(|(id, _)| *id < new) {
-            let is_deleted = |replica_index: &u8| {
-                segments.store(*replica_index).stat(segments.find(id, segment.kind, *replica_index)).is_none()
-            };
-            segments.drop_replicas(id, segments.replica_set(id).iter().filter(is_deleted).collect());
-        }
-        Ok(orphans.len() as u64)
+        let garbage = segments.list(is_garbage).await;
+        segments.delete_chunks(&garbage, self.base.epoch).await?;
+        Ok(garbage.len() as u64)
     }
 }

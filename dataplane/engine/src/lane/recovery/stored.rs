@@ -31,7 +31,10 @@ impl<C: Chunks> StoredLane<C> {
         planted: Planted,
     ) -> Result<Self, LaneError> {
         segments.clear().await;
-        let (checkpoint, deltas) = read_checkpoint(segments, record.root.ok_or_else(no_checkpoint)?).await?;
+        let root = record.root.ok_or_else(no_checkpoint)?;
+        // The horizon comes from the coordinator's record, and a marker may have another one.
+        segments.lower_horizon(root.replay_start.0).await?;
+        let (checkpoint, deltas) = read_checkpoint(segments, root).await?;
         let mut events = Vec::new();
         let mut each = |event: Event<'_>| events.push(DeltaEvent::from_event(event));
         let log = read_log(segments, record, checkpoint.position, planted, &mut each).await?;
@@ -57,7 +60,7 @@ pub(super) async fn read_checkpoint<C: Chunks>(
     Ok((checkpoint, deltas))
 }
 
-/// Reads the record at `root` from every replica, and unregisters those that lack it, so that they count as missing.
+/// Reads the record at `root` from every replica, and sets aside those that lack it, so that they count as missing.
 async fn read_root<C: Chunks>(segments: &Segments<C>, root: Root) -> Result<Checkpoint, LaneError> {
     let replicas = open_record_segment(segments, root.segment).await?;
     let address = (root.segment, root.offset);
@@ -77,7 +80,7 @@ async fn read_root<C: Chunks>(segments: &Segments<C>, root: Root) -> Result<Chec
                     .into_iter()
                     .chain(other.err())
                     .min_by_key(|it| matches!(it, LaneError::Corrupt(_)));
-                segments.drop_replicas(root.segment, ReplicaSet::single(replica.replica_index));
+                segments.set_aside(root.segment, ReplicaSet::single(replica.replica_index));
             }
         }
     }

@@ -34,14 +34,11 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         while bytes.len() < len as usize {
             let at = bytes.len();
             let rests: Vec<_> = copies.iter().map(|copy| &copy[at..len as usize]).collect();
-            let mut unit =
+            let unit =
                 rests.iter().find_map(|rest| match self.check_unit(secret, kind, at as u32..len, rest) {
                     Unit::Intact(total) => Some(rest[..total].to_vec()),
                     _ => None,
                 });
-            if unit.is_none() {
-                unit = self.read_stale_unit(segment, secret, kind, at as u32..len).await;
-            }
             bytes.extend(unit.unwrap_or_else(|| {
                 let key = secret.at(at as u32);
                 let merged = rests.iter().find_map(|rest| match kind {
@@ -69,7 +66,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         let (align, cipher) = (segments.align_bytes(), (segments.cipher(), segment));
         let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
         let mut has_read_any = false;
-        for replica in std::iter::repeat_n(segments.replicas(segment), READS).flatten() {
+        for replica in std::iter::repeat_n(segments.sources(segment), READS).flatten() {
             let mut copy = Vec::with_capacity(len as usize);
             for at in (0..len).step_by(PIECE_BYTES) {
                 let range = (at, (len - at).min(PIECE_BYTES as u32).next_multiple_of(align));

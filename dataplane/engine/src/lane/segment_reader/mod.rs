@@ -2,7 +2,6 @@
 
 pub(super) mod damage;
 mod items;
-mod stale;
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -149,8 +148,8 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         self.assemble(segment, kind, len, true, std::mem::take(spare)).await
     }
 
-    /// Assembles a sealed segment from the intact records or batches of its replicas. Returns `None` if one
-    /// is intact in no replica. With `suspects`, marks corrupt replicas as suspect, and waits for a slow
+    /// Assembles a sealed segment from the intact records or batches of its replicas and fallbacks. Returns `None` if one
+    /// is intact in none. With `suspects`, marks corrupt replicas as suspect, and waits for a slow
     /// device that has the only intact copy. The result reuses the memory of `bytes`.
     pub(super) async fn assemble(
         &self,
@@ -188,7 +187,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                 }
             }
             if bytes.len() == at {
-                bytes.append(&mut self.read_stale_unit(segment, secret, kind, at as u32..len).await?);
+                return None;
             }
         }
         Some(bytes)

@@ -23,8 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use ashlar_env::units::VolumeId;
 
-use crate::format::checkpoint::ScrubCursor;
-use crate::format::checkpoint::{Root, SnapshotVolumeRecord, VolumeRecord};
+use crate::format::checkpoint::{Root, ScrubCursor, SnapshotVolumeRecord, VolumeRecord};
 use crate::format::compression::Compression;
 use crate::format::control::Control;
 use crate::format::lineage::Lineage;
@@ -175,6 +174,8 @@ pub struct LaneState {
     counted: Vec<(Generation, Tree)>,
     /// Segments whose chunks await deletion.
     dead: Vec<SegmentId>,
+    /// Segments that have left the table, and whose chunks the last durable full checkpoint may still need.
+    dropped: Vec<SegmentId>,
     /// Map leaves cached in memory, oldest first.
     leaves: VecDeque<(VolumeNumber, u64)>,
     /// True if the last eviction pass left more leaves cached than the limit allows.
@@ -330,6 +331,7 @@ impl LaneState {
             volatile_from: None,
             counted: Vec::new(),
             dead: Vec::new(),
+            dropped: Vec::new(),
             leaves: VecDeque::new(),
             is_leaf_cache_over_limit: false,
         }
@@ -736,7 +738,7 @@ impl LaneState {
         let barrier = self.barrier.take().expect("a checkpoint is running").generation;
         assert!(barrier > self.checkpointed, "the generations of full checkpoints must increase");
         self.checkpointed = barrier;
-
+        self.dead.append(&mut self.dropped);
         self.fold_counters();
         self.counted.retain(|(since, _)| *since > barrier);
         self.mark_deletions_checkpointed(barrier);

@@ -33,14 +33,14 @@ impl LaneState {
         }
     }
 
-    /// Removes segment `id` from the table and queues its chunks for deletion, if it has no live data, neither now nor
-    /// at the checkpoint barrier. Log segments from `position` on are retained.
+    /// Removes segment `id` from the table, if it has no live data, neither now nor at the checkpoint barrier. Its chunks
+    /// are queued for deletion once a full checkpoint is durable. Log segments from `position` on are retained.
     pub fn remove_if_dead(&mut self, id: SegmentId, position: SegmentId) {
         let Some(segment) = self.table.get(id).filter(|segment| is_final(id, segment, position)) else {
             return;
         };
         if !self.is_reclaiming_snapshots() && self.table.is_dead(id) {
-            self.dead.extend(segment.has_chunks().then_some(id));
+            self.dropped.extend(segment.has_chunks().then_some(id));
             self.table.remove(id);
         }
     }

@@ -281,6 +281,12 @@ impl Table {
         self.changed.iter().map(|id| (*id, self.segments.get(id)))
     }
 
+    /// Returns the number of [changed](Self::changed) segments.
+    #[must_use]
+    pub fn changed_count(&self) -> usize {
+        self.changed.len()
+    }
+
     /// Translates a logical address to its physical segment and granule. Returns `None` if it has no mapping, or
     /// if that is not cached.
     #[must_use]

@@ -5,7 +5,7 @@ use ashlar_env::Env;
 use super::scan::{Chain, Scan};
 use super::walk::WalkedSegment;
 use super::{ReadLog, RecoverError, Recovered};
-use crate::chunks::{ChunkStat, Chunks, Seal, StoreError};
+use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::format::applied::Event;
 use crate::format::lane_record::{LaneRecord, RunEnd};
 use crate::ids::{ChunkId, ReplicaSet, SegmentKind};
@@ -55,9 +55,9 @@ impl<C: Chunks> ReadLog<C> {
             self.segments.delete_all(abandoned.drain(..), self.segments.epoch()).await?;
         }
         for walked in &self.walked {
-            self.register_complete_replicas(walked).await;
+            self.set_aside_short_replicas(walked).await;
             if walked.segment != position.segment {
-                self.seal(walked).await?;
+                self.segments.seal(walked.segment, walked.length, self.segments.timer()).await?;
                 each(Event::Sealed(walked.segment, walked.length));
             }
         }
@@ -88,9 +88,8 @@ impl<C: Chunks> ReadLog<C> {
             self.commit_limit(coordinator).await?;
         }
         let is_walked = |segment| self.walked.iter().any(|walked| walked.segment == segment);
-        let is_garbage = |at, &ChunkStat { id, .. }: &ChunkStat| match id.kind {
-            // An interrupted rebuild leaves a second chunk.
-            SegmentKind::Log if is_walked(id.segment) => self.segments.find(id.segment, id.kind, at) != id,
+        let is_garbage = |_, &ChunkStat { id, .. }: &ChunkStat| match id.kind {
+            SegmentKind::Log if is_walked(id.segment) => false,
             SegmentKind::Log if id.segment > self.end.segment => {
                 may_commit_limit || self.seen == self.segments.all()
             }
@@ -143,11 +142,11 @@ impl<C: Chunks> ReadLog<C> {
         committed.map_err(|error| RecoverError::Commit(error.to_string()))
     }
 
-    /// Registers the replicas that reach the end of `walked`. A device that has lost flushed writes has a shorter one,
-    /// which the rebuild replaces.
-    async fn register_complete_replicas(&self, walked: &WalkedSegment) {
+    /// Makes the replicas that do not reach the end of `walked` fallbacks. A device that has lost flushed writes has such a
+    /// replica, which the rebuild replaces.
+    async fn set_aside_short_replicas(&self, walked: &WalkedSegment) {
         let segments = &self.segments;
-        if segments.open(walked.segment, SegmentKind::Log, segments.all()) < 2 {
+        if walked.present.len() < 2 {
             return;
         }
         let replicas = segments.replicas(walked.segment).into_iter();
@@ -157,8 +156,8 @@ impl<C: Chunks> ReadLog<C> {
         let complete: ReplicaSet =
             checked.filter(|(_, result)| *result == Ok(true)).map(|(at, _)| at).collect();
         // If every replica is damaged, each may have blocks that the others lack.
-        if let Some(kept) = [complete, walked.present].into_iter().find(|set| !set.is_empty()) {
-            segments.drop_replicas(walked.segment, segments.all().without(kept));
+        if !complete.is_empty() {
+            segments.set_aside(walked.segment, walked.present.without(complete));
         }
     }
 
@@ -169,7 +168,7 @@ impl<C: Chunks> ReadLog<C> {
         replica: Replica<C::Chunk>,
     ) -> Result<bool, StoreError> {
         let segments = &self.segments;
-        if let Some(sealed) = segments.sealed_on(walked.segment, SegmentKind::Log, replica.replica_index) {
+        if let Some(sealed) = segments.sealed_on(walked.segment, replica.replica_index) {
             return Ok(sealed >= walked.length);
         }
         let mut scan = Scan::of(segments, walked.segment, &Replicas::from_iter([replica]));
@@ -181,21 +180,5 @@ impl<C: Chunks> ReadLog<C> {
             }
         }
         if scan.is_interrupted() { Err(GONE) } else { Ok(false) }
-    }
-
-    /// Seals the registered replicas of `walked`, and unregisters those that fail, provided that another one remains.
-    async fn seal(&self, walked: &WalkedSegment) -> Result<(), RecoverError> {
-        let segments = &self.segments;
-        let WalkedSegment { segment, length, .. } = *walked;
-        let is_open = |at: &u8| segments.sealed_on(segment, SegmentKind::Log, *at).is_none();
-        let open = segments.replica_set(segment).iter().filter(is_open).collect();
-        for (replica_index, sealed) in segments.seal(segment, open, Seal { length }, segments.timer()).await {
-            let Err(error) = sealed else { continue };
-            if matches!(error, StoreError::Fenced { .. }) || segments.replica_set(segment).len() == 1 {
-                return Err(ReplicaError { replica_index, error }.into());
-            }
-            segments.drop_replicas(segment, ReplicaSet::single(replica_index));
-        }
-        Ok(())
     }
 }

@@ -12,7 +12,7 @@ use crate::format::merge::merge_record;
 use crate::format::record::{
     BlockChecksum, Extent, FIXED_BYTES, Record, RecordError, decode_header, verify_payload,
 };
-use crate::ids::{Epoch, GRANULE_BYTES, SegmentId, SegmentKind, TagKey};
+use crate::ids::{Epoch, GRANULE_BYTES, SegmentId, TagKey};
 use crate::salvage::read_skipping_bad_sectors;
 use crate::segment::{Replicas, Segments};
 
@@ -278,8 +278,7 @@ impl<K: Chunk> Scan<K> {
     ) -> Self {
         let mut scan = Self::new(replicas.clone(), segments.cipher(), !segments.is_replicated());
         for (reader, replica) in scan.readers.iter_mut().zip(replicas) {
-            reader.limit =
-                segments.sealed_on(segment, SegmentKind::Log, replica.replica_index).unwrap_or(u32::MAX);
+            reader.limit = segments.sealed_on(segment, replica.replica_index).unwrap_or(u32::MAX);
         }
         scan
     }

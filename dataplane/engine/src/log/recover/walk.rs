@@ -185,13 +185,12 @@ impl<'a, C: Chunks> Walk<'a, C> {
     async fn read_segment(&mut self, run: &Run) -> Result<bool, RecoverError> {
         let segments = &self.log.segments.clone();
         let Position { segment, offset, sequence, previous } = self.log.end;
-        let sealed_on = |at: u8| segments.sealed_on(segment, SegmentKind::Log, at);
+        let sealed_on = |at: u8| segments.sealed_on(segment, at);
         let is_open = matches!(run.end, RunEnd::Open { .. });
-        // Only a replica of the run, or a complete copy, shows where an open run ends.
-        let is_usable = |at: &u8| !is_open || run.replicas.contains(*at) || sealed_on(*at).is_some();
-        segments.open(segment, SegmentKind::Log, segments.visible().iter().filter(is_usable).collect());
+        // No segment of a run is ever copied, so the run is its list.
+        segments.open(segment, SegmentKind::Log, run.replicas);
         let replicas = segments.nearest_replicas(segment);
-        let present = segments.replica_set(segment).and(run.replicas);
+        let present = segments.replica_set(segment);
         self.log.seen =
             replicas.iter().filter(|it| !it.chunk.is_failing()).map(|it| it.replica_index).collect();
         self.log.walked.push(WalkedSegment { segment, present, length: offset, witness: None });
@@ -208,11 +207,7 @@ impl<'a, C: Chunks> Walk<'a, C> {
             RunEnd::Open { limit, .. } => limit == Some(chain.sequence),
             RunEnd::Ended { segment, length } => (segment, length) == (chain.segment, chain.offset),
         };
-        // The walk verifies only what it reads. Any other chunk may be an empty one that the run has left out.
-        let has_start = !present.is_empty()
-            || replicas.iter().any(|it| sealed_on(it.replica_index).unwrap_or(0) >= offset)
-            || (offset == 0 && is_at_end(&chain));
-        if !has_start {
+        if present.is_empty() && !(offset == 0 && is_at_end(&chain)) {
             return Err(RecoverError::Missing { segment });
         }
         // A writer seals only what it has acknowledged.

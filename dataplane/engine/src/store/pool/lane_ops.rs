@@ -9,9 +9,9 @@ use ashlar_env::{Disk, Env};
 
 use super::timeouts::DeviceTimeouts;
 use super::{Pool, PoolInner};
-use crate::chunks::revision_of;
-use crate::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError};
-use crate::chunks::{ChunkStat, select_chunks};
+use crate::chunks::{
+    Chunk, ChunkStat, Chunks, Inventory, Reservation, StoreError, revision_of, select_chunks,
+};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 use crate::slices::{SLICE_ITEMS, pace};
 
@@ -75,7 +75,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             let mut seen = 0_u32;
             let is_first = |stat: &ChunkStat| {
                 let before = seen;
-                seen |= 1 << stat.id.position();
+                seen |= 1 << stat.id.replica_index;
                 seen != before
             };
             for stat in select_chunks(self, lane, SLICE_ITEMS, is_first).await {

@@ -42,9 +42,10 @@ use uuid::Uuid;
 use super::status::ChunkRecord;
 use super::table::first_of;
 use super::{Attachment, ChunkStore, Driver};
-use crate::chunks::revision_of;
-use crate::chunks::{ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, ReplicaSet, SegmentSecret};
+use crate::chunks::{
+    ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, StoreError, StoreInfo, revision_of,
+};
+use crate::ids::{ChunkId, CreationNumber, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentSecret};
 use crate::protocol::PAGE_CHUNKS_MAX;
 use crate::slices::{self, SLICE_ITEMS};
 pub use capacity::Capacity;
@@ -504,13 +505,15 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     ///
     /// A device that fails during creation may still hold the chunk, open and empty, and recovery could not
     /// distinguish it from the real one. The ID of a new chunk is therefore not retried but reported as
-    /// existing. A rebuilt replica is retried, because it is valid only once sealed.
+    /// existing. A copy is retried, because it is listed only once it is sealed.
     async fn try_stores(
         &self,
         location: &ChunkLocation<E, D>,
         creation: Creation,
         hint: &PlacementHint,
     ) -> Result<(Rc<PoolDevice<E, D>>, ChunkRecord), StoreError> {
+        let is_copy =
+            matches!(creation, Creation::Copy(_)) || location.id.creation != CreationNumber::ORIGINAL;
         let (mut tried, from_reserve) = match creation {
             Creation::Chunk { from_reserve, .. } => (Vec::new(), from_reserve),
             Creation::Copy(_) => (vec![location.device()], false),
@@ -521,7 +524,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             StoreError::Full
         };
         while let Some(store) = self.best(location.id, &tried, from_reserve, hint) {
-            if matches!(last, StoreError::Disk(_)) && !self.is_rebuild(location.id) {
+            if matches!(last, StoreError::Disk(_)) && !is_copy {
                 return Err(StoreError::Exists);
             }
             tried.push(store.device());
@@ -602,12 +605,14 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     }
 
     /// Returns the devices that hold other replicas of the segment, or other shards of the stripe, with an index
-    /// in the bit mask `indexes`. A replica's two possible IDs count as one replica.
+    /// in the bit mask `indexes`.
     fn siblings(&self, id: ChunkId, indexes: u32) -> Vec<Uuid> {
         let locations = self.locations.borrow();
-        let replica_set = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
-        let indexes = indexes & !(1 << id.position());
-        let others = locations.range(replica_set).filter(|(other, _)| indexes >> other.position() & 1 == 1);
+
+        let indexes = indexes & !(1 << id.replica_index);
+        let others = locations
+            .range(ChunkId::all_of(id.lane, id.segment))
+            .filter(|(other, _)| indexes >> other.replica_index & 1 == 1);
         others
             .flat_map(|(_, location)| [Some(location.device()), location.pending_device.get()])
             .flatten()
@@ -716,6 +721,16 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
 
     fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
         self.select_after(lane, after, count, |_| true)
+    }
+
+    fn chunks_of(&self, lane: LaneId, segment: SegmentId) -> Vec<ChunkStat> {
+        let locations = self.inner.locations.borrow();
+        let chunks = locations.range(ChunkId::all_of(lane, segment));
+        chunks.filter_map(|(_, location)| self.inner.visible_stat(location)).collect()
+    }
+
+    fn may_hide_chunks(&self, key: LaneKey) -> bool {
+        self.inventory_of(key).is_none_or(|inventory| inventory == Inventory::Partial)
     }
 
     fn chunk_count(&self, lane: LaneId) -> usize {

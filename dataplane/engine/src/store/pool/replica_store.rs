@@ -18,7 +18,7 @@ use crate::chunks::{
     ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, StoreError, StoreInfo,
 };
 use crate::ids::{
-    ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind, SegmentSecret,
+    ChunkId, CreationNumber, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind, SegmentSecret,
 };
 
 /// The store of one replica index in a pool. Clones refer to the same store.
@@ -54,20 +54,11 @@ impl<E: Env, D: Disk> Pool<E, D> {
 }
 
 impl<E: Env, D: Disk> PoolInner<E, D> {
-    /// Returns true if `id` rebuilds a replica of a segment that is no longer written. That is the case if it
-    /// has the replica's alternate ID, which recovery may give to all replicas when each is incomplete, or if
-    /// the segment is sealed elsewhere.
-    pub(super) fn is_rebuild(&self, id: ChunkId) -> bool {
-        let ids = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
-        let locations = self.locations.borrow();
-        id.replica_index != id.position() || locations.range(ids).any(|(_, location)| location.is_sealed())
-    }
-
     /// Returns the log chunks, other than `new`, that the writer of `epoch` may still append to, newest
     /// first. Includes chunks that are being created. The log seals a segment only after it has applied all
     /// records up to that segment's end, so the search stops at the first sealed replica.
     pub(super) fn open_log_chunks(&self, new: ChunkId, epoch: Epoch) -> Vec<Pin> {
-        let bound = |segment| ChunkId { segment: SegmentId(segment), replica_index: 0, ..new };
+        let bound = |segment| ChunkId::original(new.lane, SegmentId(segment), new.kind, 0);
         let locations = self.locations.borrow();
         let mut open: Vec<Pin> = Vec::new();
         for location in locations.logs(bound(0)..bound(u64::MAX)).rev() {
@@ -80,9 +71,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 break;
             }
             let written = location.stat().filter(|stat| stat.epoch == epoch).map(|_| location.device());
-            if let Some(device) = written
-                .or(location.pending_device.get())
-                .filter(|_| usize::from(id.replica_index) < REPLICAS_MAX)
+            if let Some(device) =
+                written.or(location.pending_device.get()).filter(|_| id.creation == CreationNumber::ORIGINAL)
             {
                 open.push(Pin { device, segment: id.segment, replica: id.replica_index });
             }
@@ -125,7 +115,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         if self.indexes.replicas() > 1 {
             // Prefer one replica fewer to a replica on an unresponsive device.
             hint.avoid = self.pool.inner.unresponsive_devices();
-            let is_new_log = id.kind == SegmentKind::Log && !self.pool.inner.is_rebuild(id);
+            let is_new_log = id.kind == SegmentKind::Log && id.creation == CreationNumber::ORIGINAL;
             hint.log = is_new_log.then_some((epoch, ReplicaSet(self.indexes.active as u8)));
         }
         self.pool.begin_create(id, epoch, secret, from_reserve, hint)
@@ -141,8 +131,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         self.pool.inventory_of(key).filter(|_| suits).ok_or(DiskError::Gone.into())
     }
 
-    /// Returns true if `id` has this store's replica index, under either of the two IDs that a replica may
-    /// have.
+    /// Returns true if `id` has this store's replica index.
     fn is_own(&self, id: ChunkId) -> bool {
         id.store_index() == self.replica_index
     }
@@ -225,6 +214,16 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
 
     fn list_after(&self, lane: LaneId, after: Option<ChunkId>, count: usize) -> Vec<ChunkStat> {
         self.pool.select_after(lane, after, count, |id| self.is_own(id))
+    }
+
+    fn chunks_of(&self, lane: LaneId, segment: SegmentId) -> Vec<ChunkStat> {
+        let mut chunks = self.pool.chunks_of(lane, segment);
+        chunks.retain(|stat| self.is_own(stat.id));
+        chunks
+    }
+
+    fn may_hide_chunks(&self, key: LaneKey) -> bool {
+        self.pool.may_hide_chunks(key)
     }
 
     fn chunk_count(&self, lane: LaneId) -> usize {

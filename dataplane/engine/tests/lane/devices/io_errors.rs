@@ -102,7 +102,9 @@ impl Scenario {
                 self.read_all(&lane).await;
                 drop(lane);
             }
-            Err(LaneError::Corrupt(_) | LaneError::Store(_)) => self.mark("a startup failed"),
+            Err(LaneError::Corrupt(_) | LaneError::Store(_) | LaneError::Unavailable(_)) => {
+                self.mark("a startup failed")
+            }
             Err(error) => self.workload.fail(format!("open: {error}")),
         }
     }

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{ChunkId, SegmentId, SegmentSecret};
+use ashlar_engine::ids::{ChunkId, CreationNumber, SegmentId, SegmentSecret};
 use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::log::Inventory;
 use ashlar_engine::store::pool::Pool;
@@ -144,7 +144,7 @@ impl Fixture {
     fn oldest_shard(&self, index: u8) -> (usize, u64, Vec<u8>) {
         let placement = self.placement();
         let oldest = placement.iter().flatten().map(|id| id.segment).min().unwrap();
-        let is_wanted = |id: &ChunkId| id.segment == oldest && id.position() == index;
+        let is_wanted = |id: &ChunkId| id.segment == oldest && id.replica_index == index;
         let at = placement.iter().position(|ids| ids.iter().any(is_wanted)).unwrap();
         let chunks = cold_start::sealed(&self.world.control.image(self.world.disks[at]));
         let chunk =
@@ -219,8 +219,9 @@ fn reads_fail_while_too_many_shards_are_gone() {
         fixture.world.disk_states[..3].iter().for_each(|state| state.gone.set(true));
         assert!(!fixture.read_errors().await.is_empty());
         fixture.world.disk_states.iter().for_each(|state| state.gone.set(false));
-        let refused = fixture.restart(&[0, 1, 2]).await;
-        assert!(matches!(refused, Err(LaneError::Unavailable(_))), "{refused:?}");
+        fixture.restart(&[0, 1, 2]).await.unwrap();
+        let errors = fixture.read_errors().await;
+        assert!(!errors.is_empty() && errors.iter().all(|error| *error == DiskError::Gone), "{errors:?}");
         fixture.restart(&[]).await.unwrap();
         fixture.audit().await;
     });
@@ -242,7 +243,7 @@ fn a_read_waits_for_a_slow_shard_if_the_parity_is_corrupt() {
         fixture.settle().await;
         fixture.corrupt(2).await;
         let placement = fixture.placement();
-        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.position())).unwrap();
+        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.replica_index)).unwrap();
         let slow = &fixture.world.disk_states[placement.iter().position(|ids| ids.contains(first)).unwrap()];
         slow.hangs.set(true);
         let resume = async {
@@ -427,7 +428,7 @@ fn a_conversion_resumes_when_the_intact_shard_returns() {
         fixture.settle().await;
         fixture.corrupt(2).await;
         let placement = fixture.placement();
-        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.position())).unwrap();
+        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.replica_index)).unwrap();
         let absent = placement.iter().position(|ids| ids.contains(first)).unwrap();
         fixture.restart(&[absent]).await.unwrap();
         fixture.world.code.set(None);
@@ -492,7 +493,7 @@ fn stripes_omit_shards_only_when_replicas_do_not_fit() {
 fn idle_lane_deletes_the_shard_of_a_late_create() {
     run(3, &[code(2, 1)], 64, |fixture| async move {
         fixture.settle().await;
-        let late = ChunkId::shard(LANE.shards(), SegmentId(1 << 20), 0, false);
+        let late = ChunkId::shard(LANE.shards(), SegmentId(1 << 20), 0, CreationNumber::ORIGINAL);
         let store = &fixture.pool;
         store.create(late, fixture.lane.epoch(), SegmentSecret::NONE).await.unwrap();
         for _ in 0..3 {

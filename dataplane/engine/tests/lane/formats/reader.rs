@@ -74,7 +74,7 @@ pub struct Reader<'a> {
     /// The relocation targets of each compacted segment.
     targets: BTreeMap<u64, Vec<(u64, u64)>>,
     /// The valid length, in bytes, of each segment that was open.
-    open: BTreeMap<u64, usize>,
+    lengths: BTreeMap<u64, usize>,
     /// How often each format feature was encountered.
     coverage: RefCell<BTreeMap<&'static str, u64>>,
 }
@@ -131,7 +131,7 @@ impl<'a> Reader<'a> {
             volumes: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             targets: BTreeMap::new(),
-            open: BTreeMap::new(),
+            lengths: BTreeMap::new(),
             coverage: RefCell::default(),
         };
         let marker = reader.newest_marker();
@@ -228,8 +228,8 @@ impl<'a> Reader<'a> {
         let targets =
             |of: &Values| of.list("targets").iter().map(|it| (it.get("segment"), it.get("end"))).collect();
         self.targets = relocated.map(|(number, segment)| (*number, targets(segment))).collect();
-        self.open =
-            newest.list("open").iter().map(|of| (of.get("segment"), of.get("length") as usize)).collect();
+        self.lengths =
+            segments.iter().map(|(number, segment)| (*number, segment.get("length") as usize)).collect();
         (0..all.len() - 1).for_each(|_| self.cover("part"));
         (0..usize::from(lists_in_parts)).for_each(|_| self.cover("lists in parts"));
     }
@@ -395,7 +395,7 @@ impl<'a> Reader<'a> {
         let mut found = None;
         for (target, end_position) in targets {
             let data = self.chunks[target].data;
-            let end = self.open.get(target).copied().unwrap_or(data.len());
+            let end = self.lengths[target];
             let mut at = 0;
             while let Some((items, length)) = self.batch(*target, at, &data[at..end]) {
                 let is_it = |item: &&Values| {

@@ -21,8 +21,10 @@ use ashlar_engine::format::store::{
 };
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::Target;
-use ashlar_engine::ids::{Birth, ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
-use ashlar_engine::ids::{ReplicaSet, SegmentSecret};
+use ashlar_engine::ids::{
+    Birth, ChunkId, CreationNumber, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind,
+    SegmentSecret, SnapshotNumber,
+};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockChecksum, BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
@@ -31,6 +33,7 @@ use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
 use super::document::{Document, Values, tag};
+use ashlar_engine::format::chunk_list::ChunkList;
 
 const KEY: u128 = 0x0102_0304_0506_0708;
 const LANE: LaneId = LaneId { key: LaneKey(KEY as u64), index: 3 };
@@ -121,7 +124,8 @@ fn superblock_and_fence_page() {
 
 #[test]
 fn slot_header_in_each_state() {
-    let id = ChunkId { lane: LANE, segment: SegmentId(11), kind: SegmentKind::Relocated, replica_index: 6 };
+    let creation = CreationNumber::checked(13).unwrap();
+    let id = ChunkId { creation, ..ChunkId::original(LANE, SegmentId(11), SegmentKind::Relocated, 2) };
     let label = Label { id, epoch: Epoch(12), secret: SECRET };
     let seal = Seal { length: 4096 };
     let states = [Content::Free, Content::Open(label), Content::Sealed(label, seal), Content::Copying(label)];
@@ -133,7 +137,7 @@ fn slot_header_in_each_state() {
             ("crc", crc(&[&bytes[..8], &bytes[12..]])),
             ("state", state),
             ("kind", of_chunk(3)),
-            ("replica", of_chunk(6)),
+            ("replica", of_chunk(2)),
             ("device", uuid(DEVICE)),
             ("sequence", 15),
             ("slot", 14),
@@ -142,6 +146,7 @@ fn slot_header_in_each_state() {
             ("segment", of_chunk(11)),
             ("epoch", of_chunk(12)),
             ("length", of_seal(4096)),
+            ("creation", of_chunk(13)),
             ("secret", of_chunk(SECRET_NUMBER)),
         ];
         assert_fields(&read("slot header", &bytes), &expected);
@@ -533,7 +538,12 @@ pub fn checkpoint() -> Checkpoint {
     };
     let segment = |id, targets, sealed, birth, live| {
         let (id, kind) = (SegmentId(id), SegmentKind::Log);
-        SegmentRecord { id, kind, targets, stripe: None, sealed, birth, live }
+        let mut chunks = ChunkList::default();
+        if Option::is_none(&sealed) {
+            chunks = ChunkList::originals(0b101);
+            chunks.insert(2, CreationNumber::checked(75).unwrap());
+        }
+        SegmentRecord { id, kind, targets, stripe: None, chunks, sealed, birth, live }
     };
     Checkpoint {
         lane: LANE,
@@ -585,7 +595,6 @@ pub fn checkpoint() -> Checkpoint {
             count: 73,
         }],
         thick: vec![74],
-        open: vec![(SegmentId(75), 76)],
         earlier_deltas: vec![(SegmentId(77), 78)],
         parts: vec![(SegmentId(79), 80)],
         table_parts: vec![TablePart { address: (SegmentId(201), 202), last: SegmentId(203), live: 204 }],
@@ -659,20 +668,22 @@ fn checkpoint_with_every_field() {
         ("segments 0 length", 64),
         ("segments 0 birth", 65),
         ("segments 0 live", 66),
+        ("segments 0 listed", 0),
         ("segments 1 number", 67),
         ("segments 1 kind", 1),
         ("segments 1 relocated", 0),
         ("segments 1 length", 0xFFFF_FFFF),
         ("segments 1 birth", 68),
         ("segments 1 live", 69),
+        ("segments 1 listed", 5),
+        ("segments 1 copies 0 index", 2),
+        ("segments 1 copies 0 creation", 75),
         ("reflinks 0 segment", 71),
         ("reflinks 0 position", 72),
         ("reflinks 0 granules", 6),
         ("reflinks 0 original", 1),
         ("reflinks 0 count", 73),
         ("thick 0 volume", 74),
-        ("open 0 segment", 75),
-        ("open 0 length", 76),
         ("earlier deltas 0 segment", 77),
         ("earlier deltas 0 byte", 78),
         ("parts 0 segment", 79),

@@ -13,8 +13,7 @@ use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::store::{
     Content, HEADER_BYTES, Label, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
-use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
-use ashlar_engine::ids::{REPLICAS_MAX, SegmentSecret};
+use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::testing::is_valid_stripe;
 use ashlar_env::Clock;
@@ -128,18 +127,18 @@ pub fn sealed(image: &DiskImage) -> Vec<Sealed> {
 /// A slot with an open or a sealed chunk.
 pub struct Slot {
     pub label: Label,
-    seal: Option<Seal>,
+    pub seal: Option<Seal>,
     /// The offsets of the start and the end of its data on the disk.
     pub start: u64,
     end: u64,
     align_bytes: usize,
 }
 
-/// Returns the slots of a disk that hold an open or a sealed chunk.
+/// Returns the slots of a disk that hold an open or a sealed chunk. A blank disk has none.
 pub fn slots(image: &DiskImage) -> Vec<Slot> {
     let superblock: [u8; SUPERBLOCK_BYTES] =
         image.read(0, SUPERBLOCK_BYTES).try_into().expect("it has this length");
-    let geometry = Superblock::decode(&superblock).expect("it was formatted").geometry;
+    let Ok(Superblock { geometry, .. }) = Superblock::decode(&superblock) else { return Vec::new() };
     let used = |slot| {
         let copies = [0, u64::from(PAGE_BYTES)].into_iter().filter_map(|at| {
             let bytes = image.read(geometry.slot_start(slot) + at, HEADER_BYTES);
@@ -179,7 +178,7 @@ fn check_replicas_match(world: &World) -> Result<(), String> {
             {
                 return Err(format!("{id:?}: {what}"));
             }
-            if usize::from(id.replica_index) % REPLICAS_MAX >= world.replicas {
+            if usize::from(id.replica_index) >= world.replicas {
                 return Err(format!("{id:?} exceeds the replica count"));
             }
             let Some(first) = segments.get(&id.segment) else {
@@ -209,7 +208,7 @@ pub fn check_stripes(world: &World, lane: &SimLane) -> Result<(), String> {
         }
     }
     for (number, shards) in &mut stripes {
-        shards.sort_by_key(|shard| shard.id.position());
+        shards.sort_by_key(|shard| shard.id.replica_index);
         let bytes: Vec<_> = shards.iter().map(|shard| &shard.bytes[..]).collect();
         if !world.codes.iter().any(|code| is_valid_stripe(*code, &bytes)) {
             let ids: Vec<_> = shards.iter().map(|shard| shard.id.replica_index).collect();

@@ -24,6 +24,8 @@ pub struct Tolerance {
     pub full: bool,
     /// The volume may be temporarily shrunk.
     pub range: bool,
+    /// Devices that have the only copy of some data may be absent.
+    pub outage: bool,
     /// Devices may fail.
     pub faults: bool,
 }
@@ -33,6 +35,7 @@ impl Tolerance {
         match error {
             DiskError::NoSpace => self.full || self.faults,
             DiskError::OutOfRange => self.range,
+            DiskError::Gone => self.outage || self.faults,
             _ => self.faults,
         }
     }

@@ -14,8 +14,7 @@ use ashlar_engine::log::{Commit, Coordinator, Doubt, Inventory, LaneRecord, Loca
 use ashlar_engine::map::Shape;
 use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer};
 use ashlar_engine::store::pool::Pool;
-use ashlar_engine::store::reserve_slots;
-use ashlar_engine::store::{ChunkStore, Driver, FormatOptions, OpenError, StoreMessage};
+use ashlar_engine::store::{ChunkStore, Driver, FormatOptions, OpenError, StoreMessage, reserve_slots};
 use ashlar_engine::stripe::{Code, SHARDS_MAX, ShardStore};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::{Clock, Rng, Spawn};
@@ -55,7 +54,7 @@ pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
     let other = LaneId { key: LaneKey(0x99), index: 0 };
     let mut taken = Vec::new();
     for segment in (1..).map(SegmentId) {
-        let id = ChunkId { lane: other, segment, kind: SegmentKind::Map, replica_index: 0 };
+        let id = ChunkId::original(other, segment, SegmentKind::Map, 0);
         let created = chunks.create_reserved(id, Epoch(1), SegmentSecret::NONE).await.map(drop);
         if created == Err(StoreError::Full) {
             break;

@@ -40,8 +40,7 @@ fn a_lane_without_a_required_object_deletes_nothing() {
         // This chunk stands for the map of a volume that the checkpoint has lost.
         world.restart(Crash::Power);
         let epoch = world.commits.newest_epoch(LANE).unwrap();
-        let unknown =
-            ChunkId { lane: LANE, segment: SegmentId(500), kind: SegmentKind::Map, replica_index: 0 };
+        let unknown = ChunkId::original(LANE, SegmentId(500), SegmentKind::Map, 0);
         world.open_pool().await.stores()[0].create(unknown, epoch, SegmentSecret::NONE).await.unwrap();
 
         let committed = world.commits.record(LANE);

@@ -1,11 +1,10 @@
 //! Any subset of the devices is missing for any number of startups and then returns untouched.
 //!
-//! A lane may refuse to open or to load while devices are missing. If it loads, all of its data is readable. Once all
-//! devices are back, it opens and has every acknowledged write.
+//! A lane may refuse to open or to load while devices are missing. If it loads, only the segments that it reports as
+//! unreachable fail, and only with a path error. Once all devices are back, it has every acknowledged write.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
@@ -19,13 +18,15 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
 
 use crate::harness::cold_start::sealed;
-use crate::harness::faulty_disk::InjectedFault;
+use crate::harness::faulty_disk::{InjectedFault, TestDisk};
 use crate::harness::helpers::{filled, id, pool, read, write};
+use crate::harness::host::Tolerance;
 use crate::harness::scenario::{self, Scenario, ScenarioConfig};
 use crate::harness::world::{LANE, SimLane, World};
 use crate::replication::device_loss;
 use crate::replication::replicas::{rebuild_all, rebuild_in_background};
 use crate::seeds::seeds;
+use ashlar_engine::store::Pool;
 
 /// Outages per seed.
 const OUTAGES: u32 = 4;
@@ -100,13 +101,19 @@ impl Scenario {
             self.restart();
             return true;
         }
+        if !must_open {
+            lane.update_status().await;
+            if lane.unreachable_segments() > 0 {
+                self.serve_until_devices_return(&pool, &lane).await;
+            }
+        }
         workload.admin.reconcile(&lane).await;
         self.read_all(&lane).await;
         if env.random_below(3) == 0 {
             let busy = workload.work(&lane);
             rebuild_in_background(workload, &lane);
             sleep_below(env, 60_000).await;
-            assert!(!lane.has_unreachable_data().await);
+            assert!(exceeds_redundancy || lane.unreachable_segments() == 0);
             let missing = world.absent.borrow().clone();
             for device in missing {
                 world.rejoin(&pool, device).await;
@@ -117,6 +124,26 @@ impl Scenario {
         drop(pool);
         self.work_and_crash(lane).await;
         true
+    }
+
+    /// Reads all blocks of a lane with unreachable segments, and then returns the missing devices to the open lane.
+    async fn serve_until_devices_return(&self, pool: &Pool<SimEnv, TestDisk>, lane: &SimLane) {
+        let (world, hosts) = (&self.workload.world, self.workload.admin.hosts());
+        let tolerate =
+            |outage| hosts.iter().for_each(|host| host.tolerance.update(|it| Tolerance { outage, ..it }));
+        let errors_before: Vec<_> = hosts.iter().map(|host| host.errors.get()).collect();
+        self.mark("opened with unreachable segments");
+        tolerate(true);
+        self.read_all(lane).await;
+        tolerate(false);
+        // The campaign allows no other error.
+        hosts.iter().zip(errors_before).for_each(|(host, errors)| host.errors.set(errors));
+        let missing = world.absent.borrow().clone();
+        for device in missing {
+            world.rejoin(pool, device).await;
+        }
+        lane.update_status().await;
+        assert_eq!(lane.unreachable_segments(), 0);
     }
 
     async fn through_outages(self) {
@@ -167,7 +194,17 @@ fn two_replicas_on_two_devices() {
 
 #[test]
 fn two_replicas_on_four_devices() {
-    campaign(4, 2, &[], &["refused to open", "opened degraded", "victim with live data compacted"]);
+    campaign(
+        4,
+        2,
+        &[],
+        &[
+            "refused to open",
+            "opened degraded",
+            "opened with unreachable segments",
+            "victim with live data compacted",
+        ],
+    );
 }
 
 /// Seed 204: an empty, unsealed segment without replicas stayed in the table, so the lane stayed degraded.
@@ -246,34 +283,6 @@ fn relocated_blocks_survive(inventory: Inventory) {
             verify(&lane, volume, &patterns).await;
         }
     });
-}
-
-/// A large lane used to continue its log on the only present device before it found that its data was unreachable.
-#[test]
-fn a_startup_that_lacks_data_does_not_make_the_lane_depend_on_the_present_device() {
-    for is_planted in [false, true] {
-        let refusals = Rc::new(Cell::new(0));
-        for (blocks, present) in [60, 75].into_iter().flat_map(|it| (0..3).map(move |at| (it, at))) {
-            let refusals = Rc::clone(&refusals);
-            device_loss::run(3, move |mut world, _| async move {
-                // The segment table has parts.
-                world.config.table_bytes_max = 100;
-                world.config.planted.defer_despite_missing_devices = is_planted;
-                let lane = world.create(&world.format().await).await;
-                let (volume, patterns) = fill(&lane, blocks).await;
-                lane.close().await.unwrap();
-                drop(lane);
-                if let Ok(lane) = restart(&world, &subset(0b111 ^ 1 << present)).await {
-                    lane.loaded().await.expect_err("no device has all segments");
-                }
-                match restart(&world, &BTreeSet::from([present])).await {
-                    Ok(lane) => verify(&lane, volume, &patterns).await,
-                    Err(_) => refusals.update(|count| count + 1),
-                }
-            });
-        }
-        assert_eq!(refusals.get() > 0, is_planted, "{refusals:?} refusals with 1 of 2 replicas missing");
-    }
 }
 
 /// A lost write exposes the previous contents of a slot, which may end with the index of another segment.
@@ -374,7 +383,7 @@ fn new_segments_skip_the_numbers_on_a_missing_device() {
         let lane = world.create(&world.lane_stores(pool.clone()).await).await;
         fill(&lane, 1).await;
         let unseen = SegmentId(1000);
-        let target = ChunkId { lane: LANE, segment: unseen, kind: SegmentKind::Relocated, replica_index: 0 };
+        let target = ChunkId::original(LANE, unseen, SegmentKind::Relocated, 0);
         pool.stores()[2].create(target, Epoch(1), SegmentSecret::NONE).await.unwrap();
         drop((lane, pool));
 
@@ -394,31 +403,36 @@ fn a_lane_notices_when_all_replicas_of_a_segment_leave_the_pool() {
     device_loss::run(2, |world, _| async move {
         let pool = world.format_pool().await;
         let lane = world.create(&world.lane_stores(pool.clone()).await).await;
-        fill(&lane, 40).await;
+        let (volume, patterns) = fill(&lane, 40).await;
         let devices: Vec<_> = pool.stores().iter().map(|store| store.device()).collect();
+        pool.set_inventory_source(|| Some(Inventory::Partial));
         pool.remove(devices[0], true).unwrap();
-        assert!(!lane.has_unreachable_data().await);
-        // The lane does not read the returned replicas until they have been rebuilt.
-        world.rejoin(&pool, 0).await;
+        assert_eq!(missing_segments(&lane).await, (0, 0));
         pool.remove(devices[1], true).unwrap();
-        assert!(lane.has_unreachable_data().await);
+        assert!(matches!(missing_segments(&lane).await, (1.., 0)));
+        // The listed chunks of a device that returns need no rebuild.
+        world.rejoin(&pool, 0).await;
+        verify(&lane, volume, &patterns[..1]).await;
     });
 }
 
-/// The wrong disk is pulled for a replacement. Its chunks must not be treated as obsolete when it returns.
+/// Returns the number of the lane's unreachable segments, and that of its lost ones.
+async fn missing_segments(lane: &SimLane) -> (usize, usize) {
+    lane.update_status().await;
+    (lane.unreachable_segments(), lane.lost_segments())
+}
+
 #[test]
-fn a_replica_on_a_failed_device_is_no_substitute_for_a_removed_one() {
+fn a_segment_is_lost_only_once_no_device_has_it() {
     device_loss::run(2, |world, _| async move {
         let pool = world.format_pool().await;
         let lane = world.create(&world.lane_stores(pool.clone()).await).await;
         fill(&lane, 40).await;
         device_loss::fail(&world, &pool, 1).await;
-        assert!(!lane.has_unreachable_data().await);
         pool.remove(pool.stores()[0].device(), true).unwrap();
-        assert!(lane.has_unreachable_data().await);
-        assert_eq!(lane.lost_segments(), 0);
+        assert_eq!(missing_segments(&lane).await, (0, 0), "a failed device is readable");
         pool.remove(pool.stores()[0].device(), true).unwrap();
-        assert!(lane.lost_segments() > 0);
+        assert!(matches!(missing_segments(&lane).await, (0, 1..)));
     });
 }
 

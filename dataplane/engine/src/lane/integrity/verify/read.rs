@@ -175,7 +175,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 }
                 // A replica that is unreachable, or whose device has left its pool, is not corrupt. But some
                 // replica must be verified.
-                let mut working = segments.replicas(place.segment);
+                let mut working = segments.sources(place.segment);
                 working.retain(|replica| !replica.chunk.is_failing());
                 working.retain(|replica| !self.unreachable.contains(&(place.segment, replica.replica_index)));
                 let has_other = working.iter().any(|replica| replica.replica_index != replica_index);
@@ -216,9 +216,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
         if let Some(place) = place.filter(|place| self.verifier.has_no_copy(place.segment)) {
             let segments = &self.verifier.base.segments;
-            if !segments.absent().is_empty()
-                || segments.all().iter().any(|index| segments.store(index).has_unlisted_holders())
-            {
+            if segments.has_unreachable_source(place.segment) {
                 return Err(LaneError::Unavailable("no replica of a segment is reachable".into()));
             }
             self.unrepairable.insert((place.segment, replica_index));
@@ -350,15 +348,20 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
             return smallvec![0];
         }
         match segments.contains(segment) || segments.stripes().of(segment).is_none() {
-            true => segments.read_order(segment),
+            true => {
+                // A fallback need not have all of the segment, so it is verified only if there is no replica.
+                let replicas = segments.replica_set(segment);
+                let mut order = segments.read_order(segment);
+                order.retain(|index| replicas.is_empty() || replicas.contains(*index));
+                order
+            }
             false => smallvec![0],
         }
     }
 
     /// Returns true if `segment` stores live data, but has neither a replica nor a stripe.
     fn has_no_copy(&self, segment: SegmentId) -> bool {
-        if !self.base.segments.replica_set(segment).is_empty()
-            || self.base.segments.stripes().of(segment).is_some()
+        if self.base.segments.chunks_found(segment) > 0 || self.base.segments.stripes().of(segment).is_some()
         {
             return false;
         }

@@ -50,6 +50,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         // A failure leaves the shard corrupt, which is reported below.
         let _ =
             self.verifier.shards.rebuild_shard(&(Rc::clone(stripe), index), &RebuildBudget::default()).await;
+        self.verifier.requests.submit_copies();
         if stripe.sources().is_empty() {
             return;
         }

@@ -15,6 +15,8 @@ use ashlar_engine::segment::Sites;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
 
+use super::auditor::Auditor;
+
 /// The longest delay of a request or a response, without and with faults.
 const DELAY_MAX: Duration = Duration::from_millis(2);
 const LATE_DELAY_MAX: Duration = Duration::from_millis(200);
@@ -22,6 +24,7 @@ const LATE_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The state that all nodes share. Nodes are identified by their index.
 pub struct ControlState {
     pub commits: LocalCoordinator,
+    pub auditor: Rc<Auditor>,
     /// The only node that is issued epochs.
     pub owner: Cell<usize>,
     /// The nodes that cannot reach the control state.
@@ -40,8 +43,9 @@ pub struct ControlState {
 }
 
 impl ControlState {
-    pub fn new() -> Self {
+    pub fn new(auditor: Auditor) -> Self {
         Self {
+            auditor: Rc::new(auditor),
             commits: LocalCoordinator::default(),
             owner: Cell::new(0),
             cut_off: RefCell::default(),
@@ -59,7 +63,12 @@ impl ControlState {
         if self.refuses_checkpoints.get() && record.root != root {
             return refuse("the control state is full");
         }
-        self.commits.commit(lane, record)
+        let (commits, auditor) = (self.commits.clone(), Rc::clone(&self.auditor));
+        Box::pin(async move {
+            commits.commit(lane, record).await?;
+            auditor.check_commit(commits.record(lane).and_then(|known| known.root));
+            Ok(())
+        })
     }
 }
 

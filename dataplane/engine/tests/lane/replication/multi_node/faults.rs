@@ -16,6 +16,8 @@ use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::{NodeId, SimEnv};
 
+use super::auditor::Auditor;
+
 /// The deadline of a request to another node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -49,6 +51,7 @@ pub struct Wire {
 pub struct Faulty {
     pub env: SimEnv,
     pub wire: Rc<Wire>,
+    pub auditor: Rc<Auditor>,
     pub node: NodeId,
     pub inner: Rc<dyn Transport>,
 }
@@ -148,6 +151,14 @@ impl Transport for Faulty {
                     wire.reserved.borrow_mut().insert(node, segments);
                 }
             }),
+            (PoolRequest::Delete { id, .. }, _) => {
+                let auditor = Rc::clone(&self.auditor);
+                self.alter(request, completion, move |reply| {
+                    if reply.error.is_none() {
+                        auditor.check_deletion(id);
+                    }
+                });
+            }
             _ => self.inner.send(request, completion),
         }
     }

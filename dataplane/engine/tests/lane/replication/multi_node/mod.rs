@@ -5,11 +5,13 @@
 //! If the lane's own node crashes, any node recovers all acknowledged writes, even with one node offline. The
 //! same holds if another node takes the lane over from a live owner, which can then no longer write.
 
+mod auditor;
 mod coordinator;
 mod deposed_owner;
 mod faults;
 mod holders;
 mod latency;
+mod lists;
 mod min_replicas;
 mod process;
 mod rebuild;
@@ -36,6 +38,7 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, NodeId, Prng, Profile, Rate, Sim, SimEnv};
 use uuid::Uuid;
 
+use self::auditor::Auditor;
 use self::coordinator::{Client, ControlState};
 use self::faults::Wire;
 use self::process::Process;
@@ -151,7 +154,7 @@ impl Cluster {
 
     /// Returns the link of the lane's node to the pool of node `at`.
     fn link(&self, at: usize) -> Rc<Link> {
-        self.process(self.owner).link(&self.nodes, at, &self.wire)
+        self.process(self.owner).link(&self.nodes, at, &self.wire, &self.control_state.auditor)
     }
 
     /// Returns the store through which the lane's node reaches `replica_index` on node `at`.
@@ -601,7 +604,8 @@ fn simulate_boxed(
     let others = ["second", "third"].into_iter().chain(std::iter::repeat("further")).take(size.nodes - 1);
     let nodes = [world.node].into_iter().chain(others.map(|name| control.node(name, 1))).collect();
     let chaos = control.node("chaos", 1);
-    let (wire, control_state, info) = (Rc::default(), Rc::new(ControlState::new()), Cell::new(None));
+    let control_state = Rc::new(ControlState::new(Auditor::new(&world)));
+    let (wire, info) = (Rc::default(), Cell::new(None));
     control.goal_on(chaos, 0, |env| {
         body(Cluster {
             env,

@@ -20,6 +20,7 @@ use ashlar_peer::{
 use ashlar_sim::{NodeId, SimEnv};
 use uuid::Uuid;
 
+use super::auditor::Auditor;
 use super::faults::{Faulty, Wire};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::world::LANE;
@@ -89,9 +90,15 @@ impl Process {
     }
 
     /// Returns the link to the pool of `nodes[to]`.
-    pub fn link(&self, nodes: &[NodeId], to: usize, wire: &Rc<Wire>) -> Rc<Link> {
+    pub fn link(&self, nodes: &[NodeId], to: usize, wire: &Rc<Wire>, auditor: &Rc<Auditor>) -> Rc<Link> {
         let start = |inner: Rc<dyn Transport>| {
-            let faulty = Faulty { env: self.env.clone(), wire: Rc::clone(wire), node: nodes[to], inner };
+            let faulty = Faulty {
+                env: self.env.clone(),
+                wire: Rc::clone(wire),
+                auditor: Rc::clone(auditor),
+                node: nodes[to],
+                inner,
+            };
             Link::start(&self.env, Rc::new(faulty))
         };
         let connect = || {

@@ -8,7 +8,10 @@ impl Cluster {
     /// Gives node `at` an empty store.
     pub async fn replace_node(&self, at: usize) {
         self.crash(at);
-        self.disks_of(at).for_each(|index| self.world.control.replace_disk(self.world.disks[index]));
+        for index in self.disks_of(at) {
+            self.control_state.auditor.note_replacement(index);
+            self.world.control.replace_disk(self.world.disks[index]);
+        }
         self.world.control.restart(self.nodes[at]);
         self.format_node(at).await;
         self.start(at);

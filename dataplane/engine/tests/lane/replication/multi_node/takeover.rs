@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_engine::chunks::{ChunkStat, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind};
-use ashlar_engine::ids::{REPLICAS_MAX, SegmentSecret};
+use ashlar_engine::ids::{ChunkId, CreationNumber, Epoch, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::log::Coordinator;
 
 use super::*;
@@ -100,7 +99,7 @@ fn returning_store_is_fenced_and_receives_only_what_it_missed() {
             let missing = new.replication_status().degraded_segments;
 
             // The old owner can still create segments on its own node.
-            let stray = |segment| ChunkId { lane: LANE, segment, kind: SegmentKind::Map, replica_index: 0 };
+            let stray = |segment| ChunkId::original(LANE, segment, SegmentKind::Map, 0);
             own_store.create(stray(SegmentId(900)), old.epoch(), SegmentSecret::NONE).await.unwrap();
             cluster.set_partitioned(0, false);
             let end = cluster.env.now().plus(Duration::from_secs(60));
@@ -294,7 +293,7 @@ fn rebuild_deletes_an_unsealed_chunk_next_to_a_complete_replica() {
         let is_sealed_log = |stat: &ChunkStat| stat.sealed.is_some() && stat.id.kind == SegmentKind::Log;
         let replica = store.list(None).into_iter().rfind(is_sealed_log).unwrap().id;
         // An interrupted copy leaves such a chunk. A drain can neither seal nor move it.
-        let partial = ChunkId { replica_index: replica.replica_index + REPLICAS_MAX as u8, ..replica };
+        let partial = ChunkId { creation: CreationNumber::MAX, ..replica };
         store.create(partial, lane.epoch(), SegmentSecret::NONE).await.unwrap();
         lane.rebuild(|_, _| {}).await.unwrap();
         assert!(store.stat(partial).is_none() && store.stat(replica).is_some());
