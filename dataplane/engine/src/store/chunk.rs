@@ -65,7 +65,7 @@ pub(crate) struct ChunkEntry {
     pub prefill: Prefill,
     /// True while the slot's header is being written.
     pub writing_header: Cell<bool>,
-    /// True while the header of the open chunk is being repaired. A seal or a deletion may begin, but must write later.
+    /// True while the header of the open chunk is being rewritten. A seal or a deletion may begin, but must write later.
     pub restoring_header: Cell<bool>,
     pub changed: WaitList,
 }
@@ -121,6 +121,11 @@ impl ChunkEntry {
 
     pub(super) fn record(&self) -> ChunkRecord {
         ChunkRecord { stat: self.stat(), slot: self.slot, device_offset: self.data_start }
+    }
+
+    /// Returns true if the chunk is open, but takes no appends because its end is unknown.
+    pub fn is_found_open(&self) -> bool {
+        self.state.get() == State::Open && self.end.get().is_none()
     }
 
     pub fn is_appending(&self) -> bool {
@@ -519,7 +524,8 @@ async fn restore_header<E: Env, D: Disk>(
 /// Rewrites the header of a chunk that takes appends if a copy of it is damaged.
 pub(super) async fn restore_open_header<E: Env, D: Disk>(store: &StoreInner<E, D>, entry: &ChunkEntry) {
     // A chunk that was found open may have its seal in a copy that is unreadable only at present.
-    let takes_appends = || entry.state.get() == State::Open && entry.end.get().is_some();
+    let takes_appends =
+        || entry.state.get() == State::Open && !entry.is_found_open() && !entry.restoring_header.get();
     if !takes_appends() {
         return;
     }

@@ -47,6 +47,7 @@
 mod backing;
 mod chunk;
 mod copy;
+mod descriptions;
 mod device;
 mod driver;
 mod error;
@@ -84,6 +85,7 @@ pub use backing::BackingReport;
 use backing::{Backing, Priority};
 pub use chunk::LocalChunk;
 use chunk::{ChunkEntry, State};
+use descriptions::Descriptions;
 use device::{Device, Side};
 pub(crate) use driver::PoolService;
 pub use driver::{Attachment, Driver, MessageCounters, StoreMessage, Superseded};
@@ -136,6 +138,7 @@ pub(crate) struct StoreInner<E, D> {
     sequence: Cell<u64>,
     table: RefCell<Table>,
     fences: Fences,
+    descriptions: RefCell<Descriptions>,
     detacher: Rc<Detacher>,
     /// Notified when a slot becomes free or a chunk creation completes.
     released: WaitList,
@@ -155,14 +158,24 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
         self.write_metadata(first.other().at(start), &page).await
     }
 
-    /// Writes both headers of a slot durably.
+    /// Writes both headers of a slot durably. Repeats that if the description of the lane has changed meanwhile.
     async fn write_header(&self, slot: u32, content: Content) -> Result<(), StoreError> {
+        loop {
+            self.write_header_once(slot, content).await?;
+            if !self.descriptions.borrow().is_outdated(slot, content) {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn write_header_once(&self, slot: u32, content: Content) -> Result<(), StoreError> {
         let mut page = self.device.page().await;
         self.sequence.set(self.sequence.get() + 1);
         let header =
             SlotHeader { device: self.superblock.get().device, slot, sequence: self.sequence.get(), content };
         let bytes = header.encode();
         page[..bytes.len()].copy_from_slice(&bytes);
+        self.descriptions.borrow_mut().fill(slot, content, &mut page);
         let second_first = self.table.borrow_mut().second_first.remove(&slot);
         let first = if second_first { Side::B } else { Side::A };
         self.write_pair(self.superblock.get().geometry.slot_start(slot), first, page).await
@@ -471,6 +484,7 @@ async fn delete<E: Env, D: Disk>(
             entry.state.set(State::Deleted);
             inner.table.borrow_mut().chunks.remove(&entry.label.id);
             inner.table.borrow_mut().active.remove(&entry.label.id);
+            inner.descriptions.borrow_mut().release(entry.label.id.lane.key, entry.slot);
             trim::release(inner, entry.slot);
             inner.count_freed();
         }

@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 use super::backing::Backing;
 use super::chunk::{ChunkEntry, State};
+use super::descriptions::Descriptions;
 use super::device::{Device, Side};
 use super::error::OpenError;
 use super::fences::Fences;
@@ -306,7 +307,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             completions,
         };
         let fences = read_fences(&reader, &superblock, &mut report).await;
-        let (table, sequence) = read_table(&reader, &superblock, &fences, &mut report).await;
+        let descriptions = RefCell::default();
+        let (table, sequence) = read_table(&reader, &superblock, &fences, &descriptions, &mut report).await;
         if !table.lost.is_empty() {
             // Do not declare slots lost if the whole device has become unreadable.
             self::superblock(&device.disk).await?;
@@ -336,6 +338,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             sequence: Cell::new(sequence.saturating_add(SEQUENCE_GAP)),
             table: RefCell::new(table),
             fences,
+            descriptions,
             detacher,
             released: WaitList::default(),
         };
@@ -380,18 +383,22 @@ async fn read_fences<D: Disk>(
 async fn read_headers<D: Disk>(
     reader: &Reader<'_, D>,
     superblock: &Superblock,
+    descriptions: &RefCell<Descriptions>,
     slots: Range<u32>,
 ) -> Vec<Pair<SlotHeader>> {
     let read = |slot: u32| async move {
-        let decode = |bytes: &[u8]| {
-            let bytes = bytes[..HEADER_BYTES].try_into().expect("a page is larger than a header");
+        let decode = |page: &[u8]| {
+            let bytes = page[..HEADER_BYTES].try_into().expect("a page is larger than a header");
             let header = SlotHeader::decode(bytes)?;
             check_identity(header.device == superblock.device && header.slot == slot)?;
             match header.content {
                 Content::Sealed(_, seal) if seal.length > superblock.geometry.chunk_bytes() => {
                     Err(DecodeError::Field("length"))
                 }
-                _ => Ok(header),
+                _ => {
+                    descriptions.borrow_mut().load(&header, page);
+                    Ok(header)
+                }
             }
         };
         let copies = reader.pair(superblock.geometry.slot_start(slot), decode).await;
@@ -421,6 +428,7 @@ async fn read_table<D: Disk>(
     reader: &Reader<'_, D>,
     superblock: &Superblock,
     fences: &Fences,
+    descriptions: &RefCell<Descriptions>,
     report: &mut OpenReport,
 ) -> (Table, u64) {
     let (slots, mut table, mut sequence) = (superblock.geometry.slots, Table::default(), 0);
@@ -429,7 +437,7 @@ async fn read_table<D: Disk>(
         if headers.len() == 0 {
             pace(slot as usize, SLICE_ITEMS).await;
             let end = slots.min(slot.saturating_add(SLICE_ITEMS as u32));
-            headers = read_headers(reader, superblock, slot..end).await.into_iter();
+            headers = read_headers(reader, superblock, descriptions, slot..end).await.into_iter();
         }
         let pair = headers.next().expect("the slot was read");
         if pair.first == Side::B {

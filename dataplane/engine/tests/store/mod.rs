@@ -3,6 +3,7 @@
 mod concurrent_writers;
 mod corruption;
 mod crash;
+mod descriptions;
 mod file;
 mod full_file_system;
 mod grow;

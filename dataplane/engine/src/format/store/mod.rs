@@ -20,11 +20,13 @@
 //! **Versions.** Only the superblock has a version and feature flags. They apply to the whole device.
 
 mod bytes;
+mod description;
 mod fence;
 mod slot;
 mod state_frame;
 mod superblock;
 
+pub use description::{DESCRIPTION_BYTES_MAX, decode_description, encode_description};
 pub use fence::{FENCE_PAGE_ENTRIES, FenceEntry, FencePage};
 pub use slot::{Content, HEADER_BYTES, Label, SlotHeader};
 pub use state_frame::{STATE_HEADER_BYTES, StateFrame};
