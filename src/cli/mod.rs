@@ -226,7 +226,7 @@ struct Serve {
     /// Control state directory; overrides the configuration file and the default ./ashlar-data
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Use devices that have a newer control state than the cluster, and delete the groups that it does not list
+    /// Use devices that have a newer control state than the cluster; if there are none, delete unlisted groups
     ///
     /// Without this option, such devices stay offline and such groups are retained, for another recovery.
     #[arg(long)]

@@ -8,8 +8,10 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::error::{conflict, truncate_failure};
-use crate::{ApiErrorKind, DEVICES_MAX, GroupId, Map, NodeId, Position, Reason, SecretHash};
+use crate::error::{conflict, ensure, truncate_failure};
+use crate::{
+    ApiErrorKind, DEVICES_MAX, DescribedGroup, Group, GroupId, Map, NodeId, Position, Reason, SecretHash,
+};
 
 /// Maximum size of a state that a node offers, in bytes.
 pub const OFFER_BYTES_MAX: u64 = 1 << 30;
@@ -37,6 +39,26 @@ pub struct History {
     /// The lanes on each node that belong to no group.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     unlisted_lanes: Map<NodeId, BTreeSet<GroupId>>,
+    /// The groups of those lanes that the devices describe.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    found_groups: Map<GroupId, FoundGroup>,
+    /// The UUIDs of the nodes that have lost a device, or have deleted unlisted lanes, while groups may be unlisted.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    lossy_nodes: BTreeSet<Uuid>,
+    /// True if an operator has chosen this history although a device was ahead. If the state was rolled back, its
+    /// revisions were then issued twice.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    has_overruled_devices: bool,
+}
+
+/// A group that the devices have, and that the state does not list yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct FoundGroup {
+    /// The newest description that was reported.
+    pub description: DescribedGroup,
+    /// The UUIDs of the nodes that have reported any description of the group.
+    pub reporters: BTreeSet<Uuid>,
 }
 
 /// A recovery that is still looking for the newest state.
@@ -185,7 +207,8 @@ impl History {
     /// Starts the history of the quorum `id`. The `pools` have yet to be compared with it.
     pub(crate) fn end_recovery(&mut self, id: Uuid, pools: impl Iterator<Item = NodeId>) {
         self.ancestors.insert(self.id, self.revision);
-        (self.id, self.recovery) = (id, None);
+        (self.id, self.recovery, self.has_overruled_devices) = (id, None, false);
+        self.reset_lossy_nodes();
         pools.for_each(|node| self.unconfirmed_pools.insert(node, ()));
     }
 
@@ -198,9 +221,84 @@ impl History {
         was_unconfirmed
     }
 
-    /// Gives up the unlisted lanes of `node`, and returns true if it may have had any.
-    pub(crate) fn forget(&mut self, node: NodeId) -> bool {
-        self.unconfirmed_pools.remove(&node).is_some() | self.unlisted_lanes.remove(&node).is_some()
+    /// Gives up the unlisted lanes of `node`, and the found groups of which no other node has a lane.
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.unconfirmed_pools.remove(&node);
+        let Some(forgotten) = self.unlisted_lanes.remove(&node) else { return };
+        for (id, found) in &self.found_groups.clone() {
+            let is_in =
+                |lanes: &BTreeSet<GroupId>| found.description.group.lanes().any(|it| lanes.contains(&it));
+            if is_in(&forgotten) && !self.unlisted_lanes.values().any(is_in) {
+                self.found_groups.remove(id);
+            }
+        }
+    }
+
+    /// Has `node` compare its pool with the state, because it now uses devices that are ahead.
+    pub(crate) fn overrule_devices(&mut self, node: NodeId) {
+        self.reset_lossy_nodes();
+        self.has_overruled_devices = true;
+        self.unconfirmed_pools.insert(node, ());
+    }
+
+    /// Returns the nodes that have yet to compare their devices with the state.
+    pub(crate) fn unconfirmed_pools(&self) -> impl Iterator<Item = NodeId> {
+        self.unconfirmed_pools.keys().copied()
+    }
+
+    /// Returns true if the devices describe a group that the state does not list yet.
+    pub fn has_found_groups(&self) -> bool {
+        !self.found_groups.is_empty()
+    }
+
+    pub(crate) fn found_groups(&self) -> &Map<GroupId, FoundGroup> {
+        &self.found_groups
+    }
+
+    pub(crate) fn set_found(&mut self, found: FoundGroup) {
+        self.found_groups.insert(found.description.id(), found);
+    }
+
+    /// Records that the found `group` is listed.
+    pub(crate) fn list_found(&mut self, group: &Group) {
+        self.found_groups.remove(&group.id);
+        for node in self.unlisted_lanes.keys().copied().collect::<Vec<_>>() {
+            self.unlisted_lanes.update(node, |lanes| group.lanes().for_each(|lane| _ = lanes.remove(&lane)));
+        }
+    }
+
+    /// Returns true if this history has listed the group as `description` has it. If the state now lacks that group, it
+    /// was deleted.
+    pub(crate) fn has_seen(&self, description: &DescribedGroup) -> bool {
+        let (history, revision) = (description.history, description.group.revision);
+        !(self.has_overruled_devices && history == self.id)
+            && self.includes(&Position { cluster: self.cluster, history, revision, applied: 0 })
+    }
+
+    /// Records that the node with the UUID `node` has lost data, if that can matter to a group that is listed later.
+    pub(crate) fn note_lost_data(&mut self, node: Uuid) {
+        if self.nodes_in_doubt().next().is_some() {
+            self.lossy_nodes.insert(node);
+        }
+    }
+
+    /// Returns true if the node with the UUID `node` may lack writes to an unlisted group that it has acknowledged.
+    pub(crate) fn has_lost_data(&self, node: Uuid) -> bool {
+        self.lossy_nodes.contains(&node)
+    }
+
+    /// Forgets the losses that concerned the unlisted groups of an earlier recovery, if none of those is left.
+    fn reset_lossy_nodes(&mut self) {
+        if self.nodes_in_doubt().next().is_none() {
+            self.lossy_nodes.clear();
+        }
+    }
+
+    /// Checks the descriptions of the found groups.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let is_valid =
+            |(id, it): (&GroupId, &FoundGroup)| *id == it.description.id() && it.description.is_valid();
+        ensure(self.found_groups.iter().all(is_valid), || "a found group has an invalid description".into())
     }
 
     /// Has node `to` compare its pool again, if a device that it gets from node `from` may have unlisted lanes.

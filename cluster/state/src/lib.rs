@@ -60,6 +60,7 @@ pub use map::Map;
 pub use master_keys::MasterKeys;
 pub use membership::Membership;
 pub use mirror::Mirrors;
+pub use model::cluster::description::{DESCRIPTION_BYTES_MAX, DescribedGroup};
 pub use model::cluster::identity::Cluster;
 pub use model::cluster::join::{JOIN_TOKENS_MAX, JoinError, JoinToken, NewNode};
 pub use model::cluster::node::{NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};

@@ -214,7 +214,7 @@ pub(super) async fn disturb_keys(bed: &Testbed, plan: &Plan, nemesis: &Nemesis<'
 }
 
 /// Replaces the master key `old` by its successor, and then removes it from all sources.
-async fn rotate(bed: &Testbed, old: u8, may_force: bool) {
+pub(super) async fn rotate(bed: &Testbed, old: u8, may_force: bool) {
     let holders = || bed.machines.iter().filter(|machine| machine.plan.master_key.is_some());
     holders().for_each(|machine| machine.keys.list(&[old, old + 1]));
     let new = KeyId::of(&master_key(old + 1));

@@ -1,6 +1,6 @@
 //! Recoveries from the loss of data directories, and from outdated nodes.
 
-use ashlar_cluster_sim::cluster::recovery::{self, scripts};
+use ashlar_cluster_sim::cluster::recovery::{self, found_groups, scripts};
 
 use crate::cluster::assert_race_detects;
 
@@ -38,4 +38,14 @@ fn all_addresses_change_at_once() {
 #[test]
 fn unlisted_disks_start_no_recovery() {
     crate::run_seeds(1, &[], |seed| scripts::unlisted_disks("unlisted_disks", seed));
+}
+
+#[test]
+fn groups_that_no_state_lists_are_found() {
+    crate::run_seeds(4, found_groups::MARKS, |seed| found_groups::lost_state("groups_that_no_state", seed));
+}
+
+#[test]
+fn groups_of_a_returning_node_are_found() {
+    crate::run_seeds(1, &[], |seed| found_groups::returning_node("groups_of_a_returning", seed));
 }

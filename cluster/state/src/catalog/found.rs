@@ -1,11 +1,18 @@
-//! Volumes and snapshots that were found on the devices after a recovery or a salvage, or were missed there.
+//! Groups, volumes and snapshots that were found on the devices after a recovery or a salvage, or were missed there.
 
 use std::collections::BTreeSet;
 
 use super::Catalog;
-use crate::error::conflict;
+use crate::error::{conflict, ensure};
+use crate::history::FoundGroup;
+use crate::membership::Membership;
+use crate::model::cluster::description::VolumeDescription;
 use crate::model::event::Outcome;
-use crate::{Backing, Event, Name, Snapshot, Unlisted, Volume, VolumeId, VolumeName};
+use crate::model::storage::volume::check_geometry;
+use crate::{
+    ANCESTORS_MAX, Backing, DedupRole, Event, Group, GroupId, Name, Origin, Snapshot, Unlisted, Volume,
+    VolumeId, VolumeName,
+};
 
 /// The snapshot number in the origin of a lost clone. The engine may use the former one again, but never this.
 const NO_SNAPSHOT: u64 = 0;
@@ -41,28 +48,8 @@ impl Catalog {
             }
             let name = VolumeName::parse(&format!("{group}/lost-found-{:08x}", id.0.as_fields().0));
             let name = name.ok().filter(|name| !self.index.volume_names.contains_key(name));
-            self.insert_volume(Volume {
-                id,
-                name: name.ok_or_else(|| conflict(format!("there is no name for its volume {id}")))?,
-                size_bytes,
-                // The devices do not record the block size. This one suits every size.
-                block_size_bytes: 512,
-                backing: Backing::Log { thick: false },
-                read_only: unlisted.bases.contains(&id),
-                created_ms: time_ms,
-                reservation: None,
-                origin: None,
-                parent: None,
-                base_of: None,
-                is_attachment: false,
-                flattened_from: None,
-                is_flattening_stopped: false,
-                is_found_base: unlisted.bases.contains(&id),
-                limits: Default::default(),
-                failure: None,
-                identity: Default::default(),
-                displaced: false,
-            });
+            let name = name.ok_or_else(|| conflict(format!("there is no name for its volume {id}")))?;
+            self.insert_volume(found_volume(id, name, size_bytes, unlisted.bases.contains(&id), time_ms));
             events.push(Event::VolumeCreated { volume: id });
         }
         for (&id, volumes) in &unlisted.snapshots {
@@ -86,5 +73,122 @@ impl Catalog {
             events.push(Event::SnapshotCreated { group: group.clone(), snapshot: id });
         }
         Ok(events)
+    }
+
+    /// Adds the `found` `group` with its described volumes, but without their parents. Changes nothing after an error.
+    pub(crate) fn insert_found(
+        &mut self,
+        membership: &Membership,
+        name: Name,
+        group: Group,
+        found: &FoundGroup,
+        time_ms: u64,
+    ) -> Result<(), String> {
+        let last = GroupId(group.id.0 + u64::from(group.policy.lanes) - 1);
+        let is_taken = self.groups.contains_key(&name)
+            || self.group_of_lane(group.id).is_some()
+            || self.index.group_names.range(group.id..=last).next().is_some();
+        ensure(!is_taken, || "another group has its id or its new name".to_owned())?;
+        if let Some(role) = &group.dedup {
+            let domain = role.domain();
+            ensure(matches!(role, DedupRole::Participant(_)) || self.block_store(domain).is_none(), || {
+                format!("dedup domain {domain} has another block store")
+            })?;
+            self.check_domain_encryption(domain, group.is_encrypted()).map_err(|reason| reason.cause)?;
+        }
+        // The invariants of a catalog with only this group are cheap to check.
+        let mut alone = Self::default();
+        alone.insert_group(name.clone(), group.clone());
+        for described in &found.description.volumes {
+            let volume = described_volume(&name, described, time_ms)?;
+            let is_unique = !self.volumes.contains_key(&volume.id)
+                && !alone.volumes.contains_key(&volume.id)
+                && alone.volume(&volume.name).is_none();
+            ensure(is_unique, || format!("volume {} exists twice", volume.id))?;
+            alone.insert_volume(volume);
+        }
+        alone.check_policies()?;
+        alone.check_placements(membership)?;
+        alone.check_block_stores(|_| false)?;
+        self.insert_group(name, Group { ana_group_id: self.index.group_numbers.lowest_free(), ..group });
+        alone.volumes.values().for_each(|volume| self.insert_volume(volume.clone()));
+        Ok(())
+    }
+
+    /// Gives the listed volume of `described` its ancestors. Those that were found as volumes become bases again; returns
+    /// their groups. The caller must discard the catalog after an error.
+    pub(crate) fn link_ancestors(
+        &mut self,
+        described: &VolumeDescription,
+        is_attached: impl Fn(VolumeId) -> bool,
+    ) -> Result<Vec<Name>, String> {
+        let (mut child, mut groups) = (described.id, Vec::new());
+        for &id in &described.ancestors {
+            let base = self.volumes.get(&id).filter(|it| it.is_parent() || it.is_found_base).cloned();
+            let base = base.ok_or_else(|| format!("it inherits from volume {id}, which is not listed"))?;
+            let height = self.ancestors_of(&base).count() + self.depth_below(child);
+            let is_cyclic = id == child || self.ancestors_of(&base).any(|it| it.id == child);
+            ensure(!is_cyclic && height < ANCESTORS_MAX, || "its clones have too many ancestors".to_owned())?;
+            self.update_volume(child, |volume| volume.parent = Some(id));
+            // The state knows the ancestors of a listed base.
+            if base.is_parent() {
+                break;
+            }
+            ensure(!is_attached(id), || format!("it inherits from volume {}; detach that", base.name))?;
+            self.update_volume(id, |volume| {
+                // The source is unknown. An origin that no longer existed would start a flattening of the clone.
+                volume.origin = Some(Origin { snapshot: NO_SNAPSHOT, volume: id });
+                volume.base_of = Some(Name::parse("lost-found").expect("a valid name"));
+                volume.is_found_base = false;
+            });
+            groups.push(base.group());
+            child = id;
+        }
+        Ok(groups)
+    }
+
+    /// Returns the length of the longest chain of volumes that inherit from `base`.
+    fn depth_below(&self, base: VolumeId) -> usize {
+        self.children_of(base).map(|child| 1 + self.depth_below(child.id)).max().unwrap_or(0)
+    }
+}
+
+/// Returns the record of a `described` volume in `group`, without its parent.
+fn described_volume(group: &Name, described: &VolumeDescription, time_ms: u64) -> Result<Volume, String> {
+    let &VolumeDescription { id, size_bytes, block_size_bytes, is_thick, read_only, is_base, .. } = described;
+    let name = described.name.as_ref().map_or_else(|| group.to_string(), |name| format!("{group}/{name}"));
+    let name = VolumeName::parse(&name).map_err(|_| format!("volume {id} has an invalid name"))?;
+    check_geometry(size_bytes, block_size_bytes).map_err(|reason| reason.cause)?;
+    Ok(Volume {
+        block_size_bytes,
+        backing: Backing::Log { thick: is_thick },
+        read_only: read_only || is_base,
+        ..found_volume(id, name, size_bytes, is_base, time_ms)
+    })
+}
+
+/// Returns the record of a volume of which only the lanes know.
+fn found_volume(id: VolumeId, name: VolumeName, size_bytes: u64, is_base: bool, time_ms: u64) -> Volume {
+    Volume {
+        id,
+        name,
+        size_bytes,
+        // The lanes do not record the block size. This one suits every size.
+        block_size_bytes: 512,
+        backing: Backing::Log { thick: false },
+        read_only: is_base,
+        created_ms: time_ms,
+        reservation: None,
+        origin: None,
+        parent: None,
+        base_of: None,
+        is_attachment: false,
+        flattened_from: None,
+        is_flattening_stopped: false,
+        is_found_base: is_base,
+        limits: Default::default(),
+        failure: None,
+        identity: Default::default(),
+        displaced: false,
     }
 }

@@ -57,6 +57,11 @@ impl Catalog {
         self.groups.get(group).is_some_and(|group| self.index.log_volume_counts.contains_key(&group.id))
     }
 
+    /// Returns the number of log-structured volumes of the group `id`.
+    pub(crate) fn log_volume_count(&self, id: GroupId) -> usize {
+        self.index.log_volume_counts.get(&id).copied().unwrap_or(0)
+    }
+
     /// Returns the volumes of a group: first the one named like the group, then the others ordered by name.
     ///
     /// A group's names are not contiguous in the map (`db`, `db-2`, `db/x`), so this takes two lookups.

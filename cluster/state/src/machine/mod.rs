@@ -5,6 +5,7 @@
 
 pub(crate) mod apply;
 mod audit;
+mod found_groups;
 mod groups;
 pub(crate) mod intents;
 mod nodes;
@@ -216,6 +217,7 @@ impl State {
         self.membership.check_nodes()?;
         self.catalog.check_placements(&self.membership)?;
         self.check_node_references()?;
+        self.history.check()?;
         self.tokens.check(&self.membership)?;
         self.projects.check(&self.tokens)?;
         self.membership.check_join_tokens()?;

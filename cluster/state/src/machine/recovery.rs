@@ -163,7 +163,16 @@ impl State {
             }
             RecoveryAction::Resume => after.end_recovery(time_ms)?,
             RecoveryAction::ReportDevice { device, finding } => after.report_device(*device, *finding)?,
-            RecoveryAction::DropNewer => after.drop_newer(time_ms),
+            RecoveryAction::OverruleDevices => after.overrule_devices(time_ms),
+            RecoveryAction::DropUnlisted => {
+                after.drop_unlisted(time_ms);
+                Vec::new()
+            }
+            RecoveryAction::DescribeGroup(description) => {
+                after.report_description(description)?;
+                Vec::new()
+            }
+            RecoveryAction::ListFoundGroups => after.list_found_groups(time_ms)?,
             RecoveryAction::ConfirmPool { unlisted } => {
                 after.history.confirm_pool(node, unlisted);
                 Vec::new()
@@ -282,7 +291,7 @@ impl State {
 
     /// Has the owners of `groups` derive the recovery metadata of their lanes from the devices, and compare the
     /// contents with the state.
-    fn doubt_groups(&mut self, groups: Vec<Name>, time_ms: u64) -> Vec<Event> {
+    pub(super) fn doubt_groups(&mut self, groups: Vec<Name>, time_ms: u64) -> Vec<Event> {
         for name in &groups {
             let revision = self.history.revision();
             self.lanes.doubt(&self.catalog.groups()[name], time_ms);
@@ -313,16 +322,24 @@ impl State {
         Ok(Vec::new())
     }
 
-    fn drop_newer(&mut self, time_ms: u64) -> Vec<Event> {
-        let ahead: Vec<_> = self.local_devices().filter(|it| it.is_ahead).map(|it| it.id).collect();
-        if !self.history.forget(self.local_node()) && ahead.is_empty() {
-            return Vec::new();
+    fn drop_unlisted(&mut self, time_ms: u64) {
+        let node = self.local_node();
+        if self.history.nodes_in_doubt().any(|it| it == node) {
+            self.note_lost_data(node);
+            self.history.forget(node);
+            let message = "the node discards data that is newer than the control state".to_owned();
+            self.log(Severity::Warning, "newer_data_dropped", message, time_ms);
         }
-        let message = "the node discards data that is newer than the control state".to_owned();
-        self.log(Severity::Warning, "newer_data_dropped", message, time_ms);
+    }
+
+    fn overrule_devices(&mut self, time_ms: u64) -> Vec<Event> {
+        let ahead: Vec<_> = self.local_devices().filter(|it| it.is_ahead).map(|it| it.id).collect();
         if ahead.is_empty() {
             return Vec::new();
         }
+        let message = "the node discards the newer control state on its devices".to_owned();
+        self.log(Severity::Warning, "newer_data_dropped", message, time_ms);
+        self.history.overrule_devices(self.local_node());
         ahead.into_iter().for_each(|id| self.devices.mark(id, |it| it.is_ahead = false));
         self.history.revise();
         let groups: Vec<_> = self.stored_groups().map(|(name, _)| name.clone()).collect();
@@ -330,6 +347,13 @@ impl State {
             self.catalog.update_group(name, |group| group.is_rolled_back = true);
         }
         [self.doubt_groups(groups, time_ms), self.suspend_imports()].concat()
+    }
+
+    /// Records that `node` may no longer have all that was written to it, for the groups that are listed later.
+    pub(super) fn note_lost_data(&mut self, node: NodeId) {
+        if let Some(record) = self.membership.nodes().get(&node) {
+            self.history.note_lost_data(record.id);
+        }
     }
 
     fn confirm_group(&mut self, id: GroupId, unlisted: &Unlisted, time_ms: u64) -> Outcome {

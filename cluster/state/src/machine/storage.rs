@@ -119,6 +119,7 @@ impl State {
             }
             DeviceState::Failed if force || self.catalog.stored_group_count(self.local_node()) == 0 => {
                 let node = self.devices.remove(id).node;
+                self.note_lost_data(node);
                 for (_, group) in self.catalog.stored_groups_of(node) {
                     self.lanes.lose_replicas(group, group.replica_indexes(node));
                 }

@@ -121,7 +121,7 @@ fn every_rollback_suspends_imports_until_an_operator_decides() {
     recover_alone(&mut restored, N1);
     let ahead =
         RecoveryAction::ReportDevice { device: device_on(N1, "/d").id, finding: DeviceFinding::Ahead };
-    for step in [ahead, RecoveryAction::DropNewer] {
+    for step in [ahead, RecoveryAction::OverruleDevices] {
         perform(&mut dropped, N1, Action::Recovery(step));
     }
     for mut state in [restored, dropped] {

@@ -5,6 +5,7 @@ mod codec;
 mod dedup;
 mod devices;
 mod failover;
+mod found_groups;
 mod groups;
 mod healing;
 mod hosts;

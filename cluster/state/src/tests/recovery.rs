@@ -160,7 +160,7 @@ fn recovered_state_orders_no_deletion_and_lists_what_it_lacked() {
     assert!(
         state.history().retains_unlisted(N2, lane) && !state.history().retains_unlisted(N2, db(&state).id)
     );
-    step(&mut state, N2, RecoveryAction::DropNewer).unwrap();
+    step(&mut state, N2, RecoveryAction::DropUnlisted).unwrap();
     assert!(!state.history().retains_unlisted(N2, lane));
 
     state.catalog.update_group(&name("db"), |group| group.owner = N2);
@@ -355,7 +355,7 @@ fn a_recovered_state_binds_the_lanes_unless_the_operator_drops_a_newer_one() {
 
     let device = state.devices().of_node(N1).next().unwrap().id;
     step(&mut state, N1, RecoveryAction::ReportDevice { device, finding: DeviceFinding::Ahead }).unwrap();
-    step(&mut state, N1, RecoveryAction::DropNewer).unwrap();
+    step(&mut state, N1, RecoveryAction::OverruleDevices).unwrap();
     assert_eq!(state.required_in_lane(lane), (vec![], vec![]));
     step(&mut state, N1, RecoveryAction::ConfirmGroup { group: lane, unlisted: Unlisted::default() })
         .unwrap();

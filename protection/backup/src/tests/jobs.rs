@@ -100,7 +100,7 @@ fn partial_restore_is_opened_only_after_a_rollback() {
     assert_eq!(apply_as(&mut state, N1, END), Err(ApiErrorKind::Conflict));
     let ahead =
         RecoveryAction::ReportDevice { device: device_on(N1, "/d").id, finding: DeviceFinding::Ahead };
-    for step in [ahead, RecoveryAction::DropNewer] {
+    for step in [ahead, RecoveryAction::OverruleDevices] {
         perform(&mut state, N1, Action::Recovery(step));
     }
     apply_as(&mut state, N1, END).unwrap();

@@ -47,7 +47,8 @@ definitions! {
      The node neither uses nor changes the device, which may hold volumes that the cluster does not list.",
     remedy "To continue from the device's state, stop all nodes. On the device's node, move the data directory away, \
             list the disks in the configuration, and start `ashlar serve` with --recover." [],
-    remedy "To delete the groups that only the device's state lists, start its node once with --drop-newer." [];
+    remedy "To discard the device's state, start its node once with --drop-newer. The groups that only that state lists \
+            return under names that begin with lost-found." [];
 
     DEVICE_NOT_DRAINED = "device_not_drained", Warning, Device,
     "The removal or the replacement of a device was interrupted, or its drain has failed. The device is still in use, so \

@@ -119,10 +119,11 @@ definitions! {
             lists exactly its devices, and restart the node if you change the list." [];
 
     RECOVERY_LEFT_UNKNOWN_GROUPS = "recovery_left_unknown_groups", Warning, Node,
-    "A node has data of groups that the recovered control state does not list. That data is retained, and \
-     unused deduplicated blocks and bases of clones are not freed.",
+    "A node has data of groups that the recovered control state does not list, and that cannot be listed from \
+     their descriptions on the devices until the obstacle in the detail is removed. That data is retained, and unused \
+     deduplicated blocks and bases of clones are not freed.",
     remedy "To get the groups back, recover the cluster again from a newer backup or device. That loses the \
-            groups that were created since the first recovery." [],
+            configuration changes since the first recovery." [],
     remedy "Only if those groups are not needed, start the node once with `ashlar serve --drop-newer`. That \
             deletes their data for good." [];
 }

@@ -16,6 +16,7 @@ use ashlar_state::{
     Action, Group, GroupId, LaneCut, Name, Origin, RecoveryAction, State, Unlisted, VolumeId,
 };
 
+use super::describer::read_descriptions;
 use super::dispatch::Dispatcher;
 use super::inventory::PoolInventory;
 use super::placement::GroupLane;
@@ -58,8 +59,35 @@ async fn confirm_pool(dispatcher: &Dispatcher, control: &ControlHandle) -> Optio
         .into_iter()
         .map(|key| GroupId(key.0))
         .filter(|it| state.catalog().group_of_lane(*it).is_none());
-    let report = RecoveryAction::ConfirmPool { unlisted: unlisted.collect() };
-    control.submit(Action::Recovery(report)).await.ok().map(drop)
+    let unlisted: BTreeSet<_> = unlisted.collect();
+    let mut reported = None;
+    for lane in &unlisted {
+        for description in read_descriptions(dispatcher, *lane).await? {
+            // The lanes of a group follow each other, and usually have the same description.
+            if reported.replace(description.clone()).as_ref() != Some(&description) {
+                let report = RecoveryAction::DescribeGroup(Box::new(description));
+                control.submit(Action::Recovery(report)).await.ok()?;
+            }
+        }
+    }
+    control.submit(Action::Recovery(RecoveryAction::ConfirmPool { unlisted })).await.ok().map(drop)
+}
+
+/// Has the state list the groups that the nodes have found, as soon as it can. Never returns.
+pub(super) async fn list_found_groups(clock: impl Clock, control: ControlHandle) {
+    let mut examined = None;
+    loop {
+        let has_work =
+            |state: &State| state.history().has_found_groups() && examined != Some(state.applied());
+        let state = control.wait_for_state(|state| has_work(state).then(|| state.clone())).await;
+        // The control plane logs a failure.
+        if !state.can_list_found_groups()
+            || control.submit(Action::Recovery(RecoveryAction::ListFoundGroups)).await.is_ok()
+        {
+            examined = Some(state.applied());
+        }
+        clock.sleep_until(clock.now().plus(RETRY_INTERVAL)).await;
+    }
 }
 
 async fn check_cut(

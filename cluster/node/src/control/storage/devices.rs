@@ -1,6 +1,6 @@
 //! The life cycle of the node's devices: adding, opening, losing, reopening and closing them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -98,6 +98,8 @@ pub(super) struct Devices<P: Platform> {
     hung: RefCell<BTreeMap<ReactorId, BTreeSet<Uuid>>>,
     /// The groups that each missing device had chunks of when it left the pool.
     last_groups: RefCell<BTreeMap<Uuid, BTreeSet<GroupId>>>,
+    /// True if `--drop-newer` has applied to a device that was ahead of the state.
+    has_overruled_device: Cell<bool>,
 }
 
 impl<P: Platform> Devices<P> {
@@ -122,6 +124,7 @@ impl<P: Platform> Devices<P> {
             placement,
             hung: RefCell::default(),
             last_groups: RefCell::default(),
+            has_overruled_device: Cell::new(false),
         }
     }
 
@@ -240,9 +243,10 @@ impl<P: Platform> Devices<P> {
                 }
             }
         }
-        if drop_newer {
+        // A device that was ahead may have groups that can be listed, so that the option must not delete them.
+        if drop_newer && !self.has_overruled_device.get() {
             // The control plane logs a failure.
-            let _ = self.control.submit(Action::Recovery(RecoveryAction::DropNewer)).await;
+            let _ = self.control.submit(Action::Recovery(RecoveryAction::DropUnlisted)).await;
         }
         self.recorder.set_started();
     }
@@ -280,10 +284,12 @@ impl<P: Platform> Devices<P> {
         if opened.is_none() {
             // Later changes must not let the state pass for the one that the device has seen.
             self.report(id, DeviceFinding::Ahead).await;
-            if drop_newer == Some(true)
-                && self.control.submit(Action::Recovery(RecoveryAction::DropNewer)).await.is_ok()
-            {
-                opened = open(None).await?;
+            if drop_newer == Some(true) {
+                self.has_overruled_device.set(true);
+                let overrule = RecoveryAction::OverruleDevices;
+                if self.control.submit(Action::Recovery(overrule)).await.is_ok() {
+                    opened = open(None).await?;
+                }
             }
         }
         opened.ok_or_else(|| DeviceFault::new(DeviceFaultKind::Ahead, AHEAD))

@@ -14,6 +14,7 @@
 //! | `lanes` | opening and closing the lanes of a group, on its owner |
 //! | `replicas` | deleting the replicas that this node no longer stores |
 //! | `recorder` | the copies of the control state on the devices |
+//! | `describer` | the descriptions of the groups on the devices |
 //! | `audit` | comparing the stored data with a state that was recovered |
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
@@ -28,6 +29,7 @@ mod audit;
 mod clones;
 mod corruption;
 mod counters;
+mod describer;
 mod devices;
 mod diff;
 mod dispatch;
@@ -242,6 +244,7 @@ impl<P: Platform> NodeStorage<P> {
         env.spawn(clones.run());
         env.spawn(counters::sample::<P>(env.clone(), dispatcher.clone(), self.counters()));
         env.spawn(corruption::watch::<P>(env.clone(), dispatcher.clone(), self.control.clone()));
+        self.recorder.start_describing();
         self.devices.open_all(state, drop_newer).await;
         // Abandoned devices may have been forgotten.
         let state = &self.control.state();
@@ -253,6 +256,7 @@ impl<P: Platform> NodeStorage<P> {
             self.inventory.clone(),
             self.control.clone(),
         ));
+        env.spawn(audit::list_found_groups(env.clone(), self.control.clone()));
         // The recovery of a group may need the space.
         self.replicas.sweep(&BTreeSet::new()).await;
         env.spawn(self.replicas.clone().run_sweeps(env.clone()));

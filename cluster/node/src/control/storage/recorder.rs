@@ -18,6 +18,7 @@ use ashlar_state::{Group, NodeId, Position, State};
 use futures_lite::future::or;
 use uuid::Uuid;
 
+use super::describer::Describer;
 use super::dispatch::Dispatcher;
 use super::findings::describe_device;
 use crate::platform::Platform;
@@ -66,6 +67,7 @@ pub(crate) struct Recorder<P: Platform> {
     /// The highest revision that each node is known to have recorded.
     recorded: RefCell<BTreeMap<NodeId, u64>>,
     changed: WaitList,
+    describer: Rc<Describer>,
 }
 
 impl<P: Platform> Recorder<P> {
@@ -81,7 +83,13 @@ impl<P: Platform> Recorder<P> {
             is_taking_snapshot,
             recorded,
             changed,
+            describer: Rc::default(),
         }
+    }
+
+    /// Starts to keep the descriptions of the groups on the attached devices too.
+    pub(super) fn start_describing(&self) {
+        self.env.spawn(Rc::clone(&self.describer).follow(self.env.clone(), self.control.clone()));
     }
 
     /// Starts to write to device `id` on the reactor `driver`. Its copy is at `position`.
@@ -93,7 +101,9 @@ impl<P: Platform> Recorder<P> {
         self.copies.borrow_mut().insert(id, Rc::clone(&copy));
         let this = Rc::clone(self);
         self.env.spawn(async move {
-            or(this.changed.wait_until(|| copy.is_closed.get()), this.write_all(id, driver, &copy)).await;
+            let writers =
+                or(this.write_all(id, driver, &copy), this.describer.write_all(&this.dispatcher, id, driver));
+            or(this.changed.wait_until(|| copy.is_closed.get()), writers).await;
         });
     }
 
@@ -102,6 +112,7 @@ impl<P: Platform> Recorder<P> {
         if let Some(copy) = self.copies.borrow_mut().remove(&id) {
             copy.is_closed.set(true);
         }
+        self.describer.detach(id);
         self.changed.notify();
     }
 

@@ -11,10 +11,12 @@ use ashlar_control::state_copy::position_of;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::debug::{ControlState, StoreCheck, check_overlays};
 use ashlar_engine::format::store::PAGE_BYTES;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::store::{
     Attachment, ChunkStore, Driver, FormatError, FormatOptions, OpenError, OpenOptions, StateArea,
     StateError, StoredState, read_state_area, read_superblock, reserve_slots,
 };
+use ashlar_env::join::join;
 use ashlar_env::overlay::Overlaid;
 use ashlar_env::timeout::within;
 use ashlar_env::{Disk, Env, Spawn};
@@ -48,6 +50,9 @@ const STATE_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The hint for a disk that is added although it imitates a device.
 const ERASE_IMITATION: &str = "reconnect the real disk. If nothing on this one is needed, --force erases it";
+
+/// A lane with the encoded description of its group, or with `None` if the node no longer stores it.
+pub(crate) type LaneDescription = (LaneKey, Option<Arc<[u8]>>);
 
 /// The devices that this reactor drives.
 pub(in crate::data) struct DrivenDevices<P: Platform> {
@@ -217,6 +222,27 @@ impl<P: Platform> DrivenDevices<P> {
             *vacant = Some(area);
         }
         Some(written)
+    }
+
+    /// Sets the description of each of the `lanes` on `device`, or forgets it.
+    pub async fn describe(&self, device: Uuid, lanes: Vec<LaneDescription>) {
+        let Some(store) = self.driver.stores().into_iter().find(|store| store.device() == device) else {
+            return;
+        };
+        let mut writes = Vec::new();
+        for (key, description) in lanes {
+            match description {
+                Some(description) => writes.push(store.describe(key, description)),
+                None => store.forget_description(key),
+            }
+        }
+        // An error has failed the device, and is reported as such.
+        join(writes).await;
+    }
+
+    /// Returns the description of lane `key` from each device that has one.
+    pub fn descriptions(&self, key: LaneKey) -> Vec<Arc<[u8]>> {
+        self.driver.stores().iter().filter_map(|store| store.description(key)).collect()
     }
 
     /// Opens `device`, and returns it with the position of its copy of the state. It `is_returning` unless the node

@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use ashlar_control::service::LocalBoxFuture;
 use ashlar_engine::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
@@ -18,7 +19,7 @@ use uuid::Uuid;
 
 use super::{AnyDisk, unbox};
 use crate::data::engine::claim::DeviceClaim;
-use crate::data::engine::drivers::{ALIGN_BYTES, DrivenDevices};
+use crate::data::engine::drivers::{ALIGN_BYTES, DrivenDevices, LaneDescription};
 use crate::data::engine::pool::DevicePool;
 use crate::platform::Platform;
 
@@ -51,6 +52,8 @@ interface! {
             = self.read_state_area(unbox(disk.0));
         async fn write_state(&self, id: Uuid, payload: &'a [u8], is_first: bool)
             -> Option<Result<(), StateError>>;
+        async fn describe(&self, device: Uuid, lanes: Vec<LaneDescription>);
+        fn descriptions(&self, key: LaneKey) -> Vec<Arc<[u8]>>;
 
         fn measured_io(&self) -> Vec<(Uuid, ashlar_api::DeviceIoView)>;
         fn tick(&self);

@@ -2,6 +2,7 @@
 //! any of them their data directories. An operator then follows the manual, and is interrupted too. Every acknowledged
 //! write and command must survive.
 
+pub mod found_groups;
 mod procedure;
 pub mod scripts;
 

@@ -11,6 +11,7 @@ use ashlar_sim::{Crash, Failure, Report};
 
 use super::procedure::{await_ready, begin, clean_up, join, power_off, resume, wipe};
 use crate::cluster::directed::{Script, group_plan, run, run_adjusted};
+use crate::cluster::encryption::{FIRST_KEY, rotate};
 use crate::host::Tolerance;
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
@@ -19,10 +20,26 @@ use crate::nodes::plan::{GroupPlan, NodePlan};
 /// Longer than the delay of a sweep, and than any attempt to open a group.
 const OBSERVATION_TIME: Duration = Duration::from_secs(15);
 
+/// Gives all nodes the first master key, so that the groups are encrypted.
+pub(super) fn with_master_key(nodes: &mut [NodePlan], _: &mut GroupPlan) {
+    nodes.iter_mut().for_each(|node| node.master_key = Some(FIRST_KEY));
+}
+
+/// Returns the tolerance of hosts that live through a recovery.
+pub(super) fn forgiving() -> Tolerance {
+    Tolerance { path_errors: true, ..Tolerance::default() }
+}
+
 impl Script {
+    /// Returns a backup of the control state.
+    pub(super) async fn backup(&self) -> Vec<u8> {
+        let backup = self.bed.machines[0].call(async |control| control.backup().await).await;
+        backup.and_then(Result::ok).expect("the cluster is healthy")
+    }
+
     /// Cuts the power of all machines, and destroys their data directories.
-    fn lose_data_directories(&self) {
-        self.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
+    pub(super) fn lose_data_directories(&self) {
+        self.volume.tolerance.set(forgiving());
         for machine in &self.bed.machines {
             power_off(&self.bed, machine);
             wipe(machine);
@@ -30,7 +47,7 @@ impl Script {
     }
 
     /// Recovers the cluster on `machines`, and does not wait for further devices.
-    async fn recover_on(&self, machines: &[Rc<Machine>], startup: Startup) {
+    pub(super) async fn recover_on(&self, machines: &[Rc<Machine>], startup: Startup) {
         let recover = async {
             begin(&self.bed, &machines[0], startup, 0).await;
             join(&self.bed, &machines[0], &machines[1..], 0).await;
@@ -106,9 +123,9 @@ pub fn unlisted_disks(test: &str, seed: u64) -> Result<Report, Failure> {
     measured.map(|(report, _)| report)
 }
 
-/// Makes the copies of the control state on all disks unreadable.
-fn break_state_areas(script: &Script) {
-    for disk in script.bed.machines.iter().flat_map(|machine| machine.bays.disks()) {
+/// Makes the copies of the control state on the disks of `machines` unreadable.
+pub(super) fn break_state_areas(script: &Script, machines: &[Rc<Machine>]) {
+    for disk in machines.iter().flat_map(|machine| machine.bays.disks()) {
         let bytes = script.bed.control.image(disk).read(0, SUPERBLOCK_BYTES);
         let superblock = Superblock::decode(&bytes.try_into().expect("it has this length"));
         for half in 0..2 {
@@ -118,32 +135,29 @@ fn break_state_areas(script: &Script) {
     }
 }
 
-/// Restores a backup that lacks a group, while no device has a readable copy of the state. A later restore of a newer
-/// backup must still find the group's data. Finally, the operator returns to the older backup and drops that data.
+/// Restores a backup that lacks a group, while no device has a readable copy of the state. The group cannot be listed,
+/// because the backup also predates its master key. A later restore of a newer backup must still find the group's data.
+/// Finally, the operator returns to the older backup and drops that data.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn outdated_backup(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
-    let measured = run(test, seed, 3, planted, async move |script| {
-        let bed = &script.bed;
-        let backup = async || {
-            let backup = bed.machines[0].call(async |control| control.backup().await).await;
-            backup.and_then(Result::ok).expect("the cluster is healthy")
-        };
-        let old = backup().await;
-        let mut late =
-            bed.tenant("late", group_plan(3, 2, 1), Tolerance { path_errors: true, ..Tolerance::default() });
+    let measured = run_adjusted(test, seed, 3, planted, with_master_key, async move |script| {
+        let (bed, old) = (&script.bed, script.backup().await);
+        bed.in_time("rotating", rotate(bed, FIRST_KEY, false)).await;
+        bed.machines.iter().for_each(|machine| machine.keys.list(&[FIRST_KEY, FIRST_KEY + 1]));
+        let mut late = bed.tenant("late", group_plan(3, 2, 1), forgiving()).with_encryption(true);
         bed.in_time("creating the group", late.set_up()).await;
         bed.in_time("writing", late.probe()).await;
         let _disruption = bed.disrupt();
         let restore = async |backup: Vec<u8>| {
             script.lose_data_directories();
-            break_state_areas(script);
+            break_state_areas(script, &bed.machines);
             script.recover_on(&bed.machines, Startup::Restore(backup)).await;
             script.audit().await;
             bed.sleep(OBSERVATION_TIME).await;
         };
-        let new = backup().await;
+        let new = script.backup().await;
         let first = &bed.machines[0];
         restore(old.clone()).await;
         let remedy = bed.await_remedy(first, &codes::protection::RECOVERY_LEFT_UNKNOWN_GROUPS, 1).await;
@@ -186,7 +200,7 @@ pub fn rolled_back_replica(test: &str, seed: u64) -> Result<Report, Failure> {
             paths.push(path.clone());
             victim.bays.plug(&path, bed.control.disk_from("rolled back", victim.plan.disk, &image));
         }
-        script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
+        script.volume.tolerance.set(forgiving());
         [victim, &third].iter().for_each(|machine| machine.start());
         bed.in_time("starting", bed.wait_until(|| victim.is_ready())).await;
         // The copies have other serial numbers.

@@ -1,5 +1,6 @@
 //! The cluster itself: its identity, its nodes, and the tokens that admit nodes and API clients.
 
+pub(crate) mod description;
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod node;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{GroupId, Name, NodeId, VolumeId};
+use crate::{DescribedGroup, GroupId, Name, NodeId, VolumeId};
 
 /// Identifies one version of the control state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -79,8 +79,14 @@ pub enum RecoveryAction {
         /// The finding.
         finding: DeviceFinding,
     },
-    /// Use the devices of the node that are ahead of the state, and give up the lanes that it does not list.
-    DropNewer,
+    /// Use the devices of the node that are ahead of the state.
+    OverruleDevices,
+    /// Give up the lanes of the node that the state does not list.
+    DropUnlisted,
+    /// Report the description of a group that the state lacks, before [`Self::ConfirmPool`].
+    DescribeGroup(Box<DescribedGroup>),
+    /// List the described groups to which there is no obstacle.
+    ListFoundGroups,
     /// Report that the node has compared all its devices with the state.
     ConfirmPool {
         /// The lanes that belong to no group.
@@ -125,7 +131,10 @@ impl RecoveryAction {
             Self::Examine { .. } => "report the devices that were found".to_owned(),
             Self::Resume => "end the recovery without the missing devices".to_owned(),
             Self::ReportDevice { device, .. } => format!("report the condition of device {device}"),
-            Self::DropNewer => "discard data that is newer than the control state".to_owned(),
+            Self::OverruleDevices => "discard the newer control state on the devices".to_owned(),
+            Self::DropUnlisted => "discard the data that the control state does not list".to_owned(),
+            Self::DescribeGroup(_) => "report a group that the control state lacks".to_owned(),
+            Self::ListFoundGroups => "list the groups that were found on the devices".to_owned(),
             Self::ConfirmPool { .. } => "confirm that the control state lists the stored groups".to_owned(),
             Self::ConfirmGroup { .. } => "confirm that the control state lists the stored volumes".to_owned(),
             Self::CheckCut { .. } => "compare a returning replica with its group".to_owned(),
@@ -139,7 +148,10 @@ impl RecoveryAction {
             Self::Examine { .. } => "examine_devices",
             Self::Resume => "resume_cluster",
             Self::ReportDevice { .. } => "report_device",
-            Self::DropNewer => "drop_newer",
+            Self::OverruleDevices => "overrule_devices",
+            Self::DropUnlisted => "drop_unlisted",
+            Self::DescribeGroup(_) => "describe_group",
+            Self::ListFoundGroups => "list_found_groups",
             Self::ConfirmPool { .. } => "confirm_pool",
             Self::ConfirmGroup { .. } => "confirm_group",
             Self::CheckCut { .. } => "check_cut",

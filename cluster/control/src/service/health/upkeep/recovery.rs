@@ -8,6 +8,9 @@ use ashlar_state::{NodeId, State};
 
 use crate::service::health::listing;
 
+/// Maximum number of groups for which a finding says why they cannot be listed.
+const OBSTACLES_SHOWN_MAX: usize = 4;
+
 /// The paths of the devices that a recovery waits for, by their node.
 type AwaitedDevices<'a> = BTreeMap<NodeId, Vec<&'a str>>;
 
@@ -15,11 +18,13 @@ type AwaitedDevices<'a> = BTreeMap<NodeId, Vec<&'a str>>;
 pub(in crate::service) fn recovery_findings(state: &State) -> Vec<Finding> {
     let membership = state.membership();
     if !state.history().is_recovering() {
-        let findings = state.history().unlisted_lanes().keys().map(|node| {
-            let name = membership.node_name(*node);
+        let findings = state.obstacles_to_listing().into_iter().map(|(node, obstacles)| {
+            let name = membership.node_name(node);
             let cause =
                 format!("Node {name} retains data of groups that the recovered control state does not list.");
-            Finding::new(&protection::RECOVERY_LEFT_UNKNOWN_GROUPS, name, cause)
+            let finding = Finding::new(&protection::RECOVERY_LEFT_UNKNOWN_GROUPS, name, cause);
+            let shown = &obstacles[..obstacles.len().min(OBSTACLES_SHOWN_MAX)];
+            if shown.is_empty() { finding } else { finding.detail(shown.join("; ")) }
         });
         return findings.collect();
     }

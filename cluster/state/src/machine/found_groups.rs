@@ -1,0 +1,242 @@
+//! The groups that a recovered state lacks: their descriptions on the devices, and their return to the catalog.
+//! `docs/design/disaster-recovery.md` has the design.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::State;
+use crate::catalog::Catalog;
+use crate::error::ensure;
+use crate::history::FoundGroup;
+use crate::model::cluster::description::VolumeDescription;
+use crate::model::codec::to_json;
+use crate::model::event::Outcome;
+use crate::{
+    ApiErrorKind, Backing, DESCRIPTION_BYTES_MAX, DedupRole, DescribedGroup, Group, GroupId, Name, NodeId,
+    Reason, Severity, Volume,
+};
+
+/// The number of a group's volumes from which its description is chosen. It bounds the time that this takes.
+const CANDIDATES_MAX: usize = 256;
+
+/// The groups that can be listed now, and why the others cannot.
+struct Listing {
+    /// The catalog with those groups.
+    catalog: Catalog,
+    /// The groups, with the groups in which they have taken a found volume for a base.
+    groups: BTreeMap<GroupId, Vec<Name>>,
+    obstacles: BTreeMap<GroupId, String>,
+}
+
+impl State {
+    /// Returns the description that the devices should store for `group`, unless it has no log-structured volume yet.
+    pub fn describe_group(&self, name: &Name, group: &Group) -> Option<DescribedGroup> {
+        let uuid = |node: NodeId| Some((node, self.membership.nodes().get(&node)?.id));
+        let mut description = DescribedGroup {
+            name: name.clone(),
+            history: self.position().history,
+            group: group.described_part(Some)?,
+            nodes: group.nodes().map(uuid).collect::<Option<_>>()?,
+            block_store: self.catalog.block_store_of(name).map(|(_, store)| store.id),
+            volume_count: self.catalog.log_volume_count(group.id),
+            volumes: Vec::new(),
+        };
+        let stored = self.catalog.volumes_of(name).take(CANDIDATES_MAX).filter(|it| it.failure.is_none());
+        let mut candidates: Vec<_> = stored.collect();
+        // The lanes do not know the parent of a clone, and a clone can be listed only after its base.
+        candidates.sort_by_key(|volume| (volume.parent.is_none(), !volume.is_parent()));
+        let mut length = description.encode().len();
+        for volume in candidates.into_iter().map(|volume| self.describe_volume(volume)) {
+            length += to_json(&volume).len() + ",".len();
+            if length > DESCRIPTION_BYTES_MAX {
+                break;
+            }
+            description.volumes.push(volume);
+        }
+        description.is_valid().then_some(description)
+    }
+
+    fn describe_volume(&self, volume: &Volume) -> VolumeDescription {
+        VolumeDescription {
+            id: volume.id,
+            name: volume.name.as_str().split_once('/').map(|(_, name)| name.to_owned()),
+            size_bytes: volume.size_bytes,
+            block_size_bytes: volume.block_size_bytes,
+            is_thick: volume.backing == Backing::Log { thick: true },
+            read_only: volume.read_only,
+            is_base: volume.is_base() || volume.is_found_base,
+            ancestors: self.catalog.ancestors_of(volume).map(|base| base.id).collect(),
+        }
+    }
+
+    /// Records a `description` from the devices of the local node, unless a newer one of that group is known.
+    pub(super) fn report_description(&mut self, description: &DescribedGroup) -> Result<(), Reason> {
+        if !description.is_valid() {
+            return Err(Reason::new(ApiErrorKind::Invalid, "the description of the group is invalid"));
+        }
+        let node = self.local_node();
+        let Some(reporter) = self.membership.nodes().get(&node).map(|it| it.id) else { return Ok(()) };
+        if !self.history.is_pool_unconfirmed(node)
+            || self.catalog.group_of_lane(description.id()).is_some()
+            || self.history.has_seen(description)
+        {
+            return Ok(());
+        }
+        // A rewrapped key, a deleted volume and the first write to a lane do not change the group's revision.
+        let keys = self.master_keys.used();
+        let rank = |it: &DescribedGroup| {
+            let key = keys.iter().position(|key| Some(*key) == it.group.master_key());
+            (it.group.revision, key, Reverse(it.volume_count), Reverse(it.group.unwritten_lanes.len()))
+        };
+        let known = self.history.found_groups().get(&description.id());
+        let newest = known.map(|it| &it.description).filter(|it| rank(it) >= rank(description));
+        let found = FoundGroup {
+            description: newest.unwrap_or(description).clone(),
+            reporters: known.iter().flat_map(|it| it.reporters.iter().copied()).chain([reporter]).collect(),
+        };
+        self.history.set_found(found);
+        Ok(())
+    }
+
+    /// Returns true if [`RecoveryAction::ListFoundGroups`](crate::RecoveryAction::ListFoundGroups) would list a group.
+    pub fn can_list_found_groups(&self) -> bool {
+        !self.plan_listing(0).groups.is_empty()
+    }
+
+    /// Returns, for each node with lanes that belong to no group, why those cannot be listed now.
+    pub fn obstacles_to_listing(&self) -> BTreeMap<NodeId, Vec<String>> {
+        let obstacles = self.plan_listing(0).obstacles;
+        let explain = |lane: &GroupId| {
+            let mut earlier = self.history.found_groups().range(..=*lane).map(|(_, it)| &it.description);
+            let Some(found) = earlier.next_back().filter(|it| it.group.lanes().any(|it| it == *lane)) else {
+                return Some("some of the data has no description, or belongs to a deleted group".to_owned());
+            };
+            Some(format!("the former group {}: {}", found.name, obstacles.get(&found.id())?))
+        };
+        let of_node = |lanes: &BTreeSet<GroupId>| {
+            lanes.iter().filter_map(explain).collect::<BTreeSet<_>>().into_iter().collect()
+        };
+        self.history.unlisted_lanes().iter().map(|(node, lanes)| (*node, of_node(lanes))).collect()
+    }
+
+    /// Lists the found groups that have no obstacle, and puts them in doubt like all groups of a recovered state.
+    pub(super) fn list_found_groups(&mut self, time_ms: u64) -> Outcome {
+        let Listing { catalog, groups, .. } = self.plan_listing(time_ms);
+        if groups.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.catalog = catalog;
+        self.history.revise();
+        let names: Vec<_> = groups.keys().map(|id| found_name(*id)).collect();
+        let mut events = self.doubt_groups(names.clone(), time_ms);
+        for name in &names {
+            let group = self.catalog.groups()[name].clone();
+            let has_lost_data = |node: &NodeId| {
+                self.membership.nodes().get(node).is_some_and(|it| self.history.has_lost_data(it.id))
+            };
+            let lossy = group.replica_holders().filter(has_lost_data);
+            let lost = lossy.fold(0, |mask, node| mask | group.replica_indexes(node));
+            self.lanes.lose_replicas(&group, lost);
+            let former = self.history.found_groups()[&group.id].description.name.clone();
+            self.history.list_found(&group);
+            let message = format!("the devices had the former group {former}, which is now listed as {name}");
+            self.log(Severity::Warning, "lost_found", message, time_ms);
+        }
+        // An owner opens a base in another way than other volumes.
+        let sources: BTreeSet<_> = groups.into_values().flatten().filter(|it| !names.contains(it)).collect();
+        events.extend(self.reopen_groups(&Vec::from_iter(sources), "a clone of its group was found"));
+        self.check()
+            .map_err(|cause| Reason::new(ApiErrorKind::Invalid, format!("they are unusable: {cause}")))?;
+        Ok(events)
+    }
+
+    /// Returns the largest set of found groups that have all that they depend on. Groups can depend on each other.
+    fn plan_listing(&self, time_ms: u64) -> Listing {
+        let mut obstacles = BTreeMap::new();
+        loop {
+            let (mut catalog, mut inserted) = (self.catalog.clone(), Vec::new());
+            for (id, found) in self.history.found_groups() {
+                if obstacles.contains_key(id) {
+                    continue;
+                }
+                let insert =
+                    |group| catalog.insert_found(&self.membership, found_name(*id), group, found, time_ms);
+                match self.place_found(found).and_then(insert) {
+                    Ok(()) => inserted.push(&found.description),
+                    Err(obstacle) => drop(obstacles.insert(*id, obstacle)),
+                }
+            }
+            let mut groups = BTreeMap::new();
+            for description in &inserted {
+                match self.link_found(&mut catalog, description) {
+                    Ok(sources) => drop(groups.insert(description.id(), sources)),
+                    Err(obstacle) => drop(obstacles.insert(description.id(), obstacle)),
+                }
+            }
+            if groups.len() == inserted.len() {
+                return Listing { catalog, groups, obstacles };
+            }
+        }
+    }
+
+    /// Returns the record of a `found` group, with the present ids of its nodes.
+    fn place_found(&self, found: &FoundGroup) -> Result<Group, String> {
+        let (membership, description) = (&self.membership, &found.description);
+        // A node that has yet to join is one that the operator has resumed the cluster without.
+        if let Some(node) = self.history.unconfirmed_pools().find(|node| !membership.is_removed(*node)) {
+            let node = membership.node_name(node);
+            return Err(format!(
+                "node {node} has yet to examine all its devices, which may describe it better"
+            ));
+        }
+        let translate = |node: NodeId| {
+            let uuid = description.nodes.get(&node)?;
+            membership.nodes().values().find(|it| it.id == *uuid).map(|it| it.node_id)
+        };
+        let group = description.group.described_part(translate);
+        let group = group.ok_or("it is stored on a node that the cluster does not know")?;
+        // Suppose that node D has just replaced node C, and that only D and B have the last writes. The description on
+        // node A may still name C. A former node of the group, in contrast, has an older description of its own.
+        for (node, lanes) in self.history.unlisted_lanes() {
+            let is_known = group.is_stored_on(*node)
+                || membership.nodes().get(node).is_some_and(|it| found.reporters.contains(&it.id));
+            ensure(is_known || !group.lanes().any(|lane| lanes.contains(&lane)), || {
+                format!(
+                    "node {} has data of it, but no description names that node",
+                    membership.node_name(*node)
+                )
+            })?;
+        }
+        if let Some(key) = group.master_key().filter(|key| !self.master_keys.used().contains(key)) {
+            return Err(format!("it needs master key {key}; run `ashlar master-key rotate --to {key}`"));
+        }
+        let is_pending = self.tombstones.node_with_tombstone(group.id.0, group.id.0).is_some()
+            || self.intents.has_any(&found_name(group.id));
+        ensure(!is_pending, || "another group with its id or name is being changed".to_owned())?;
+        Ok(group)
+    }
+
+    /// Connects the group of `description` in `catalog` with its block store and its bases. Returns the groups in which a
+    /// found volume has become a base.
+    fn link_found(&self, catalog: &mut Catalog, description: &DescribedGroup) -> Result<Vec<Name>, String> {
+        if let (Some(DedupRole::Participant(domain)), Some(id)) =
+            (&description.group.dedup, description.block_store)
+        {
+            ensure(catalog.block_store(domain).is_some_and(|(_, store)| store.id == id), || {
+                format!("its block store in dedup domain {domain} is not listed")
+            })?;
+        }
+        let (mut linked, mut sources) = (catalog.clone(), Vec::new());
+        for volume in &description.volumes {
+            let is_attached = |base| !self.exports.attachments(base).is_empty();
+            sources.extend(linked.link_ancestors(volume, is_attached)?);
+        }
+        *catalog = linked;
+        Ok(sources)
+    }
+}
+
+/// Returns the name of a found group. The former name could give the data to another project that has its name now.
+fn found_name(id: GroupId) -> Name {
+    Name::parse(&format!("lost-found-{:016x}", id.0)).expect("a valid name")
+}

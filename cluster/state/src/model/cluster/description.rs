@@ -1,0 +1,141 @@
+//! The description of a group that its devices store. `docs/design/disaster-recovery.md` has the design.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::model::codec::{from_json, to_json};
+use crate::model::storage::group::FIRST_EPOCH;
+use crate::{
+    ANCESTORS_MAX, Group, GroupId, GroupUsage, HOLDERS_MAX, Holder, LANES_MAX, Labels, Map, Name, NodeId,
+    REPLICAS_MAX, SHARDS_MAX, VolumeId,
+};
+
+/// Maximum length of an encoded [`DescribedGroup`], in bytes. A slot header has no space for more.
+pub const DESCRIPTION_BYTES_MAX: usize = 3560;
+
+/// What a recovery needs to list a group that its state lacks. The lanes themselves list the snapshots, and the volumes
+/// that do not fit.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DescribedGroup {
+    /// The name of the group.
+    pub(crate) name: Name,
+    /// The history to which [`Group::revision`] belongs.
+    pub(crate) history: Uuid,
+    /// The [described part](Group::described_part) of the group's record.
+    pub(crate) group: Group,
+    /// The UUID of each node of the group. A recovery changes the ids of nodes, but not their UUIDs.
+    pub(crate) nodes: BTreeMap<NodeId, Uuid>,
+    /// The block store to which the group may refer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) block_store: Option<GroupId>,
+    /// The number of volumes of the group.
+    pub(crate) volume_count: usize,
+    /// As many of those volumes as fit.
+    pub(crate) volumes: Vec<VolumeDescription>,
+}
+
+/// A volume in a [`DescribedGroup`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct VolumeDescription {
+    pub id: VolumeId,
+    /// Its name within the group, unless it is named like the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    pub size_bytes: u64,
+    pub block_size_bytes: u32,
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_thick: bool,
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub read_only: bool,
+    /// True for a base of clones, or the attachment of a snapshot.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_base: bool,
+    /// The bases through which it inherits, nearest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ancestors: Vec<VolumeId>,
+}
+
+impl DescribedGroup {
+    /// Returns the id of the group.
+    pub fn id(&self) -> GroupId {
+        self.group.id
+    }
+
+    /// Returns the number of volumes that it describes.
+    pub fn described_volumes(&self) -> usize {
+        self.volumes.len()
+    }
+
+    /// Returns the serialized form.
+    #[inline(never)]
+    pub fn encode(&self) -> Vec<u8> {
+        to_json(self)
+    }
+
+    /// Decodes the description that a device has for `lane`. Returns `None` unless it is one of that lane's group.
+    #[inline(never)]
+    pub fn decode(bytes: &[u8], lane: GroupId) -> Option<Self> {
+        let description: Self = from_json(bytes).ok()?;
+        (description.is_valid() && description.group.lanes().any(|it| it == lane)).then_some(description)
+    }
+
+    /// Returns true if the description is within the bounds that the code for groups takes for granted. The invariants of
+    /// the state are checked when the group is listed.
+    pub(crate) fn is_valid(&self) -> bool {
+        let group = &self.group;
+        (1..=u64::MAX - u64::from(LANES_MAX)).contains(&group.id.0)
+            && (1..=LANES_MAX).contains(&group.policy.lanes)
+            && (1..=REPLICAS_MAX).contains(&group.policy.replicas)
+            && group.replica_nodes.len() == usize::from(group.policy.replicas)
+            && group.shard_nodes.len() <= usize::from(SHARDS_MAX)
+            && group.holders.len() <= HOLDERS_MAX
+            && group.holders.iter().all(|holder| holder.index < group.policy.replicas)
+            && group.draining_shards.iter().all(|holder| holder.index < SHARDS_MAX)
+            // A key that no master key wraps must never reach a device, nor be believed from one.
+            && group.is_encrypted() == group.master_key().is_some()
+            && group.described_part(Some).as_ref() == Some(group)
+            && !self.volumes.is_empty()
+            && self.volumes.iter().all(|volume| volume.ancestors.len() <= ANCESTORS_MAX)
+            && self.encode().len() <= DESCRIPTION_BYTES_MAX
+    }
+}
+
+impl Group {
+    /// Returns the part of the record that says how and where the data is stored, with the nodes that `translate`
+    /// returns. A failover or a report does not change that part.
+    pub(crate) fn described_part(&self, translate: impl Fn(NodeId) -> Option<NodeId>) -> Option<Self> {
+        let nodes = |nodes: &[NodeId]| nodes.iter().map(|node| translate(*node)).collect::<Option<Vec<_>>>();
+        let holder =
+            |it: &Holder| Some(Holder { node: translate(it.node)?, bytes: 0, unresponsive_in: None, ..*it });
+        Some(Self {
+            id: self.id,
+            ana_group_id: 1,
+            owner: translate(*self.replica_nodes.first()?)?,
+            epoch: FIRST_EPOCH,
+            failure_domain: self.failure_domain.clone(),
+            replica_nodes: nodes(&self.replica_nodes)?,
+            holders: self.holders.iter().map(holder).collect::<Option<_>>()?,
+            shard_nodes: nodes(&self.shard_nodes)?,
+            draining_shards: self.draining_shards.iter().map(holder).collect::<Option<_>>()?,
+            pinned: None,
+            follows: None,
+            usage: GroupUsage::default(),
+            policy: self.policy,
+            labels: Labels::default(),
+            is_protected: self.is_protected,
+            dedup: self.dedup.clone(),
+            data_key: self.data_key.clone(),
+            snapshots: Map::default(),
+            schedule: None,
+            unwritten_lanes: self.unwritten_lanes.clone(),
+            is_unconfirmed: false,
+            is_salvaged: false,
+            is_rolled_back: false,
+            revision: self.revision,
+        })
+    }
+}
