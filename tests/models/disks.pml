@@ -283,12 +283,19 @@ active proctype owner() {
     :: take_over(A) :: take_over(B) :: take_over(C)
     :: take_over_from_disks(AB) :: take_over_from_disks(AC) :: take_over_from_disks(BC)
     :: d_step { !state_copy.version && !is_in_doubt -> assign(state_copy, raft) }
-    /* Until an owner has committed a run, a marker of its predecessor is the newest, and may name any checkpoint. */
+    /* Until an owner has committed a run, a marker of its predecessor is the newest, and may name any checkpoint. An owner
+       that has fenced and read all devices knows whether one does. */
     :: d_step {
-        has_switched || PLANTED(sweep_before_switch) ->
+        is_refused = is_in_doubt;
+        for (i : 0 .. RECORDS - 1) {
+            is_refused = is_refused || records[i].in_flight_to ||
+                         (records[i].stored_on && records[i].marker.root > raft.root &&
+                          (raft.open == NONE || records[i].of_run >= raft.open))
+        }
         for (i : 1 .. checkpoint_count - (barrier != NONE)) {
             if
-            :: i != raft.root && (i != wanted.root || PLANTED(sweep_marked_checkpoint)) ->
+            :: (has_switched || !is_refused || PLANTED(sweep_before_switch)) &&
+               i != raft.root && (i != wanted.root || PLANTED(sweep_marked_checkpoint)) ->
                 swept_checkpoints = swept_checkpoints | BIT(i)
             :: else
             fi

@@ -2,7 +2,7 @@
 //!
 //! Only chunk data and the entries of a listing are payload. Every value has exactly one encoding.
 
-use ashlar_engine::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Seal, StoreError};
+use ashlar_engine::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Reserve, Seal, StoreError};
 use ashlar_engine::ids::{
     ChunkId, CreationNumber, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret,
 };
@@ -163,7 +163,7 @@ enums! {
     }
     PoolRequest {
         1 => Status {},
-        2 => Create { id, epoch, secret, from_reserve, indexes },
+        2 => Create { id, epoch, secret, reserve, indexes },
         3 => Seal { id, epoch, seal },
         4 => Delete { id, epoch },
         5 => Locate { id },
@@ -183,6 +183,11 @@ enums! {
         1 => Reclaimed {},
         2 => NoProgress {},
         3 => Closed {},
+    }
+    Reserve {
+        0 => None {},
+        1 => Gc {},
+        2 => Log {},
     }
     Inventory {
         1 => Complete {},

@@ -13,7 +13,7 @@ use ashlar_env::buf::{Buf, BufMut, PoolPlan};
 use ashlar_env::disk::DiskError;
 use rustc_hash::FxHasher;
 
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
 use crate::slices::walk;
 
 /// A range of segment or stripe numbers.
@@ -73,6 +73,24 @@ impl StoreError {
     #[must_use]
     pub fn is_device_error(&self) -> bool {
         matches!(self, Self::Disk(_) | Self::NoDevice)
+    }
+}
+
+/// The part of a store's reserve that a new chunk may use. Ordered from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reserve {
+    /// No part. For host writes and rebuilds.
+    None,
+    /// The share of the chunk's kind. For checkpoints, compaction and operations that free space.
+    Gc,
+    /// Also the last slots. For the segment of a switch or of a marker, without which a lane can free nothing.
+    Log,
+}
+
+impl Reserve {
+    /// Returns the part for an ordinary segment of `kind`. All kinds but the log serve to free space.
+    pub(crate) const fn of(kind: SegmentKind) -> Self {
+        if matches!(kind, SegmentKind::Log) { Self::None } else { Self::Gc }
     }
 }
 
@@ -343,14 +361,15 @@ pub trait Chunks: Clone + 'static {
         secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static;
 
-    /// Durably creates a chunk, using the store's reserve if necessary. Intended for operations that free
-    /// space.
+    /// Durably creates a chunk, using the part `reserve` of the store's reserve if necessary.
     fn create_reserved(
         &self,
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
+        reserve: Reserve,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
+        let _ = reserve;
         self.create(id, epoch, secret)
     }
 

@@ -16,7 +16,7 @@ use ashlar_env::sync::{Call, CallId, CallTable};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use crate::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Seal, StoreError};
+use crate::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Reserve, Seal, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
 
 /// The error of a store that is unreachable, or that cannot tell.
@@ -87,7 +87,7 @@ pub enum PoolRequest {
     /// Asks only for the [`PoolStatus`].
     Status,
     /// Creates a chunk of a lane that has `indexes` in the pool.
-    Create { id: ChunkId, epoch: Epoch, secret: SegmentSecret, from_reserve: bool, indexes: Indexes },
+    Create { id: ChunkId, epoch: Epoch, secret: SegmentSecret, reserve: Reserve, indexes: Indexes },
     /// Seals a chunk.
     Seal { id: ChunkId, epoch: Epoch, seal: Seal },
     /// Deletes a chunk.

@@ -20,7 +20,7 @@ use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::{
-    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Reservation, StoreError,
+    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Reservation, Reserve, StoreError,
     StoreInfo, revision_of,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
@@ -158,7 +158,7 @@ impl<C: Chunks> SpanStore<C> {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
-        reserved: bool,
+        reserve: Reserve,
     ) -> Boxed<Result<C::Chunk, StoreError>> {
         let mut order: Vec<C> = self.active().cloned().collect();
         let primary = self.primary().info();
@@ -166,11 +166,7 @@ impl<C: Chunks> SpanStore<C> {
         order[first_sorted..].sort_by_key(|store| Reverse(store.info().free));
         boxed(async move {
             for store in order {
-                let created = if reserved {
-                    store.create_reserved(id, epoch, secret).await
-                } else {
-                    store.create(id, epoch, secret).await
-                };
+                let created = store.create_reserved(id, epoch, secret, reserve).await;
                 if !matches!(created, Err(StoreError::Full)) {
                     return created;
                 }
@@ -286,7 +282,7 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         epoch: Epoch,
         secret: SegmentSecret,
     ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
-        self.place(id, epoch, secret, false)
+        self.place(id, epoch, secret, Reserve::None)
     }
 
     fn create_reserved(
@@ -294,8 +290,9 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
+        reserve: Reserve,
     ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
-        self.place(id, epoch, secret, true)
+        self.place(id, epoch, secret, reserve)
     }
 
     fn open(&self, id: ChunkId) -> Option<C::Chunk> {

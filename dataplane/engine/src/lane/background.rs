@@ -163,7 +163,9 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         let deadline = self.base.env.now().plus(self.base.config.log.replica_wait_max);
         loop {
             let result = match self.rebuilder.restore_min_replicas().await {
-                Ok(()) => self.round(full, space).await,
+                Ok(()) if self.base.may_sweep() => self.round(full, space).await,
+                Ok(()) if self.base.log().lacks_slot_for_switch() => Err(LaneError::Full),
+                Ok(()) => Err(StoreError::NoDevice.into()),
                 failed => failed,
             };
             // A checkpoint needs the map pages that have changes, and waits for them like for a store.

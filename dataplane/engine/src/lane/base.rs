@@ -56,6 +56,7 @@ pub(crate) struct Base<E: Env, C: Chunks> {
     log: OnceCell<Log<E, C, Rc<Shared>>>,
     /// False while a lane serves hosts whose recovery is not complete.
     is_loaded: Cell<bool>,
+    may_sweep: Cell<bool>,
     task: Cell<TaskState>,
     /// Wakes the tasks that wait for progress of the background task.
     progressed: WaitList,
@@ -92,6 +93,7 @@ impl<E: Env, C: Chunks> Base<E, C> {
             activity: ActivityCounters::default(),
             log: OnceCell::default(),
             is_loaded: Cell::new(true),
+            may_sweep: Cell::new(true),
             task: Cell::default(),
             progressed: WaitList::default(),
             wait_lists: RefCell::default(),
@@ -219,6 +221,17 @@ impl<E: Env, C: Chunks> Base<E, C> {
     pub(super) async fn loaded(&self) -> Result<(), LaneError> {
         self.wait_until(|| self.is_loaded() || self.check().is_err()).await;
         if self.is_loaded() { Ok(()) } else { self.check() }
+    }
+
+    /// Returns false while a marker of an earlier owner may name a checkpoint that was never committed. Until a switch has
+    /// superseded that marker, the lane neither seals nor deletes what earlier owners have left, and writes no checkpoint.
+    pub(super) fn may_sweep(&self) -> bool {
+        self.may_sweep.get()
+    }
+
+    /// Sets [`Self::may_sweep`].
+    pub(super) fn set_may_sweep(&self, may_sweep: bool) {
+        self.may_sweep.set(may_sweep);
     }
 
     /// Sleeps for `time`, or until the lane is closed or has failed.

@@ -98,6 +98,28 @@ ashlar_env::planted_bugs! {
         drop_tail,
         /// A takeover ends the old run after the tail, although an absent replica may lack that.
         keep_tail_in_place,
+        /// A takeover that postpones its switch ends the run before the tail, as only the run's writer may.
+        end_by_successor,
+        /// The writer deletes its new run if the commit of the switch fails.
+        lost_reply_is_refusal,
+        /// A takeover that postpones its switch commits no limit.
+        no_limit,
+        /// A takeover accepts an open run that ends below its floor.
+        no_floor,
+        /// A takeover seeks the proof of an acknowledgement only in the segment in which its walk has ended.
+        ignore_next_segment,
+        /// A root is committed without a marker.
+        checkpoint_without_marker,
+        /// A marker may not take the log's slots, and its root is committed even if the marker finds no room.
+        commit_before_marker,
+        /// A takeover that postpones its switch seals and sweeps as if it had switched.
+        sweep_before_switch,
+        /// A recovery from the disks takes an older marker although a newer run proves an acknowledgement.
+        ignore_newer_run,
+        /// A takeover that finds no free slot deletes nothing.
+        no_sweep_before_switch,
+        /// A switch retains the runs without operations.
+        keep_empty_runs,
         /// The assertions that the other bugs trip are skipped, so that a test can show that its own checks find them.
         skip_assertions,
     }

@@ -10,7 +10,7 @@ use super::op::Sink;
 use super::send::MARKER_SHARE_DIVISOR;
 use super::state::{Item, OpenSegment, Spare};
 use super::writer::{Log, Shared};
-use crate::chunks::{Chunks, StoreError, timeout_error};
+use crate::chunks::{Chunks, Reserve, StoreError, timeout_error};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::segment::{ReplicaError, Replicas};
 use crate::timeout::pause_tolerant_sleep;
@@ -43,7 +43,9 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         if replica_set == current {
             return false;
         }
-        let Ok((segment, replicas)) = shared.create_segment(replica_set, false).await else { return false };
+        let Ok((segment, replicas)) = shared.create_segment(replica_set, Reserve::None).await else {
+            return false;
+        };
         let created = OpenSegment { segment, replicas, end: 0 };
         let mut state = shared.state.borrow_mut();
         let is_wider = state.current.replica_set().len() < replica_set.len() && state.wider.is_none();
@@ -67,7 +69,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     }
 
     /// Continues in a segment from the reserve, if the pool is full and markers have used half of their share of the current
-    /// one. This must precede a compaction: once that has taken the last slots, a marker without room could not free them.
+    /// one. If this precedes a compaction, the marker after that need not take the slot that a takeover would need.
     pub(crate) async fn make_room_for_markers(&self) {
         let shared = self.shared();
         let end_max = shared.limit - shared.limit / MARKER_SHARE_DIVISOR / 2;
@@ -114,16 +116,11 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Starts preallocating the next segment, unless it exists or is being created.
     pub fn preallocate(self: &Rc<Self>) {
-        self.start_preallocation(false);
+        self.preallocate_from(Reserve::None);
     }
 
-    /// Starts preallocating the next segment from the stores' reserve, for operations that consume no space
-    /// and may free some.
-    pub fn preallocate_from_reserve(self: &Rc<Self>) {
-        self.start_preallocation(true);
-    }
-
-    fn start_preallocation(self: &Rc<Self>, reserved: bool) {
+    /// Like [`Self::preallocate`], using the part `reserve` of the stores' reserve if necessary.
+    pub fn preallocate_from(self: &Rc<Self>, reserve: Reserve) {
         let mut state = self.state.borrow_mut();
         if state.failed.is_some() || state.must_switch || !matches!(state.spare, Spare::Missing) {
             return;
@@ -136,15 +133,15 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         drop(state);
         let shared = Rc::clone(self);
         self.env.spawn(async move {
-            let mut created = shared.create_segment(replica_set, reserved).await;
+            let mut created = shared.create_segment(replica_set, reserve).await;
             let error = created.as_ref().err().map(|failed| &failed.error);
             if may_be_pinned && matches!(error, Some(StoreError::Full | StoreError::NoDevice)) {
                 // The previous segment pins its devices until it is sealed: see `store/pool/placement.rs`.
                 if shared.is_wanted_after_roll(number).await {
-                    created = shared.create_segment(replica_set, reserved).await;
+                    created = shared.create_segment(replica_set, reserve).await;
                 }
             }
-            if let Some(segment) = shared.finish_preallocation(number, reserved, created) {
+            if let Some(segment) = shared.finish_preallocation(number, reserve, created) {
                 // If the delete fails, the next recovery finds the segment.
                 let _ = shared.segments.delete(segment, shared.epoch).await;
             }
@@ -177,15 +174,15 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.preallocate();
     }
 
-    /// Creates a segment on `replica_set`, using the stores' reserve if `reserved`. A store that times out
+    /// Creates a segment on `replica_set`, using the part `reserve` of the stores' reserve. A store that times out
     /// counts as failed if another one has responded.
     pub async fn create_segment(
         &self,
         replica_set: ReplicaSet,
-        reserved: bool,
+        reserve: Reserve,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
         let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
-        self.segments.create_until(deadline, reserved, SegmentKind::Log, self.epoch, replica_set).await
+        self.segments.create_until(deadline, reserve, SegmentKind::Log, self.epoch, replica_set).await
     }
 
     /// Deletes a segment that is not part of the log, in the background.
@@ -200,7 +197,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     fn finish_preallocation(
         self: &Rc<Self>,
         number: u64,
-        reserved: bool,
+        reserve: Reserve,
         created: Result<(SegmentId, Replicas<C::Chunk>), ReplicaError>,
     ) -> Option<SegmentId> {
         let mut state = self.state.borrow_mut();
@@ -208,6 +205,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             return created.ok().map(|(segment, _)| segment);
         }
         state.spare = Spare::Missing;
+        let reserved = reserve != Reserve::None;
         let mut fatal = None;
         match created {
             Ok((segment, replicas)) => {
@@ -217,7 +215,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             }
             Err(ReplicaError { error: StoreError::Full, .. }) => {
                 state.full = true;
-                state.exhausted = reserved;
+                state.exhausted = reserved.then_some(reserve);
             }
             Err(
                 failed @ ReplicaError {

@@ -34,6 +34,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             self.assert_may_start(&run);
             if self.config.planted.drop_uncommitted() || self.commit_end(run.record.clone()).await {
                 self.enter(run, &tail);
+            } else if self.config.planted.lost_reply_is_refusal() {
+                self.discard(run.open.segment);
             }
         }
         self.state.borrow_mut().is_reconfiguring = false;
@@ -104,6 +106,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 Err(failed) => failed,
             };
             let is_full = is_full(&failed);
+            self.state.borrow_mut().full = is_full;
             if is_fatal(&failed) {
                 self.fail(failed.into());
             } else if self.state.borrow().closed {

@@ -8,7 +8,7 @@ use ashlar_env::Env;
 use ashlar_env::slots::{SlotId, Slots};
 use smallvec::SmallVec;
 
-use crate::chunks::Chunks;
+use crate::chunks::{Chunks, Reserve};
 use crate::ids::ReplicaSet;
 
 use super::assemble::RecordBuffers;
@@ -42,8 +42,8 @@ enum Step {
     Next(Option<Queued>),
     /// Reject these operations for lack of space.
     Reject(Vec<Queued>),
-    /// Create a segment from the reserve, for a queued operation that consumes no space.
-    Reserved,
+    /// Create a segment from the reserve, for a marker or a queued operation that consumes no space.
+    Reserved(Reserve),
     /// The preallocated segment is on a failed device that the current segment does not use.
     ReplaceSpare,
     /// Nothing can be sent now.
@@ -105,8 +105,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let step = self.step();
             let ids = match step {
                 Step::Wait => return progressed,
-                Step::Reserved => {
-                    self.preallocate_from_reserve();
+                Step::Reserved(reserve) => {
+                    self.preallocate_from(reserve);
                     return progressed;
                 }
                 Step::ReplaceSpare => {
@@ -194,7 +194,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         // must leave enough for the checkpoint, without which they free nothing.
         let is_operation = state.queue.front().is_some_and(|queued| queued.op().is_some());
         let has_share = !is_operation || state.from_reserve.len() < RESERVE_SEGMENTS_MAX;
-        if std::mem::take(&mut state.exhausted) || !has_share { reject(&mut state) } else { Step::Reserved }
+        let is_marker = state.queue.front().is_some_and(|queued| matches!(queued.item, Item::Marker(_)));
+        let reserve =
+            if is_marker && !self.config.planted.commit_before_marker() { Reserve::Log } else { Reserve::Gc };
+        let is_exhausted = state.exhausted.take() >= Some(reserve);
+        if is_exhausted || !has_share { reject(&mut state) } else { Step::Reserved(reserve) }
     }
 
     /// Returns the bytes that operations may still take in the current segment, and in the tail. A switch writes the

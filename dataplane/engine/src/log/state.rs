@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use ashlar_env::Instant;
 use ashlar_env::sync::{CallId, WaitList};
 
-use crate::chunks::{Chunk, timeout_error};
+use crate::chunks::{Chunk, Reserve, timeout_error};
 use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId, TagKey};
 use crate::segment::{ReplicaError, Replicas};
 
@@ -131,8 +131,6 @@ pub(super) struct State<K> {
     /// The newest lane record that may be committed. The end of each run in it is committed, and the marker of its root
     /// is acknowledged.
     pub record: LaneRecord,
-    /// The root of `record`, if its marker is not acknowledged because the log had no room for it.
-    pub unmarked_root: Option<Root>,
     /// The segments that only the tail has entered. A recovery may read them until the next switch is committed.
     pub abandoned: Vec<SegmentId>,
     /// The minimum of replicas that applied when the log last chose its stores.
@@ -148,8 +146,8 @@ pub(super) struct State<K> {
     pub preallocations: u64,
     /// True if the last attempt to create a segment found no space for data.
     pub full: bool,
-    /// True if the last attempt found no space in the stores' reserve either.
-    pub exhausted: bool,
+    /// The part of the stores' reserve in which the last attempt found no space either.
+    pub exhausted: Option<Reserve>,
     /// The sequence number of the next record.
     pub sequence: u64,
     /// The link of the last record.

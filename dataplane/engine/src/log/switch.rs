@@ -19,7 +19,7 @@ use super::assemble::{Assembler, RecordBuffers};
 use super::op::Op;
 use super::send::{Size, extents};
 use super::state::OpenSegment;
-use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
 use crate::format::applied::{AppliedOp, Position};
 use crate::format::lane_record::{LaneRecord, RUNS_MAX, Run, RunEnd};
 use crate::format::record::{Extent, Header, encode_header};
@@ -99,9 +99,13 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
             if !segments.suffices(stores) {
                 return Err(failed);
             }
-            // Use the reserve if necessary: a lane frees no space until its log takes records.
-            let created =
-                segments.create_until(segments.timer(), true, SegmentKind::Log, segments.epoch(), stores);
+            let created = segments.create_until(
+                segments.timer(),
+                Reserve::Log,
+                SegmentKind::Log,
+                segments.epoch(),
+                stores,
+            );
             let written = match created.await {
                 Ok((segment, replicas)) => {
                     self.write(OpenSegment { segment, replicas, end: 0 }, min_replicas).await

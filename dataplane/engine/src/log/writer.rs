@@ -10,7 +10,7 @@ use ashlar_env::slots::Slots;
 use ashlar_env::sync::{Call, CallId, CallTable, WaitList};
 use ashlar_env::{Env, Instant};
 
-use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
 use crate::ids::{Epoch, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
 use crate::segment::{Replica, Segments};
 
@@ -109,7 +109,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         config: LogConfig,
         sink: S,
     ) -> Result<Self, LogError> {
-        let created = segments.create_some(false, SegmentKind::Log, epoch, segments.all()).await;
+        let created = segments.create_some(Reserve::None, SegmentKind::Log, epoch, segments.all()).await;
         let (segment, replicas) = created.map_err(|failed| match failed.error {
             StoreError::Full => LogError::Full,
             _ => failed.into(),
@@ -124,7 +124,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         };
         let record = LaneRecord { version: segments.next_version(), root: None, runs: vec![run] };
         sink.segment_opened(segment);
-        let new = Recovered { position, record, abandoned: Vec::new(), has_tail: false };
+        let new = Recovered { position, record, abandoned: Vec::new(), has_tail: false, may_sweep: true };
         Ok(Self::resume(env, segments, coordinator, epoch, config, sink, new))
     }
 
@@ -143,7 +143,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         sink: S,
         recovered: Recovered,
     ) -> Self {
-        let Recovered { position, record, abandoned, has_tail } = recovered;
+        let Recovered { position, record, abandoned, has_tail, .. } = recovered;
         let segment = position.segment;
         let open = OpenSegment { segment, replicas: segments.replicas(segment), end: position.offset };
         assert!((1..=1024).contains(&config.window), "invalid window of {} records", config.window);
@@ -165,12 +165,11 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             is_reconfiguring: false,
             preallocations: 0,
             full: false,
-            exhausted: false,
+            exhausted: None,
             sequence: position.sequence,
             previous: position.previous,
             applied: position,
             proof: if has_tail { Proof::Missing { since: env.now() } } else { Proof::Complete },
-            unmarked_root: None,
             failed: None,
             broken: ReplicaSet::EMPTY,
             last_error: None,
@@ -238,41 +237,33 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// lane record once every replica has it. Whatever only older checkpoints need may then be deleted, because a
     /// recovery from the disks finds that marker.
     ///
-    /// If the log has no room and can get no segment, only those deletions can help. The root is then committed without
-    /// its marker, and the caller must call [`Self::catch_up_marker`] after them.
-    ///
     /// # Errors
     /// As [`Self::append`]. [`LogError::Commit`] need not mean that the log has failed. After any error, a recovery may
     /// use either checkpoint.
     pub async fn commit_root(&self, root: Root) -> Result<(), LogError> {
         let shared = &self.handle.0;
-        let marked = shared.queue(Item::Marker(root), None).await;
-        {
-            let mut state = shared.state.borrow_mut();
-            // A switch or a failure in progress is making a record with the old root.
-            if marked == Err(LogError::Full) && !state.is_switching && state.failed.is_none() {
-                state.record = state.record.with_root(shared.segments.next_version(), root);
-                state.unmarked_root = Some(root);
-            } else {
-                marked?;
-                state.unmarked_root = None;
+        let planted = shared.config.planted;
+        let skipped = planted.checkpoint_without_marker().then_some(LogError::Full);
+        match shared.queue(Item::Marker(root), skipped).await {
+            Err(LogError::Full) if planted.commit_before_marker() || planted.checkpoint_without_marker() => {
+                shared.state.borrow_mut().record =
+                    self.record().with_root(shared.segments.next_version(), root);
             }
+            marked => marked?,
         }
         // A switch may overtake this commit. Its record then has this root too, and a higher version.
         shared.commit(self.record()).await
     }
 
-    /// Appends the marker for which the last [`Self::commit_root`] had no room, if there is one. If that fails again, the
-    /// next checkpoint or switch writes a marker.
-    pub async fn catch_up_marker(&self) {
-        let shared = &self.handle.0;
-        let Some(root) = shared.state.borrow_mut().unmarked_root.take() else { return };
-        let _ = shared.queue(Item::Marker(root), None).await;
-    }
-
     /// Returns true until the log has left the run of an earlier owner.
     pub(crate) fn is_switch_postponed(&self) -> bool {
         self.handle.0.state.borrow().record.last_run().epoch != self.handle.0.epoch
+    }
+
+    /// Returns true if the log must switch, and its last attempt has found no free slot.
+    pub(crate) fn lacks_slot_for_switch(&self) -> bool {
+        let state = self.handle.0.state.borrow();
+        state.must_reconfigure() && state.full
     }
 
     /// Returns the newest lane record, whose root may not be committed yet.

@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use super::{Link, RemoteChunk, RemoteStore};
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Seal, StoreError,
-    StoreInfo,
+    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Reserve, Seal,
+    StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, ChunkState};
@@ -204,8 +204,9 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
+        reserve: Reserve,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create_reserved(id, epoch, secret))
+        make!(self, store => store.create_reserved(id, epoch, secret, reserve))
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {

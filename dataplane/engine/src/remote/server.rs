@@ -78,11 +78,8 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         }
         match request {
             PoolRequest::Status | PoolRequest::Locate { .. } | PoolRequest::List { .. } => {}
-            PoolRequest::Create { id, epoch, secret, from_reserve: true, indexes } => {
-                self.store(indexes).create_reserved(id, epoch, secret).await?;
-            }
-            PoolRequest::Create { id, epoch, secret, indexes, .. } => {
-                drop(self.store(indexes).create(id, epoch, secret).await?);
+            PoolRequest::Create { id, epoch, secret, reserve, indexes } => {
+                self.store(indexes).create_reserved(id, epoch, secret, reserve).await?;
             }
             PoolRequest::Seal { id, epoch, seal } => self.chunk(id)?.seal(epoch, seal).await?,
             PoolRequest::Delete { id, epoch } => self.pool.delete(id, epoch).await?,

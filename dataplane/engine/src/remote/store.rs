@@ -15,8 +15,8 @@ use uuid::Uuid;
 
 use super::{Link, UnblockDrain};
 use crate::chunks::{
-    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Seal,
-    StoreError, StoreInfo,
+    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Reserve,
+    Seal, StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentSecret};
 use crate::protocol::{
@@ -140,9 +140,9 @@ impl RemoteStore {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
-        from_reserve: bool,
+        reserve: Reserve,
     ) -> Call<Result<RemoteChunk, StoreError>> {
-        let request = PoolRequest::Create { id, epoch, secret, from_reserve, indexes: self.0.indexes };
+        let request = PoolRequest::Create { id, epoch, secret, reserve, indexes: self.0.indexes };
         self.0.request(request, move |store, response| {
             store.apply_change(id, response)?;
             store.open(id).ok_or(GONE)
@@ -484,7 +484,7 @@ impl Chunks for RemoteStore {
         epoch: Epoch,
         secret: SegmentSecret,
     ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
-        self.begin_create(id, epoch, secret, false)
+        self.begin_create(id, epoch, secret, Reserve::None)
     }
 
     fn create_reserved(
@@ -492,8 +492,9 @@ impl Chunks for RemoteStore {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
+        reserve: Reserve,
     ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
-        self.begin_create(id, epoch, secret, true)
+        self.begin_create(id, epoch, secret, reserve)
     }
 
     fn open(&self, id: ChunkId) -> Option<RemoteChunk> {

@@ -8,7 +8,7 @@ use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
 use super::{Replica, ReplicaError, Replicas, Segments};
-use crate::chunks::{Chunks, StoreError};
+use crate::chunks::{Chunks, Reserve, StoreError};
 use crate::ids::{ChecksumSeed, Epoch, ReplicaSet, SegmentId, SegmentKind};
 
 /// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
@@ -37,22 +37,7 @@ impl<C: Chunks> Segments<C> {
         epoch: Epoch,
         replica_set: ReplicaSet,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        // Checkpoints and compaction free space, so they may always use the reserve.
-        self.create_until(std::future::pending(), kind != SegmentKind::Log, kind, epoch, replica_set).await
-    }
-
-    /// Creates a segment like [`Self::create`], but may use the stores' reserve for any kind. Needed to
-    /// recover a log when the pool is full.
-    ///
-    /// # Errors
-    /// As [`Self::create`].
-    pub async fn create_reserved(
-        &self,
-        kind: SegmentKind,
-        epoch: Epoch,
-        replica_set: ReplicaSet,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        self.create_until(std::future::pending(), true, kind, epoch, replica_set).await
+        self.create_until(std::future::pending(), Reserve::of(kind), kind, epoch, replica_set).await
     }
 
     /// Creates a segment on as many stores in `replica_set` as have a device, and on at least
@@ -62,7 +47,7 @@ impl<C: Chunks> Segments<C> {
     /// As [`Self::create`]. [`StoreError::NoDevice`] if there are too few stores.
     pub async fn create_some(
         &self,
-        reserved: bool,
+        reserve: Reserve,
         kind: SegmentKind,
         epoch: Epoch,
         replica_set: ReplicaSet,
@@ -74,7 +59,7 @@ impl<C: Chunks> Segments<C> {
                 let replica_index = self.all().without(left).iter().next().unwrap_or(0);
                 return Err(ReplicaError { replica_index, error: StoreError::NoDevice });
             }
-            match self.create_until(self.timer(), reserved, kind, epoch, left).await {
+            match self.create_until(self.timer(), reserve, kind, epoch, left).await {
                 Err(failed) if failed.error.is_device_error() => {
                     candidates = candidates.without(ReplicaSet::single(failed.replica_index));
                 }
@@ -83,7 +68,7 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Creates a segment like [`Self::create`], using the stores' reserve if `reserved`. When `deadline`
+    /// Creates a segment like [`Self::create`], using the part `reserve` of the stores' reserve. When `deadline`
     /// completes, a store that has not responded is treated as failed, provided that another one has.
     ///
     /// # Errors
@@ -91,7 +76,7 @@ impl<C: Chunks> Segments<C> {
     pub async fn create_until(
         &self,
         deadline: impl Future<Output = ()>,
-        reserved: bool,
+        reserve: Reserve,
         kind: SegmentKind,
         epoch: Epoch,
         replica_set: ReplicaSet,
@@ -106,7 +91,7 @@ impl<C: Chunks> Segments<C> {
                 has_expired = has_expired || deadline.as_mut().poll(cx).is_ready();
                 if has_expired { Poll::Ready(()) } else { Poll::Pending }
             });
-            match self.create_as(deadline, reserved, segment, kind, epoch, replica_set).await {
+            match self.create_as(deadline, reserve, segment, kind, epoch, replica_set).await {
                 Err(exists @ ReplicaError { error: StoreError::Exists, .. }) => last = Some(exists),
                 Err(error) => return Err(error),
                 Ok(replicas) => {
@@ -121,7 +106,7 @@ impl<C: Chunks> Segments<C> {
     async fn create_as(
         &self,
         deadline: impl Future<Output = ()>,
-        reserved: bool,
+        reserve: Reserve,
         segment: SegmentId,
         kind: SegmentKind,
         epoch: Epoch,
@@ -131,14 +116,7 @@ impl<C: Chunks> Segments<C> {
         let secret = self.inner.secrets.get().secret_of(segment);
         let create = |replica_index: u8| {
             let (store, id) = (self.store(replica_index), self.chunk_id(segment, kind, replica_index));
-            let created = async move {
-                if reserved {
-                    store.create_reserved(id, epoch, secret).await
-                } else {
-                    store.create(id, epoch, secret).await
-                }
-            };
-            (replica_index, created)
+            (replica_index, async move { store.create_reserved(id, epoch, secret, reserve).await })
         };
         let mut replicas = Replicas::new();
         let mut failed = None;

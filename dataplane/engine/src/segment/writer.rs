@@ -8,7 +8,7 @@ use ashlar_env::Buf;
 use smallvec::SmallVec;
 
 use super::{Replica, ReplicaError, Replicas, Segments};
-use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
 use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind, SegmentSecret};
 
 /// Writes one segment from creation to seal.
@@ -83,7 +83,7 @@ impl<C: Chunks> SegmentWriter<C> {
         kind: SegmentKind,
         epoch: Epoch,
     ) -> Result<Self, ReplicaError> {
-        let created = segments.create_some(kind != SegmentKind::Log, kind, epoch, segments.all()).await;
+        let created = segments.create_some(Reserve::of(kind), kind, epoch, segments.all()).await;
         let (segment, replicas) = created?;
         let (bytes_max, align_bytes) = (segments.segment_bytes(), segments.align_bytes());
         let segments = segments.clone();

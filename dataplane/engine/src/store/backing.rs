@@ -43,11 +43,21 @@ pub(super) enum Priority {
     Data,
     /// Compaction and changes that free space: half of it.
     Reclaim,
-    /// Checkpoints: 5/6 of it. The rest is for other files, such as the control state.
+    /// Checkpoints, their markers and switches: 5/6 of it. The rest is for other files, such as the control state.
     Checkpoint,
     /// A lane's first log segment after recovery. It is created even without space, or the lane could not be
     /// read.
     Recovery,
+}
+
+impl Priority {
+    /// Returns the priority of a chunk of `kind` that serves to free space.
+    pub const fn of(kind: SegmentKind) -> Self {
+        match kind {
+            SegmentKind::Log | SegmentKind::Relocated | SegmentKind::Shard => Self::Reclaim,
+            SegmentKind::Map | SegmentKind::Checkpoint => Self::Checkpoint,
+        }
+    }
 }
 
 /// The state of the storage below a store's device.
@@ -114,18 +124,13 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
         self.superblock.get().geometry.slots - self.table.borrow().available() as u32
     }
 
-    /// Returns the priority of chunk `id`, which the writer of `epoch` creates from the reserve.
-    pub(super) fn reserved_priority(&self, id: ChunkId, epoch: Epoch) -> Priority {
+    /// Returns the priority of the log chunk `id`, which the writer of `epoch` needs for a switch or a marker.
+    pub(super) fn log_priority(&self, id: ChunkId, epoch: Epoch) -> Priority {
         // Recovery may have rebuilt replicas before, but it has sealed those.
         let is_writing =
             |stat: ChunkStat| stat.id.lane == id.lane && stat.epoch == epoch && stat.sealed.is_none();
-        let is_running =
-            || self.table.borrow().active_chunks(id.lane.key).any(|entry| is_writing(entry.stat()));
-        match id.kind {
-            SegmentKind::Log if !is_running() => Priority::Recovery,
-            SegmentKind::Log | SegmentKind::Relocated | SegmentKind::Shard => Priority::Reclaim,
-            SegmentKind::Map | SegmentKind::Checkpoint => Priority::Checkpoint,
-        }
+        let is_running = self.table.borrow().active_chunks(id.lane.key).any(|entry| is_writing(entry.stat()));
+        if is_running { Priority::Checkpoint } else { Priority::Recovery }
     }
 
     /// Returns the bytes that the file system has for chunks of `priority`; `None` if it is not the limit.

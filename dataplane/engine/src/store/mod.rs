@@ -77,10 +77,9 @@ use uuid::Uuid;
 
 pub(crate) use self::reserve::compaction_slots;
 pub use self::reserve::reserve_slots;
-use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
+use crate::chunks::{ChunkStat, Chunks, Reserve, StoreError, StoreInfo};
 use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
-use crate::slices::SLICE_ITEMS;
+use crate::ids::{ChunkId, Epoch, LaneKey, SegmentKind, SegmentSecret};
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
 pub use chunk::LocalChunk;
@@ -130,8 +129,8 @@ pub(crate) struct StoreInner<E, D> {
     /// Slots that compaction has borrowed and not yet returned. They count towards the reserve, so that other
     /// writers keep the free space they had.
     borrowed_slots: Cell<u32>,
-    /// The chunk that was last granted as the first log segment of an epoch, and when.
-    last_recovery: Cell<Option<(ChunkId, Instant)>>,
+    /// The chunk that was last granted with [`Reserve::Log`], and when.
+    last_log_grant: Cell<Option<(ChunkId, Instant)>>,
     /// Number of chunk creations that were requested since the store was opened.
     creations: Cell<u64>,
     /// Sequence number of the last header written.
@@ -362,23 +361,14 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
-        from_reserve: bool,
+        reserve: Reserve,
     ) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
-        let reserve = match (from_reserve, id.kind) {
-            (false, _) => self.inner.withheld_slots(),
-            (true, SegmentKind::Log) if !self.has_chunks_of(id.lane, epoch) => self.inner.admit_recovery(id),
-            (true, kind) => self.inner.withheld_from(kind),
+        let (withheld, priority) = match reserve {
+            Reserve::None => (self.inner.withheld_slots(), Priority::Data),
+            Reserve::Gc => (self.inner.withheld_from(id.kind), Priority::of(id.kind)),
+            Reserve::Log => (self.inner.admit_log(id), self.inner.log_priority(id, epoch)),
         };
-        let priority = if from_reserve { self.inner.reserved_priority(id, epoch) } else { Priority::Data };
-        self.begin(Label { id, epoch, secret }, State::Open, reserve, priority)
-    }
-
-    /// Returns true if the writer of `lane` with `epoch` has one of the lane's newest chunks in this store.
-    fn has_chunks_of(&self, lane: LaneId, epoch: Epoch) -> bool {
-        let table = self.inner.table.borrow();
-        let bound = |segment| ChunkId { lane, segment: SegmentId(segment), ..table::first_of(lane.key) };
-        let mut newest = table.chunks.range(bound(0)..bound(u64::MAX)).rev().take(SLICE_ITEMS);
-        newest.any(|(_, entry)| entry.label.epoch == epoch)
+        self.begin(Label { id, epoch, secret }, State::Open, withheld, priority)
     }
 
     fn begin(
@@ -540,7 +530,7 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
         epoch: Epoch,
         secret: SegmentSecret,
     ) -> impl Future<Output = Result<LocalChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, secret, false)
+        self.begin_create(id, epoch, secret, Reserve::None)
     }
 
     fn create_reserved(
@@ -548,8 +538,9 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
+        reserve: Reserve,
     ) -> impl Future<Output = Result<LocalChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, secret, true)
+        self.begin_create(id, epoch, secret, reserve)
     }
 
     fn open(&self, id: ChunkId) -> Option<LocalChunk<E, D>> {

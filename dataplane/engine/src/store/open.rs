@@ -332,7 +332,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             report,
             reserve_slots: Cell::new(options.reserve_slots),
             reserve_slots_target: Cell::new(options.reserve_slots),
-            last_recovery: Cell::default(),
+            last_log_grant: Cell::default(),
             borrowed_slots: Cell::new(0),
             creations: Cell::new(0),
             sequence: Cell::new(sequence.saturating_add(SEQUENCE_GAP)),

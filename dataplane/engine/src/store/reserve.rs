@@ -1,6 +1,7 @@
 //! The GC reserve: slots set aside for checkpoints, compaction and changes that free space.
 //!
-//! Checkpoints may use the whole reserve, the others only part of it. Slots taken by compaction are
+//! Only the log may take the last slots, for a switch or a marker. Checkpoints may use the rest of the reserve, the others
+//! only part of it. `tests/models/space.pml` shows why. Slots taken by compaction are
 //! *borrowed*: they count towards the reserve until as many slots have been freed, so that host writes keep
 //! the free space they had. Slots taken by checkpoints shrink the reserve until other slots are freed, so
 //! that compaction gets its share of the remainder even after a checkpoint has used most of it.
@@ -13,14 +14,18 @@ use super::StoreInner;
 use crate::ids::{ChunkId, SegmentKind};
 
 /// Minimum number of reserve slots available to compaction: enough for one round.
-const COMPACTED_SLOTS_MIN: u32 = 9;
+const COMPACTED_SLOTS_MIN: u32 = 8;
 
 /// Reserve slots that compaction never takes, capped at 1/3 of the reserve. The checkpoint that frees the
 /// compacted segments needs them.
 const CHECKPOINT_SLOTS_MIN: u32 = 3;
 
-/// The time that a recovered lane gets for its first checkpoint, before other recoveries may take the last slots.
-const FIRST_CHECKPOINT_TIME: Duration = Duration::from_secs(5);
+/// The log has 1 in this many slots of the reserve to itself, and at most `LOG_SLOTS_MAX`.
+const SLOTS_PER_LOG_SLOT: u32 = 12;
+const LOG_SLOTS_MAX: u32 = 3;
+
+/// The time that a lane gets for the checkpoint after a switch or a marker, before other lanes may take the last slots.
+const CHECKPOINT_TIME: Duration = Duration::from_secs(5);
 
 /// Returns the number of slots that compaction may use of a reserve of `reserve_slots`.
 pub(crate) fn compaction_slots(reserve_slots: u32) -> u32 {
@@ -28,24 +33,24 @@ pub(crate) fn compaction_slots(reserve_slots: u32) -> u32 {
 }
 
 impl<E: Env, D> StoreInner<E, D> {
-    /// Returns the number of slots that `id`, the first log segment of a writer, may not use.
+    /// Returns the number of slots that `id`, the log segment of a switch or a marker, may not use.
     ///
     /// Without that segment the lane could neither be used nor free any space, so it may take the last slot. But a
-    /// lane frees its previous segment only with a checkpoint, for which simultaneous recoveries must leave room.
-    /// A recovery that has failed to create its segment on all replicas has deleted it, and needs no checkpoint.
-    pub fn admit_recovery(&self, id: ChunkId) -> u32 {
+    /// lane frees its previous segment only with a checkpoint, for which the logs of other lanes must leave room.
+    /// A lane that has failed to create its segment on all replicas has deleted it, and needs no checkpoint.
+    pub fn admit_log(&self, id: ChunkId) -> u32 {
         let (now, table) = (self.env.now(), self.table.borrow());
         let is_recent = |(other, at): (ChunkId, Instant)| {
             other.lane != id.lane
-                && now.since(at) < FIRST_CHECKPOINT_TIME
+                && now.since(at) < CHECKPOINT_TIME
                 && (table.chunks.contains_key(&other) || table.creating.contains_key(&other))
         };
-        let withheld = match self.last_recovery.get().is_some_and(is_recent) {
-            true => CHECKPOINT_SLOTS_MIN.min(self.reserve_slots_target.get() / 3),
+        let withheld = match self.last_log_grant.get().is_some_and(is_recent) {
+            true => self.log_slots() + CHECKPOINT_SLOTS_MIN.min(self.reserve_slots_target.get() / 3),
             false => 0,
         };
         if table.available() as u32 > withheld {
-            self.last_recovery.set(Some((id, now)));
+            self.last_log_grant.set(Some((id, now)));
         }
         withheld
     }
@@ -57,17 +62,22 @@ impl<E, D> StoreInner<E, D> {
         self.reserve_slots.get().saturating_sub(self.borrowed_slots.get())
     }
 
-    /// Returns the number of reserve slots that a chunk of `kind` may not use.
+    /// Returns the number of slots that only the log may take. It does not shrink with the reserve.
+    fn log_slots(&self) -> u32 {
+        LOG_SLOTS_MAX.min(self.reserve_slots_target.get() / SLOTS_PER_LOG_SLOT)
+    }
+
+    /// Returns the number of reserve slots that a chunk of `kind` may not use, unless it is for a switch or a marker.
     pub fn withheld_from(&self, kind: SegmentKind) -> u32 {
         let all = self.reserve_slots.get();
         match kind {
             // Compaction and changes that free space release no slots until the next checkpoint, so there
             // must always be space for one.
             SegmentKind::Relocated | SegmentKind::Shard | SegmentKind::Log => {
-                let left = CHECKPOINT_SLOTS_MIN.min(all / 3);
+                let left = self.log_slots() + CHECKPOINT_SLOTS_MIN.min(all / 3);
                 all.saturating_sub(compaction_slots(all)).max(left)
             }
-            SegmentKind::Map | SegmentKind::Checkpoint => 0,
+            SegmentKind::Map | SegmentKind::Checkpoint => self.log_slots(),
         }
     }
 

@@ -9,7 +9,7 @@ use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
 use super::{Shard, Stripe, Stripes, TrackedStore, is_outage};
-use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, timeout_error};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Reserve, Seal, StoreError, timeout_error};
 use crate::format::chunk_list::ChunkList;
 use crate::format::stripe::StripeRecord;
 use crate::ids::{ChunkId, CreationNumber, Epoch, SegmentId, SegmentSecret};
@@ -42,7 +42,7 @@ impl<C: Chunks> Claim<'_, C> {
         let tracked @ TrackedStore { store, has_replica, .. } = &self.stripes.stores[self.store];
         tracked.assert_fenced(epoch);
         match is_urgent && *has_replica {
-            true => store.create_reserved(self.id, epoch, SegmentSecret::NONE).await,
+            true => store.create_reserved(self.id, epoch, SegmentSecret::NONE, Reserve::Gc).await,
             false => store.create(self.id, epoch, SegmentSecret::NONE).await,
         }
     }

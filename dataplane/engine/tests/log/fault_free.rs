@@ -13,7 +13,7 @@ use ashlar_engine::format::record::{Extent, control_checksum, decode_header, enc
 use ashlar_engine::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::log::{
     Applied, AppliedOp, BlockChecksum, Coordinator, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
-    RecoverError, RunEnd, Sink,
+    RecoverError, Root, RunEnd, Sink,
 };
 use ashlar_engine::segment::{SegmentWriter, Segments};
 use ashlar_engine::testing::Medium;
@@ -307,6 +307,78 @@ fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
         let found = recover(&env, &segments, &coordinator, start, &config, &Seen::default()).await;
         let corrupt = RecoverError::Corrupt { segment: SegmentId(1), at, length: at };
         assert_eq!(found.err(), Some(corrupt));
+    });
+}
+
+/// Damages a *next* record whose segment has lost its seal, after an acknowledgement in the next segment. Returns the
+/// operations that recovery finds.
+async fn damage_next_record(env: SimEnv, planted: Planted) -> Result<Vec<String>, RecoverError> {
+    let (media, coordinator) = (media(1, 8), LocalCoordinator::default());
+    let segments = segments(&env, &media, &coordinator, 1).await;
+    let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+    let start = log.position();
+    log.append(control("before")).await.unwrap();
+    let next_at = log.position().offset;
+    // The seal that follows the roll takes longer than the rest of the test.
+    delay(&media[0], 500_000..500_000);
+    drop(log.roll());
+    while log.position().segment == start.segment {
+        env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+    }
+    env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+    delay(&media[0], 10..100);
+    log.append(control("after")).await.unwrap();
+    log.stop();
+    let id = segments.chunk_id(start.segment, SegmentKind::Log, 0);
+    media[0].corrupt(id, next_at + 30, 1);
+    assert_eq!(media[0].chunk(id).unwrap().1, None);
+
+    let (segments, seen) = (self::segments(&env, &media, &coordinator, 2).await, Seen::default());
+    recover(&env, &segments, &coordinator, start, &LogConfig { planted, ..LogConfig::default() }, &seen)
+        .await?;
+    Ok(seen.0.take())
+}
+
+#[test]
+fn damaged_next_record_is_not_mistaken_for_the_log_end() {
+    run(|env| async move {
+        let found = damage_next_record(env.clone(), Planted::default()).await;
+        assert!(matches!(found, Err(RecoverError::Corrupt { .. })), "{found:?}");
+        let planted = Planted { ignore_next_segment: true, ..Planted::default() };
+        assert_eq!(damage_next_record(env, planted).await.unwrap(), ["before"]);
+    });
+}
+
+/// Lets a takeover move an acknowledged write to a new run, damages it there, and leaves only that replica. Returns the
+/// operations that recovery finds.
+async fn damage_moved_tail(env: SimEnv, planted: Planted) -> Result<Vec<String>, RecoverError> {
+    let (media, coordinator) = (media(2, 8), LocalCoordinator::default());
+    let config = LogConfig { planted, ..LogConfig::default() };
+    let log =
+        create(&env, &segments(&env, &media, &coordinator, 1).await, &coordinator, &Seen::default()).await;
+    let start = log.position();
+    log.append(control("acknowledged")).await.unwrap();
+    log.stop();
+    let segments = segments(&env, &media, &coordinator, 2).await;
+    let moved = recover(&env, &segments, &coordinator, start, &config, &Seen::default()).await.unwrap();
+    media[0].crash(|_| 0);
+    media[0].corrupt(segments.chunk_id(moved.position.segment, SegmentKind::Log, 0), 30, 1);
+    media[1].erase();
+
+    let (segments, seen) = (self::segments(&env, &media, &coordinator, 3).await, Seen::default());
+    recover(&env, &segments, &coordinator, start, &config, &seen).await?;
+    Ok(seen.0.take())
+}
+
+#[test]
+fn floor_of_a_new_run_includes_its_tail() {
+    run(|env| async move {
+        let found = damage_moved_tail(env.clone(), Planted::default()).await;
+        assert!(matches!(found, Err(RecoverError::Corrupt { .. })), "{found:?}");
+        assert_eq!(
+            damage_moved_tail(env, Planted { no_floor: true, ..Planted::default() }).await,
+            Ok(Vec::new())
+        );
     });
 }
 
@@ -612,6 +684,36 @@ fn takeover_of_full_stores_deletes_only_the_open_segment_that_nothing_names() {
                 let has = |segment| medium.list().iter().any(|stat| stat.id.segment == segment);
                 assert_eq!((has(live), has(unused)), (true, false));
             }
+        });
+    }
+}
+
+#[test]
+fn takeover_without_a_slot_sweeps_only_if_no_marker_can_have_another_root() {
+    // The replicas that get the marker of an uncommitted checkpoint, and whether the takeover reaches both.
+    for (marked, has_both) in [(0, true), (0, false), (1, true), (2, true)] {
+        run(|env| async move {
+            let (media, coordinator) = (media(2, 1), LocalCoordinator::default());
+            let segments = segments(&env, &media, &coordinator, 1).await;
+            let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+            let start = log.position();
+            log.commit_root(root_at(start)).await.unwrap();
+            coordinator.advance_epoch(LANE, Epoch(2));
+            media[marked..].iter().for_each(|medium| medium.set_faults(|faults| faults.hangs = true));
+            let uncommitted = log.commit_root(Root { sequence: 2, ..root_at(start) });
+            assert_ne!(within(&env, Duration::from_millis(1), uncommitted).await, Some(Ok(())));
+            log.stop();
+            for medium in &media {
+                // The draw 2 drops the append that is in flight.
+                medium.crash(|_| 2);
+                medium.set_faults(|faults| faults.hangs = false);
+            }
+            media[1].set_faults(|faults| faults.gone = !has_both);
+
+            let segments = self::segments(&env, &media, &coordinator, 2).await;
+            let found =
+                recover(&env, &segments, &coordinator, start, &LogConfig::default(), &Seen::default()).await;
+            assert_eq!(found.unwrap().may_sweep, marked == 0 && has_both, "{marked} markers");
         });
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! It forwards the methods that either store implements. Both use the defaults of the others.
 
-use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, StoreInfo};
+use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Reserve, Seal, StoreError, StoreInfo};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentSecret};
 use ashlar_engine::protocol::BoxedFuture;
 use ashlar_engine::store::{ChunkStore, LocalChunk};
@@ -77,10 +77,13 @@ impl Chunks for Store {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
+        reserve: Reserve,
     ) -> impl Future<Output = Result<StoreChunk, StoreError>> + 'static {
         match self {
-            Self::Memory(store) => wrap(store.create_reserved(id, epoch, secret), StoreChunk::Memory),
-            Self::Disk(store) => wrap(store.create_reserved(id, epoch, secret), StoreChunk::Disk),
+            Self::Memory(store) => {
+                wrap(store.create_reserved(id, epoch, secret, reserve), StoreChunk::Memory)
+            }
+            Self::Disk(store) => wrap(store.create_reserved(id, epoch, secret, reserve), StoreChunk::Disk),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
+use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Reserve, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind, SegmentSecret};
 use ashlar_engine::store::{ChunkStore, LocalChunk, OpenOptions};
 use ashlar_env::buf::Buf;
@@ -197,10 +197,10 @@ fn slots_are_exhausted_reserved_and_reused() {
         assert_eq!(store.create(id(1, 9), Epoch(1), SegmentSecret::NONE).await.err(), Some(StoreError::Full));
         assert_eq!(store.info().free, 0);
         for segment in 4..6 {
-            store.create_reserved(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
+            store.create_reserved(id(1, segment), Epoch(1), SegmentSecret::NONE, Reserve::Gc).await.unwrap();
         }
         assert_eq!(
-            store.create_reserved(id(1, 9), Epoch(1), SegmentSecret::NONE).await.err(),
+            store.create_reserved(id(1, 9), Epoch(1), SegmentSecret::NONE, Reserve::Gc).await.err(),
             Some(StoreError::Full)
         );
         store.set_reserve(0);
@@ -226,8 +226,14 @@ fn a_lane_is_opened_and_compacted_on_a_store_with_less_than_its_reserve() {
             store.create(of(SegmentKind::Log, 9), Epoch(2), SegmentSecret::NONE).await.err(),
             Some(StoreError::Full)
         );
-        store.create_reserved(of(SegmentKind::Log, 9), Epoch(2), SegmentSecret::NONE).await.unwrap();
-        store.create_reserved(of(SegmentKind::Relocated, 10), Epoch(2), SegmentSecret::NONE).await.unwrap();
+        store
+            .create_reserved(of(SegmentKind::Log, 9), Epoch(2), SegmentSecret::NONE, Reserve::Log)
+            .await
+            .unwrap();
+        store
+            .create_reserved(of(SegmentKind::Relocated, 10), Epoch(2), SegmentSecret::NONE, Reserve::Gc)
+            .await
+            .unwrap();
         for segment in 0..3 {
             assert_eq!(store.info().free, 0, "the reserve comes first");
             store.delete(id(1, segment), Epoch(2)).await.unwrap();
@@ -246,14 +252,14 @@ fn a_failed_recovery_does_not_keep_other_lanes_from_the_last_slots() {
             store.create(id(1, segment), Epoch(1), SegmentSecret::NONE).await.unwrap();
         }
         store.set_reserve(9);
-        store.create_reserved(id(2, 0), Epoch(1), SegmentSecret::NONE).await.unwrap();
+        store.create_reserved(id(2, 0), Epoch(1), SegmentSecret::NONE, Reserve::Log).await.unwrap();
         assert_eq!(
-            store.create_reserved(id(3, 0), Epoch(1), SegmentSecret::NONE).await.err(),
+            store.create_reserved(id(3, 0), Epoch(1), SegmentSecret::NONE, Reserve::Log).await.err(),
             Some(StoreError::Full)
         );
         // The store of another replica was full.
         store.delete(id(2, 0), Epoch(1)).await.unwrap();
-        store.create_reserved(id(3, 0), Epoch(1), SegmentSecret::NONE).await.unwrap();
+        store.create_reserved(id(3, 0), Epoch(1), SegmentSecret::NONE, Reserve::Log).await.unwrap();
     });
 }
 
@@ -265,10 +271,10 @@ fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
         assert_eq!(store.info().slots, RESERVE);
         store.set_reserve(RESERVE);
         let mut created = Vec::new();
-        let mut create = async |kind, most: u32| {
+        let mut create = async |kind, reserve, most: u32| {
             for nth in 0..most {
                 let id = ChunkId { kind, ..id(1, created.len() as u64) };
-                match store.create_reserved(id, Epoch(1), SegmentSecret::NONE).await {
+                match store.create_reserved(id, Epoch(1), SegmentSecret::NONE, reserve).await {
                     Ok(_) => created.push(id),
                     Err(StoreError::Full) => return nth,
                     Err(error) => panic!("{error}"),
@@ -276,9 +282,19 @@ fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
             }
             most
         };
-        assert_eq!(create(SegmentKind::Map, 18).await, 18);
-        assert_eq!(create(SegmentKind::Relocated, RESERVE).await, 9, "enough for one compaction round");
-        assert_eq!(create(SegmentKind::Checkpoint, RESERVE).await, 3, "enough for the final checkpoint");
+        assert_eq!(create(SegmentKind::Map, Reserve::Gc, 17).await, 17);
+        assert_eq!(
+            create(SegmentKind::Relocated, Reserve::Gc, RESERVE).await,
+            8,
+            "enough for one compaction round"
+        );
+        assert_eq!(
+            create(SegmentKind::Checkpoint, Reserve::Gc, RESERVE).await,
+            3,
+            "enough for the final checkpoint"
+        );
+        assert_eq!(create(SegmentKind::Log, Reserve::Gc, RESERVE).await, 0);
+        assert_eq!(create(SegmentKind::Log, Reserve::Log, RESERVE).await, 2, "for its marker and a takeover");
         for id in created {
             store.delete(id, Epoch(1)).await.unwrap();
             assert_eq!(store.info().free, 0, "the reserve comes first");

@@ -74,7 +74,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     /// Spawns a task like [`Self::spawn`] that needs to know all segments.
-    pub(super) fn spawn_once_loaded(&self, task: impl AsyncFnOnce(&Components<E, C>) + 'static) {
+    pub(crate) fn spawn_once_loaded(&self, task: impl AsyncFnOnce(&Components<E, C>) + 'static) {
         self.spawn(async |lane| {
             if lane.base.loaded().await.is_ok() {
                 task(lane).await;

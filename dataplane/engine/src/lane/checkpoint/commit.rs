@@ -133,7 +133,6 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
         self.base.segments.delete_all(unneeded, self.base.epoch).await?;
         self.free_unlisted().await?;
-        self.base.log().catch_up_marker().await;
         // The marker has taken log space, with its share of a segment's unused end. Freeing that later is no progress.
         self.space.add_reclaimed(reclaimed_bytes - 2 * self.base.align_bytes as i64);
         if frees_log {

@@ -61,8 +61,11 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             if stripes.has_invisible_store() {
                 self.refresh_stores(false).await;
             }
-            let _ =
-                self.base.check_fence(stripes.sweep(self.base.epoch, || self.base.segments.timer()).await);
+            if self.base.may_sweep() {
+                let _ = self
+                    .base
+                    .check_fence(stripes.sweep(self.base.epoch, || self.base.segments.timer()).await);
+            }
             if let Some(stripe) = stripes.next_suspect() {
                 self.verify_and_repair_stripe(&stripe, async |_, _| {}).await;
             }

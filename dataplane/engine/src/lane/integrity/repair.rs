@@ -117,8 +117,11 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     /// chunk too. That chunk stays a fallback until the rebuild has replaced it.
     pub(crate) async fn seal_fallback(&self, segment: SegmentId, replica_index: u8) -> bool {
         let segments = &self.base.segments;
-        let is_unsealed =
-            || self.base.check().is_ok() && segments.unsealed_replicas(segment).contains(replica_index);
+        let is_unsealed = || {
+            self.base.check().is_ok()
+                && self.base.may_sweep()
+                && segments.unsealed_replicas(segment).contains(replica_index)
+        };
         let Some((kind, length)) = self.base.sealed_at(segment).filter(|_| is_unsealed()) else {
             return false;
         };

@@ -164,7 +164,7 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     }
 
     /// Locates the listed chunks on `stores`, seals those that have missed their seal, and deletes the garbage.
-    pub(super) async fn reconcile_chunks(&self, stores: ReplicaSet) {
+    pub(crate) async fn reconcile_chunks(&self, stores: ReplicaSet) {
         self.base.segments.locate_all(stores).await;
         self.sweep(stores).await;
         self.repair.seal_fallbacks(stores, |_| true).await;
@@ -173,6 +173,9 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     /// Deletes the garbage on `stores`, one chunk at a time.
     pub(super) async fn sweep(&self, stores: ReplicaSet) {
         assert!(self.base.is_loaded(), "the chunks of a segment that is not loaded pass for garbage");
+        if !self.base.may_sweep() {
+            return;
+        }
         let segments = &self.base.segments;
         let chunks = segments.list_on(stores, &mut |at, stat| segments.is_garbage(at, stat)).await;
         for (replica_index, stat) in chunks {

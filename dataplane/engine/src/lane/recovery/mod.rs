@@ -17,6 +17,7 @@ mod deferred;
 mod from_disks;
 mod leftovers;
 mod opening;
+
 mod recoverer;
 mod replay;
 mod stored;

@@ -198,6 +198,7 @@ impl<E: Env, C: Chunks> Replayed<E, C> {
         if doubt.is_some() {
             end_doubt(segments, &**coordinator).await?;
         }
+        lane.components.base.set_may_sweep(log.may_sweep);
         let replay_start = lane.replay_start;
         lane.components.committer.note_committed(replay_start);
         recoverer.replay_all(&events).await?;
@@ -232,8 +233,29 @@ impl<E: Env, C: Chunks> Settled<E, C> {
             components.requests.submit(Request::Checkpoint);
         }
         let deferred = (!base.is_loaded()).then(|| Box::new(Deferred { new_segment: first_new_segment }));
-        Ok((Lane::start(components, deferred), recovery))
+        let is_sweep_postponed = !base.may_sweep();
+        let lane = Lane::start(components, deferred);
+        if is_sweep_postponed {
+            lane.spawn_once_loaded(async |lane| Box::pin(clean_up_after_switch(lane)).await);
+        }
+        Ok((lane, recovery))
     }
+}
+
+/// Waits for a postponed switch. Then seals what earlier owners have left open, and deletes what they have left unlisted.
+///
+/// The last owner may have marked a checkpoint without committing it. A recovery from the disks chooses that checkpoint
+/// until a switch has written a newer marker. It needs chunks that the committed table does not list, and the ends of the
+/// segments that were open.
+async fn clean_up_after_switch<E: Env, C: Chunks>(lane: &Components<E, C>) {
+    let base = &lane.base;
+    let clean_up = async {
+        base.segments.wait_until(|| !base.log().is_switch_postponed()).await;
+        base.set_may_sweep(true);
+        base.segments.stripes().request_sweep();
+        lane.stores.reconcile_chunks(base.segments.all()).await;
+    };
+    base.unless_stopped(clean_up).await;
 }
 
 /// Open and seal events are reported even for empty segments, so they do not count as operations.

@@ -74,15 +74,13 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         }
     }
 
-    /// Loads the rest of the segment table, and registers all checkpoint segments. Writes nothing.
+    /// Loads the rest of the segment table, which registers the last checkpoint segments that the root needs. Writes nothing.
     pub(super) async fn load_segment_table(&self) -> Result<(), LaneError> {
         self.loader.load_all().await?;
         let segments = &self.base.segments;
-        let chunks = segments.list(|_, stat| stat.id.kind == SegmentKind::Checkpoint).await;
+        let chunks =
+            segments.list(|_, stat| segments.kind(stat.id.segment) == Some(SegmentKind::Checkpoint)).await;
         let ids: BTreeSet<_> = chunks.iter().map(|(_, stat)| stat.id.segment).collect();
-        for id in ids.iter().filter(|id| !segments.contains(**id)) {
-            segments.open(*id, SegmentKind::Checkpoint, segments.all());
-        }
         self.checkpointer.adopt_record_segments(ids.into_iter().collect());
         Ok(())
     }
@@ -135,9 +133,13 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         Ok(())
     }
 
-    /// Returns true if the segment table needs no chunk `id`. An interrupted compaction or checkpoint leaves such chunks.
+    /// Returns true if neither the root nor its segment table needs chunk `id`. An interrupted compaction or checkpoint leaves such chunks.
     pub(super) fn is_unlisted(&self, id: ChunkId) -> bool {
-        id.kind != SegmentKind::Checkpoint && !self.base.state().table().has_chunks(id.segment)
+        match id.kind {
+            // Otherwise each crash during a checkpoint would cost a slot.
+            SegmentKind::Checkpoint => self.base.is_loaded() && !self.base.segments.contains(id.segment),
+            _ => !self.base.state().table().has_chunks(id.segment),
+        }
     }
 
     /// Seals the entries of the log segments after `replay_start` that a switch has dropped, so that a checkpoint frees
@@ -159,6 +161,9 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     /// Seals the segments that earlier owners have left open, and deletes the chunks that they have left unlisted. Returns
     /// the number of chunks deleted.
     pub(super) async fn clean_up(&self) -> Result<u64, LaneError> {
+        if !self.base.may_sweep() {
+            return Ok(0);
+        }
         let segments = &self.base.segments;
         // A segment that has a replica can leave its other chunks to the rebuild.
         self.repair.seal_fallbacks(segments.all(), |segment| segments.replica_set(segment).is_empty()).await;

@@ -45,7 +45,10 @@ pub(super) async fn check_end<C: Chunks>(
     }
     // If the missing record is a *next* record, the proof is in a segment that nothing else names.
     let may_continue = |_, stat: &ChunkStat| {
-        stat.id.kind == SegmentKind::Log && stat.id.segment >= segment && stat.epoch >= run.epoch
+        let is_later = stat.id.segment > segment && !end.planted.ignore_next_segment();
+        stat.id.kind == SegmentKind::Log
+            && (stat.id.segment == segment || is_later)
+            && stat.epoch >= run.epoch
     };
     for chunks in segments.list(may_continue).await.chunks(CONCURRENT_SEARCHES) {
         if join(chunks.iter().map(|chunk| proves_loss(segments, chunk, end))).await.contains(&true) {

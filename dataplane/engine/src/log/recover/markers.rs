@@ -89,7 +89,8 @@ impl<C: Chunks> MarkerSearch<C> {
     /// from nodes A and B to A and C, A is absent, and the marker on C is damaged. The older marker on B must not win.
     pub fn check_reaches(&self, log: &ReadLog<C>) -> Result<(), RecoverError> {
         let segment = log.end.segment;
-        if self.last_acknowledged > Some(segment) { Err(RecoverError::Unlisted { segment }) } else { Ok(()) }
+        let is_outdated = self.last_acknowledged > Some(segment) && !log.planted.ignore_newer_run();
+        if is_outdated { Err(RecoverError::Unlisted { segment }) } else { Ok(()) }
     }
 }
 
@@ -98,5 +99,37 @@ impl<C: Chunks> ReadLog<C> {
     /// no limit seals or deletes its last segment, so that the log could not have been read.
     pub fn may_have_newer_marker(&self) -> bool {
         self.has_newer_marker || !matches!(self.record.last_run().end, RunEnd::Open { limit: None, .. })
+    }
+
+    /// Returns true if every recovery from the disks would choose the root of this log, whichever stores it reads.
+    ///
+    /// Suppose that the last owner has marked a checkpoint on node B, and has not committed it. If the new owner deletes the
+    /// unlisted map segments on node A, that marker names a checkpoint that is damaged. Only a switch supersedes it.
+    pub(super) async fn is_root_undisputed(&self) -> bool {
+        let (segments, run) = (&self.segments, self.record.last_run());
+        let Some(root) = self.record.root else { return false };
+        // The first marker of the last run, and the marker of the root, each supersede all earlier ones.
+        let first = run.first.max(root.replay_start);
+        let chunks =
+            segments.list(|_, stat| stat.id.kind == SegmentKind::Log && stat.id.segment >= first).await;
+        let is_listed =
+            |at| segments.with_all_devices().contains(at) && !segments.store(at).has_unlisted_holders();
+        if !segments.all().iter().all(is_listed) {
+            return false;
+        }
+        let mut newest_roots = BTreeMap::new();
+        for chunk @ (replica_index, _) in &chunks {
+            let newest = newest_roots.entry(*replica_index).or_insert(None);
+            let mut each = |_, record: &Record<'_>| {
+                *newest = record.marker().and_then(|it| Some(it.root?.sequence)).max(*newest);
+            };
+            if search_headers(segments, chunk, 0..u32::MAX, &mut each).await.is_err() {
+                return false;
+            }
+        }
+        // A root that was taken from a marker is disputed by a replica that lacks this marker.
+        newest_roots
+            .iter()
+            .all(|(at, newest)| newest.map_or(!run.replicas.contains(*at), |it| it == root.sequence))
     }
 }

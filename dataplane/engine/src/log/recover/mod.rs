@@ -40,6 +40,8 @@ pub struct Recovered {
     pub(super) abandoned: Vec<SegmentId>,
     /// True if the last records have operations, and nothing in the log shows yet that they are acknowledged.
     pub(super) has_tail: bool,
+    /// False until the postponed switch, if a recovery from the disks could choose another checkpoint than the root.
+    pub may_sweep: bool,
 }
 
 /// The reason recovery of a log failed.

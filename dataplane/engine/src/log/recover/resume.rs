@@ -26,7 +26,8 @@ impl<C: Chunks> ReadLog<C> {
     }
 
     /// Makes the log that was read the only one that any later takeover can find. Calls `each` with the events of the
-    /// tail, and then with the seals. If no slot is free, deletes the chunks for which `is_unlisted` is true.
+    /// tail, and then with the seals. If no slot is free, deletes the chunks for which `is_unlisted` is true,
+    /// as far as no marker can need them.
     ///
     /// # Errors
     /// [`RecoverError`]. The takeover may be repeated with a higher epoch.
@@ -39,7 +40,11 @@ impl<C: Chunks> ReadLog<C> {
     ) -> Result<Recovered, RecoverError> {
         self.commit_cut(coordinator).await?;
         let run = self.switch(env, coordinator, is_unlisted).await?;
-        if run.is_none() {
+        let may_sweep = run.is_some() || self.may_sweep || self.planted.sweep_before_switch();
+        if run.is_none() && self.planted.end_by_successor() {
+            self.commit(coordinator, self.record.ending_at(self.segments.next_version(), self.tail_start))
+                .await?;
+        } else if run.is_none() {
             // Hosts will read the tail, so a replica that lacks it must no longer open the lane. One that has it still can.
             self = self.accept_tail(each);
             self.commit_limit(coordinator).await?;
@@ -61,7 +66,7 @@ impl<C: Chunks> ReadLog<C> {
                 each(Event::Sealed(walked.segment, walked.length));
             }
         }
-        Ok(Recovered { position, record: self.record, abandoned, has_tail: !self.tail.is_empty() })
+        Ok(Recovered { position, record: self.record, abandoned, has_tail: !self.tail.is_empty(), may_sweep })
     }
 
     /// Starts a run with the tail. Returns `None` if stores or space are lacking: the lane then serves reads, and
@@ -80,12 +85,14 @@ impl<C: Chunks> ReadLog<C> {
             return Ok(None);
         }
         match self.start_run(env).await {
+            Err(RecoverError::Full) if self.planted.no_sweep_before_switch() => return Ok(None),
             Err(RecoverError::Full) => {}
             outcome => return outcome.map(Some),
         }
         if may_commit_limit {
             // A later takeover could otherwise follow a *next* record on an absent replica to a deleted segment.
             self.commit_limit(coordinator).await?;
+            self.may_sweep = self.is_root_undisputed().await;
         }
         let is_walked = |segment| self.walked.iter().any(|walked| walked.segment == segment);
         let is_garbage = |_, &ChunkStat { id, .. }: &ChunkStat| match id.kind {
@@ -93,7 +100,8 @@ impl<C: Chunks> ReadLog<C> {
             SegmentKind::Log if id.segment > self.end.segment => {
                 may_commit_limit || self.seen == self.segments.all()
             }
-            _ => may_commit_limit && is_unlisted(id),
+            SegmentKind::Log => may_commit_limit && is_unlisted(id),
+            _ => self.may_sweep && is_unlisted(id),
         };
         let garbage = self.segments.list(is_garbage).await;
         let deleted = self.segments.delete_chunks(&garbage, self.segments.epoch()).await;
@@ -126,7 +134,7 @@ impl<C: Chunks> ReadLog<C> {
         let mut record = LaneRecord { version: self.segments.next_version(), ..self.record.clone() };
         if let Some(RunEnd::Open { floor, limit }) = record.runs.last_mut().map(|run| &mut run.end) {
             *floor = self.acknowledged.sequence.max(*floor);
-            *limit = Some(self.end.sequence);
+            *limit = (!self.planted.no_limit()).then_some(self.end.sequence);
         }
         self.commit(coordinator, record).await
     }

@@ -33,6 +33,8 @@ pub(crate) struct ReadLog<C: Chunks> {
     pub(super) seen: ReplicaSet,
     /// True if the log has a marker that is newer than `record`.
     pub(super) has_newer_marker: bool,
+    /// True if the takeover has found [`Self::is_root_undisputed`].
+    pub(super) may_sweep: bool,
     /// The records after `acknowledged`.
     tail_records: VecDeque<TailRecord>,
     /// The number of walked segments that have been reported.
@@ -157,6 +159,7 @@ impl<'a, C: Chunks> Walk<'a, C> {
             end: from,
             seen: ReplicaSet::EMPTY,
             has_newer_marker: false,
+            may_sweep: false,
             tail_records: VecDeque::new(),
             reported: 0,
         };
@@ -174,7 +177,7 @@ impl<'a, C: Chunks> Walk<'a, C> {
             let reported = self.log.reported;
             while self.read_segment(run).await? {}
             // The switch drops the last runs if they have no acknowledged operation. Each crash would otherwise cost a slot.
-            if nth == 0 || self.log.reported > reported {
+            if nth == 0 || self.log.reported > reported || self.log.planted.keep_empty_runs() {
                 self.log.tail_start = self.log.acknowledged;
             }
         }
@@ -246,7 +249,8 @@ impl<'a, C: Chunks> Walk<'a, C> {
             RunEnd::Ended { segment: last, length } if last == segment => length,
             _ => sealed.unwrap_or(chain.offset),
         };
-        let may_end = matches!(run.end, RunEnd::Open { floor, .. } if chain.sequence >= floor);
+        let may_end =
+            matches!(run.end, RunEnd::Open { floor, .. } if chain.sequence >= floor || planted.no_floor());
         let must_continue = !may_end || length > chain.offset || self.is_salvage;
         if scan.is_interrupted() || (must_continue && scan.has_failed_replica()) {
             Err(RecoverError::Interrupted { segment })

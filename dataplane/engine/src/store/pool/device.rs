@@ -17,7 +17,7 @@ use ashlar_env::{Disk, Env, Instant};
 use uuid::Uuid;
 
 use super::shadowed::Shadowed;
-use crate::chunks::{ChunkStat, Chunks, Seal, StoreError, StoreInfo};
+use crate::chunks::{ChunkStat, Chunks, Reserve, Seal, StoreError, StoreInfo};
 use crate::format::store::FenceEntry;
 use crate::ids::{ChunkId, Epoch, LaneKey, SegmentSecret};
 use crate::protocol::{BoxedFuture, GONE, Place, one_shot};
@@ -76,7 +76,7 @@ pub(super) enum Creation {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
-        from_reserve: bool,
+        reserve: Reserve,
     },
     /// The target for copying a sealed chunk.
     Copy(ChunkStat),
@@ -279,8 +279,8 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
         let change = Change { key: id.lane.key, epoch, creating_since: Some(env.now()) };
         let mut created = pin!(self.change(change, move |it| {
             let started = match creation {
-                Creation::Chunk { id, epoch, secret, from_reserve } => {
-                    it.store.begin_create(id, epoch, secret, from_reserve)
+                Creation::Chunk { id, epoch, secret, reserve } => {
+                    it.store.begin_create(id, epoch, secret, reserve)
                 }
                 Creation::Copy(stat) => it.store.begin_copy(stat),
             };

@@ -43,7 +43,8 @@ use super::status::ChunkRecord;
 use super::table::first_of;
 use super::{Attachment, ChunkStore, Driver};
 use crate::chunks::{
-    ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, StoreError, StoreInfo, revision_of,
+    ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Reserve, StoreError, StoreInfo,
+    revision_of,
 };
 use crate::ids::{ChunkId, CreationNumber, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentSecret};
 use crate::protocol::PAGE_CHUNKS_MAX;
@@ -305,16 +306,17 @@ impl<E: Env, D: Disk> Pool<E, D> {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
-        from_reserve: bool,
+        reserve: Reserve,
         hint: PlacementHint,
     ) -> DetachOnDrop<Result<PoolChunk<E, D>, StoreError>> {
         let location = self.inner.claim(id);
         let inner = Rc::clone(&self.inner);
         self.inner.detacher.run(async move {
             let location = location?;
-            let from_reserve = from_reserve || inner.is_reserved(id);
+            let reserve =
+                if reserve == Reserve::None && inner.is_reserved(id) { Reserve::Gc } else { reserve };
             let created =
-                inner.try_stores(&location, Creation::Chunk { id, epoch, secret, from_reserve }, &hint).await;
+                inner.try_stores(&location, Creation::Chunk { id, epoch, secret, reserve }, &hint).await;
             let mut locations = inner.locations.borrow_mut();
             locations.set_pending(&location, None);
             match created {
@@ -515,7 +517,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let is_copy =
             matches!(creation, Creation::Copy(_)) || location.id.creation != CreationNumber::ORIGINAL;
         let (mut tried, from_reserve) = match creation {
-            Creation::Chunk { from_reserve, .. } => (Vec::new(), from_reserve),
+            Creation::Chunk { reserve, .. } => (Vec::new(), reserve != Reserve::None),
             Creation::Copy(_) => (vec![location.device()], false),
         };
         let mut last = if self.has_no_eligible_device(location.id, &tried, hint) {
@@ -690,7 +692,7 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         epoch: Epoch,
         secret: SegmentSecret,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, secret, false, PlacementHint::default())
+        self.begin_create(id, epoch, secret, Reserve::None, PlacementHint::default())
     }
 
     fn create_reserved(
@@ -698,8 +700,9 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
+        reserve: Reserve,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, secret, true, PlacementHint::default())
+        self.begin_create(id, epoch, secret, reserve, PlacementHint::default())
     }
 
     fn open(&self, id: ChunkId) -> Option<PoolChunk<E, D>> {

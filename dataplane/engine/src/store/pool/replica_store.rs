@@ -15,7 +15,7 @@ use super::placement::Pin;
 use super::reservation::max_segments;
 use super::{PlacementHint, Pool, PoolChunk, PoolInner};
 use crate::chunks::{
-    ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, StoreError, StoreInfo,
+    ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Reserve, StoreError, StoreInfo,
 };
 use crate::ids::{
     ChunkId, CreationNumber, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind, SegmentSecret,
@@ -106,9 +106,9 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
-        from_reserve: bool,
+        reserve: Reserve,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        let mut hint = PlacementHint { is_urgent: from_reserve, ..PlacementHint::default() };
+        let mut hint = PlacementHint { is_urgent: reserve != Reserve::None, ..PlacementHint::default() };
         if epoch >= self.pool.fence_of(id.lane.key) {
             self.pool.inner.indexes.borrow_mut().insert(id.lane, self.indexes);
         }
@@ -118,7 +118,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
             let is_new_log = id.kind == SegmentKind::Log && id.creation == CreationNumber::ORIGINAL;
             hint.log = is_new_log.then_some((epoch, ReplicaSet(self.indexes.active as u8)));
         }
-        self.pool.begin_create(id, epoch, secret, from_reserve, hint)
+        self.pool.begin_create(id, epoch, secret, reserve, hint)
     }
 
     /// Returns how complete a listing of lane `key` is.
@@ -186,7 +186,7 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         epoch: Epoch,
         secret: SegmentSecret,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        self.begin(id, epoch, secret, false)
+        self.begin(id, epoch, secret, Reserve::None)
     }
 
     fn create_reserved(
@@ -194,8 +194,9 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
+        reserve: Reserve,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        self.begin(id, epoch, secret, true)
+        self.begin(id, epoch, secret, reserve)
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunks, Indexes, StoreError};
+use ashlar_engine::chunks::{Chunks, Indexes, Reserve, StoreError};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::lane::{DefragmentationConfig, Lane, LaneConfig, LaneError, Recovery, Stores};
@@ -49,13 +49,17 @@ fn device_of(disk: u16) -> Uuid {
 
 pub const LANE: LaneId = LaneId { key: LaneKey(0x11), index: 0 };
 
-/// Allocates all slots, including the reserve, to another lane.
+/// Allocates all slots that a checkpoint may take to another lane.
 pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
-    let other = LaneId { key: LaneKey(0x99), index: 0 };
+    take_slots(chunks, LaneId { key: LaneKey(0x99), index: 0 }, SegmentKind::Map).await
+}
+
+/// Allocates all slots that chunks of `kind` may take to `lane`, which must be in its first epoch, and does not list them.
+pub async fn take_slots(chunks: &impl Chunks, lane: LaneId, kind: SegmentKind) -> Vec<ChunkId> {
     let mut taken = Vec::new();
-    for segment in (1..).map(SegmentId) {
-        let id = ChunkId::original(other, segment, SegmentKind::Map, 0);
-        let created = chunks.create_reserved(id, Epoch(1), SegmentSecret::NONE).await.map(drop);
+    for segment in (100_000 + chunks.list(Some(lane.key)).len() as u64..).map(SegmentId) {
+        let id = ChunkId::original(lane, segment, kind, 0);
+        let created = chunks.create_reserved(id, Epoch(1), SegmentSecret::NONE, Reserve::Gc).await.map(drop);
         if created == Err(StoreError::Full) {
             break;
         }

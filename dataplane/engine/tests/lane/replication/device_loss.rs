@@ -237,7 +237,7 @@ fn a_write_that_reached_one_device_needs_no_slot_for_a_rebuild() {
         let pool = world.format_pool().await;
         let lane = world.create(&world.lane_stores(pool.clone()).await).await;
         let volume = fill(&lane).await;
-        let mut taken = take_all_slots(&pool).await;
+        let taken = take_all_slots(&pool).await;
         // This write reaches only the first device before the power fails.
         world.disk_states[1].slow.set(Duration::from_secs(1));
         world.control.spawn_on(world.node, world.reactor, move |_| async move {
@@ -247,10 +247,6 @@ fn a_write_that_reached_one_device_needs_no_slot_for_a_rebuild() {
         world.disk_states[1].slow.set(Duration::ZERO);
         world.restart(Crash::Power);
         let pool = world.open_pool().await;
-        // Free one slot on each device, so that the log can continue.
-        for id in taken.split_off(taken.len() - 2) {
-            pool.delete(id, Epoch(1)).await.unwrap();
-        }
         let lane = world.open_on(&pool).await.unwrap().0;
         check(&lane, volume).await;
         assert_eq!(lane.replication_status().degraded_segments, 0);

@@ -6,4 +6,5 @@ mod cross_lane_gc;
 mod full_file_system;
 mod full_lane;
 mod headroom;
+mod log_reserve;
 pub mod thick;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
-use ashlar_engine::log::{Commit, CommitError, Coordinator, LaneRecord, LocalCoordinator, Remedy};
+use ashlar_engine::log::{Commit, CommitError, Coordinator, Doubt, LaneRecord, LocalCoordinator, Remedy};
 use ashlar_engine::protocol::BoxedFuture;
 use ashlar_engine::segment::Sites;
 use ashlar_env::{Clock, Rng};
@@ -33,8 +33,12 @@ pub struct ControlState {
     pub is_faulty: Cell<bool>,
     /// While true, commits of a new root fail.
     pub refuses_checkpoints: Cell<bool>,
+    /// While true, commits of lane records take effect, but report a failure.
+    pub loses_responses: Cell<bool>,
     /// While true, a lane that lacks stores may continue on one replica.
     pub permits_one_replica: Cell<bool>,
+    /// After a recovery of the control state, the outdated record that it has. A takeover ends that doubt.
+    pub outdated: RefCell<Option<LaneRecord>>,
     /// The segment numbers reserved for each epoch.
     pub reserved: RefCell<Vec<(Epoch, Range<u64>)>>,
     pub sites: Cell<Option<Sites>>,
@@ -51,7 +55,9 @@ impl ControlState {
             cut_off: RefCell::default(),
             is_faulty: Cell::new(false),
             refuses_checkpoints: Cell::new(false),
+            loses_responses: Cell::new(false),
             permits_one_replica: Cell::new(false),
+            outdated: RefCell::default(),
             reserved: RefCell::default(),
             sites: Cell::new(None),
             duplicates: RefCell::default(),
@@ -64,10 +70,11 @@ impl ControlState {
             return refuse("the control state is full");
         }
         let (commits, auditor) = (self.commits.clone(), Rc::clone(&self.auditor));
+        let loses_response = self.loses_responses.get();
         Box::pin(async move {
             commits.commit(lane, record).await?;
             auditor.check_commit(commits.record(lane).and_then(|known| known.root));
-            Ok(())
+            if loses_response { refuse("the response was lost").await } else { Ok(()) }
         })
     }
 }
@@ -151,7 +158,22 @@ impl Coordinator for Client {
     }
 
     fn record(&self, lane: LaneId) -> Option<LaneRecord> {
-        self.state.commits.record(lane)
+        self.state.outdated.borrow().clone().or_else(|| self.state.commits.record(lane))
+    }
+
+    fn doubt(&self, _: LaneId) -> Option<Doubt> {
+        self.state
+            .outdated
+            .borrow()
+            .as_ref()
+            .map(|_| Doubt::Outdated { min_replicas: 2, lost: ReplicaSet::EMPTY })
+    }
+
+    fn end_doubt(&self, lane: LaneId, epoch: Epoch) -> Commit<()> {
+        self.request(move |state| {
+            state.outdated.take();
+            state.commits.end_doubt(lane, epoch)
+        })
     }
 
     fn sites(&self, _: LaneId) -> Option<Sites> {

@@ -9,6 +9,7 @@ mod auditor;
 mod coordinator;
 mod deposed_owner;
 mod faults;
+mod from_disks;
 mod holders;
 mod latency;
 mod lists;

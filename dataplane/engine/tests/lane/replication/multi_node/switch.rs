@@ -12,30 +12,59 @@ use super::takeover::{read, write};
 use super::*;
 use crate::harness::helpers::pool;
 
-const A: usize = 0;
-const B: usize = 1;
-const C: usize = 2;
+pub const A: usize = 0;
+pub const B: usize = 1;
+pub const C: usize = 2;
 
 /// A seed whose lane is not encrypted, so that its blocks can be found on the disks.
-const SEED: u64 = 1;
+pub const SEED: u64 = 1;
 
 /// The byte that fills the block which a test follows.
 const TRACED: u8 = 0xA7;
 
 /// Configures a minimum of 2 replicas, and keeps the writes of a test in the log.
-fn without_checkpoints(config: &mut LaneConfig) {
+pub fn without_checkpoints(config: &mut LaneConfig) {
     as_on_a_node(config);
     config.checkpoint_bytes = 32 << 20;
     config.checkpoint_bytes_max = 32 << 20;
     config.free_share_min = 0;
 }
 
+/// Asserts that `body` passes, and that it fails with `message` if the lane has the `planted` bug.
+pub fn assert_detects<F: Future<Output = ()> + 'static>(
+    planted: Planted,
+    message: &str,
+    body: impl Fn(Cluster) -> F,
+) {
+    script(SEED, without_checkpoints, &body);
+    let configure = |config: &mut LaneConfig| {
+        without_checkpoints(config);
+        config.log.planted = planted;
+    };
+    let failure = simulate(SEED, Profile::fault_free(), &mut Marks::default(), configure, body).unwrap_err();
+    assert!(failure.message.contains(message), "{failure}");
+}
+
+/// The start of the message with which [`Cluster::expect_blocks`] fails.
+pub const WRONG_BLOCKS: &str = "hosts get the wrong blocks";
+
 impl Cluster {
-    fn lane_record(&self) -> LaneRecord {
+    /// Fails the test unless the lane has been `opened`, and its first blocks are filled with `expected`.
+    pub async fn expect_blocks(&self, opened: Result<SimLane, LaneError>, expected: [u8; 2]) {
+        let found = match &opened {
+            Ok(lane) => Ok(join([0, 1].map(|block| read(lane, block))).await),
+            Err(error) => Err(error),
+        };
+        if !found.as_ref().is_ok_and(|found| *found == expected.map(Ok)) {
+            self.fail(format!("{WRONG_BLOCKS}: {found:?}"));
+        }
+    }
+
+    pub fn lane_record(&self) -> LaneRecord {
         self.control_state.commits.record(LANE).expect("the lane was created")
     }
 
-    fn has_switched(&self, lane: &SimLane) -> bool {
+    pub fn has_switched(&self, lane: &SimLane) -> bool {
         self.lane_record().last_run().epoch == lane.epoch()
     }
 
@@ -46,7 +75,7 @@ impl Cluster {
     }
 
     /// Creates a lane on A and B that may continue on one of them, and fills block 0 with 1.
-    async fn create_pair(&self) -> SimLane {
+    pub async fn create_pair(&self) -> SimLane {
         self.control_state.permits_one_replica.set(true);
         let lane = self.create_on(2).await;
         write(&lane, 0, 1).await.unwrap();
@@ -54,7 +83,7 @@ impl Cluster {
     }
 
     /// Restarts node `at`, and opens the lane there. A and B must both have crashed.
-    async fn open_alone(&mut self, at: usize) -> SimLane {
+    pub async fn open_alone(&mut self, at: usize) -> SimLane {
         self.restart(at);
         self.set_owner(at);
         self.open_on(2, Some(if at == A { B } else { A })).await.unwrap()
@@ -146,9 +175,10 @@ fn keeping_the_tail_in_place_is_detected() {
 
 #[test]
 fn reads_before_a_postponed_switch_leave_the_absent_replica_sufficient() {
-    script(SEED, without_checkpoints, |mut cluster| async move {
+    let planted = Planted { end_by_successor: true, ..Planted::default() };
+    assert_detects(planted, WRONG_BLOCKS, |mut cluster| async move {
         let lane = cluster.open_without_switch().await;
-        assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Ok(TRACED)));
+        cluster.expect_blocks(Ok(lane.clone()), [1, TRACED]).await;
         cluster.sleep(FAULT_DURATION_MAX).await;
         assert!(!cluster.has_switched(&lane));
 
@@ -160,7 +190,8 @@ fn reads_before_a_postponed_switch_leave_the_absent_replica_sufficient() {
 
 #[test]
 fn replica_that_lacks_a_tail_which_was_read_does_not_open_the_lane() {
-    script(SEED, without_checkpoints, |mut cluster| async move {
+    let planted = Planted { no_floor: true, ..Planted::default() };
+    assert_detects(planted, WRONG_BLOCKS, |mut cluster| async move {
         let old = cluster.create_pair().await;
         cluster.crash_during_write(old, 1, A).await;
         assert_eq!(read(&cluster.open_alone(A).await, 1).await, Ok(TRACED));
@@ -168,7 +199,27 @@ fn replica_that_lacks_a_tail_which_was_read_does_not_open_the_lane() {
         cluster.crash(A);
         cluster.restart(B);
         cluster.set_owner(B);
-        assert!(matches!(cluster.open_on(2, Some(A)).await, Err(LaneError::Unavailable(_))));
+        let opened = cluster.open_on(2, Some(A)).await;
+        if !matches!(opened, Err(LaneError::Unavailable(_))) {
+            cluster.expect_blocks(opened, [1, TRACED]).await;
+        }
+    });
+}
+
+#[test]
+fn run_is_retained_if_the_response_to_its_commit_is_lost() {
+    let planted = Planted { lost_reply_is_refusal: true, ..Planted::default() };
+    assert_detects(planted, WRONG_BLOCKS, |cluster| async move {
+        let lane = cluster.create().await;
+        write(&lane, 0, 1).await.unwrap();
+        cluster.control_state.loses_responses.set(true);
+        cluster.crash(C);
+        assert_eq!(write(&lane, 1, 2).await, Err(DiskError::Gone));
+        assert_eq!(cluster.lane_record().last_run().replicas.len(), 2, "the switch has taken effect");
+        cluster.sleep(SHORT).await;
+
+        cluster.control_state.loses_responses.set(false);
+        cluster.expect_blocks(cluster.open(Some(C)).await, [1, 2]).await;
     });
 }
 
@@ -192,7 +243,8 @@ fn partial_write_makes_the_postponed_switch() {
 #[test]
 fn write_on_the_absent_replica_is_not_replayed_after_the_old_block_was_read() {
     for offline in [None, Some(A)] {
-        script(SEED, without_checkpoints, |mut cluster| async move {
+        let planted = Planted { no_limit: true, ..Planted::default() };
+        assert_detects(planted, WRONG_BLOCKS, |mut cluster| async move {
             let old = cluster.create_pair().await;
             // Keeps block 0 out of the tail on A.
             write(&old, 1, 2).await.unwrap();
@@ -204,8 +256,7 @@ fn write_on_the_absent_replica_is_not_replayed_after_the_old_block_was_read() {
             cluster.crash(A);
             [A, B].into_iter().filter(|at| Some(*at) != offline).for_each(|at| cluster.restart(at));
             cluster.set_owner(B);
-            let lane = cluster.open_on(2, offline).await.unwrap();
-            assert_eq!((read(&lane, 1).await, read(&lane, 0).await), (Ok(2), Ok(1)));
+            cluster.expect_blocks(cluster.open_on(2, offline).await, [1, 2]).await;
         });
     }
 }

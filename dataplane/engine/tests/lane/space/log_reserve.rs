@@ -1,0 +1,201 @@
+//! Markers and takeovers on a completely full pool of the smallest size, which has 1 slot for the log.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::{LaneId, LaneKey, SegmentKind};
+use ashlar_engine::log::{Coordinator, LocalCoordinator, Planted};
+use ashlar_env::Clock;
+use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::join::join;
+use ashlar_sim::Crash;
+
+use crate::harness::helpers::{filled, id, read, run_on_driver_node, write};
+use crate::harness::world::{LANE, SimLane, Store, World, take_all_slots, take_slots};
+
+const PIECE_BYTES: usize = 16 << 10;
+
+const OTHER: LaneId = LaneId { key: LaneKey(0x70), index: 0 };
+
+async fn sleep(world: &World, time: Duration) {
+    let env = world.env();
+    env.sleep_until(env.now().plus(time)).await;
+}
+
+/// Creates `lanes` with one volume each, and writes to them in turn until none finds space or has a preallocated segment.
+async fn fill(world: &World, stores: &[Store], lanes: &[LaneId]) -> Vec<SimLane> {
+    let mut open = Vec::new();
+    for lane in lanes {
+        let lane = world.create_lane(stores, *lane).await;
+        lane.create_volume(id(1), 1 << 30).await.unwrap();
+        open.push(lane);
+    }
+    for start in (0..).step_by(PIECE_BYTES) {
+        let mut failures = 0;
+        for lane in &open {
+            let written = lane.disk(1, 4096).write(start, filled(PIECE_BYTES, 1), Durability::Fua).await;
+            failures += usize::from(written == Err(DiskError::NoSpace));
+        }
+        if failures == open.len() {
+            break;
+        }
+    }
+    open
+}
+
+/// Returns true if `lanes` take writes again after the deletion of their volumes.
+async fn writes_resume(world: &World, lanes: &[SimLane]) -> bool {
+    let resumes = async |lane: &SimLane| {
+        for _ in 0..60 {
+            // Each step fails if an earlier attempt has completed it.
+            let _ = lane.delete_volume(1).await;
+            let _ = lane.create_volume(id(2), 1 << 30).await;
+            let mut pieces = 0;
+            // This exceeds a segment.
+            while pieces < 10
+                && let Some(disk) = lane.number_of(id(2)).map(|volume| lane.disk(volume, 4096))
+                && disk.write(0, filled(PIECE_BYTES, 2), Durability::Fua).await.is_ok()
+            {
+                pieces += 1;
+            }
+            if pieces == 10 {
+                return true;
+            }
+            sleep(world, Duration::from_secs(1)).await;
+        }
+        false
+    };
+    !join(lanes.iter().map(resumes)).await.contains(&false)
+}
+
+/// Writes checkpoints while the log has no room and only they get slots, until one has deleted its predecessor. Returns true if
+/// the lane is then recovered without the control state.
+async fn lose_control_state_after_checkpoints(mut world: World) -> bool {
+    world.config.log.segment_bytes_max = 8 << 10;
+    let stores = world.format().await;
+    let lane = world.create(&stores).await;
+    let volume = lane.create_volume(id(1), 1 << 30).await.unwrap();
+    write(&lane, volume, 0, 4096, 1).await;
+    let first = world.commits.record(LANE).unwrap().root.unwrap().segment;
+    let mut rounds = 0..1000;
+    while stores[0].list(Some(LANE.key)).iter().any(|stat| stat.id.segment == first) {
+        rounds.next().expect("checkpoints are committed");
+        take_slots(&stores[0], OTHER, SegmentKind::Relocated).await;
+        lane.reclaim_space().await.unwrap();
+    }
+
+    world.restart(Crash::Power);
+    world.commits = LocalCoordinator::default();
+    let Ok((lane, _)) = world.open().await else { return false };
+    read(&lane, volume, 0, 4096).await == filled(4096, 1)[..]
+}
+
+#[test]
+fn recovery_from_the_disks_finds_the_last_checkpoint_of_a_full_pool() {
+    run_on_driver_node(|world| async move { assert!(lose_control_state_after_checkpoints(world).await) });
+}
+
+#[test]
+fn takeover_switches_although_checkpoints_have_taken_all_they_can() {
+    run_on_driver_node(|world| async move {
+        let stores = world.format().await;
+        fill(&world, &stores, &[LANE]).await;
+        take_all_slots(&stores[0]).await;
+        world.restart(Crash::Power);
+        let (lane, _) = world.open().await.unwrap();
+        assert_eq!(world.commits.record(LANE).unwrap().last_run().epoch, lane.epoch());
+    });
+}
+
+/// Crashes a full lane in each first checkpoint, more often than the reserve has slots. Returns true if writes resume.
+async fn crash_during_checkpoints(world: World) -> bool {
+    fill(&world, &world.format().await, &[LANE]).await;
+    for _ in 0..20 {
+        world.restart(Crash::Power);
+        let pool = world.open_pool().await;
+        let (lane, _) = world.open_on(&pool).await.unwrap();
+        let (epoch, has_ended) = (lane.epoch(), Rc::new(Cell::new(false)));
+        let ends = Rc::clone(&has_ended);
+        world.control.spawn_on(world.node, 0, move |_| async move {
+            let _ = lane.reclaim_space().await;
+            ends.set(true);
+        });
+        let has_record_segment = || {
+            pool.list(None).iter().any(|stat| stat.id.kind == SegmentKind::Checkpoint && stat.epoch == epoch)
+        };
+        while !has_record_segment() && !has_ended.get() {
+            sleep(&world, Duration::from_micros(20)).await;
+        }
+    }
+    world.restart(Crash::Power);
+    writes_resume(&world, &[world.open().await.unwrap().0]).await
+}
+
+#[test]
+fn writes_resume_after_any_number_of_crashes_on_a_full_pool() {
+    run_on_driver_node(|world| async move { assert!(crash_during_checkpoints(world).await) });
+}
+
+/// One lane crashes in a checkpoint that has taken all it can, and another lane then takes the slot of the log. Returns true if
+/// writes resume.
+async fn take_the_slot_of_a_lane_with_garbage(world: World) -> bool {
+    let stores = world.format().await;
+    fill(&world, &stores, &[LANE, OTHER]).await;
+    take_slots(&stores[0], LANE, SegmentKind::Map).await;
+    world.restart(Crash::Power);
+    let stores = world.stores().await;
+    let lanes =
+        [world.open_lane(&stores, OTHER).await.unwrap(), world.open_lane(&stores, LANE).await.unwrap()];
+    writes_resume(&world, &lanes).await
+}
+
+#[test]
+fn lane_that_finds_no_slot_frees_one_of_its_own() {
+    run_on_driver_node(|world| async move { assert!(take_the_slot_of_a_lane_with_garbage(world).await) });
+}
+
+#[test]
+fn many_lanes_resume_after_simultaneous_takeovers_on_a_full_pool() {
+    run_on_driver_node(|world| async move {
+        let ids: Vec<_> = (0..10).map(|at| LaneId { key: LaneKey(OTHER.key.0 + at), index: 0 }).collect();
+        let mut lanes = fill(&world, &world.format().await, &ids).await;
+        for pause_ms in [0, 1, 3, 10, 30, 100, 6000, 0, 0] {
+            sleep(&world, Duration::from_millis(pause_ms)).await;
+            world.restart(Crash::Power);
+            let stores = world.stores().await;
+            lanes = join(ids.iter().map(async |id| world.open_lane(&stores, *id).await.unwrap())).await;
+        }
+        assert!(writes_resume(&world, &lanes).await);
+    });
+}
+
+/// Asserts that `scenario`, which returns true without a bug, returns false with the `planted` one.
+fn assert_detected(planted: Planted, scenario: impl AsyncFnOnce(World) -> bool + 'static) {
+    run_on_driver_node(|mut world| async move {
+        world.config.log.planted = planted;
+        assert!(!scenario(world).await, "not detected: {planted:?}");
+    });
+}
+
+#[test]
+fn root_without_its_marker_is_detected() {
+    let none = Planted::default();
+    for planted in
+        [Planted { commit_before_marker: true, ..none }, Planted { checkpoint_without_marker: true, ..none }]
+    {
+        assert_detected(planted, lose_control_state_after_checkpoints);
+    }
+}
+
+#[test]
+fn keeping_empty_runs_is_detected() {
+    assert_detected(Planted { keep_empty_runs: true, ..Planted::default() }, crash_during_checkpoints);
+}
+
+#[test]
+fn takeover_that_frees_no_slot_is_detected() {
+    let planted = Planted { no_sweep_before_switch: true, ..Planted::default() };
+    assert_detected(planted, take_the_slot_of_a_lane_with_garbage);
+}
