@@ -421,6 +421,21 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         self.requests.execute(Request::Checkpoint).await?;
         // A device that was slow or absent can have open chunks that are garbage, and a drain does not wait for a sweep.
         self.stores.reconcile_chunks(self.base.segments.all()).await;
-        Ok(())
+        self.copy_unsealed_segments().await
+    }
+
+    /// Copies the complete segments of which no chunk could be sealed. A failed device cannot record a seal, and a drain
+    /// moves only sealed chunks.
+    async fn copy_unsealed_segments(&self) -> Result<(), LaneError> {
+        let segments = &self.base.segments;
+        let source_of = |segment| {
+            self.base.sealed_at(segment).filter(|_| segments.replica_set(segment).is_empty())?;
+            let replica_index = segments.all().iter().find(|at| segments.chunk_on(segment, *at).is_some())?;
+            Some((segment, replica_index))
+        };
+        for (segment, replica_index) in segments.select(source_of).await {
+            self.repair.replace_undrainable(segment, replica_index).await;
+        }
+        self.requests.commit_copies().await
     }
 }

@@ -43,7 +43,7 @@ async fn drain(env: &SimEnv, pool: &TestPool, lane: &SimLane, device: usize) {
         if drained.open.is_empty() {
             break;
         }
-        lane.unblock_drain(&drained.open.iter().filter_map(|id| pool.stat(*id)).collect::<Vec<_>>());
+        lane.roll().await.unwrap();
         env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
     }
     assert_eq!(pool.remove(device, false), Ok(0));
