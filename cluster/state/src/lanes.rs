@@ -22,6 +22,20 @@ const EPOCH_CLOCK_PERIOD_MS: u64 = 4000;
 
 const EPOCH_CLOCK_MAX: u64 = 1 << 30;
 
+/// Maximum number of cuts of one node in a lane. A node collects several only while it takes writes without a device.
+const CUTS_PER_NODE_MAX: usize = 4;
+
+/// Adds `cut` to the `cuts` of its lane.
+fn add_cut(cuts: &mut Vec<LaneCut>, cut: LaneCut) {
+    let of_node: Vec<_> = (0..cuts.len()).filter(|at| cuts[*at].node == cut.node).collect();
+    if of_node.len() >= CUTS_PER_NODE_MAX {
+        // The oldest cut concerns the device that has been missing all the time, and the newest concerns the others.
+        let Some(&evicted) = of_node[1..].iter().find(|at| !cuts[**at].has_diverged) else { return };
+        cuts.remove(evicted);
+    }
+    cuts.push(cut);
+}
+
 /// The records of all lanes, by the engine's group id and the lane index.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lanes {
@@ -29,7 +43,7 @@ pub struct Lanes {
     lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
     /// The epochs and segment numbers that were issued to the writers of the lanes.
     lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
-    /// At most one per lane and node.
+    /// At most [`CUTS_PER_NODE_MAX`] per lane and node, in the order of their arrival.
     cuts: Map<GroupId, Vec<LaneCut>>,
 }
 
@@ -139,7 +153,8 @@ impl Lanes {
         self.cuts.iter().flat_map(|(lane, cuts)| cuts.iter().map(|cut| (*lane, cut)))
     }
 
-    pub(crate) fn cuts_of(&self, lane: GroupId) -> &[LaneCut] {
+    /// Returns the cuts of `lane`.
+    pub fn cuts_of(&self, lane: GroupId) -> &[LaneCut] {
         self.cuts.get(&lane).map_or(&[], Vec::as_slice)
     }
 
@@ -159,21 +174,21 @@ impl Lanes {
         }
     }
 
-    /// Has node `to` compare a disk from node `from` with the cuts of that node in `group`. With the last disk, the cuts
+    /// Gives node `to`, which has got a disk from node `from`, the cuts of that node in `group`. With the last disk, the cuts
     /// and their outcome move.
     pub(crate) fn share_cuts(&mut self, group: &Group, from: NodeId, to: NodeId, is_last: bool) {
         let is_mixed = group.replica_indexes(to) != 0;
         for lane in group.lanes() {
             self.change_cuts(lane, |cuts| {
-                let Some(&cut) = cuts.iter().find(|cut| cut.node == from) else { return };
-                let has_diverged = cut.has_diverged && is_last;
-                let shared = LaneCut { node: to, has_diverged, is_mixed, ..cut };
-                match cuts.iter_mut().find(|own| own.node == to) {
-                    Some(own) if !own.has_diverged && (has_diverged || cut.epoch < own.epoch) => {
-                        *own = shared
+                for cut in cuts.clone().into_iter().filter(|cut| cut.node == from) {
+                    let has_diverged = cut.has_diverged && is_last;
+                    let is_same =
+                        |own: &&mut LaneCut| (own.node, own.index, own.epoch) == (to, cut.index, cut.epoch);
+                    let is_mixed = is_mixed || cut.is_mixed;
+                    match cuts.iter_mut().find(is_same) {
+                        Some(own) => own.has_diverged |= has_diverged,
+                        None => add_cut(cuts, LaneCut { node: to, has_diverged, is_mixed, ..cut }),
                     }
-                    Some(_) => {}
-                    None => cuts.push(shared),
                 }
                 cuts.retain(|cut| cut.node != from || !is_last);
             });
@@ -224,31 +239,42 @@ impl Lanes {
             }
             LaneUpdate::EndDoubt { .. } if writer.doubt.is_none() => return Ok(Vec::new()),
             LaneUpdate::EndDoubt { .. } => self.update_writer(group, lane, |writer| writer.doubt = None),
-            &LaneUpdate::Cut { epoch, replicas: unseen, compared, segment, length, sequence } => {
+            &LaneUpdate::Cut { epoch, replicas: unseen, in_use, segment, length, sequence } => {
                 let indexes = (0..replicas).filter(|index| unseen >> index & 1 == 1);
                 let holds = |index: u8| move |node: &NodeId| of.replica_indexes(*node) == 1 << index;
-                let is_compared = |node: NodeId, index: u8| {
-                    compared >> index & 1 == 1 && of.writable_nodes(index.into()).any(|it| it == node)
-                };
                 let holders = indexes
-                    .flat_map(|index| of.replica_holders().filter(holds(index)).map(move |it| (it, index)))
-                    .filter(|&(node, index)| !is_compared(node, index));
+                    .flat_map(|index| of.replica_holders().filter(holds(index)).map(move |it| (it, index)));
                 self.change_cuts(group, |cuts| {
                     for (node, index) in holders {
-                        // A node takes no writes until it has checked its cut, so a later one would tell nothing new.
-                        if cuts.iter().all(|cut| cut.node != node) {
-                            cuts.push(LaneCut {
-                                node,
-                                index,
-                                epoch,
-                                segment,
-                                length,
-                                sequence,
-                                has_diverged: false,
-                                is_mixed: false,
-                            });
+                        // A later cut tells nothing new about a node that has taken no writes since an earlier one.
+                        let covers =
+                            |cut: &LaneCut| cut.node == node && (!cut.is_mixed || cut.epoch == epoch);
+                        let is_mixed =
+                            in_use >> index & 1 == 1 && of.writable_nodes(index.into()).any(|it| it == node);
+                        if !cuts.iter().any(covers) {
+                            let has_diverged = false;
+                            add_cut(
+                                cuts,
+                                LaneCut {
+                                    node,
+                                    index,
+                                    epoch,
+                                    segment,
+                                    length,
+                                    sequence,
+                                    has_diverged,
+                                    is_mixed,
+                                },
+                            );
                         }
                     }
+                });
+            }
+            &LaneUpdate::CutRead { node, epoch, is_complete } => {
+                let is_meant = |cut: &LaneCut| (cut.node, cut.epoch) == (node, epoch) && !cut.has_diverged;
+                self.change_cuts(group, |cuts| match is_complete {
+                    true => cuts.retain(|cut| !is_meant(cut)),
+                    false => cuts.iter_mut().filter(|cut| is_meant(cut)).for_each(|cut| cut.is_mixed = true),
                 });
             }
         }

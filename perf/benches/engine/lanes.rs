@@ -202,7 +202,7 @@ async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>,
         let device = device.unwrap_or_else(|| Device::memory(size_bytes));
         let store = ChunkStore::format(env.clone(), device, options).await.expect("an empty device");
         groups.add(store).await.expect("the first one");
-        (groups, Some(PoolServer::start(&env, pool, |_| Some(Epoch(0)))))
+        (groups, Some(PoolServer::start(&env, pool, |_| Epoch(0))))
     } else {
         driver.set_read_handle(uuid::Uuid::from_u128(1), device);
         (LaneSet::with_pool(env.clone(), AnyPool::remote(&env, &driver), LaneConfig::default()), None)

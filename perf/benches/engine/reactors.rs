@@ -80,7 +80,7 @@ async fn begin(env: ReactorEnv, mesh: MeshEnd<StoreMessage>, size: Size) -> Vec<
     let device = Device::memory(size.volume_bytes * 8 + (2 << 30));
     let store = ChunkStore::format(env.clone(), device, options).await.expect("an empty device");
     groups.add(store).await.expect("the first one");
-    SERVER.set(Some(PoolServer::start(&env, pool, |_| Some(Epoch(0)))));
+    SERVER.set(Some(PoolServer::start(&env, pool, |_| Epoch(0))));
     let stores = ReplicaStore::all(groups.pool(), 1);
     REACTOR_STATE.set(Some(groups));
     let id = LaneId { key: LaneKey(6), index: 0 };

@@ -38,7 +38,9 @@ pub fn plan_salvage(
             )]
         }
         Some((cut, other)) if cut.is_mixed => {
-            vec![format!("The acknowledged writes that only the disk moved to node {other} has are lost.")]
+            vec![format!(
+                "The acknowledged writes that only the returned or moved disk in node {other} has are lost."
+            )]
         }
         Some((_, other)) => vec![format!("The acknowledged writes that only node {other} has are lost.")],
         None => stale_effects(state, live, group, replicas),

@@ -57,9 +57,9 @@ fn slot_headers_are_restored_by_a_scrub_and_before_lowering_the_count() {
 }
 
 #[test]
-fn shards_on_a_node_that_refuses_fences_are_read() {
+fn shards_on_a_node_with_an_unchecked_cut_are_read() {
     crate::run_seeds(2, &["damage: Shard chunk rebuilt"], |seed| {
-        scripts::unfenced_intact_shard("shards_on_a_node", seed)
+        scripts::shard_on_unseen_node("shards_on_a_node", seed)
     });
 }
 

@@ -24,6 +24,6 @@ fn erasure_heals_during_a_narrowing_conversion() {
 }
 
 #[test]
-fn erasure_moves_the_shard_of_a_node_that_takes_no_writes() {
-    run_cases("erasure_moves_the_shard", &[Case::ShardHomeWithoutDisk]);
+fn erasure_keeps_the_shard_of_a_node_that_returns_without_a_disk() {
+    run_cases("erasure_keeps_the_shard", &[Case::ShardHomeWithoutDisk]);
 }

@@ -32,8 +32,8 @@ fn healing_deletes_the_chunks_of_a_former_replica_index() {
 }
 
 #[test]
-fn healing_asks_the_operator_about_a_disk_that_may_have_newer_writes() {
-    run_cases("healing_asks_the_operator", &[Case::ReturnWithoutDisk]);
+fn healing_uses_a_node_whose_missing_disk_may_have_newer_writes() {
+    run_cases("healing_uses_a_node", &[Case::ReturnWithoutDisk]);
 }
 
 #[test]

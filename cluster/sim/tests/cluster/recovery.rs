@@ -1,5 +1,6 @@
 //! Recoveries from the loss of data directories, and from outdated nodes.
 
+use ashlar_cluster_sim::cluster::recovery::rollback::{self, Return};
 use ashlar_cluster_sim::cluster::recovery::{self, found_groups, scripts};
 
 use crate::cluster::assert_race_detects;
@@ -26,7 +27,23 @@ fn planted_collection_on_a_recovered_state_is_found() {
 #[test]
 fn a_rolled_back_replica_discards_no_write() {
     crate::run_seeds(4, &["recovery: a group diverged"], |seed| {
-        scripts::rolled_back_replica("a_rolled_back", seed)
+        scripts::rolled_back_replica("a_rolled_back_replica_discards", seed)
+    });
+}
+
+#[test]
+fn a_rolled_back_replica_is_detected_on_a_node_without_the_master_key() {
+    crate::run_seeds(2, &[], |seed| {
+        let case = [Return::WithoutKey, Return::WithoutKeyAfterRelease][(seed % 2) as usize];
+        rollback::run("a_rolled_back_replica_is_detected_on", seed, case)
+    });
+}
+
+#[test]
+fn a_rolled_back_replica_is_detected_once_the_missing_disk_returns() {
+    crate::run_seeds(2, &["rollback: DiskByDisk", "rollback: WithoutProof"], |seed| {
+        let case = [Return::DiskByDisk, Return::WithoutProof][(seed % 2) as usize];
+        rollback::run("a_rolled_back_replica_is_detected_once", seed, case)
     });
 }
 

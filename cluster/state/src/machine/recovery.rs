@@ -180,8 +180,8 @@ impl State {
             RecoveryAction::ConfirmGroup { group, unlisted } => {
                 after.confirm_group(*group, unlisted, time_ms)?
             }
-            RecoveryAction::CheckCut { lane, epoch, has_diverged } => {
-                after.check_cut(*lane, *epoch, *has_diverged, time_ms)
+            RecoveryAction::ReportDivergence { lane, node, epoch } => {
+                after.report_divergence(*lane, *node, *epoch, time_ms)
             }
             RecoveryAction::Salvage { group, keep, replicas } => {
                 after.salvage(group, *keep, *replicas, time_ms)?
@@ -416,20 +416,20 @@ impl State {
 
 /// Groups whose replicas disagree about what was acknowledged, and the operator's choice between them.
 impl State {
-    /// Returns the cuts that the local node has yet to compare with its chunks, each with its lane.
+    /// Returns the cuts whose nodes the owners have yet to read completely, each with its lane.
     pub fn unchecked_cuts(&self) -> impl Iterator<Item = (GroupId, &LaneCut)> {
-        self.lanes.cuts().filter(|(_, cut)| cut.node == self.local_node() && !cut.has_diverged)
+        self.lanes.cuts().filter(|(_, cut)| !cut.has_diverged)
     }
 
-    /// Returns the groups whose cuts `node` has yet to compare with its chunks. That needs all its devices.
+    /// Returns the groups whose owners have yet to compare some device of `node` with a cut.
     pub fn groups_with_unchecked_cuts(&self, node: NodeId) -> BTreeSet<&Name> {
-        let cuts = self.lanes.cuts().filter(|(_, cut)| cut.node == node && !cut.has_diverged);
+        let cuts = self.unchecked_cuts().filter(|(_, cut)| cut.node == node);
         cuts.filter_map(|(lane, _)| Some(self.catalog.group_of_lane(lane)?.0)).collect()
     }
 
-    /// Returns true if the chunks of `lane` on the local node may have writes that its history lacks. They must be
-    /// neither changed nor deleted.
-    pub fn is_held(&self, lane: GroupId) -> bool {
+    /// Returns true if the chunks of `lane` on the local node may have writes that its history lacks. The node must not
+    /// delete them by itself, even if it has left the group.
+    pub fn has_local_cut(&self, lane: GroupId) -> bool {
         self.lanes.cuts_of(lane).iter().any(|cut| cut.node == self.local_node())
     }
 
@@ -445,27 +445,17 @@ impl State {
         Some(format!("node {node} has acknowledged writes that the group has continued without"))
     }
 
-    pub(super) fn check_cut(
-        &mut self,
-        lane: GroupId,
-        epoch: u64,
-        has_diverged: bool,
-        time_ms: u64,
-    ) -> Vec<Event> {
-        let node = self.local_node();
+    fn report_divergence(&mut self, lane: GroupId, node: NodeId, epoch: u64, time_ms: u64) -> Vec<Event> {
         let is_pending = |cut: &LaneCut| (cut.node, cut.epoch) == (node, epoch) && !cut.has_diverged;
         let group =
             self.catalog.group_of_lane(lane).filter(|_| self.lanes.cuts_of(lane).iter().any(is_pending));
         let Some(name) = group.map(|(name, _)| name.clone()) else { return Vec::new() };
-        self.lanes.change_cuts(lane, |cuts| match has_diverged {
-            true => cuts.iter_mut().filter(|cut| is_pending(cut)).for_each(|cut| cut.has_diverged = true),
-            false => cuts.retain(|cut| !is_pending(cut)),
+        self.lanes.change_cuts(lane, |cuts| {
+            cuts.iter_mut().filter(|cut| is_pending(cut)).for_each(|cut| cut.has_diverged = true);
         });
-        if !has_diverged {
-            return Vec::new();
-        }
+        let node = self.membership.node_name(node);
         let message =
-            format!("group {name} has stopped, because this node has acknowledged writes that it lacks");
+            format!("group {name} has stopped, because node {node} has acknowledged writes that it lacks");
         self.log(Severity::Error, "group_diverged", message, time_ms);
         self.reopen_groups(&[name], "the replicas of its group have diverged")
     }
@@ -500,6 +490,12 @@ impl State {
                     .lanes()
                     .for_each(|lane| self.lanes.change_cuts(lane, |it| it.retain(|it| it.node != cut.node)));
                 Vec::new()
+            }
+            (Some(cut), Some(node)) if node == cut.node => {
+                return Err(conflict(
+                    "that node also has data of the current history, so its own cannot be continued",
+                )
+                .hint("name another replica node with --keep"));
             }
             (Some(cut), _) => {
                 let current = group.replica_nodes.iter().filter(|node| **node != cut.node);

@@ -147,12 +147,9 @@ impl<'a> Pass<'a> {
         self.search(Request { bytes: most, ..request }, |_| true)
     }
 
-    /// Returns true if the rules would accept `node` as the destination, and `node` would accept the writes.
+    /// Returns true if the rules would accept `node` as the destination.
     pub fn is_permitted(&self, request: Request<'_>, node: NodeId) -> bool {
         let Request { group, from, extends, cause, .. } = request;
-        if self.is_held_on(group, node) {
-            return false;
-        }
         match group.writable_index(from).filter(|_| extends) {
             _ if request.part == Part::Shard => {
                 self.state.placer().with_shard_replacement(group, from, node, cause).is_ok()
@@ -166,9 +163,6 @@ impl<'a> Pass<'a> {
     /// data.
     fn may_join(&self, request: Request<'_>, node: NodeId) -> bool {
         let Request { group, from, extends, cause, .. } = request;
-        if self.is_held_on(group, node) {
-            return false;
-        }
         if request.part == Part::Shard {
             return group.shard_index(node).is_none();
         }

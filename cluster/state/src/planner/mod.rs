@@ -57,8 +57,6 @@ pub struct Observations {
     pub down_ms: BTreeMap<NodeId, u64>,
     /// How long each node that is up has had no working device; 0 if it is not listed.
     pub deviceless_ms: BTreeMap<NodeId, u64>,
-    /// How long each node that is up has had cuts to compare with its chunks. A missing device prevents that.
-    pub unchecked_ms: BTreeMap<NodeId, u64>,
     /// How long each node has had its incarnation; for ever if it is not listed.
     pub up_ms: BTreeMap<NodeId, u64>,
     /// The time since each node gave up a group while it was up; for ever if it is not listed. It runs at half
@@ -75,8 +73,6 @@ pub struct Observations {
 #[derive(Debug, Default)]
 pub struct Observer {
     nodes: BTreeMap<NodeId, History>,
-    /// The start of each duration in [`Observations::unchecked_ms`].
-    unchecked_since_ms: BTreeMap<NodeId, u64>,
     passes: u64,
 }
 
@@ -151,14 +147,6 @@ impl Observer {
             durations.insert(node, monotonic_ms.saturating_sub(history.since_ms));
             seen.handed_over_ms.extend(history.handed_over_ms(monotonic_ms).map(|elapsed| (node, elapsed)));
         }
-        let unchecked = state.lanes.cuts().filter(|(_, cut)| !cut.has_diverged).map(|(_, cut)| cut.node);
-        let since_ms = |node| (node, self.unchecked_since_ms.get(&node).copied().unwrap_or(monotonic_ms));
-        self.unchecked_since_ms = unchecked
-            .filter(|node| state.membership().incarnation_of(*node).is_some())
-            .map(since_ms)
-            .collect();
-        let elapsed_ms = |(node, since_ms): (&NodeId, &u64)| (*node, monotonic_ms.saturating_sub(*since_ms));
-        seen.unchecked_ms = self.unchecked_since_ms.iter().map(elapsed_ms).collect();
         seen
     }
 }

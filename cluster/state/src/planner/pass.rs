@@ -122,9 +122,7 @@ impl<'a> Pass<'a> {
     fn apply_all_rules(&mut self) {
         self.follow_keys();
         self.heal();
-        // A lost shard gets a spare node first, because the shard of a held node can still be read.
         self.heal_shards();
-        self.replace_held();
         self.swap_back();
         self.hand_over();
         self.drain();

@@ -50,44 +50,6 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Moves the replicas and shards off the nodes that cannot compare their chunks with a cut. Such a node refuses
-    /// every write of the group, to its shards too. The node retains the chunks that it has.
-    pub fn replace_held(&mut self) {
-        let (state, seen, settings) = (self.state, self.seen, self.settings);
-        for (&node, _) in
-            seen.unchecked_ms.iter().filter(|(_, it)| settings.heal && **it >= settings.grace_ms)
-        {
-            if state.membership().nodes().get(&node).is_none_or(|it| it.maintenance_until_ms.is_some()) {
-                continue;
-            }
-            for (name, group) in self.movable_groups(node) {
-                if !self.is_held_on(group, node) || state.divergence(group).is_some() {
-                    continue;
-                }
-                let reason = |part| {
-                    format!(
-                        "node {} cannot use its {part} while a device is missing",
-                        state.membership().node_name(node)
-                    )
-                };
-                if group.writable_index(node).is_some() && self.is_idle(name) {
-                    let request = self.request(group, node, MoveCause::Heal, FULL_PERCENT);
-                    self.evacuate(name, request, reason("replica"));
-                }
-                // A group whose replica has just been given a move is not idle, so its shard follows in a later pass.
-                if group.shard_nodes.contains(&node) && self.is_idle(name) {
-                    let request = self.shard_request(group, node, MoveCause::Heal, FULL_PERCENT);
-                    self.evacuate_shard(name, request, reason("shard"));
-                }
-            }
-        }
-    }
-
-    /// Returns true if `node` may not change its chunks of `group`. See [`crate::State::is_held`].
-    pub fn is_held_on(&self, group: &Group, node: NodeId) -> bool {
-        group.lanes().flat_map(|lane| self.state.lanes.cuts_of(lane)).any(|cut| cut.node == node)
-    }
-
     /// Describes why `node` is not working.
     pub fn loss_reason(&self, node: NodeId) -> String {
         match self.state.membership().incarnation_of(node) {

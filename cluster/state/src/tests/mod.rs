@@ -5,7 +5,6 @@ mod codec;
 mod dedup;
 mod devices;
 mod failover;
-mod found_groups;
 mod groups;
 mod healing;
 mod hosts;

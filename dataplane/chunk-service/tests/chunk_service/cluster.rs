@@ -84,8 +84,8 @@ pub struct Node {
     pub lanes: LaneSet<SimEnv, SimDisk>,
     pub clients: Rc<Clients<SimEnv>>,
     pub inventory: Rc<Cell<Option<Inventory>>>,
-    /// The newest epoch that the node's control state knows of. `None` makes it refuse all lanes.
-    pub epoch_min: Rc<Cell<Option<Epoch>>>,
+    /// The newest epoch that the node's control state knows of.
+    pub epoch_min: Rc<Cell<Epoch>>,
     pub routing: Rc<Routing>,
     /// Indexed by reactor.
     pub drivers: Vec<Rc<Driver<SimEnv, SimDisk>>>,
@@ -211,7 +211,7 @@ impl Cluster {
         let lanes = LaneSet::with_pool(env.clone(), AnyPool::Local(pool.clone()), config);
         let clients = Rc::new(Clients::new(env.clone(), CHUNK_BYTES, view.clone()));
         lanes.set_peer_pools(clients.clone());
-        let (inventory, epoch_min) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(Some(Epoch(0)))));
+        let (inventory, epoch_min) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(Epoch(0))));
         let (source, min) = (Rc::clone(&inventory), Rc::clone(&epoch_min));
         pool.set_inventory_source(move || source.get());
         let server = PoolServer::start(&env, pool, move |_| min.get());

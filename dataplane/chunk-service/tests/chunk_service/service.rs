@@ -215,12 +215,10 @@ fn a_fence_holds_on_a_device_that_missed_it() {
 fn the_control_state_rejects_old_epochs_and_reserved_keys() {
     run(1, async |cluster| {
         let (store, _) = cluster.written().await;
-        cluster.node(1).epoch_min.set(Some(Epoch(3)));
+        cluster.node(1).epoch_min.set(Epoch(3));
         assert_eq!(store.delete(id(1), FIRST).await, Err(StoreError::Fenced { fence: 3 }));
         assert_eq!(store.fence(LANE.key, Epoch(2)).await, Err(StoreError::Fenced { fence: 3 }));
         assert_eq!(store.delete(id(1), Epoch(3)).await, Err(GONE), "the writer has not fenced the lane");
-        cluster.node(1).epoch_min.set(None);
-        assert_eq!(store.fence(LANE.key, Epoch(3)).await, Err(GONE));
         assert_eq!(cluster.node(1).pool().fence_of(LANE.key), FIRST);
     });
 }

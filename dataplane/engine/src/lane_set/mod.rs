@@ -8,6 +8,7 @@ mod budget;
 mod dedup;
 mod placement;
 mod scrub;
+mod unseen;
 mod unwritten;
 
 use std::cell::{Cell, RefCell};
@@ -34,6 +35,7 @@ use crate::store::pool::{Added, Pool, PoolError};
 use crate::store::{ChunkStore, reserve_slots};
 use crate::stripe::Code;
 pub use placement::{LanePlacement, ReplicaHolder, ShardNode, ShardRole};
+pub use unseen::{UnseenReader, UnseenReplica};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
 

@@ -15,7 +15,7 @@ use crate::chunks::StoreError;
 use crate::encryption::XtsKey;
 use crate::format::lane_record::LaneRecord;
 use crate::ids::{Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SnapshotNumber};
-use crate::segment::{FenceBug, Fencing, Sites};
+use crate::segment::{Cut, FenceBug, Fencing, Sites, Unseen, UnseenHolder};
 
 /// The answer of the coordinator to a lane that has fewer stores than its minimum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,19 +42,6 @@ pub enum Doubt {
     },
     /// An operator has accepted whatever these stores have. They must all respond.
     Salvaged(ReplicaSet),
-}
-
-/// The place at which a recovery has ended the log on the evidence of one replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cut {
-    /// The epoch of the recovery.
-    pub epoch: Epoch,
-    /// The last segment.
-    pub segment: SegmentId,
-    /// Its length, in bytes.
-    pub length: u32,
-    /// The sequence number of the first record that the log lacked.
-    pub sequence: u64,
 }
 
 /// Volumes and snapshots of a lane.
@@ -155,14 +142,29 @@ pub trait Coordinator: 'static {
         Box::pin(ready(Ok(())))
     }
 
-    /// Commits that the `unseen` stores must be compared with `cut` before their chunks change; see
-    /// [`has_diverged`](super::recover::has_diverged). Of the `compared` ones among them, that concerns only the draining
-    /// holders. Completes when the commit is durable.
+    /// Commits that the holders of the `unseen` stores must be compared with `cut`. The writer has already taken the stores
+    /// `in_use` among them into use.
     ///
     /// # Errors
     /// [`CommitError`]; the cut may have been committed nevertheless.
-    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, compared: ReplicaSet) -> Commit<()> {
-        let _ = (lane, cut, unseen, compared);
+    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, in_use: ReplicaSet) -> Commit<()> {
+        let _ = (lane, cut, unseen, in_use);
+        Box::pin(ready(Ok(())))
+    }
+
+    /// Returns the holders of `lane` that have a cut.
+    fn unseen_holders(&self, lane: LaneId) -> Vec<UnseenHolder> {
+        let _ = lane;
+        Vec::new()
+    }
+
+    /// Compares the unseen holders of a replica index with their cuts, either the draining or the active ones, and commits
+    /// the outcome. A missing device does not delay that.
+    ///
+    /// # Errors
+    /// [`CommitError`] if a holder proves a rollback, or if an active holder cannot be read.
+    fn read_unseen(&self, lane: LaneId, replica_index: u8, is_draining: bool) -> Commit<()> {
+        let _ = (lane, replica_index, is_draining);
         Box::pin(ready(Ok(())))
     }
 
@@ -203,6 +205,14 @@ pub trait Coordinator: 'static {
 /// Returns the state of the writer of `lane` to which `coordinator` has issued `epoch`.
 #[must_use]
 pub fn fencing(coordinator: &Rc<dyn Coordinator>, lane: LaneId, epoch: Epoch, planted: Planted) -> Fencing {
+    let (source, reader) = (Rc::clone(coordinator), Rc::clone(coordinator));
+    let unseen = Unseen {
+        holders: Box::new(move || source.unseen_holders(lane)),
+        read: Box::new(move |replica_index| {
+            let read = reader.read_unseen(lane, replica_index, false);
+            Box::pin(async move { read.await.is_ok() })
+        }),
+    };
     let coordinator = Rc::clone(coordinator);
     let reserve = move |first| -> Pin<Box<dyn Future<Output = _>>> {
         let coordinator = Rc::clone(&coordinator);
@@ -216,7 +226,9 @@ pub fn fencing(coordinator: &Rc<dyn Coordinator>, lane: LaneId, epoch: Epoch, pl
     };
     let bug = planted.list_before_fence().then_some(FenceBug::ListsFirst);
     let bug = bug.or(planted.skip_fence().then_some(FenceBug::OnlyLists));
-    Fencing::new(epoch, Box::new(reserve), bug, planted.skip_assertions())
+    let mut fencing = Fencing::new(epoch, Box::new(reserve), bug, planted.skip_assertions());
+    fencing.unseen = Some(unseen);
+    fencing
 }
 
 /// Size of the ranges that [`LocalCoordinator`] reserves. Small, so that tests often need another.

@@ -26,7 +26,7 @@ const FENCES_MAX: usize = 2048;
 pub struct PoolServer<E, D> {
     env: E,
     pool: Pool<E, D>,
-    epoch_min: Box<dyn Fn(LaneKey) -> Option<Epoch>>,
+    epoch_min: Box<dyn Fn(LaneKey) -> Epoch>,
     /// Distinguishes this server from earlier ones of the node.
     boot: u64,
     replies: Cell<u64>,
@@ -37,14 +37,10 @@ pub struct PoolServer<E, D> {
 impl<E: Env, D: Disk> PoolServer<E, D> {
     /// Serves `pool` until the result is dropped.
     ///
-    /// `epoch_min` returns the newest epoch of a lane that the local control state knows of, or `None` if no
-    /// client may change that lane. It rejects a deposed owner even if its fence is on a missing device.
+    /// `epoch_min` returns the newest epoch of a lane that the local control state knows of. It rejects a deposed owner
+    /// even if its fence is on a missing device.
     #[must_use]
-    pub fn start(
-        env: &E,
-        pool: Pool<E, D>,
-        epoch_min: impl Fn(LaneKey) -> Option<Epoch> + 'static,
-    ) -> Rc<Self> {
+    pub fn start(env: &E, pool: Pool<E, D>, epoch_min: impl Fn(LaneKey) -> Epoch + 'static) -> Rc<Self> {
         let (env, epoch_min, boot) = (env.clone(), Box::new(epoch_min), env.random_u64());
         let (replies, fences) = Default::default();
         let server = Rc::new(Self { env, pool, epoch_min, boot, replies, fences });
@@ -139,7 +135,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
 
     /// Fails unless the control state allows the writer of `epoch` to change lane `key`.
     fn check_epoch(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
-        let min = (self.epoch_min)(key).filter(|_| epoch > Epoch(0)).ok_or(GONE)?;
+        let min = (epoch > Epoch(0)).then(|| (self.epoch_min)(key)).ok_or(GONE)?;
         if epoch < min { Err(StoreError::Fenced { fence: min.0 }) } else { Ok(()) }
     }
 

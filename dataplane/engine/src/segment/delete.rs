@@ -108,7 +108,11 @@ impl<C: Chunks> Segments<C> {
         for replica_index in self.all().without(self.absent()).iter() {
             let chunks = self.store(replica_index).chunks_of(self.lane(), segment).into_iter();
             chunk_ids.extend(
-                chunks.filter(|stat| condition(replica_index, stat)).map(|stat| (replica_index, stat.id)),
+                chunks
+                    .filter(|stat| {
+                        condition(replica_index, stat) && !self.may_prove_rollback(replica_index, stat)
+                    })
+                    .map(|stat| (replica_index, stat.id)),
             );
         }
         self.assert_fenced(epoch, chunk_ids.iter().map(|(replica_index, _)| *replica_index).collect());

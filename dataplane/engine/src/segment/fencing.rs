@@ -16,7 +16,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
-use super::Segments;
+use super::{Segments, Unseen};
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer, timeout_error};
 use crate::chunks::{ChunkStat, Numbers, select_chunks_from};
 use crate::format::lane_record::Version;
@@ -76,6 +76,8 @@ pub struct Fencing {
     /// The end of the reserved segment numbers.
     numbers_end: Cell<u64>,
     bug: Option<FenceBug>,
+    /// `None` for a writer without a coordinator.
+    pub(crate) unseen: Option<Unseen>,
 }
 
 /// A bug that is planted in [`Segments::fence`].
@@ -105,6 +107,7 @@ impl Fencing {
             reserve,
             numbers_end: Cell::default(),
             bug,
+            unseen: None,
         }
     }
 }
@@ -269,6 +272,7 @@ impl<C: Chunks> Segments<C> {
                 self.assert_fenced(fencing.epoch, ReplicaSet::single(replica_index));
                 store.refresh_range(key, self.horizon()..=u64::MAX)
             };
+            self.read_if_unseen(replica_index).await?;
             if let Some(bug) = fencing.bug.filter(|_| cfg!(feature = "testing")) {
                 let inventory = list().await?;
                 if bug == FenceBug::OnlyLists {

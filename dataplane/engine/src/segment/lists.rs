@@ -138,7 +138,17 @@ impl<C: Chunks> Segments<C> {
         };
         let listed =
             entry.fallbacks.iter().filter(|it| entry.is_listed(it) && !it.replica.chunk.is_failing());
-        listed.map(|it| it.replica.replica_index).collect::<ReplicaSet>().without(self.absent())
+        // A seal would hide the records that prove a rollback.
+        let may_seal = |replica_index: &u8| {
+            let stat =
+                self.listed_id(segment, *replica_index).and_then(|id| self.store(*replica_index).stat(id));
+            !stat.is_some_and(|stat| self.may_prove_rollback(*replica_index, &stat))
+        };
+        listed
+            .map(|it| it.replica.replica_index)
+            .filter(may_seal)
+            .collect::<ReplicaSet>()
+            .without(self.absent())
     }
 
     /// Renews the handles of all segments whose length is known, from the listings of those `stores` that are in use.
@@ -219,7 +229,7 @@ impl<C: Chunks> Segments<C> {
     /// from A to C, and A is lost before the checkpoint. The next owner retains the chunk on C as a fallback.
     pub(crate) fn is_garbage(&self, replica_index: u8, stat: &ChunkStat) -> bool {
         let ChunkId { segment, creation, .. } = stat.id;
-        if self.inner.creating.borrow().contains(&segment) {
+        if self.inner.creating.borrow().contains(&segment) || self.may_prove_rollback(replica_index, stat) {
             return false;
         }
         let registry = self.inner.registry.borrow();

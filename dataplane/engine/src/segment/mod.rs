@@ -21,6 +21,7 @@ mod lists;
 mod redundancy;
 mod seal;
 mod sites;
+mod unseen;
 mod writer;
 
 use std::cell::{Cell, RefCell};
@@ -53,6 +54,8 @@ pub(crate) use fencing::{FenceBug, probe};
 pub use fencing::{FenceMode, Fencing, Listings};
 pub(crate) use lists::Availability;
 pub use sites::Sites;
+pub(crate) use unseen::Unseen;
+pub use unseen::{Cut, UnseenHolder};
 pub use writer::SegmentWriter;
 
 /// A store error and the replica index of that store.

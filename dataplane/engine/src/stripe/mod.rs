@@ -50,8 +50,6 @@ pub(crate) struct Shard<K> {
     pub is_undrainable: bool,
     /// False if the stripe does not list it. It is then read in place of a chunk that cannot be reached, until a copy is listed.
     is_listed: bool,
-    /// False if a deposed owner may still be able to delete it. It is then read, but does not count as redundancy.
-    is_fenced: bool,
 }
 
 impl<K: Chunk> Shard<K> {
@@ -64,7 +62,6 @@ impl<K: Chunk> Shard<K> {
             is_beyond_repair: false,
             is_undrainable: false,
             is_listed: true,
-            is_fenced: true,
         }
     }
 
@@ -75,10 +72,7 @@ impl<K: Chunk> Shard<K> {
 
     /// Returns true if the shard counts as redundancy. Damage beyond repair costs only its blocks.
     pub fn is_usable(&self) -> bool {
-        self.is_listed
-            && self.is_fenced
-            && (!self.is_corrupt || self.is_beyond_repair)
-            && !self.chunk.is_failing()
+        self.is_listed && (!self.is_corrupt || self.is_beyond_repair) && !self.chunk.is_failing()
     }
 
     /// Returns true if nothing but damage could be a reason to replace the shard on its store.
@@ -305,8 +299,7 @@ impl<C: Chunks> Stripes<C> {
     ) -> Result<bool, StoreError> {
         let (fenced, responded) = (RefCell::new(None), WaitList::default());
         let visible = || self.stores.iter().filter(|store| store.is_visible()).count();
-        let listed = || self.stores.iter().filter(|store| store.is_listed()).count();
-        let (visible_before, listed_before) = (visible(), listed());
+        let visible_before = visible();
         let refresh = async |store: &TrackedStore<C>| {
             if let Err(error @ StoreError::Fenced { .. }) = store.refresh(self.lane, epoch, first).await {
                 fenced.replace(Some(error));
@@ -323,7 +316,7 @@ impl<C: Chunks> Stripes<C> {
             return Ok(false);
         }
         let has_timed_out = with_deadline(expiry, join(stores.into_iter().map(refresh))).await.is_none();
-        if all || visible() > visible_before || listed() > listed_before {
+        if all || visible() > visible_before {
             self.locate_all().await;
             self.work.notify();
         }
@@ -476,7 +469,7 @@ impl<C: Chunks> Stripes<C> {
                 // The chunk may not have been located since its device has returned.
                 let is_pending =
                     || it.store.open(id).is_some_and(|chunk| !chunk.is_failing() || !chunk.is_local());
-                !it.is_listed() || it.store.may_hide_chunks(self.lane.key) || is_pending()
+                !it.is_visible() || it.store.may_hide_chunks(self.lane.key) || is_pending()
             };
             stripe.shard(index).is_none_or(|shard| shard.chunk.is_failing())
                 && self.stores.iter().filter(|it| it.indexes.held() >> index & 1 == 1).any(may_have)
@@ -515,7 +508,7 @@ impl<C: Chunks> Stripes<C> {
     pub fn locate(&self, stripe: &Stripe<C::Chunk>) {
         let StripeRecord { number, length, .. } = *stripe.record;
         for (index, current) in (0..).zip(stripe.shards.borrow_mut().iter_mut()) {
-            let stores = self.stores.iter().enumerate().filter(|(_, store)| store.may_serve(index));
+            let stores = self.stores.iter().enumerate().filter(|(_, store)| store.may_have(index));
             let chunks = stores.flat_map(|store| {
                 store.1.store.chunks_of(self.lane, number).into_iter().map(move |stat| (store, stat))
             });
@@ -526,7 +519,6 @@ impl<C: Chunks> Stripes<C> {
                     shard = Shard { chunk: shard.chunk, ..*same };
                 }
                 shard.is_listed = stripe.list.borrow().get(index) == Some(id.creation);
-                shard.is_fenced = it.is_visible();
                 Some(((!shard.chunk.is_failing(), shard.is_listed, id.creation), shard))
             });
             // The writer of a claimed shard decides which chunk is used.

@@ -2,7 +2,7 @@
 //!
 //! A shard is immutable and valid only once it is sealed, so these stores need less care than those of the
 //! replicas: no commit excludes or readmits one. A store is fenced before it is relied on, which
-//! keeps a deposed owner from deleting shards that it does not know. One that refuses the fence is only read.
+//! keeps a deposed owner from deleting shards that it does not know.
 
 use std::cell::Cell;
 
@@ -32,16 +32,14 @@ pub(super) struct TrackedStore<C> {
     confirmed: Cell<Option<Epoch>>,
     /// How complete its listing was. `None` until it has been fenced and listed; its chunks are invisible then.
     inventory: Cell<Option<Inventory>>,
-    /// True if it is invisible, but has been listed without a fence.
-    is_read_only: Cell<bool>,
     /// True if it may have shards that no stripe needs.
     pub may_have_garbage: Cell<bool>,
 }
 
 impl<C: Chunks> TrackedStore<C> {
     pub fn new(ShardStore { store, indexes, has_replica }: ShardStore<C>) -> Self {
-        let (confirmed, inventory, is_read_only, may_have_garbage) = Default::default();
-        Self { store, indexes, has_replica, confirmed, inventory, is_read_only, may_have_garbage }
+        let (confirmed, inventory, may_have_garbage) = Default::default();
+        Self { store, indexes, has_replica, confirmed, inventory, may_have_garbage }
     }
 
     /// Asserts that the store has confirmed the fence of `epoch`, which must precede every change of a shard.
@@ -63,11 +61,6 @@ impl<C: Chunks> TrackedStore<C> {
         self.is_visible() && self.indexes.held() >> index & 1 == 1
     }
 
-    /// Returns true if shards with `index` can be read from this store, even if it is not fenced.
-    pub fn may_serve(&self, index: u8) -> bool {
-        self.is_listed() && self.indexes.held() >> index & 1 == 1
-    }
-
     /// Returns true if it is the home of several indexes.
     pub fn is_colocated(&self) -> bool {
         self.indexes.active.count_ones() > 1
@@ -77,21 +70,10 @@ impl<C: Chunks> TrackedStore<C> {
         self.inventory.get().is_some()
     }
 
-    /// Returns true if it is visible or read-only.
-    pub fn is_listed(&self) -> bool {
-        self.is_visible() || self.is_read_only.get()
-    }
-
     /// Lists the store from stripe `first` on, after fencing it unless it is visible already.
     pub async fn refresh(&self, lane: LaneId, epoch: Epoch, first: u64) -> Result<(), StoreError> {
         if !self.is_visible() {
-            if let Err(error) = self.store.fence(lane.key, epoch).await {
-                // A node refuses all changes until it has compared its replica with a cut, which a missing device prevents.
-                if is_outage(&error) && !self.is_read_only.get() && !self.store.info().failed {
-                    self.is_read_only.set(self.store.refresh_listing(lane.key).await.is_ok());
-                }
-                return Err(error);
-            }
+            self.store.fence(lane.key, epoch).await?;
             self.confirmed.set(Some(epoch));
         }
         self.note_listing(lane, self.store.refresh_range(lane.key, first..=u64::MAX).await?);
@@ -111,7 +93,6 @@ impl<C: Chunks> TrackedStore<C> {
 
     fn note_listing(&self, lane: LaneId, inventory: Inventory) {
         self.inventory.set(Some(inventory));
-        self.is_read_only.set(false);
         self.may_have_garbage.set(self.store.chunk_count(lane) > 0);
     }
 

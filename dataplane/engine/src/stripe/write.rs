@@ -86,9 +86,9 @@ impl<C: Chunks> Stripes<C> {
     }
 
     /// Repeats the seal of shard `index` of `stripe`, which has its store verify and repair the slot header. Skips a shard
-    /// on a failed device, or on a store that is only read.
+    /// on a failed device.
     pub async fn reseal(&self, stripe: &Stripe<C::Chunk>, index: u8, epoch: Epoch) -> Result<(), StoreError> {
-        match stripe.shard(index).filter(|shard| shard.is_fenced && !shard.chunk.is_failing()) {
+        match stripe.shard(index).filter(|shard| !shard.chunk.is_failing()) {
             Some(shard) => self.seal_on(shard.store, &shard.chunk, epoch, stripe.record.length).await,
             None => Ok(()),
         }
@@ -278,18 +278,18 @@ mod tests {
     use super::*;
     use crate::chunks::Indexes;
     use crate::store::testing::{EPOCH, LANE, TestStore, assert_trips, with_store};
-    use crate::stripe::{Code, ShardStore};
+    use crate::stripe::ShardStore;
 
     const NUMBER: SegmentId = SegmentId(1);
 
-    /// Returns stripes whose only store has been listed without a fence, and the sealed shard 0 on that store.
-    async fn read_only(store: TestStore) -> (Stripes<TestStore>, Shard<<TestStore as Chunks>::Chunk>) {
+    /// Returns stripes whose only store is not fenced, and the sealed shard 0 on that store.
+    async fn unfenced(store: TestStore) -> (Stripes<TestStore>, Shard<<TestStore as Chunks>::Chunk>) {
         let id = ChunkId::shard(LANE.shards(), NUMBER, 0, CreationNumber::ORIGINAL);
         let chunk = Chunks::create(&store, id, EPOCH, SegmentSecret::NONE).await.unwrap();
         chunk.seal(EPOCH, Seal { length: 0 }).await.unwrap();
         let indexes = Indexes { active: 1, draining: 0 };
         let stripes = Stripes::new(LANE, vec![ShardStore { store, indexes, has_replica: false }]);
-        (stripes, Shard { is_fenced: false, ..Shard::new(chunk, 0, id) })
+        (stripes, Shard::new(chunk, 0, id))
     }
 
     #[test]
@@ -297,7 +297,7 @@ mod tests {
         for change in ["create", "seal", "delete"] {
             let run = |fence: Option<Epoch>| {
                 with_store(async move |store| {
-                    let (stripes, Shard { chunk, id, .. }) = read_only(store).await;
+                    let (stripes, Shard { chunk, id, .. }) = unfenced(store).await;
                     if let Some(fence) = fence {
                         stripes.refresh_stores(fence, 0, true, pending(), pending()).await.unwrap();
                     }
@@ -314,27 +314,5 @@ mod tests {
             assert_trips(run(None), "before it is fenced");
             assert_trips(run(Some(Epoch(EPOCH.0 + 1))), "before it is fenced");
         }
-    }
-
-    #[test]
-    fn a_scrub_seals_no_shard_on_a_store_that_is_only_read() {
-        let run = |is_fenced| {
-            with_store(async move |store| {
-                let (stripes, shard) = read_only(store).await;
-                let code = Code::new(2, 1).unwrap();
-                let record = StripeRecord { number: NUMBER, code, length: 0, checksums: vec![0; 3] };
-                let shards = vec![Some(Shard { is_fenced, ..shard }), None, None];
-                stripes
-                    .reseal(
-                        &stripes.new_stripe(Arc::new(record), ChunkList::originals(1), shards, false),
-                        0,
-                        EPOCH,
-                    )
-                    .await
-                    .unwrap();
-            })
-        };
-        run(false).unwrap_or_else(|failure| panic!("{failure}"));
-        assert_trips(run(true), "before it is fenced");
     }
 }

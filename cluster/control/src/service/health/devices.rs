@@ -1,6 +1,5 @@
 //! The findings about a device that cannot be used, or has not left its pool.
 
-use super::listing;
 use crate::service::{DeviceFaultKind, Live};
 use ashlar_api::{Finding, codes};
 use ashlar_state::{Device, DeviceState, State};
@@ -24,15 +23,7 @@ pub(in crate::service) fn device_finding(state: &State, live: &Live, device: &De
     };
     let node = state.membership().node_name(device.node);
     let cause = format!("Device {} of node {node} {condition}.", device.path);
-    let finding = Finding::new(definition, device.id, cause).detail(detail);
-    let unchecked = state.groups_with_unchecked_cuts(device.node);
-    if unchecked.is_empty() || kind == DeviceFaultKind::Failed {
-        return Some(finding);
-    }
-    Some(finding.impact(format!(
-        "Node {node} takes no writes for {}, because the device may have writes that the other replicas lack.",
-        listing("group", &unchecked)
-    )))
+    Some(Finding::new(definition, device.id, cause).detail(detail))
 }
 
 /// Returns a finding if `device` works and is to leave its pool, but no drain is running.

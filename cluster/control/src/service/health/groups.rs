@@ -66,7 +66,7 @@ pub(super) fn decision_finding(state: &State, live: &Live, name: &Name, group: &
         let mut finding = Finding::new(&data::GROUP_DIVERGED, name, cause);
         if cut.is_mixed {
             finding = finding.impact(format!(
-                "These writes cannot be kept while their disk shares node {other} with another replica."
+                "These writes cannot be kept while their disk is in node {other}, which also has data of the current history."
             ));
         }
         return Some(finding);

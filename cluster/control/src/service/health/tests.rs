@@ -531,22 +531,6 @@ fn failed_device_gives_one_finding() {
 }
 
 #[test]
-fn missing_device_that_keeps_a_replica_from_writes_is_explained() {
-    let mut state = cluster();
-    let group = state.catalog().groups()[&name("db")].clone();
-    let replicas = 1 << group.replica_index(N3).unwrap();
-    let update = LaneUpdate::Cut { epoch: 5, replicas, compared: 0, segment: 3, length: 512, sequence: 9 };
-    let action = Action::Report(NodeReport::UpdateLane { group: group.id, lane: 0, update });
-    let change = Change::Submit { action, epoch: group.epoch, placement: Placement::default() };
-    propose(&mut state, group.owner, change).unwrap();
-    let (device, mut live) = (state.devices().of_node(N3).next().unwrap().id, Live::default());
-    live.storage.faults.insert(device, "it is missing".into());
-    let warnings = status_text(&state, &live);
-    assert!(warnings.contains("takes no writes for group db"), "{warnings}");
-    assert!(warnings.contains(&format!("device replace {device}")), "{warnings}");
-}
-
-#[test]
 fn full_pool_gives_one_finding() {
     let state = busy_cluster();
     let mut live = all_degraded(&state, IoSymptom::NoSpace);

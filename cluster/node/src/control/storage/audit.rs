@@ -6,10 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::ids::{Epoch, LaneKey, SegmentId};
 use ashlar_engine::lane::{LaneError, LaneReport};
-use ashlar_engine::lane_set::lane_of;
-use ashlar_engine::log::Cut;
 use ashlar_env::Clock;
 use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_state::{
@@ -20,7 +17,8 @@ use super::describer::read_descriptions;
 use super::dispatch::Dispatcher;
 use super::inventory::PoolInventory;
 use super::placement::GroupLane;
-use crate::data::engine::{data_key, snapshot_number};
+use crate::data::engine::snapshot_number;
+use crate::data::interface::DynEngine;
 use crate::platform::Platform;
 
 /// The pause after a report that has failed, or that must wait for a device.
@@ -35,18 +33,39 @@ pub(super) async fn audit_pool<P: Platform>(
 ) {
     let is_unconfirmed = |state: &State| state.history().is_pool_unconfirmed(state.local_node());
     loop {
-        let has_work = |state: &State| is_unconfirmed(state) || state.unchecked_cuts().next().is_some();
-        let state = control.wait_for_state(|state| has_work(state).then(|| state.clone())).await;
-        let mut is_done = true;
-        for (lane, cut) in state.unchecked_cuts() {
-            is_done &= check_cut(&dispatcher, &inventory, &control, lane, *cut).await.is_some();
-        }
-        if is_unconfirmed(&state) {
-            is_done &= inventory.has_all_devices() && confirm_pool(&dispatcher, &control).await.is_some();
-        }
-        if !is_done {
+        control.wait_for_state(|state| is_unconfirmed(state).then_some(())).await;
+        if !inventory.has_all_devices() || confirm_pool(&dispatcher, &control).await.is_none() {
             env.sleep_until(env.now().plus(RETRY_INTERVAL)).await;
         }
+    }
+}
+
+/// Returns the unchecked cuts in the local node's groups whose nodes are up, each with its group's epoch and its lane.
+fn due_cuts(state: &State) -> impl Iterator<Item = (u64, GroupId, LaneCut)> {
+    state.unchecked_cuts().filter_map(|(lane, cut)| {
+        state.membership().incarnation_of(cut.node)?;
+        let (_, group) = state.catalog().group_of_lane(lane)?;
+        (group.owner == state.local_node()).then_some((group.epoch, lane, *cut))
+    })
+}
+
+/// Reads the nodes that the takeovers of this node's groups have not seen, until they have shown all their devices. A
+/// lane itself reads such a node only before it takes that node into use. Never returns.
+pub(super) async fn check_cuts<P: Platform>(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) {
+    loop {
+        let state = control.wait_for_state(|state| due_cuts(state).next().map(|_| state.clone())).await;
+        let mut hanging = BTreeSet::new();
+        for (epoch, lane, cut) in due_cuts(&state) {
+            if hanging.contains(&cut.node) {
+                continue;
+            }
+            let control = control.clone();
+            let check = async move |engine: &dyn DynEngine| engine.check_cut(control, epoch, lane, cut).await;
+            if !dispatcher.on_engine(dispatcher.device_reactor(), check).await.unwrap_or(false) {
+                hanging.insert(cut.node);
+            }
+        }
+        env.sleep_until(env.now().plus(RETRY_INTERVAL)).await;
     }
 }
 
@@ -88,35 +107,6 @@ pub(super) async fn list_found_groups(clock: impl Clock, control: ControlHandle)
         }
         clock.sleep_until(clock.now().plus(RETRY_INTERVAL)).await;
     }
-}
-
-async fn check_cut(
-    dispatcher: &Dispatcher,
-    inventory: &PoolInventory,
-    control: &ControlHandle,
-    lane: GroupId,
-    LaneCut { epoch, segment, length, sequence, .. }: LaneCut,
-) -> Option<()> {
-    let (id, cut) = (
-        lane_of(LaneKey(lane.0)),
-        Cut { epoch: Epoch(epoch), segment: SegmentId(segment), length, sequence },
-    );
-    let had_all_devices = inventory.has_all_devices();
-    // Without the master key, the node cannot tell.
-    let has_diverged = match data_key(control, id) {
-        Ok(key) => {
-            let check = dispatcher.on_pool(async move |pool| pool.has_diverged(id, key, cut).await);
-            check.await.ok()?
-        }
-        Err(_) => false,
-    };
-    // A missing device may have the proof.
-    (has_diverged || (had_all_devices && inventory.has_all_devices())).then_some(())?;
-    control
-        .submit(Action::Recovery(RecoveryAction::CheckCut { lane, epoch, has_diverged }))
-        .await
-        .ok()
-        .map(drop)
 }
 
 /// Has the state list everything in the open lanes of group `id`, if that is unconfirmed. Must precede the opening of its

@@ -63,10 +63,6 @@ impl PoolInventory {
         if let Some(cause) = state.explain_divergence(group) {
             return Err(cause);
         }
-        // The owner does not use the server of its own pool, which holds such a lane back from other nodes.
-        if group.lanes().any(|lane| state.is_held(lane)) {
-            return Err("its owner is comparing its replica with the log".to_owned());
-        }
         let is_written = group.unwritten_lanes.len() < group.policy.lanes.into();
         if is_written && group.replica_nodes == [state.local_node()] && !self.has_all_devices() {
             return Err("it has 1 replica, and a device is missing; no data was changed".to_owned());

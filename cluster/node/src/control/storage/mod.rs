@@ -257,6 +257,7 @@ impl<P: Platform> NodeStorage<P> {
             self.control.clone(),
         ));
         env.spawn(audit::list_found_groups(env.clone(), self.control.clone()));
+        env.spawn(audit::check_cuts::<P>(env.clone(), dispatcher.clone(), self.control.clone()));
         // The recovery of a group may need the space.
         self.replicas.sweep(&BTreeSet::new()).await;
         env.spawn(self.replicas.clone().run_sweeps(env.clone()));

@@ -34,7 +34,7 @@ const PART_ATTEMPTS: usize = 4;
 /// Returns true if `state` cannot tell whether the local chunks of `lane` are needed.
 fn is_retained(state: &State, lane: GroupId) -> bool {
     match state.catalog().group_of_lane(lane) {
-        Some((_, group)) => group.is_unconfirmed || state.is_held(lane),
+        Some((_, group)) => group.is_unconfirmed || state.has_local_cut(lane),
         None => state.history().retains_unlisted(state.local_node(), lane),
     }
 }
@@ -80,7 +80,7 @@ impl StoredReplicas {
     pub async fn delete(&self, group: GroupId, lanes: u8) {
         let state = self.control.state();
         for key in (0..u64::from(lanes)).map(|index| LaneKey(group.0 + index)) {
-            if state.is_held(GroupId(key.0)) {
+            if state.has_local_cut(GroupId(key.0)) {
                 self.deleted.borrow_mut().insert(key);
             } else if state.stores_lane(GroupId(key.0)) {
                 self.discard_lost_part(key).await;

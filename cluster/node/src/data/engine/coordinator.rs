@@ -10,17 +10,18 @@ use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
+use ashlar_engine::lane_set::UnseenReader;
 use ashlar_engine::log::{
-    CommitError, Conversion, Coordinator, Cut, Doubt, Inventory, LaneRecord, Objects, Remedy,
+    CommitError, Conversion, Coordinator, Doubt, Inventory, LaneRecord, Objects, Remedy,
 };
-use ashlar_engine::segment::Sites;
+use ashlar_engine::segment::{Cut, Sites, UnseenHolder};
 use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneDoubt, LaneUpdate, NodeReport, State};
 use futures_lite::future::or;
 
 use super::lane_record::{engine_lane_record, state_lane_record};
-use super::snapshot_number;
+use super::{snapshot_number, unseen};
 
 /// Interval between attempts to commit. An attempt already waits for a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -56,20 +57,22 @@ impl SharedInventory {
 type Commit<T = ()> = LocalBoxFuture<'static, Result<T, CommitError>>;
 
 /// A coordinator whose commits take effect once they are durable in the control state.
+#[derive(Clone)]
 pub(in crate::data) struct ControlCoordinator<E> {
-    env: E,
-    control: ControlHandle,
+    pub(super) env: E,
+    pub(super) control: ControlHandle,
     /// The epoch under which the group was opened. The control state refuses commits under any other.
     group_epoch: u64,
+    pub(super) reader: UnseenReader,
 }
 
 impl<E: Env> ControlCoordinator<E> {
     /// Creates the coordinator for one opening of a group under `group_epoch`.
-    pub fn new(env: E, control: ControlHandle, group_epoch: u64) -> Self {
-        Self { env, control, group_epoch }
+    pub fn new(env: E, control: ControlHandle, group_epoch: u64, reader: UnseenReader) -> Self {
+        Self { env, control, group_epoch, reader }
     }
 
-    fn submit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
+    pub(super) fn submit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
         self.retry(lane, async move |control, group_epoch| {
             let action = Action::Report(NodeReport::UpdateLane {
                 group: GroupId(lane.key.0),
@@ -190,7 +193,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         self.submit(lane, LaneUpdate::EndDoubt { epoch: epoch.0 })
     }
 
-    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, compared: ReplicaSet) -> Commit {
+    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, in_use: ReplicaSet) -> Commit {
         // The replicas on one node are rolled back together.
         if self
             .control
@@ -202,8 +205,16 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
             return Box::pin(std::future::ready(Ok(())));
         }
         let Cut { epoch: Epoch(epoch), segment: SegmentId(segment), length, sequence } = cut;
-        let (replicas, compared) = (unseen.0, compared.0);
-        self.submit(lane, LaneUpdate::Cut { epoch, replicas, compared, segment, length, sequence })
+        let (replicas, in_use) = (unseen.0, in_use.0);
+        self.submit(lane, LaneUpdate::Cut { epoch, replicas, in_use, segment, length, sequence })
+    }
+
+    fn unseen_holders(&self, lane: LaneId) -> Vec<UnseenHolder> {
+        unseen::holders(&self.control.state(), lane)
+    }
+
+    fn read_unseen(&self, lane: LaneId, replica_index: u8, is_draining: bool) -> Commit {
+        Box::pin(self.clone().read_holders(lane, replica_index, is_draining))
     }
 
     fn sites(&self, lane: LaneId) -> Option<Sites> {
@@ -268,7 +279,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
 }
 
 /// Returns the key of `lane`, or `None` if it is not encrypted. The error says why the key is unavailable.
-pub(crate) fn data_key(control: &ControlHandle, lane: LaneId) -> Result<Option<XtsKey>, String> {
+pub(super) fn data_key(control: &ControlHandle, lane: LaneId) -> Result<Option<XtsKey>, String> {
     let state = control.state();
     let (_, group) = state
         .catalog()

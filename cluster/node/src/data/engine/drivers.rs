@@ -32,7 +32,7 @@ use crate::data::hangs::{HangWatch, WatchedDisk};
 use crate::platform::{OpenDisk, Platform};
 
 /// The alignment of all devices, so that any device can join any pool.
-pub(crate) const ALIGN_BYTES: u32 = 4096;
+const ALIGN_BYTES: u32 = 4096;
 
 /// Maximum size of a new fence table, which then takes 4 MiB of the device.
 const FENCES_MAX: u64 = 128 << 10;

@@ -11,6 +11,7 @@ mod peers;
 pub(super) mod pool;
 mod served;
 mod shared_space;
+mod unseen;
 pub(super) mod verifier;
 
 use std::cell::RefCell;
@@ -30,6 +31,7 @@ use ashlar_engine::store::{Driver, Pool, StoreMessage};
 use ashlar_env::{Mesh, ReactorId, Spawn};
 use uuid::Uuid;
 
+use super::engine::coordinator::ControlCoordinator;
 use super::engine::drivers::DrivenDevices;
 use super::engine::exclusive_space::ExclusiveSpace;
 use super::engine::lane_calls::LaneCalls;
@@ -41,7 +43,7 @@ use super::engine::verifier::Verifier;
 use super::hangs::WatchedDisk;
 use super::{Peers, Reactors};
 use crate::counters::StorageCounters;
-pub(crate) use crate::data::engine::coordinator::{SharedInventory, data_key, is_transient};
+pub(crate) use crate::data::engine::coordinator::{SharedInventory, is_transient};
 pub use crate::data::engine::drivers::check_offline;
 pub(crate) use crate::data::engine::lane_calls::LaneDirectory;
 pub(crate) use crate::data::engine::lane_calls::lane_call_services;
@@ -196,6 +198,11 @@ impl<P: Platform> Engine<P> {
 
     pub(crate) fn lanes(&self) -> &Lanes<P> {
         &self.lanes
+    }
+
+    /// Returns the coordinator for one opening of a group under `group_epoch`.
+    pub(super) fn coordinator(&self, control: ControlHandle, group_epoch: u64) -> ControlCoordinator<P::Env> {
+        ControlCoordinator::new(self.env.clone(), control, group_epoch, self.lanes.unseen_reader())
     }
 
     pub(crate) fn lane_calls(&self) -> &LaneCalls<P> {

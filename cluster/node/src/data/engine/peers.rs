@@ -51,11 +51,11 @@ pub(super) fn start_server<E: Env, D: Disk>(
 ) -> Rc<PoolServer<E, D>> {
     // A state that is current acts as a second fence, which would hide the planted bug.
     let issued = move |epoch| if planted.list_before_fence() { Epoch(0) } else { epoch };
-    PoolServer::start(env, pool, move |key| epoch_min(&control.state(), key).map(issued))
+    PoolServer::start(env, pool, move |key| issued(epoch_min(&control.state(), key)))
 }
 
-/// Returns the last epoch that was issued for lane `key`, or `None` if its chunks must stay as they are. An
-/// unknown lane is admitted, because the state may lag behind its creation.
-fn epoch_min(state: &State, key: LaneKey) -> Option<Epoch> {
-    (!state.is_held(GroupId(key.0))).then(|| Epoch(state.lanes().writer(GroupId(key.0), 0).epoch))
+/// Returns the last epoch that was issued for lane `key`. An unknown lane is admitted, because the state may lag behind
+/// its creation.
+fn epoch_min(state: &State, key: LaneKey) -> Epoch {
+    Epoch(state.lanes().writer(GroupId(key.0), 0).epoch)
 }

@@ -38,11 +38,6 @@ impl<P: Platform> DevicePool<P> {
         Self { env, pool, _server: server, backing: Rc::new(BackingMonitor::new(warn_below_percent)) }
     }
 
-    /// Returns the environment of the pool's reactor.
-    pub fn env(&self) -> &P::Env {
-        &self.env
-    }
-
     /// Returns the engine's pool of chunk stores.
     pub fn chunks(&self) -> &Pool<P::Env, DeviceDisk<P>> {
         &self.pool

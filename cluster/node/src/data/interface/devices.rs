@@ -7,10 +7,7 @@ use std::sync::Arc;
 
 use ashlar_control::service::LocalBoxFuture;
 use ashlar_engine::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
-use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use ashlar_engine::log::Cut;
-use ashlar_engine::log::recover::has_diverged;
 use ashlar_engine::store::pool::{Capacity, Drained, Pool, PoolDevice, PoolError, Progress};
 use ashlar_engine::store::{Attachment, BackingReport, OpenError, StateError, StoreStatus, StoredState};
 use ashlar_env::{Disk, Env};
@@ -19,7 +16,7 @@ use uuid::Uuid;
 
 use super::{AnyDisk, unbox};
 use crate::data::engine::claim::DeviceClaim;
-use crate::data::engine::drivers::{ALIGN_BYTES, DrivenDevices, LaneDescription};
+use crate::data::engine::drivers::{DrivenDevices, LaneDescription};
 use crate::data::engine::pool::DevicePool;
 use crate::platform::Platform;
 
@@ -81,8 +78,6 @@ interface! {
         fn usable_bytes(&self) -> u64;
         fn fences_max(&self) -> usize;
         fn low_backings(&self) -> Vec<(Uuid, BackingReport)>;
-        async fn has_diverged(&self, lane: LaneId, key: Option<XtsKey>, cut: Cut) -> bool
-            = has_diverged(self.env(), self.chunks(), lane, key, ALIGN_BYTES, cut);
     }
 }
 

@@ -21,12 +21,11 @@ use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::{DiskError, DiskInfo, Durability};
 use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Buf, BufPool, Clock, Disk, Env};
-use ashlar_state::State;
+use ashlar_state::{GroupId, LaneCut, State};
 
 use super::{DynDevices, DynPool};
 use crate::counters::StorageCounters;
 use crate::data::NodeDisk;
-use crate::data::engine::coordinator::ControlCoordinator;
 use crate::data::engine::verifier::Verifier;
 use crate::data::engine::{Engine, ProgressTable};
 use crate::platform::Platform;
@@ -53,7 +52,9 @@ interface! {
         fn wall_ms(&self) -> u64 = self.env().wall_ms();
         fn new_buffers(&self, plan: PoolPlan) -> BufPool = self.env().pool(plan);
         fn new_coordinator(&self, control: ControlHandle, group_epoch: u64) -> Rc<dyn Coordinator>
-            = Rc::new(ControlCoordinator::new(self.env().clone(), control, group_epoch));
+            = Rc::new(self.coordinator(control, group_epoch));
+        async fn check_cut(&self, control: ControlHandle, group_epoch: u64, lane: GroupId, cut: LaneCut) -> bool
+            = self.coordinator(control, group_epoch).check_cut(lane, cut);
 
         async fn exclusive_bytes(&self, key: LaneKey, snapshots: &'a BTreeSet<u64>) -> BTreeMap<u64, u64>;
         fn forget_exclusive_bytes(&self, key: LaneKey) = self.exclusive_space().forget(key);

@@ -255,13 +255,12 @@ pub fn unreadable_drain_source(test: &str, seed: u64) -> Result<Report, Failure>
     })
 }
 
-/// Leaves one fenced shard of each 2+2 stripe intact: another has bit rot, and the node of the third is down. The fourth
-/// is on a node that refuses fences, because a missing device keeps it from comparing its replica with a cut. Reads and
-/// repairs must use that shard.
+/// Leaves two shards of each 2+2 stripe intact: another has bit rot, and the node of the fourth is down. One of the two is on
+/// a node whose cut stays unchecked, because a device is missing. Reads and repairs must use that shard.
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn unfenced_intact_shard(test: &str, seed: u64) -> Result<Report, Failure> {
+pub fn shard_on_unseen_node(test: &str, seed: u64) -> Result<Report, Failure> {
     let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
         group.erasure_code = Some(ErasureCode::parse("2+2").expect("a valid code"));
         (group.lanes, group.is_thin) = (1, true);
@@ -272,29 +271,30 @@ pub fn unfenced_intact_shard(test: &str, seed: u64) -> Result<Report, Failure> {
     };
     let measured = run_adjusted(test, seed, 4, Planted::default(), adjust, async move |script| {
         let (owner, replicas) = (script.owner(), script.replicas());
-        let (held, stale, node) = (&replicas[0], &replicas[1], script.id_of(&replicas[0]));
-        let down = script.all_but(&[owner.clone(), held.clone(), stale.clone()]).remove(0);
-        let (mut disks, with_shards) = (script.take_disks(held), held.bays.disks());
+        let (unseen, stale, node) = (&replicas[0], &replicas[1], script.id_of(&replicas[0]));
+        let down = script.all_but(&[owner.clone(), unseen.clone(), stale.clone()]).remove(0);
+        let (mut disks, with_shards) = (script.take_disks(unseen), unseen.bays.disks());
         let (bed, filler) = (&script.bed, script.filler(3 << 20).await);
         bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
         checks::await_repair(bed).await;
         disks.add_device().await;
-        let added = held.bays.disks().into_iter().find(|it| !with_shards.contains(it)).expect("it was added");
+        let added =
+            unseen.bays.disks().into_iter().find(|it| !with_shards.contains(it)).expect("it was added");
 
         script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
         let disruption = bed.disrupt();
         stale.crash(Crash::Power);
         script.fill(&owner, 4).await;
         owner.crash(Crash::Power);
-        held.crash(Crash::Power);
-        let path = held.bays.unplug(&bed.control, added);
+        unseen.crash(Crash::Power);
+        let path = unseen.bays.unplug(&bed.control, added);
         owner.start();
         stale.start();
         let has_cut = |state: &State| !state.groups_with_unchecked_cuts(node).is_empty();
-        let is_held = || owner.state().is_some_and(|state| has_cut(&state));
-        bed.in_time("the recovery from one replica", bed.wait_until(is_held)).await;
-        held.start();
-        bed.in_time("writing without the held node", script.fill(&owner, 4)).await;
+        let is_unseen = || owner.state().is_some_and(|state| has_cut(&state));
+        bed.in_time("the recovery from one replica", bed.wait_until(is_unseen)).await;
+        unseen.start();
+        bed.in_time("writing", script.fill(&owner, 4)).await;
 
         down.crash(Crash::Power);
         let is_target = |_: &Group, it: &Stored| it.node == stale.name && it.id.kind == SegmentKind::Shard;
@@ -302,10 +302,10 @@ pub fn unfenced_intact_shard(test: &str, seed: u64) -> Result<Report, Failure> {
         script.ensure("script", count > 0, "there is no shard to damage").await;
         filler.verify().await;
         drop(bed.in_time("repairing the shards", repair_all(bed)).await);
-        script.ensure("script", is_held(), "the node was released before the repair").await;
+        script.ensure("script", is_unseen(), "the cut has ended before the repair").await;
 
         down.start();
-        held.bays.plug(&path, added);
+        unseen.bays.plug(&path, added);
         drop(disruption);
         checks::await_repair(bed).await;
         filler.verify().await;

@@ -14,7 +14,6 @@ use ashlar_state::{Action, ApiErrorKind, NodeId, NodeRole, State};
 
 use super::checks::{redundancy_problem, replicas_per_domain};
 use super::plan::HealingPlan;
-use super::remove_blocking_devices;
 use crate::agenda::turns;
 use crate::cluster::damage::prepare_loss;
 use crate::cluster::nemesis::Nemesis;
@@ -157,9 +156,8 @@ impl<'a> Admin<'a> {
     }
 
     /// Waits until the moves of replicas have led to a state that satisfies `condition`.
-    async fn await_moves(&mut self, condition: impl Fn(&State) -> bool) {
+    async fn await_moves(&self, condition: impl Fn(&State) -> bool) {
         while !self.bed.state().is_some_and(|state| condition(&state)) {
-            remove_blocking_devices(self.bed, self.disks).await;
             self.bed.sleep(POLL_INTERVAL / 5).await;
         }
     }
@@ -215,11 +213,10 @@ impl<'a> Admin<'a> {
     }
 
     /// Waits until the cluster can lose any node.
-    async fn await_redundancy(&mut self) {
+    async fn await_redundancy(&self) {
         // A node looks at its devices once per second, so one report may predate a loss.
         let mut good_reports = 0;
         while good_reports < 4 {
-            remove_blocking_devices(self.bed, self.disks).await;
             self.bed.sleep(POLL_INTERVAL).await;
             let has_votes = self.bed.voters().await.is_some_and(|all| all.iter().all(|it| it.is_member()));
             let is_good = has_votes && redundancy_problem(self.bed).await.is_none();

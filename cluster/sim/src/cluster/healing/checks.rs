@@ -149,7 +149,7 @@ pub async fn redundancy_problem(bed: &Testbed) -> Option<String> {
 }
 
 /// Lists the chunks in the durable contents of the machine's `disks`, with the data of each sealed shard.
-pub(super) async fn chunks_on(bed: &Testbed, machine: &Machine, disks: &[DiskId]) -> Vec<(ChunkId, Vec<u8>)> {
+pub async fn chunks_on(bed: &Testbed, machine: &Machine, disks: &[DiskId]) -> Vec<(ChunkId, Vec<u8>)> {
     let mut chunks = Vec::new();
     for &disk in disks {
         let copy = bed.control.disk_from("copy", machine.plan.disk, &bed.control.image(disk));

@@ -3,8 +3,8 @@
 //! 1. **Safety.** Nodes and devices are lost, and nodes return late, join, drain and leave, while the tenants
 //!    and the nemesis run.
 //! 2. **Healing.** Without an operator, all groups must return to their replica counts, all obsolete chunks must
-//!    be deleted, and the planner must stop. The one exception is a lost disk that may have the proof of a
-//!    rollback, which the operator must give up; see [`remove_blocking_devices`].
+//!    be deleted, and the planner must stop. The one exception is a node whose lost disk may have the proof of a
+//!    rollback. It retains some chunks until the operator gives that disk up.
 //! 3. **Audit.** The operator removes the records of lost nodes and devices. The rest is as in the cluster
 //!    scenario.
 //!
@@ -23,14 +23,13 @@ use std::time::Duration;
 
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Failure, Report};
-use ashlar_state::NodeRole;
+use ashlar_state::State;
 use futures_lite::future::{or, zip};
 
 use super::Scenario;
 use super::testbed::{Testbed, simulate};
 use crate::host::Tolerance;
 use crate::nodes::Planted;
-use crate::nodes::disks::DiskAdmin;
 use admin::Admin;
 use filler::Filler;
 use plan::HealingPlan;
@@ -120,16 +119,11 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
         })
         .await;
     scenario.calm_disks();
-    let operator = async {
-        loop {
-            bed.sleep(Duration::from_secs(1)).await;
-            remove_blocking_devices(bed, &mut scenario.disks).await;
-        }
-    };
-    or(checks::await_quiet(bed), operator).await;
-    // A node retains the chunks of a replica that it has given up until it can compare them with their cut.
+    checks::await_quiet(bed).await;
+    // A node retains the chunks that may prove a rollback until the owner has read all its devices.
     for admin in &mut scenario.disks {
-        if admin.machine().state().is_some_and(|state| state.unchecked_cuts().next().is_some()) {
+        let has_cut = |state: &State| !state.groups_with_unchecked_cuts(state.local_node()).is_empty();
+        if admin.machine().state().is_some_and(|state| has_cut(&state)) {
             bed.in_time("replacing lost devices", admin.replace_lost_devices()).await;
         }
     }
@@ -143,22 +137,6 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
     checks::await_repair(bed).await;
     scenario.audit().await;
     join_all(filler.iter().map(Filler::verify)).await;
-}
-
-/// Declares the disks of a node lost if one may have the proof of a rollback, and no other node can take the replica.
-/// Only an operator knows that such a disk will not return, so the status asks for this.
-async fn remove_blocking_devices(bed: &Testbed, disks: &mut [DiskAdmin]) {
-    for admin in disks {
-        let (machine, Some(state)) = (admin.machine(), admin.machine().state()) else { continue };
-        let peers = bed.with_role(NodeRole::Storage).into_iter().filter(|it| {
-            it.id != machine.id && it.plan.label == machine.plan.label && !it.bays.disks().is_empty()
-        });
-        let peers: Vec<_> = peers.filter_map(|it| admin::id_in(&state, &it)).collect();
-        let mut held = state.unchecked_cuts().filter_map(|(lane, _)| state.catalog().group_of_lane(lane));
-        if held.any(|(_, group)| peers.iter().all(|node| group.replica_index(*node).is_some())) {
-            admin.replace_lost_devices().await;
-        }
-    }
 }
 
 /// Records the cause of each change of a group's holders as a mark. Never returns.

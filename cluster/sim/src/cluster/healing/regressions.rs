@@ -14,6 +14,7 @@ use crate::cluster::testbed::Cut;
 use crate::host::Tolerance;
 use crate::nodes::Planted;
 use crate::nodes::disks::{DiskAdmin, DiskEvent};
+use crate::nodes::machine::Machine;
 use crate::nodes::operator::Object;
 use crate::nodes::plan::{GroupPlan, NodePlan};
 
@@ -42,9 +43,9 @@ pub enum Case {
     LossUnderBlockStore,
     /// A node gets another replica index while a disk is missing. The chunks of the former index must be deleted.
     ReturnWithOtherIndex,
-    /// A node misses a recovery from one replica, and returns without a disk. The advice of the status must heal it.
+    /// A node misses a recovery from one replica, and returns without a disk. It must take writes and be rebuilt.
     ReturnWithoutDisk,
-    /// A node with a replica and a shard returns like that. A spare node must take the shard, without an operator.
+    /// A node with a replica and a shard returns like that. It must keep both, without an operator.
     ShardHomeWithoutDisk,
 }
 
@@ -150,6 +151,11 @@ async fn play(script: &mut Script, case: Case) {
             Case::ReturnWithOtherIndex => return_with_other_index(script).await,
             Case::ReturnWithoutDisk => {
                 return_without_disk(script, &mut disks).await;
+                await_repair(bed).await;
+                write_without(script, &script.all_but(&[owner.clone(), replica.clone()])[0]).await;
+                let is_unread = |state: &State| state.unchecked_cuts().next().is_some();
+                let has_cut = bed.state().is_some_and(|state| is_unread(&state));
+                script.ensure("cut", has_cut, "the cut has ended although a disk is missing").await;
                 disks.replace_lost_devices().await;
             }
             Case::ShardHomeWithoutDisk => {
@@ -157,11 +163,11 @@ async fn play(script: &mut Script, case: Case) {
                 bed.wait_until(|| script.group().usage.shard_bytes > 0).await;
                 let node = script.id_of(&replica);
                 return_without_disk(script, &mut disks).await;
-                let is_home = script.group().shard_nodes.contains(&node);
-                script.ensure("script", is_home, "the node has no shard when it returns").await;
                 await_repair(bed).await;
+                let is_home = script.group().shard_nodes.contains(&node);
+                script.ensure("healing", is_home, "the node has lost its shard").await;
                 filler.verify().await;
-                // The node retains its former chunks until then.
+                // The node retains the chunks at the cut until then.
                 disks.replace_lost_devices().await;
             }
         }
@@ -200,7 +206,7 @@ async fn return_with_other_index(script: &Script) {
 }
 
 /// Lets the first replica node miss a recovery from one replica, and starts it without one of its `disks`. Waits until
-/// the status reports the missing device, without which this node takes no writes.
+/// the status reports the missing device.
 async fn return_without_disk(script: &Script, disks: &mut DiskAdmin) {
     let (bed, owner, replicas) = (&script.bed, script.owner(), script.replicas());
     let (absent, stale, node) = (&replicas[0], &replicas[1], script.id_of(&replicas[0]));
@@ -214,6 +220,15 @@ async fn return_without_disk(script: &Script, disks: &mut DiskAdmin) {
     bed.wait_until(|| owner.state().is_some_and(|it| !it.groups_with_unchecked_cuts(node).is_empty())).await;
     absent.start();
     bed.await_finding(&owner, &ashlar_api::codes::devices::DEVICE_MISSING).await;
+}
+
+/// Writes while `absent` is down, which needs both other replicas of 3 nodes.
+async fn write_without(script: &Script, absent: &Rc<Machine>) {
+    absent.crash(Crash::Power);
+    let gateway = script.bed.machines.iter().find(|it| it.id != absent.id).expect("there are 3 nodes");
+    script.host().await.work(40).await;
+    script.fill(gateway, 10).await;
+    absent.start();
 }
 
 async fn interrupt_creation(script: &Script) {

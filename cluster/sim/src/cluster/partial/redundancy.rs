@@ -1,6 +1,7 @@
 //! The loss of a node after a pause or a shutdown of another, and the stand-ins that make it harmless.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -138,8 +139,8 @@ pub fn stand_in_for_a_lost_node(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Loses the owner of a default group with 2 replicas, so that the recovery commits a cut. The lost node must get it.
-/// The stand-in must not, because it would refuse the writes of that very recovery.
+/// Loses the owner of a default group with 2 replicas, so that the recovery commits a cut. The lost node must keep it,
+/// although the stand-in has the same replica index and has been read.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -151,23 +152,14 @@ pub fn cut_with_a_stand_in(test: &str, seed: u64) -> Result<Report, Failure> {
         script.tolerate_errors();
         let _disruption = bed.disrupt();
         owner.crash(Crash::Power);
-        let watch = async {
-            let held = third.call(async |control| {
-                control.wait_for_state(|state| state.unchecked_cuts().next().map(drop)).await;
-            });
-            held.await.expect("the stand-in is up");
-            bed.fail::<()>("stand-in", "the stand-in refuses changes because of a cut").await;
-        };
-        let fail_over = async {
-            script.audit().await;
-            bed.in_time("writing after the loss", script.tenant.probe()).await;
-        };
-        or(watch, fail_over).await;
+        script.audit().await;
+        bed.in_time("writing after the loss", script.tenant.probe()).await;
         script.ensure("stand-in", script.is_primary(&third), "writes continue without a stand-in").await;
-        let mut state = State::clone(&bed.state().expect("a node is up"));
-        state.set_local_node(lost);
-        let has_cut = state.unchecked_cuts().next().is_some();
-        script.ensure("stand-in", has_cut, "the lost node has no cut").await;
+        let is_only_lost = |state: &State| {
+            state.unchecked_cuts().map(|(_, cut)| cut.node).collect::<BTreeSet<_>>() == [lost].into()
+        };
+        let is_read = || third.state().is_some_and(|state| is_only_lost(&state));
+        bed.in_time("ending only the cut of the stand-in", bed.wait_until(is_read)).await;
         Duration::ZERO
     });
     measured.map(|(report, _)| report)

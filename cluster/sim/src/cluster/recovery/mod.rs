@@ -4,6 +4,7 @@
 
 pub mod found_groups;
 mod procedure;
+pub mod rollback;
 pub mod scripts;
 
 use std::rc::Rc;

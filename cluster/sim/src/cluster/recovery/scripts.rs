@@ -10,6 +10,7 @@ use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, Report};
 
 use super::procedure::{await_ready, begin, clean_up, join, power_off, resume, wipe};
+use super::rollback::roll_back;
 use crate::cluster::directed::{Script, group_plan, run, run_adjusted};
 use crate::cluster::encryption::{FIRST_KEY, rotate};
 use crate::host::Tolerance;
@@ -57,7 +58,7 @@ impl Script {
         self.bed.in_time("the recovery", recover).await;
     }
 
-    async fn add_devices(&self, machine: &Machine, paths: Vec<String>) {
+    pub(super) async fn add_devices(&self, machine: &Machine, paths: Vec<String>) {
         for path in paths {
             let added =
                 machine.call(async |control| control.add_device(path, None, false).await.map(drop)).await;
@@ -188,23 +189,8 @@ pub fn rolled_back_replica(test: &str, seed: u64) -> Result<Report, Failure> {
         let (bed, mut pair) = (&script.bed, [script.owner(), script.replicas().remove(0)]);
         pair.rotate_left((seed % 2) as usize);
         let ([victim, intact], third) = (&pair, script.all_but(&pair).remove(0));
-        script.fill(&third, 20).await;
-        let images: Vec<_> =
-            victim.bays.disks().into_iter().map(|disk| (disk, bed.control.image(disk))).collect();
-        script.fill(&third, 40).await;
         let disruption = bed.disrupt();
-        bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
-        let mut paths = Vec::new();
-        for (disk, image) in images {
-            let path = victim.bays.unplug(&bed.control, disk);
-            paths.push(path.clone());
-            victim.bays.plug(&path, bed.control.disk_from("rolled back", victim.plan.disk, &image));
-        }
-        script.volume.tolerance.set(forgiving());
-        [victim, &third].iter().for_each(|machine| machine.start());
-        bed.in_time("starting", bed.wait_until(|| victim.is_ready())).await;
-        // The copies have other serial numbers.
-        script.add_devices(victim, paths).await;
+        roll_back(script, victim, &third, 40).await;
         bed.sleep(OBSERVATION_TIME).await;
         // The disks with the proof may return after their node.
         let late = intact.bays.disks().into_iter().filter(|_| seed % 3 == 1);

@@ -19,7 +19,7 @@ fn a_stand_in_replaces_a_lost_node() {
 }
 
 #[test]
-fn a_cut_holds_the_lost_node_but_not_its_stand_in() {
+fn a_cut_with_a_stand_in_remains_only_for_the_lost_node() {
     run_seeds(2, &[], |seed| scripts::cut_with_a_stand_in("cut_with_a_stand_in", seed));
 }
 

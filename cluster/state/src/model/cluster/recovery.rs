@@ -99,14 +99,14 @@ pub enum RecoveryAction {
         /// The objects to list from now on.
         unlisted: Unlisted,
     },
-    /// Report whether the node has acknowledged writes beyond the [cut](crate::LaneCut) of a lane.
-    CheckCut {
+    /// Stop a group, because its owner has found acknowledged writes beyond a [cut](crate::LaneCut).
+    ReportDivergence {
         /// The lane.
         lane: GroupId,
+        /// The node that has those writes.
+        node: NodeId,
         /// The epoch of the cut.
         epoch: u64,
-        /// True if it has.
-        has_diverged: bool,
     },
     /// Open a group from the replicas that are reachable, even if they lack acknowledged writes.
     Salvage {
@@ -120,7 +120,7 @@ pub enum RecoveryAction {
 }
 
 impl RecoveryAction {
-    /// Returns true if the action is a node's report about itself.
+    /// Returns true if the action is a node's report of what it has found.
     pub(crate) fn is_report(&self) -> bool {
         !matches!(self, Self::Resume | Self::Salvage { .. })
     }
@@ -137,7 +137,7 @@ impl RecoveryAction {
             Self::ListFoundGroups => "list the groups that were found on the devices".to_owned(),
             Self::ConfirmPool { .. } => "confirm that the control state lists the stored groups".to_owned(),
             Self::ConfirmGroup { .. } => "confirm that the control state lists the stored volumes".to_owned(),
-            Self::CheckCut { .. } => "compare a returning replica with its group".to_owned(),
+            Self::ReportDivergence { .. } => "stop a group whose replicas have diverged".to_owned(),
             Self::Salvage { group, .. } => format!("salvage group {group}"),
         }
     }
@@ -154,7 +154,7 @@ impl RecoveryAction {
             Self::ListFoundGroups => "list_found_groups",
             Self::ConfirmPool { .. } => "confirm_pool",
             Self::ConfirmGroup { .. } => "confirm_group",
-            Self::CheckCut { .. } => "check_cut",
+            Self::ReportDivergence { .. } => "report_divergence",
             Self::Salvage { .. } => "salvage_group",
         }
     }

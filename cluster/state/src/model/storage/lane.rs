@@ -49,7 +49,7 @@ pub enum LaneDoubt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LaneCut {
-    /// The node that has yet to compare its chunks with the cut.
+    /// The node whose chunks the owner has yet to compare with the cut.
     pub node: NodeId,
     /// The replica index that it had.
     pub index: u8,
@@ -63,7 +63,8 @@ pub struct LaneCut {
     pub sequence: u64,
     /// True if the node has proven that this record was acknowledged.
     pub has_diverged: bool,
-    /// True if the node has received the cut with a disk, and also has chunks of the current history.
+    /// True if the current history has used the node since, so that the node's own history cannot be continued. The node
+    /// has taken writes while a device was missing, or has received the cut with a disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_mixed: bool,
 }
@@ -194,15 +195,22 @@ pub enum LaneUpdate {
         epoch: u64,
         /// Bit mask of the replicas that were not seen.
         replicas: u8,
-        /// Bit mask of those among them whose primary and extensions the writer has compared with the cut. Only their
-        /// draining holders get it.
-        #[serde(default)]
-        compared: u8,
+        /// Bit mask of those among them that the writer has reached, and uses already.
+        in_use: u8,
         /// See [`LaneCut::segment`].
         segment: u64,
         /// See [`LaneCut::length`].
         length: u32,
         /// See [`LaneCut::sequence`].
         sequence: u64,
+    },
+    /// The owner has compared a node with a [`LaneCut`], and has found no proof of a rollback.
+    CutRead {
+        /// See [`LaneCut::node`].
+        node: NodeId,
+        /// See [`LaneCut::epoch`].
+        epoch: u64,
+        /// True if the owner has read all devices, which ends the cut. Otherwise it is about to use the other devices.
+        is_complete: bool,
     },
 }

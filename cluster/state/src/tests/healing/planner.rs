@@ -87,19 +87,6 @@ impl World {
         )
     }
 
-    /// Commits a cut that the node of replica `index` of the group `text` has to compare with its chunks.
-    pub fn cut(&mut self, text: &str, index: u8) {
-        let Group { id, owner, .. } = *self.group(text);
-        let replicas = 1 << index;
-        let update =
-            LaneUpdate::Cut { epoch: 5, replicas, compared: 0, segment: 3, length: 512, sequence: 9 };
-        perform(
-            &mut self.state,
-            owner,
-            Action::Report(NodeReport::UpdateLane { group: id, lane: 0, update }),
-        );
-    }
-
     pub fn stop(&mut self, node: NodeId, down_ms: u64) {
         self.state.end_incarnation(node);
         self.seen.down_ms.insert(node, down_ms);
@@ -242,34 +229,6 @@ fn healing_waits_for_the_grace_period_unless_no_redundancy_is_left() {
     );
     world.step();
     assert_eq!(world.group("db").replica_nodes, [N1, NodeId(4), NodeId(5)]);
-}
-
-#[test]
-fn a_replica_is_replaced_if_its_node_cannot_check_a_cut() {
-    let (mut world, mut observer) = (World::of(&[100; 4]), Observer::default());
-    world.create(N1, "db", THREE, GIB);
-    let lane = world.group("db").id;
-    world.cut("db", 1);
-    for (elapsed_ms, nodes) in
-        [(0, [N1, N2, N3]), (GRACE_MS - 1, [N1, N2, N3]), (GRACE_MS, [N1, NodeId(4), N3])]
-    {
-        world.seen.unchecked_ms = observer.observe(&world.state, 7 + elapsed_ms, 0).unchecked_ms;
-        world.settle();
-        assert_eq!(world.group("db").replica_nodes, nodes);
-    }
-    world.state.set_local_node(N2);
-    assert!(world.state.is_held(lane), "the device may return with the proof of a divergence");
-}
-
-#[test]
-fn a_pin_brings_no_replica_back_to_a_node_that_cannot_check_a_cut() {
-    let mut world = World::of(&[100; 4]);
-    world.create(N1, "db", THREE, GIB);
-    world.cut("db", 1);
-    world.seen.unchecked_ms.insert(N2, GRACE_MS);
-    world.settle();
-    world.run(Action::PinGroup { group: name("db"), node: Some(N2) });
-    assert_eq!(world.plan(), []);
 }
 
 #[test]

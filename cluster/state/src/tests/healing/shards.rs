@@ -1,6 +1,6 @@
 //! The placement, conversion and healing of erasure-coded groups.
 
-use super::planner::{GIB, GRACE_MS, World};
+use super::planner::{GIB, World};
 use crate::testing::*;
 use crate::*;
 
@@ -200,43 +200,4 @@ fn an_abandoned_node_is_replaced_without_a_draining_holder() {
     world.run(Action::ReplaceNode { node: lost });
     assert!(!world.state.membership().nodes().contains_key(&lost) && !world.group("db").is_moving());
     assert_eq!((world.group("db").usage.incomplete_shards, world.state.check()), (0b100, Ok(())));
-}
-
-/// Returns a cluster of 7 nodes with a 4+2 group, after one node has been unable to check a cut for the grace period.
-/// That node has a replica and a shard.
-fn with_held_home() -> (World, NodeId) {
-    let mut world = filled(&[100; 7]);
-    let held = world.group("db").replica_nodes[1];
-    assert!(world.group("db").shard_nodes.contains(&held));
-    world.cut("db", 1);
-    world.seen.unchecked_ms.insert(held, GRACE_MS);
-    (world, held)
-}
-
-#[test]
-fn a_shard_is_replaced_if_its_node_cannot_check_a_cut() {
-    let (mut world, held) = with_held_home();
-    world.settle();
-    let group = world.group("db");
-    assert_eq!((group.replica_index(held), group.shard_index(held)), (None, None));
-}
-
-#[test]
-fn a_node_that_cannot_check_a_cut_gets_no_shard() {
-    let (mut world, held) = with_held_home();
-    world.settle();
-    let lost = world.group("db").shard_nodes[5];
-    world.stop(lost, GRACE_MS);
-    world.settle();
-    assert_eq!(world.group("db").shard_index(held), None);
-}
-
-#[test]
-fn the_only_spare_node_takes_a_lost_shard_rather_than_one_that_can_be_read() {
-    let (mut world, held) = with_held_home();
-    let lost = world.group("db").shard_nodes[5];
-    world.stop(lost, GRACE_MS);
-    world.settle();
-    let homes = &world.group("db").shard_nodes;
-    assert!(homes.contains(&held) && !homes.contains(&lost), "{homes:?}");
 }

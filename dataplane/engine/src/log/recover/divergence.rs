@@ -3,17 +3,15 @@
 //! Such a replica looks like one whose node has crashed. Only another replica can show that later records were
 //! acknowledged, so a recovery that sees no other one leaves a [`Cut`] for them.
 
-use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
 
 use super::scan::{Chain, Scan};
 use super::{ReadLog, RecoverError};
-use crate::chunks::Chunks;
-use crate::chunks::{ChunkStat, select_chunks_from};
-use crate::encryption::{LaneCipher, XtsKey};
-use crate::ids::{LaneId, ReplicaSet, SegmentKind};
-use crate::log::{Coordinator, Cut, Planted, RunEnd};
-use crate::segment::{Replica, Replicas};
+use crate::chunks::{ChunkStat, Chunks, Inventory, select_chunks_from};
+use crate::encryption::LaneCipher;
+use crate::ids::{LaneId, ReplicaSet};
+use crate::log::{Coordinator, Planted, RunEnd};
+use crate::segment::{Cut, Replica, Replicas};
 use crate::slices::SLICE_ITEMS;
 
 impl<C: Chunks> ReadLog<C> {
@@ -31,64 +29,83 @@ impl<C: Chunks> ReadLog<C> {
             length: end.offset,
             sequence: end.sequence,
         };
-        // A node refuses all changes while it has a cut, and this recovery is about to write to those that it has
-        // reached, such as a stand-in. It therefore does their comparison itself.
-        let (segments, mut compared) = (&self.segments, ReplicaSet::EMPTY);
-        for at in unseen.and(segments.with_all_devices()).iter() {
-            let comparison =
-                compare(segments.store(at), segments.lane(), segments.cipher(), segments.align_bytes(), cut);
-            if with_deadline(segments.timer(), Box::pin(comparison)).await == Some(Comparison::Agrees) {
-                compared = compared.with(ReplicaSet::single(at));
-            }
-        }
-        let committed = coordinator.commit_cut(segments.lane(), cut, unseen, compared).await;
+        let in_use = unseen.and(self.segments.visible());
+        let committed = coordinator.commit_cut(self.segments.lane(), cut, unseen, in_use).await;
         committed.map_err(|error| RecoverError::Commit(error.to_string()))
+    }
+
+    /// Reads the draining holders that the takeover has reached, and that have an earlier cut. The takeover may seal their
+    /// chunks at that cut, which would hide the proof.
+    pub(super) async fn read_draining_holders(
+        &self,
+        coordinator: &dyn Coordinator,
+    ) -> Result<(), RecoverError> {
+        let segments = &self.segments;
+        let mut is_at_risk = |at, stat: &ChunkStat| {
+            stat.sealed.is_none()
+                && segments.store(at).is_draining(stat.id)
+                && segments.may_prove_rollback(at, stat)
+        };
+        let chunks = segments.list_on(segments.with_draining_holders(), &mut is_at_risk).await;
+        for at in chunks.into_iter().map(|(at, _)| at).collect::<ReplicaSet>().iter() {
+            // Another draining holder of that index may hang.
+            let read =
+                with_deadline(segments.timer(), coordinator.read_unseen(segments.lane(), at, true)).await;
+            read.unwrap_or(Ok(())).map_err(|error| RecoverError::Commit(error.to_string()))?;
+        }
+        Ok(())
     }
 }
 
-/// The result of comparing a store with a [`Cut`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Comparison {
-    /// No readable record proves a divergence.
+/// The result of comparing a node's chunks with a [`Cut`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Comparison {
+    /// All devices were read, and no readable record proves a divergence.
     Agrees,
-    /// None has been found, but a chunk was unreachable.
-    Interrupted,
+    /// The devices that were read have no proof, but another is missing.
+    Incomplete,
+    /// The node does not respond, or has no device that works.
+    Unreachable,
+    /// A record proves that the first record beyond the cut was acknowledged.
     Diverges,
 }
 
-/// Returns true if a record on `store` proves that the first record beyond `cut` was acknowledged. A record proves
-/// nothing about those that were in flight with it. Reads only, and needs no epoch.
-///
-/// `key` is that of an encrypted lane, and `align_bytes` its alignment. Unreadable records prove nothing.
-pub async fn has_diverged<E: Env, C: Chunks>(
-    env: &E,
-    store: &C,
-    lane: LaneId,
-    key: Option<XtsKey>,
-    align_bytes: u32,
-    cut: Cut,
-) -> bool {
-    let Ok(cipher) = LaneCipher::of(env, lane, key) else { return false };
-    compare(store, lane, &cipher, align_bytes, cut).await == Comparison::Diverges
-}
-
-/// Searches `store` for the proof of [`has_diverged`]. Skips draining holders, which always compare their own chunks.
-async fn compare<C: Chunks>(
+/// Compares `store`, which is on one node, with `cut`. Only reads, and needs no fence.
+pub(crate) async fn compare_with_cut<C: Chunks>(
     store: &C,
     lane: LaneId,
     cipher: &LaneCipher,
-    align_bytes: u32,
     cut: Cut,
 ) -> Comparison {
-    let mut is_candidate = |stat: &ChunkStat| {
-        stat.id.kind == SegmentKind::Log && stat.epoch < cut.epoch && !store.is_draining(stat.id)
-    };
+    let list = || store.refresh_range(lane.key, cut.segment.0..=u64::MAX);
+    let Ok(mut before) = list().await else { return Comparison::Unreachable };
+    // The second attempt tells a lost connection from a lost device.
+    for _ in 0..2 {
+        let found = search(store, lane, cipher, cut).await;
+        if found == Comparison::Diverges {
+            return found;
+        }
+        // A device that has left during the search has taken its chunks along.
+        let Ok(after) = list().await else { return Comparison::Unreachable };
+        match (found, before == Inventory::Partial, after == Inventory::Partial) {
+            (Comparison::Agrees, false, false) => return found,
+            (Comparison::Agrees, true, true) => break,
+            _ => before = after,
+        }
+    }
+    if store.can_hold(0) { Comparison::Incomplete } else { Comparison::Unreachable }
+}
+
+/// Searches the listed chunks of `store` for a record that was sent after the first one beyond `cut` had been acknowledged.
+/// A record proves nothing about those that were in flight with it, and a corrupt one proves nothing at all.
+async fn search<C: Chunks>(store: &C, lane: LaneId, cipher: &LaneCipher, cut: Cut) -> Comparison {
+    let mut is_candidate = |stat: &ChunkStat| cut.may_be_exceeded_by(stat);
     let mut result = Comparison::Agrees;
     for stat @ ChunkStat { id, .. } in
         select_chunks_from(store, lane, cut.segment.0, SLICE_ITEMS, &mut is_candidate).await
     {
         let Some(chunk) = store.open(id) else {
-            result = Comparison::Interrupted;
+            result = Comparison::Incomplete;
             continue;
         };
         let limit = stat.sealed.map_or(store.info().chunk_bytes, |seal| seal.length);
@@ -100,17 +117,18 @@ async fn compare<C: Chunks>(
             epoch: None,
             epoch_max: cut.epoch,
             limit,
-            align_shift: align_bytes.trailing_zeros() as u8,
+            align_shift: store.info().align_bytes.trailing_zeros() as u8,
             planted: Planted::default(),
         };
         let mut scan = Scan::new(Replicas::from_iter([Replica { replica_index: 0, chunk }]), cipher, true);
-        let mut is_proven = false;
-        scan.run(&mut chain, |record, _| is_proven |= record.acknowledged_below() > cut.sequence).await;
-        if is_proven {
-            return Comparison::Diverges;
+        while let Some((record, _)) = scan.next(&chain).await {
+            if record.acknowledged_below() > cut.sequence {
+                return Comparison::Diverges;
+            }
+            chain.advance(&record);
         }
         if scan.is_interrupted() {
-            result = Comparison::Interrupted;
+            result = Comparison::Incomplete;
         }
     }
     result

@@ -27,7 +27,8 @@ use crate::format::lane_record::LaneRecord;
 use crate::ids::SegmentId;
 use crate::segment::{ReplicaError, Segments};
 
-pub use divergence::has_diverged;
+pub use divergence::Comparison;
+pub(crate) use divergence::compare_with_cut;
 pub(crate) use markers::MarkerSearch;
 pub(crate) use walk::{ReadLog, read_log, salvage_log};
 

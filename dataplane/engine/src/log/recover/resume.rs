@@ -38,6 +38,7 @@ impl<C: Chunks> ReadLog<C> {
         is_unlisted: &dyn Fn(ChunkId) -> bool,
         each: &mut dyn FnMut(Event<'_>),
     ) -> Result<Recovered, RecoverError> {
+        self.read_draining_holders(coordinator).await?;
         self.commit_cut(coordinator).await?;
         let run = self.switch(env, coordinator, is_unlisted).await?;
         let may_sweep = run.is_some() || self.may_sweep || self.planted.sweep_before_switch();
@@ -103,7 +104,10 @@ impl<C: Chunks> ReadLog<C> {
             SegmentKind::Log => may_commit_limit && is_unlisted(id),
             _ => self.may_sweep && is_unlisted(id),
         };
-        let garbage = self.segments.list(is_garbage).await;
+        let garbage = self
+            .segments
+            .list(|at, it| is_garbage(at, it) && !self.segments.may_prove_rollback(at, it))
+            .await;
         let deleted = self.segments.delete_chunks(&garbage, self.segments.epoch()).await;
         deleted.map_err(|error| ReplicaError { replica_index: 0, error })?;
         // A chunk on a device that hangs cannot be deleted, which suspends its store. That store may have other devices.

@@ -332,7 +332,7 @@ impl World {
             let env = self.control.env(self.node, at);
             let driver = Driver::new(&env, &end, ReactorId(0));
             let own_pool = (at == 0).then(|| Pool::with_driver(Rc::clone(&driver), CLUSTER));
-            let server = own_pool.clone().map(|pool| PoolServer::start(&env, pool, |_| Some(Epoch(0))));
+            let server = own_pool.clone().map(|pool| PoolServer::start(&env, pool, |_| Epoch(0)));
             pool = pool.or(own_pool.clone());
             self.reactors.borrow_mut().push(Reactor {
                 driver: Rc::clone(&driver),

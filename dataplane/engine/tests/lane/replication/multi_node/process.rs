@@ -67,8 +67,7 @@ impl Process {
         let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config);
 
         let (pool, inventory) = (Pool::new(&env, Uuid::nil()), Rc::new(Cell::new(None)));
-        let (source, server) =
-            (Rc::clone(&inventory), PoolServer::start(&env, pool.clone(), |_| Some(Epoch(0))));
+        let (source, server) = (Rc::clone(&inventory), PoolServer::start(&env, pool.clone(), |_| Epoch(0)));
         pool.set_inventory_source(move || source.get());
         let (links, stores) = Default::default();
         let process = Rc::new(Self { pool, env, at, endpoint, links, stores });

@@ -1,5 +1,7 @@
 //! The recovery of a cluster from the copies of its state, and the return of nodes.
 
+mod found_groups;
+
 use std::collections::BTreeSet;
 
 use crate::testing::*;
@@ -362,24 +364,45 @@ fn a_recovered_state_binds_the_lanes_unless_the_operator_drops_a_newer_one() {
     assert_eq!(state.required_in_lane(lane), listed);
 }
 
+/// Applies `update` to the first lane of `db`. Returns the node and the epoch of each cut, and whether it is mixed.
+fn cuts_after(state: &mut State, update: LaneUpdate) -> Vec<(NodeId, u64, bool)> {
+    let lane = db(state).id;
+    perform(state, N1, Action::Report(NodeReport::UpdateLane { group: lane, lane: 0, update }));
+    state.unchecked_cuts().map(|(_, cut)| (cut.node, cut.epoch, cut.is_mixed)).collect()
+}
+
+fn cut(epoch: u64, replicas: u8, in_use: u8) -> LaneUpdate {
+    LaneUpdate::Cut { epoch, replicas, in_use, segment: 3, length: 512, sequence: 9 }
+}
+
 #[test]
-fn cut_spares_only_the_writable_nodes_that_the_writer_has_compared() {
+fn cut_stays_for_each_holder_until_that_is_read() {
     const N4: NodeId = NodeId(4);
-    let mut before = storage_cluster_of(4);
-    perform(&mut before, N1, create("db"));
+    let mut state = storage_cluster_of(4);
+    perform(&mut state, N1, create("db"));
     let replace = Action::ReplaceHolder { group: name("db"), from: N2, to: N4, cause: MoveCause::Drain };
-    perform(&mut before, N1, replace);
-    let lane = db(&before).id;
-    for (compared, held) in [(0, vec![N2, N3, N4]), (0b010, vec![N2, N3]), (0b110, vec![N2])] {
-        let mut state = before.clone();
-        let update =
-            LaneUpdate::Cut { epoch: 5, replicas: 0b110, compared, segment: 3, length: 512, sequence: 9 };
-        perform(&mut state, N1, Action::Report(NodeReport::UpdateLane { group: lane, lane: 0, update }));
-        for node in [N1, N2, N3, N4] {
-            state.set_local_node(node);
-            assert_eq!(state.is_held(lane), held.contains(&node), "{node:?} with {compared:#b}");
-        }
+    perform(&mut state, N1, replace);
+    assert_eq!(cuts_after(&mut state, cut(5, 0b110, 0b010)), [(N4, 5, true), (N2, 5, false), (N3, 5, false)]);
+    let read = |node, epoch| LaneUpdate::CutRead { node, epoch, is_complete: true };
+    assert_eq!(cuts_after(&mut state, read(N4, 4)).len(), 3);
+    assert_eq!(cuts_after(&mut state, read(N4, 5)), [(N2, 5, false), (N3, 5, false)]);
+    perform(&mut state, N1, Action::ReleaseDraining { group: name("db"), index: 1 });
+    state.set_local_node(N2);
+    assert!(!db(&state).is_stored_on(N2) && state.has_local_cut(db(&state).id));
+}
+
+#[test]
+fn only_a_node_that_has_taken_writes_gets_further_cuts() {
+    let mut state = storage_cluster_of(3);
+    perform(&mut state, N1, create("db"));
+    cuts_after(&mut state, cut(5, 0b010, 0));
+    assert_eq!(cuts_after(&mut state, cut(6, 0b010, 0)), [(N2, 5, false)]);
+    cuts_after(&mut state, LaneUpdate::CutRead { node: N2, epoch: 5, is_complete: false });
+    for epoch in [7, 7, 8, 9, 10] {
+        cuts_after(&mut state, cut(epoch, 0b010, 0b010));
     }
+    let expected = [(N2, 5, true), (N2, 9, true), (N2, 10, true), (N2, 11, false)];
+    assert_eq!(cuts_after(&mut state, cut(11, 0b010, 0)), expected);
 }
 
 #[test]
@@ -388,9 +411,7 @@ fn cut_follows_a_moved_disk() {
     let mut before = storage_cluster_of(4);
     perform(&mut before, N1, create("db"));
     let lane = db(&before).id;
-    let update =
-        LaneUpdate::Cut { epoch: 5, replicas: 0b010, compared: 0, segment: 3, length: 512, sequence: 9 };
-    perform(&mut before, N1, Action::Report(NodeReport::UpdateLane { group: lane, lane: 0, update }));
+    cuts_after(&mut before, cut(5, 0b010, 0));
     for (to, keeps_disk) in [(N4, true), (N3, false)] {
         let mut state = before.clone();
         perform(
@@ -399,8 +420,8 @@ fn cut_follows_a_moved_disk() {
             Action::AddDevice(NewDevice { path: "/moved".into(), ..device_on(N2, "/d") }),
         );
         state.set_local_node(to);
-        assert!(state.is_held(lane));
-        step(&mut state, to, RecoveryAction::CheckCut { lane, epoch: 5, has_diverged: true }).unwrap();
+        assert!(state.has_local_cut(lane));
+        step(&mut state, N1, RecoveryAction::ReportDivergence { lane, node: to, epoch: 5 }).unwrap();
         assert_eq!(state.divergence(db(&state)).map(|cut| cut.node), Some(to));
         let salvage = RecoveryAction::Salvage { group: name("db"), keep: Some(to), replicas: 0b111 };
         assert_eq!(step(&mut state, N1, salvage).is_ok(), keeps_disk);
