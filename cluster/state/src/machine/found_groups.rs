@@ -12,8 +12,8 @@ use crate::model::cluster::description::VolumeDescription;
 use crate::model::codec::to_json;
 use crate::model::event::Outcome;
 use crate::{
-    ApiErrorKind, Backing, DESCRIPTION_BYTES_MAX, DedupRole, DescribedGroup, Group, GroupId, Name, NodeId,
-    Reason, Severity, Volume,
+    ApiErrorKind, Backing, DESCRIPTION_BYTES_MAX, DedupRole, DescribedGroup, Group, GroupId, KeyId, Name,
+    NodeId, Reason, Severity, Volume,
 };
 
 /// The number of a group's volumes from which its description is chosen. It bounds the time that this takes.
@@ -117,6 +117,12 @@ impl State {
             lanes.iter().filter_map(explain).collect::<BTreeSet<_>>().into_iter().collect()
         };
         self.history.unlisted_lanes().iter().map(|(node, lanes)| (*node, of_node(lanes))).collect()
+    }
+
+    /// Returns true if the description of a group that the state has yet to list needs the master key `key`.
+    #[must_use]
+    pub fn has_found_group_under(&self, key: KeyId) -> bool {
+        self.history.found_groups().values().any(|found| found.description.group.master_key() == Some(key))
     }
 
     /// Lists the found groups that have no obstacle, and puts them in doubt like all groups of a recovered state.

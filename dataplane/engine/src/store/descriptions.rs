@@ -21,13 +21,16 @@ use crate::format::store::{
 };
 use crate::ids::{LaneKey, SegmentKind};
 
+/// The intact descriptions in the two header pages of a slot.
+type PagePair = SmallVec<[Arc<[u8]>; 2]>;
+
 /// The descriptions of the lanes of one store.
 #[derive(Default)]
 pub(super) struct Descriptions {
     /// The current description of each lane, with the sequence number of the header in which it was found, if it was.
     current: BTreeMap<LaneKey, (u64, Arc<[u8]>)>,
     /// The intact descriptions in the two header pages of each checkpoint chunk, by its lane and its slot.
-    written: BTreeMap<(LaneKey, u32), SmallVec<[Arc<[u8]>; 2]>>,
+    written: BTreeMap<(LaneKey, u32), PagePair>,
 }
 
 /// Returns the lane whose description belongs into a header with `content`.

@@ -113,15 +113,10 @@ pub fn lost_state(test: &str, seed: u64) -> Result<Report, Failure> {
         script.recover_on(&bed.machines[..3 - usize::from(lacks_node)], Startup::Restore(backup)).await;
         if encrypts {
             // The backup predates the key with which the descriptions were rewritten.
-            let key = KeyId::of(&master_key(FIRST_KEY + 1)).to_string();
-            let code = &codes::protection::RECOVERY_LEFT_UNKNOWN_GROUPS;
-            let names_key = async {
-                while bed.await_finding(first, code).await.detail.is_none_or(|detail| !detail.contains(&key))
-                {
-                    bed.sleep(Duration::from_secs(1)).await;
-                }
-            };
-            bed.in_time("naming the master key", names_key).await;
+            let key = KeyId::of(&master_key(FIRST_KEY + 1));
+            let needs_key = || first.state().is_some_and(|state| state.has_found_group_under(key));
+            bed.in_time("reading the descriptions", bed.wait_until(needs_key)).await;
+            bed.await_finding(first, &codes::protection::RECOVERY_LEFT_UNKNOWN_GROUPS).await;
             bed.in_time("rotating", rotate(bed, FIRST_KEY, false)).await;
             bed.env.marks().hit("found: encrypted");
         }
