@@ -390,6 +390,7 @@ fn show_table(group: &GroupView) -> String {
     for (name, nodes) in [
         ("Extended on", &group.extension_nodes),
         ("Moving off", &group.draining_nodes),
+        ("Spares", &group.spare_nodes),
         ("Shards leaving", &group.draining_shard_nodes),
         ("Clones", &group.clones),
     ] {

@@ -40,7 +40,7 @@ pub struct CreateVolumeRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub erasure_code: Option<String>,
     /// Writes wait while fewer replicas than this accept them. By default that of the existing group; otherwise
-    /// 2 for replicas on different nodes, else 1. A group with 2 replicas then uses 1 if no node can stand in.
+    /// 2 for replicas on different nodes, else 1. A group with 2 replicas then uses 1 if no node can be a spare.
     /// Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_replicas: Option<u8>,

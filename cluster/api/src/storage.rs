@@ -241,6 +241,9 @@ pub struct GroupView {
     /// Names of the nodes whose data of the group is being copied to others.
     #[serde(default)]
     pub draining_nodes: Vec<String>,
+    /// Names of the nodes that take its new data while too few of its replicas work.
+    #[serde(default)]
+    pub spare_nodes: Vec<String>,
     /// Names of the nodes that store its shards, by shard index. Empty if the failure domain is `device`.
     #[serde(default)]
     pub shard_nodes: Vec<String>,

@@ -19,6 +19,7 @@ mod data;
 pub mod objects;
 mod ownership;
 pub mod platform;
+mod recorded;
 mod settings;
 
 pub use control::exports::{Addresses, CannotListen};

@@ -7,7 +7,7 @@ use crate::error::ensure;
 use crate::model::event::Outcome;
 use crate::{
     ApiErrorKind, Event, Group, GroupId, LANE_RUNS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneUpdate,
-    LaneWriter, Map, NodeId, RESERVED_SEGMENTS, Reason,
+    LaneWriter, Map, NodeId, REPLICAS_MAX, RESERVED_SEGMENTS, Reason,
 };
 
 /// The segment numbers that a recovered cluster skips, because the lost part of the log may have reserved them.
@@ -177,7 +177,7 @@ impl Lanes {
     /// Gives node `to`, which has got a disk from node `from`, the cuts of that node in `group`. With the last disk, the cuts
     /// and their outcome move.
     pub(crate) fn share_cuts(&mut self, group: &Group, from: NodeId, to: NodeId, is_last: bool) {
-        let is_mixed = group.replica_indexes(to) != 0;
+        let is_mixed = group.stored_indexes(to) != 0;
         for lane in group.lanes() {
             self.change_cuts(lane, |cuts| {
                 for cut in cuts.clone().into_iter().filter(|cut| cut.node == from) {
@@ -226,6 +226,7 @@ impl Lanes {
                 let end = end.ok_or_else(|| exhausted("segment numbers"))?;
                 self.update_writer(group, lane, |writer| writer.segments_end = end);
             }
+            LaneUpdate::AddSpare { .. } => unreachable!("a spare belongs to the group, and not to its lane"),
             LaneUpdate::Written => {
                 let was_unwritten = catalog.mark_written(group);
                 return Ok(if was_unwritten { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
@@ -240,15 +241,20 @@ impl Lanes {
             LaneUpdate::EndDoubt { .. } if writer.doubt.is_none() => return Ok(Vec::new()),
             LaneUpdate::EndDoubt { .. } => self.update_writer(group, lane, |writer| writer.doubt = None),
             &LaneUpdate::Cut { epoch, replicas: unseen, in_use, segment, length, sequence } => {
-                let indexes = (0..replicas).filter(|index| unseen >> index & 1 == 1);
+                let is_unseen = |index: &u8| unseen >> index & 1 == 1;
                 let holds = |index: u8| move |node: &NodeId| of.replica_indexes(*node) == 1 << index;
-                let holders = indexes
-                    .flat_map(|index| of.replica_holders().filter(holds(index)).map(move |it| (it, index)));
+                let holders = (0..replicas)
+                    .filter(is_unseen)
+                    .flat_map(|index| of.replica_holders().filter(holds(index)).map(move |it| (it, index)))
+                    .chain(of.spares.iter().filter(|it| is_unseen(&it.index)).map(|it| (it.node, it.index)));
                 self.change_cuts(group, |cuts| {
                     for (node, index) in holders {
                         // A later cut tells nothing new about a node that has taken no writes since an earlier one.
-                        let covers =
-                            |cut: &LaneCut| cut.node == node && (!cut.is_mixed || cut.epoch == epoch);
+                        let covers = |cut: &LaneCut| {
+                            cut.node == node
+                                && (cut.index == index || cut.index.max(index) < REPLICAS_MAX)
+                                && (!cut.is_mixed || cut.epoch == epoch)
+                        };
                         let is_mixed =
                             in_use >> index & 1 == 1 && of.writable_nodes(index.into()).any(|it| it == node);
                         if !cuts.iter().any(covers) {

@@ -94,6 +94,7 @@ pub use model::intent::tombstone::{CLEARED_TOMBSTONES_MAX, TOMBSTONES_PER_NODE_M
 pub use model::layout::dependencies::Dependency;
 pub use model::layout::domain::FailureDomain;
 pub use model::layout::holders::{HOLDERS_MAX, Holder, HolderRole, MoveCause};
+pub use model::layout::spares::{SPARE_INDEXES, Spare};
 pub use model::layout::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};
 pub use model::operation::{
     OPERATIONS_ENDED_MAX, Operation, OperationKind, OperationProgress, OperationReport, OperationState,

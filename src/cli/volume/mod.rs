@@ -161,7 +161,7 @@ struct Settings {
     #[arg(long, value_name = "K+M", conflicts_with_all = ["replicas", "thick"])]
     ec: Option<String>,
     /// Writes wait while fewer replicas than this accept them. By default that of the existing group; otherwise
-    /// 2 for replicas on different nodes, else 1. A group with 2 replicas then uses 1 if no node can stand in
+    /// 2 for replicas on different nodes, else 1. A group with 2 replicas then uses 1 if no node can be a spare
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     min_replicas: Option<u8>,
     /// The unit of failure that no two replicas have in common: device, node, or a node label such as rack. By

@@ -333,6 +333,8 @@ fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Optio
         let cause = cause_text(holder.cause);
         let to = state.membership().node_name(group.replica_nodes[usize::from(holder.index)]);
         Some(format!("replica {} moves from node {name} to node {to}, because {cause}", holder.index))
+    } else if !is_down && !group.is_holder(node) {
+        Some(format!("node {name} is a spare: it takes new data while too few replicas work"))
     } else if is_down {
         Some(format!("node {name} is down. {}", outlook(state, live, node).unwrap_or_default()))
     } else if record.draining {

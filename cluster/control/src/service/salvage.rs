@@ -80,21 +80,27 @@ pub fn plan_salvage(
     Ok((SalvageView { group: name.to_string(), cause, effects }, actions))
 }
 
-/// Returns the bit mask of the replicas whose nodes are up, and have a working device.
+/// Returns the bit mask of the replicas and spares whose nodes are up, and have a working device.
 fn reachable_replicas(state: &State, live: &Live, group: &Group) -> u8 {
     let has_device = |node: &&NodeId| {
         state.devices().of_node(**node).any(|it| it.is_open() && !live.storage.faults.contains_key(&it.id))
     };
     let with_devices = (0..).zip(&group.replica_nodes).filter(|(_, node)| has_device(node));
-    state.membership().live_replicas(group) & with_devices.fold(0, |mask, (index, _)| mask | 1 << index)
+    let is_reachable = |node: NodeId| state.membership().incarnation_of(node).is_some() && has_device(&&node);
+    let spares =
+        group.spare_indexes().filter(|index| group.writable_nodes((*index).into()).all(is_reachable));
+    let replicas =
+        state.membership().live_replicas(group) & with_devices.fold(0, |mask, (index, _)| mask | 1 << index);
+    // A spare has only a part of the data.
+    spares.filter(|_| replicas != 0).fold(replicas, |mask, index| mask | 1 << index)
 }
 
 fn stale_effects(state: &State, live: &Live, group: &Group, replicas: u8) -> Vec<String> {
     let (mut used, mut absent) = (Vec::new(), Vec::new());
-    let nodes: BTreeSet<_> = group.replica_holders().collect();
+    let nodes: BTreeSet<_> = group.replica_holders().chain(group.spare_nodes()).collect();
     for node in nodes {
         let name = state.membership().node_name(node);
-        if state.membership().incarnation_of(node).is_none() || group.replica_indexes(node) & replicas == 0 {
+        if state.membership().incarnation_of(node).is_none() || group.stored_indexes(node) & replicas == 0 {
             absent.push(format!("node {name}"));
             continue;
         }

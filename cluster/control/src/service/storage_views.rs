@@ -54,6 +54,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         replica_nodes: group.replica_nodes.iter().map(|node| state.membership().node_name(*node)).collect(),
         extension_nodes: holders(HolderRole::Extension),
         draining_nodes: holders(HolderRole::Draining),
+        spare_nodes: group.spare_nodes().map(|node| state.membership().node_name(node)).collect(),
         shard_nodes: group.shard_nodes.iter().map(|node| state.membership().node_name(*node)).collect(),
         draining_shard_nodes: group
             .draining_shards

@@ -53,7 +53,7 @@ async fn change(script: &Script, (domain, form): Layout) {
 }
 
 async fn await_rest(script: &Script) {
-    // After a crash, the move to a stand-in may begin only while the cluster becomes healthy.
+    // After a crash, a heal may begin only while the cluster becomes healthy.
     for _ in 0..2 {
         script.bed.in_time("the move", script.bed.wait_until(|| !script.group().is_moving())).await;
         script.bed.await_health().await;

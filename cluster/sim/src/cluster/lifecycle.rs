@@ -46,7 +46,7 @@ pub(super) async fn await_empty(script: &Script, machine: &Machine) {
     script.bed.in_time(&format!("deleting the chunks on {}", machine.name), empty).await;
 }
 
-fn volume_name(script: &Script) -> VolumeName {
+pub(super) fn volume_name(script: &Script) -> VolumeName {
     VolumeName::parse(&format!("{}/v1", script.tenant.name())).expect("a valid name")
 }
 

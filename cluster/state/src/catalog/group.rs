@@ -106,6 +106,7 @@ impl Catalog {
             holders: Vec::new(),
             shard_nodes: Vec::new(),
             draining_shards: Vec::new(),
+            spares: Vec::new(),
             pinned: None,
             follows: None,
             usage: GroupUsage::default(),

@@ -140,7 +140,7 @@ impl Catalog {
                 && places.clone().collect::<BTreeSet<_>>().len() == places.clone().count()
         };
         let is_valid = match group.has_lanes() {
-            true => has_valid_replicas() && group.has_valid_shard_nodes(),
+            true => has_valid_replicas() && group.has_valid_spares() && group.has_valid_shard_nodes(),
             false => group.nodes().next().is_none(),
         };
         let has_storage_nodes =

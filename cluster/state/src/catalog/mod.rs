@@ -155,6 +155,7 @@ impl Catalog {
             | Action::ReleaseDraining { group, .. }
             | Action::RenameGroup { group, .. }
             | Action::ReleaseShards { group, .. }
+            | Action::ReleaseSpares { group }
             | Action::ReplaceHolder { group, .. }
             | Action::ReplaceShard { group, .. }
             | Action::SetGroupLabels { group, .. }

@@ -2,6 +2,7 @@
 
 use super::Catalog;
 use super::index::Index;
+use crate::Spare;
 use crate::devices::Devices;
 use crate::error::{conflict, ensure, unavailable};
 use crate::membership::Membership;
@@ -148,6 +149,7 @@ impl Catalog {
             owner: one(it.owner),
             replica_nodes: it.replica_nodes.iter().copied().map(one).collect(),
             holders: it.holders.iter().map(|holder| Holder { node: one(holder.node), ..*holder }).collect(),
+            spares: it.spares.iter().map(|spare| Spare { node: one(spare.node), ..*spare }).collect(),
             shard_nodes: it.shard_nodes.iter().copied().map(one).collect(),
             draining_shards: it
                 .draining_shards

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::State;
 use super::audit::Audit;
+use crate::LaneUpdate;
 use crate::model::event::Outcome;
 use crate::{
     Action, ApiError, ApiErrorKind, Change, Command, Event, JoinToken, NodeId, NodeReport, Placement,
@@ -329,6 +330,7 @@ impl State {
             Action::ReleaseDraining { group, index } => self.release_draining(group, *index),
             Action::ReplaceShard { group, from, to, cause } => self.replace_shard(group, *from, *to, *cause),
             Action::ReleaseShards { group, indexes } => self.release_shards(group, *indexes),
+            Action::ReleaseSpares { group } => self.release_spares(group),
 
             // Commands for targets and hosts.
             Action::CreateTarget(new) => self.exports.create_target(new, &self.target_prefix(), time_ms),
@@ -415,6 +417,9 @@ impl State {
             NodeReport::SetPortals { listen } => self.exports.set_portals(self.local_node(), listen),
             NodeReport::SetReservation { volume, generation, blob } => {
                 self.catalog.set_reservation(*volume, *generation, blob)
+            }
+            NodeReport::UpdateLane { group, update: LaneUpdate::AddSpare { node }, .. } => {
+                self.add_spare(*group, *node)
             }
             NodeReport::UpdateLane { group, lane, update } => {
                 self.lanes.update(&mut self.catalog, *group, *lane, update)

@@ -140,8 +140,8 @@ impl State {
             let has_lost_data = |node: &NodeId| {
                 self.membership.nodes().get(node).is_some_and(|it| self.history.has_lost_data(it.id))
             };
-            let lossy = group.replica_holders().filter(has_lost_data);
-            let lost = lossy.fold(0, |mask, node| mask | group.replica_indexes(node));
+            let lossy = group.nodes().filter(has_lost_data);
+            let lost = lossy.fold(0, |mask, node| mask | group.stored_indexes(node));
             self.lanes.lose_replicas(&group, lost);
             let former = self.history.found_groups()[&group.id].description.name.clone();
             self.history.list_found(&group);

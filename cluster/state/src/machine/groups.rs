@@ -2,7 +2,7 @@
 //! `docs/design/cluster-state.md` has the safety arguments.
 
 use super::State;
-use crate::error::unavailable;
+use crate::error::{conflict, unavailable};
 use crate::model::event::Outcome;
 use crate::model::storage::group::FIRST_EPOCH;
 use crate::placer::new_group::Plan;
@@ -172,6 +172,32 @@ impl State {
         self.commit_holders(name, after, true)
     }
 
+    /// Makes `node` a spare of the group of `lane`. The owner stays as it is, and so do its pending requests.
+    pub(super) fn add_spare(&mut self, lane: GroupId, node: NodeId) -> Outcome {
+        let found = self.catalog.group_of_lane(lane).filter(|(_, group)| group.has_lanes());
+        let (name, group) = found.ok_or_else(|| conflict("the lane belongs to no group"))?;
+        if group.spare_nodes().any(|other| other == node) {
+            return Ok(Vec::new());
+        }
+        let (name, id, spare) = (name.clone(), group.id, self.placer().new_spare(group, node)?);
+        let revision = self.history.revise();
+        self.catalog.reindex_group(&name, |group| {
+            group.spares.push(spare);
+            group.revision = revision;
+        });
+        Ok(vec![self.groups_reassigned(vec![id])])
+    }
+
+    /// Drops the spares of a group. It is an intent, so the owner has closed the group, and has verified that its replicas
+    /// have all data.
+    pub(super) fn release_spares(&mut self, name: &Name) -> Outcome {
+        let group = self.catalog.changeable_group(&self.membership, name)?;
+        if group.spares.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.commit_holders(name, Group { spares: Vec::new(), ..group.clone() }, true)
+    }
+
     pub(super) fn replace_shard(
         &mut self,
         name: &Name,
@@ -219,9 +245,8 @@ impl State {
             }
             true => self.displace_waiting_intents(name, CAUSE),
         };
-        let loses_replicas =
-            |node: &NodeId| before.replica_indexes(*node) & !after.replica_indexes(*node) != 0;
-        for node in before.replica_holders().filter(loses_replicas) {
+        let loses_replicas = |node: &NodeId| before.stored_indexes(*node) & !after.stored_indexes(*node) != 0;
+        for node in before.nodes().filter(loses_replicas) {
             events.extend(self.tombstones.add_unless_removed(
                 &self.membership,
                 node,

@@ -320,7 +320,7 @@ impl State {
             let started = self.intents.next_of(after.owner).map(|intent| intent.id);
             events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
             let Some(group) = self.catalog.groups().get(&name).cloned() else { continue };
-            self.lanes.lose_replicas(&group, group.replica_indexes(lost));
+            self.lanes.lose_replicas(&group, group.stored_indexes(lost));
             let vacated = group.replica_indexes(lost) & !after.replica_indexes(lost);
             for index in (0..group.replica_nodes.len()).filter(|index| vacated >> index & 1 == 1) {
                 self.lanes.mark_stale(&group, index);

@@ -121,7 +121,7 @@ impl State {
                 let node = self.devices.remove(id).node;
                 self.note_lost_data(node);
                 for (_, group) in self.catalog.stored_groups_of(node) {
-                    self.lanes.lose_replicas(group, group.replica_indexes(node));
+                    self.lanes.lose_replicas(group, group.stored_indexes(node));
                 }
                 Ok(vec![Event::DeviceClosed { device: id }, Event::DeviceRemoved { device: id }])
             }

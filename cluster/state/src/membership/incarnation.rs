@@ -1,7 +1,7 @@
 //! Which nodes are up, as far as the replicated log knows.
 
 use super::Membership;
-use crate::{Group, Holder, Map, NodeId};
+use crate::{Group, Map, NodeId};
 
 impl Membership {
     /// Returns the live incarnation of each node that has one.
@@ -30,10 +30,5 @@ impl Membership {
         let is_live =
             |index: &usize| group.writable_nodes(*index).all(|it| self.incarnation_of(it).is_some());
         (0..group.replica_nodes.len()).filter(is_live).fold(0, |mask, index| mask | 1 << index)
-    }
-
-    /// Returns true if `holder` was replaced because it did not respond, and still has the same incarnation.
-    pub(crate) fn is_unresponsive(&self, holder: &Holder) -> bool {
-        holder.unresponsive_in.is_some_and(|number| self.incarnation_of(holder.node) == Some(number))
     }
 }

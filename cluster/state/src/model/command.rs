@@ -651,6 +651,11 @@ pub enum Action {
         /// Bit mask of the shard indexes.
         indexes: u32,
     },
+    /// Drop the spares of a group, once the owner has verified that its replicas have all data.
+    ReleaseSpares {
+        /// The group.
+        group: Name,
+    },
     /// Declare the node on whose machine a host runs, so that the groups that it uses follow it there.
     LocateHost {
         /// The host.

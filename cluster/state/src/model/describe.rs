@@ -119,6 +119,7 @@ impl Action {
                 format!("complete the move of a replica of group {group}")
             }
             Action::ReplaceShard { group, .. } => format!("move a shard of group {group}"),
+            Action::ReleaseSpares { group } => format!("release the spares of group {group}"),
             Action::ReleaseShards { group, .. } => format!("complete the move of shards of group {group}"),
             Action::LocateHost { host, node: Some(_) } => format!("set the node of host {host}"),
             Action::LocateHost { host, node: None } => format!("clear the node of host {host}"),
@@ -214,6 +215,7 @@ impl Action {
             Action::ReleaseDraining { .. } => "release_draining",
             Action::ReplaceShard { .. } => "replace_shard",
             Action::ReleaseShards { .. } => "release_shards",
+            Action::ReleaseSpares { .. } => "release_spares",
             Action::LocateHost { .. } => "locate_host",
             Action::PinGroup { .. } => "pin_group",
             Action::DrainNode { .. } => "drain_node",

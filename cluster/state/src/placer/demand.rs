@@ -74,7 +74,7 @@ impl Placer<'_> {
         // The planner extends a replica that outgrows its node to other nodes.
         if bytes > 0 && group.spans_nodes() && group.policy.erasure_code.is_none() {
             let others = self.devices.storage_nodes(self.membership).filter(|node| {
-                !node.draining && self.is_working(node.node_id) && !group.is_stored_on(node.node_id)
+                !node.draining && self.is_working(node.node_id) && !group.is_holder(node.node_id)
             });
             let loads = others.map(|node| self.node_load(node.node_id));
             let rooms = loads.map(|load| load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes));

@@ -111,10 +111,6 @@ impl Placer<'_> {
             role: HolderRole::Draining,
             cause,
             bytes,
-            unresponsive_in: self
-                .membership
-                .incarnation_of(from)
-                .filter(|_| cause == MoveCause::Heal && self.is_working(from)),
         });
         after.usage.rebuild_bytes =
             after.usage.rebuild_bytes.saturating_add(bytes).saturating_sub(2 * returned_bytes.min(bytes));
@@ -174,7 +170,8 @@ impl Placer<'_> {
             return None;
         }
         let mut after = group.clone();
-        let was_holder = after.remove_holders(|holder| holder.node == lost);
+        after.spares.retain(|spare| spare.node != lost);
+        let was_holder = after.remove_holders(|holder| holder.node == lost) || after.spares != group.spares;
         let Some(index) = group.replica_nodes.iter().position(|node| *node == lost) else {
             return was_holder.then_some(after);
         };

@@ -11,6 +11,7 @@ pub(crate) mod new_group;
 pub(crate) mod policy;
 mod routing;
 mod shards;
+mod spares;
 
 use crate::catalog::Catalog;
 use crate::devices::Devices;

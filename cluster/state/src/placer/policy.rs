@@ -56,6 +56,10 @@ impl Placer<'_> {
         }
         after.usage.converting_from = after.usage.converting_from.map(|count| count.min(replicas));
         after.remove_holders(|holder| holder.index >= replicas);
+        if replicas < before.replicas {
+            // The owner verifies that the remaining replicas have all data.
+            after.spares.clear();
+        }
         self.assign_replica_nodes(group, &mut after)?;
         if !after.replica_nodes.contains(&after.owner) {
             after.owner = self

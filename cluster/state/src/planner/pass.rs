@@ -88,16 +88,6 @@ pub(super) struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     pub fn run(state: &'a State, seen: &'a Observations, settings: &'a PlannerSettings) -> Proposed {
-        Self::run_with(state, seen, settings, Self::apply_all_rules)
-    }
-
-    /// Returns the moves that `choose` makes.
-    pub fn run_with(
-        state: &'a State,
-        seen: &'a Observations,
-        settings: &'a PlannerSettings,
-        choose: impl FnOnce(&mut Self),
-    ) -> Proposed {
         if state.history.is_recovering() {
             return Proposed::default();
         }
@@ -115,7 +105,7 @@ impl<'a> Pass<'a> {
         };
         pass.view_nodes();
         pass.count_moves_in_flight();
-        choose(&mut pass);
+        pass.apply_all_rules();
         pass.proposed
     }
 

@@ -118,7 +118,6 @@ impl<'a> Pass<'a> {
                 let (Some(former), None) = (draining.next(), draining.next()) else { continue };
                 let request = self.request(group, from, MoveCause::Return, FULL_PERCENT);
                 if former.cause == MoveCause::Heal
-                    && !state.membership.is_unresponsive(former)
                     && group.usage.rebuild_bytes >= former.bytes.div_ceil(2)
                     && group.extensions(index).next().is_none()
                     && self.node(from).is_working

@@ -205,6 +205,7 @@ impl Tenancy<'_> {
             | Action::Recovery(_)
             | Action::ReleaseDraining { .. }
             | Action::ReleaseShards { .. }
+            | Action::ReleaseSpares { .. }
             | Action::RemoveDevice { .. }
             | Action::ReopenDevice { .. }
             | Action::ReopenVolume { .. }

@@ -44,7 +44,7 @@ impl ChunkList {
     /// Returns the replica indexes that have a chunk.
     #[must_use]
     pub const fn replica_set(&self) -> ReplicaSet {
-        ReplicaSet(self.indexes as u8).and(ReplicaSet::first(crate::ids::REPLICAS_MAX))
+        ReplicaSet(self.indexes as u8)
     }
 
     /// Lists `creation` for `index`, in place of any other chunk.

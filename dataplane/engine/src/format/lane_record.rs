@@ -5,7 +5,7 @@
 
 use super::applied::Position;
 use super::wire::{Reader, Writer};
-use crate::ids::{Epoch, REPLICAS_MAX, ReplicaSet, SegmentId};
+use crate::ids::{Epoch, ReplicaSet, SegmentId};
 
 /// Maximum number of runs in a lane record, so that a marker fits into the header of a log record.
 pub const RUNS_MAX: usize = 1024;
@@ -161,7 +161,7 @@ impl LaneRecord {
 fn decode_run(fields: &mut Reader<'_>) -> Option<Run> {
     let epoch = Epoch(fields.u64()?);
     let first = fields.segment()?;
-    let replicas = ReplicaSet(fields.u8().filter(|mask| mask >> REPLICAS_MAX == 0)?);
+    let replicas = ReplicaSet(fields.u8()?);
     let end = match fields.u8()? {
         0 => RunEnd::Open { floor: fields.u64()?, limit: Some(fields.u64()?).filter(|limit| *limit > 0) },
         1 => RunEnd::Ended { segment: fields.segment()?, length: fields.u32()? },
@@ -224,7 +224,6 @@ pub(crate) mod tests {
             Run { end: RunEnd::Open { floor: 1, limit: None }, ..good },
             Run { end: RunEnd::Ended { segment: SegmentId(9), length: 0 }, ..good },
             Run { end: RunEnd::Ended { segment: SegmentId(20), length: 0 }, ..good },
-            Run { replicas: ReplicaSet(1 << REPLICAS_MAX), ..good },
         ] {
             let mut record = sample(2);
             record.runs[0] = bad;

@@ -6,7 +6,7 @@ mod secret;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-pub use replica_set::{REPLICAS_MAX, ReplicaSet};
+pub use replica_set::{REPLICAS_MAX, ReplicaSet, STORES_MAX};
 pub use secret::{ChecksumSeed, SecretGenerator, SegmentSecret, TAG_BYTES, Tag, TagKey, TagPurpose};
 
 /// The unit of mapping and checksum, in bytes.
@@ -285,6 +285,6 @@ impl ChunkId {
     #[must_use]
     pub const fn is_valid(self) -> bool {
         self.replica_index
-            < if matches!(self.kind, SegmentKind::Shard) { SHARD_INDEXES } else { REPLICAS_MAX as u8 }
+            < if matches!(self.kind, SegmentKind::Shard) { SHARD_INDEXES } else { STORES_MAX as u8 }
     }
 }

@@ -3,7 +3,10 @@
 /// Maximum number of replicas of a segment.
 pub const REPLICAS_MAX: usize = 4;
 
-/// A set of replica indexes below [`REPLICAS_MAX`].
+/// Maximum number of stores of a lane. The replica indexes from [`REPLICAS_MAX`] on are those of its spares.
+pub const STORES_MAX: usize = 8;
+
+/// A set of replica indexes below [`STORES_MAX`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaSet(pub u8);
 
@@ -11,17 +14,20 @@ impl ReplicaSet {
     /// The empty set.
     pub const EMPTY: Self = Self(0);
 
+    /// The indexes that spares can have.
+    pub const SPARES: Self = Self::first(STORES_MAX).without(Self::first(REPLICAS_MAX));
+
     /// Returns the set `0..count`.
     #[must_use]
     pub const fn first(count: usize) -> Self {
-        assert!(count <= REPLICAS_MAX);
+        assert!(count <= STORES_MAX);
         Self(((1u16 << count) - 1) as u8)
     }
 
     /// Returns the set that contains only `replica_index`.
     #[must_use]
     pub const fn single(replica_index: u8) -> Self {
-        assert!((replica_index as usize) < REPLICAS_MAX);
+        assert!((replica_index as usize) < STORES_MAX);
         Self(1 << replica_index)
     }
 
@@ -63,7 +69,7 @@ impl ReplicaSet {
 
     /// Iterates over the elements in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u8> {
-        (0..REPLICAS_MAX as u8).filter(move |&replica_index| self.contains(replica_index))
+        (0..STORES_MAX as u8).filter(move |&replica_index| self.contains(replica_index))
     }
 }
 

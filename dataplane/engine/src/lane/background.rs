@@ -161,6 +161,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
     /// Runs a round, and repeats it for a limited time while it fails for lack of stores.
     async fn round_with_enough_stores(&self, full: bool, space: bool) -> Result<(), LaneError> {
         let deadline = self.base.env.now().plus(self.base.config.log.replica_wait_max);
+let mut has_tried_log = false;
         loop {
             let result = match self.rebuilder.restore_min_replicas().await {
                 Ok(()) if self.base.may_sweep() => self.round(full, space).await,
@@ -177,6 +178,14 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
             }
             // A store can become unavailable without any operation failing.
             self.base.segments.notify_change();
+            // A store whose disk hangs returns at once after each timeout. Only a write to the log then leads to a spare.
+            let needs_switch = self.base.segments.lacks_stores()
+                || self.base.log().is_switch_postponed()
+                || (!has_tried_log && result != Err(LaneError::Unreachable));
+            if needs_switch && self.requests.is_awaited() && self.base.segments.min_replicas() > 1 {
+                has_tried_log = true;
+                self.base.log().demand_stores();
+            }
             let retry = self.base.sleep(self.base.config.log.create_retry_interval);
             self.base.unless_stopped(retry).await;
             self.base.check()?;

@@ -16,12 +16,13 @@ use crate::ids::{LaneId, LaneKey};
 use crate::lane::{LaneConfig, LaneError, Stores};
 use crate::log::Coordinator;
 use crate::remote::{AnyStore, PeerPools, UnblockDrain};
+use crate::segment::{ConnectSpare, Spare};
 use crate::span::SpanStore;
 use crate::stripe::{SHARDS_MAX, ShardStore};
 
-/// The time for which a lane waits for a store that it needs, before it asks for a stand-in. A node that has died
-/// loses its lease sooner, and a stand-in for one that is merely slow costs a copy of the replica.
-const STAND_IN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a lane waits for a store that it needs, before it asks for a spare. A node that has died loses its
+/// lease sooner, and a spare for one that is merely slow costs a copy of the segments that are written meanwhile.
+const NEEDED_STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The stores and the coordinator of a lane.
 #[derive(Clone)]
@@ -180,7 +181,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         config.defers_loading &= !self.inner.failed_loads.borrow().contains(&key);
         if (0..).zip(&placement.nodes).any(|(index, node)| !by_holder[&(*node, index)].is_local()) {
             config = config.across_nodes();
-            config.log.stand_in_timeout = (placement.min_replicas > 1).then_some(STAND_IN_TIMEOUT);
+            config.log.needed_store_timeout = (placement.min_replicas > 1).then_some(NEEDED_STORE_TIMEOUT);
         }
         config.log.min_replicas = placement.min_replicas.min(LANE_REPLICAS_MAX) as u8;
         let store = |index| {
@@ -204,7 +205,29 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             let (_, store) = self.stores_on(node, lane.shards(), apart, 0..1).await.remove(0);
             shards.push(ShardStore { store, indexes, has_replica: placement.nodes.contains(&node) });
         }
-        Ok(Opening { stores: Stores { replicas, shards }, coordinator: placement.coordinator, config })
+        let stores = Stores { replicas, shards, connect_spare: Some(self.spare_connector(lane)) };
+        Ok(Opening { stores, coordinator: placement.coordinator, config })
+    }
+
+    /// Returns the way of `lane` to its spares. It does not keep the set alive, which owns the lane.
+    fn spare_connector(&self, lane: LaneId) -> ConnectSpare<AnyStore<E, D>> {
+        let inner = Rc::downgrade(&self.inner);
+        Rc::new(move |Spare { replica_index, nodes, .. }| {
+            let lanes = inner.upgrade().map(|inner| Self { inner });
+            Box::pin(async move {
+                let (lanes, indexes) = (lanes?, Indexes { active: 1 << replica_index, draining: 0 });
+                let mut stores = Vec::new();
+                for node in nodes {
+                    stores.push(
+                        lanes.stores_on(node, lane, indexes, [replica_index].into_iter()).await.pop()?.1,
+                    );
+                }
+                match stores.len() {
+                    0 | 1 => stores.pop(),
+                    _ => Some(AnyStore::Span(SpanStore::new(lanes.inner.env.clone(), stores, Vec::new()))),
+                }
+            })
+        })
     }
 
     /// Returns the stores `wanted` of `lane` on `node`, which holds `indexes`. Each comes with its replica index.

@@ -31,9 +31,9 @@ pub struct LogConfig {
     pub lag_timeout: Option<Duration>,
     /// The number of replicas that new data must have, at most the number of stores.
     pub min_replicas: u8,
-    /// Time after which a store is given up although too few others have responded, so that the coordinator can
-    /// replace it. `None` leaves only `response_timeout`.
-    pub stand_in_timeout: Option<Duration>,
+    /// Time after which a store is given up although too few others have responded, so that the log can continue on a
+    /// spare. `None` leaves only `response_timeout`.
+    pub needed_store_timeout: Option<Duration>,
     /// Maximum time for which operations wait while fewer than `min_replicas` stores are available.
     pub replica_wait_max: Duration,
     /// Timeout for a store to raise the fence of an issued epoch and list its chunks, once `min_replicas`
@@ -63,7 +63,7 @@ impl Default for LogConfig {
             last_store_timeout: None,
             lag_timeout: None,
             min_replicas: 1,
-            stand_in_timeout: None,
+            needed_store_timeout: None,
             replica_wait_max: Duration::from_secs(10),
             fence_timeout: Duration::from_millis(500),
             create_retry_interval: Duration::from_millis(100),

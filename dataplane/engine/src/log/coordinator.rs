@@ -15,19 +15,17 @@ use crate::chunks::StoreError;
 use crate::encryption::XtsKey;
 use crate::format::lane_record::LaneRecord;
 use crate::ids::{Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SnapshotNumber};
-use crate::segment::{Cut, FenceBug, Fencing, Sites, Unseen, UnseenHolder};
+use crate::segment::{Cut, FenceBug, Fencing, Sites, Spare, Unseen, UnseenHolder};
 
-/// The answer of the coordinator to a lane that has fewer stores than its minimum.
+/// The answer of the coordinator to a lane that asks for a spare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remedy {
+pub enum SpareAnswer {
+    /// [`Coordinator::spares`] now has a spare that suits the lane's working stores.
+    Granted,
     /// The lane should ask again, unless its stores return.
-    Wait,
-    /// A stand-in has replaced a store. The lane must be opened again.
-    Replaced,
-    /// There is no stand-in, and the lane may continue on one replica.
-    OneReplica,
-    /// Only the return of a store can help.
-    Nothing,
+    Later,
+    /// No node can be a spare.
+    Unavailable,
 }
 
 /// Why the record that a coordinator has for a lane cannot be relied on.
@@ -174,19 +172,29 @@ pub trait Coordinator: 'static {
         None
     }
 
-    /// Asks for a way to continue without the stores `lacking`, for which the lane has `waited` already. The future is
-    /// ready at once, unless it is arranging a stand-in.
-    fn find_remedy(
-        &self,
-        lane: LaneId,
-        lacking: ReplicaSet,
-        waited: Duration,
-    ) -> Pin<Box<dyn Future<Output = Remedy>>> {
-        let _ = (lane, lacking, waited);
-        Box::pin(ready(Remedy::Nothing))
+    /// Returns the spares of `lane`. Completes only when a recovery from the disks would know them too.
+    ///
+    /// # Errors
+    /// [`CommitError`] if that takes too long.
+    fn spares(&self, lane: LaneId) -> Commit<Vec<Spare>> {
+        let _ = lane;
+        Box::pin(ready(Ok(Vec::new())))
     }
 
-    /// Returns true if [`Remedy::OneReplica`] is possible for `lane`.
+    /// Asks for a spare in another failure domain than the `working` stores. The lane has `waited` for its `failed`
+    /// stores already. If the future is dropped, the spare may be committed nevertheless.
+    fn request_spare(
+        &self,
+        lane: LaneId,
+        working: ReplicaSet,
+        failed: ReplicaSet,
+        waited: Duration,
+    ) -> Pin<Box<dyn Future<Output = SpareAnswer>>> {
+        let _ = (lane, working, failed, waited);
+        Box::pin(ready(SpareAnswer::Unavailable))
+    }
+
+    /// Returns true if `lane` may continue on one replica when no node can be a spare.
     fn permits_one_replica(&self, lane: LaneId) -> bool {
         let _ = lane;
         false

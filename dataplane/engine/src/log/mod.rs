@@ -50,6 +50,7 @@ mod reconfigure;
 pub mod recover;
 mod send;
 mod slow_replica;
+mod spares;
 mod state;
 mod switch;
 mod writer;
@@ -61,8 +62,9 @@ pub use crate::format::lane_record::{LaneRecord, Root, Run, RunEnd, Version};
 pub use crate::format::record::BlockChecksum;
 pub use config::{LogConfig, Planted};
 pub use coordinator::{
-    Commit, CommitError, Conversion, Coordinator, Doubt, LocalCoordinator, Objects, Remedy, fencing,
+    Commit, CommitError, Conversion, Coordinator, Doubt, LocalCoordinator, Objects, SpareAnswer, fencing,
 };
 pub use op::{LogError, Op, Sink};
 pub use recover::{RecoverError, Recovered, recover};
+pub(crate) use spares::{add_known_spares, request_spare};
 pub use writer::{Append, Log};

@@ -8,39 +8,38 @@ use ashlar_env::Env;
 
 use super::op::Sink;
 use super::send::MARKER_SHARE_DIVISOR;
-use super::state::{Item, OpenSegment, Spare};
+use super::state::{OpenSegment, Spare};
 use super::writer::{Log, Shared};
-use crate::chunks::{Chunks, Reserve, StoreError, timeout_error};
+use crate::chunks::{Chunks, Reserve, StoreError};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
 use crate::segment::{ReplicaError, Replicas};
 use crate::timeout::pause_tolerant_sleep;
 
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
-    /// Adds replicas to the log if devices are available for more than the current segment has. Returns true
+    /// Adds replicas to the log if devices are available for more than the current segment has, or for more homes.
+    /// Returns true
     /// if the log will switch to the wider segment.
     pub async fn add_replicas(&self) -> bool {
         let shared = self.shared();
+        // The log may be waiting for such a store only because it has too few others.
+        self.leave_absent_stores();
         let current = {
-            let mut state = shared.state.borrow_mut();
-            // The log may be waiting for such a store only because it has too few others.
-            for replica_index in state.healthy().and(shared.segments.absent()).iter() {
-                state.mark_broken(ReplicaError { replica_index, error: timeout_error() });
-                shared.wake();
-            }
+            let state = shared.state.borrow();
             if state.failed.is_some() || state.closed || state.must_reconfigure() {
                 return false;
             }
             state.current.replica_set()
         };
         let replica_set = shared.segments.placeable(current);
-        if !current.without(replica_set).is_empty() {
+        let unreachable: ReplicaSet =
+            current.iter().filter(|at| !shared.segments.store(*at).can_hold(0)).collect();
+        if !unreachable.is_empty() {
             // An idle log does not notice that a store is unreachable. The next call drops it.
-            shared
-                .segments
-                .suspend(current.iter().filter(|at| !shared.segments.store(*at).can_hold(0)).collect());
+            shared.segments.suspend(unreachable);
             return false;
         }
-        if replica_set == current {
+        let keeps_homes = current.and(shared.segments.homes()).without(replica_set).is_empty();
+        if !keeps_homes || !shared.segments.is_improved_by(current, replica_set) {
             return false;
         }
         let Ok((segment, replicas)) = shared.create_segment(replica_set, Reserve::None).await else {
@@ -48,7 +47,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         };
         let created = OpenSegment { segment, replicas, end: 0 };
         let mut state = shared.state.borrow_mut();
-        let is_wider = state.current.replica_set().len() < replica_set.len() && state.wider.is_none();
+        let is_wider =
+            shared.segments.is_improved_by(state.current.replica_set(), replica_set) && state.wider.is_none();
         // The log may have rolled during the creation, and segment numbers must increase along the log.
         let is_next = segment > state.current.segment;
         if state.failed.is_some() || state.closed || !is_wider || !is_next {
@@ -109,7 +109,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 
     /// Returns true if an operation waits to be sent, or to be sent again. No host waits for a marker.
     pub(crate) fn has_queued_operations(&self) -> bool {
-        self.shared().state.borrow().waiting().any(|queued| !matches!(queued.item, Item::Marker(_)))
+        self.shared().state.borrow().has_waiting_operation()
     }
 }
 

@@ -2,15 +2,17 @@
 //! while there are too few. No record is sent or acknowledged meanwhile.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_env::timeout::with_deadline;
 use ashlar_env::{DiskError, Env};
 
+use super::coordinator::SpareAnswer;
 use super::op::{LogError, Op, Sink};
 use super::state::{Item, OpenSegment, Proof, Spare};
 use super::switch::{IfFull, NewRun, Switch, is_fatal, is_full};
 use super::writer::Shared;
-use crate::chunks::Chunks;
+use crate::chunks::{Chunks, timeout_error};
 use crate::format::applied::Position;
 use crate::format::lane_record::LaneRecord;
 use crate::segment::ReplicaError;
@@ -94,12 +96,19 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         mut prepared: Option<OpenSegment<C::Chunk>>,
     ) -> Option<(NewRun<C::Chunk>, Vec<Op>)> {
         let mut waiting_since = self.env.now();
+        // For how long operations have waited for the broken stores. It is counted, and not measured, because a pause of
+        // this node says nothing about the others.
+        let mut waited = std::mem::take(&mut self.state.borrow_mut().timed_out_after);
         while self.state.borrow().failed.is_none() {
+            let min_replicas = self.find_stores(&mut waited).await;
+            if self.state.borrow().failed.is_some() {
+                break;
+            }
             let was_lacking = self.segments.lacks_stores();
             let tail: Vec<_> =
                 self.state.borrow().in_doubt.iter().filter_map(|it| it.op().cloned()).collect();
             self.state.borrow_mut().is_switching = true;
-            let started = self.try_stores(prepared.take(), &tail).await;
+            let started = self.try_stores(prepared.take(), &tail, min_replicas).await;
             self.state.borrow_mut().is_switching = false;
             let failed = match started {
                 Ok(run) => return Some((run, tail)),
@@ -107,6 +116,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             };
             let is_full = is_full(&failed);
             self.state.borrow_mut().full = is_full;
+            if failed.error == timeout_error() {
+                waited += self.config.response_timeout;
+            }
             if is_fatal(&failed) {
                 self.fail(failed.into());
             } else if self.state.borrow().closed {
@@ -130,28 +142,49 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         None
     }
 
-    /// Tries to start a run in the `prepared` segment, then on the stores that have not failed, and then on any.
+    /// Gets a spare if an operation waits for one. Returns the number of replicas that the next run must have.
+    ///
+    /// While no operation waits, the log does not switch to fewer replicas than its minimum, nor to a spare. Suppose that
+    /// the log is on nodes A and B, and B stops. B stays current, and can open the lane if A is then lost.
+    async fn find_stores(self: &Rc<Self>, waited: &mut Duration) -> usize {
+        if !self.state.borrow().has_waiting_operation() || self.state.borrow().closed {
+            *waited = Duration::ZERO;
+            return self.segments.min_replicas();
+        }
+        let answer = self.seek_spare(*waited).await;
+        *waited += self.config.create_retry_interval;
+        match answer {
+            Some(SpareAnswer::Unavailable) if self.coordinator.permits_one_replica(self.segments.lane()) => 1,
+            _ => self.segments.min_replicas(),
+        }
+    }
+
+    /// Tries to start a run in the `prepared` segment, then on the replicas that have not failed, then on all stores that
+    /// have not failed, and then on any.
     async fn try_stores(
         &self,
         prepared: Option<OpenSegment<C::Chunk>>,
         tail: &[Op],
+        min_replicas: usize,
     ) -> Result<NewRun<C::Chunk>, ReplicaError> {
         let record = self.state.borrow().record.clone();
-        let tail_start = self.state.borrow().applied;
-        let switch = Switch { env: &self.env, segments: &self.segments, record: &record, tail_start, tail };
+        let (segments, tail_start) = (&self.segments, self.state.borrow().applied);
+        let switch = Switch { env: &self.env, segments, record: &record, tail_start, tail, min_replicas };
         if let Some(open) = prepared {
-            match switch.write(open, self.segments.min_replicas()).await {
+            match switch.write(open).await {
                 Err(failed) if !is_fatal(&failed) => self.state.borrow_mut().mark_broken(failed),
                 outcome => return outcome,
             }
         }
-        let healthy = self.state.borrow().healthy();
-        match switch.start_run(healthy, IfFull::Fail).await {
-            Err(failed) if !is_fatal(&failed) && !is_full(&failed) && healthy != self.segments.all() => {
-                switch.start_run(self.segments.all(), IfFull::Skip).await
+        let mut tried = self.state.borrow().healthy();
+        let mut outcome = switch.start_run(tried, IfFull::Fail).await;
+        let unbroken = segments.all().without(self.state.borrow().broken);
+        for stores in [unbroken, segments.all()] {
+            if outcome.as_ref().is_err_and(|it| !is_fatal(it) && !is_full(it)) && stores != tried {
+                (outcome, tried) = (switch.start_run(stores, IfFull::Skip).await, stores);
             }
-            outcome => outcome,
         }
+        outcome
     }
 
     /// Commits `record`, which ends the last run before the tail, for the driver. Returns false if the log has failed,
@@ -198,7 +231,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             state.latency[usize::from(replica_index)] = Default::default();
         }
         state.must_switch = !self.segments.follow_log(run.open.replica_set());
-        state.min_replicas = self.segments.min_replicas();
+        state.min_replicas = run.min_replicas;
         state.proof =
             if tail.is_empty() { Proof::Complete } else { Proof::Missing { since: self.env.now() } };
         state.record = run.record;

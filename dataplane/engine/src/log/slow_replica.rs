@@ -90,13 +90,13 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             }
         }
         let remaining = healthy.without(timed_out);
-        if !timed_out.is_empty() && !self.segments.suffices(remaining) {
+        if !timed_out.is_empty() && !self.segments.can_continue_on(remaining, state.current.replica_set()) {
             let timeouts = timed_out.iter().map(|index| self.timeout(&state.latency[usize::from(index)]));
             let restarts = state.in_flight.iter().map(|record| record.restarts).max().unwrap_or(0);
             let waited = timeouts.min().unwrap_or_default().saturating_mul(restarts + 1);
             let limit = match remaining.is_empty() {
                 true => self.config.last_store_timeout,
-                false => self.config.stand_in_timeout.or(Some(self.config.response_timeout)),
+                false => self.config.needed_store_timeout.or(Some(self.config.response_timeout)),
             };
             if limit.is_none_or(|limit| waited < limit) {
                 // Restart all timeouts, so that the first replicas to respond survive.
@@ -105,6 +105,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 }
                 return;
             }
+            state.timed_out_after = waited;
         }
         for replica_index in timed_out.iter() {
             let timeout = self.timeout(&state.latency[usize::from(replica_index)]);

@@ -1,12 +1,13 @@
 //! The in-memory state of the log.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use ashlar_env::Instant;
 use ashlar_env::sync::{CallId, WaitList};
 
 use crate::chunks::{Chunk, Reserve, timeout_error};
-use crate::ids::{REPLICAS_MAX, ReplicaSet, SegmentId, TagKey};
+use crate::ids::{ReplicaSet, STORES_MAX, SegmentId, TagKey};
 use crate::segment::{ReplicaError, Replicas};
 
 use super::assemble::Assembler;
@@ -160,6 +161,8 @@ pub(super) struct State<K> {
     /// The failed or slow replicas (`broken`), and the error of the most recent one (`last_error`).
     pub broken: ReplicaSet,
     pub last_error: Option<ReplicaError>,
+    /// For how long the log has waited for a replica that it needs, before it has marked that replica as broken.
+    pub timed_out_after: Duration,
     /// The number of unsealed segments before that of `applied`, and the tasks waiting for it to reach 0.
     pub unsealed: usize,
     pub seal_waiters: WaitList,
@@ -167,7 +170,7 @@ pub(super) struct State<K> {
     pub from_reserve: Vec<SegmentId>,
     /// True if the driver should exit once it is idle.
     pub closed: bool,
-    pub latency: [Latency; REPLICAS_MAX],
+    pub latency: [Latency; STORES_MAX],
     pub assembler: Assembler,
     /// Reusable allocations.
     pub header: Vec<u8>,
@@ -227,6 +230,11 @@ impl<K> State<K> {
     /// Returns the operations that are not in flight: those in doubt, and those in the queue.
     pub fn waiting(&self) -> impl Iterator<Item = &Queued> {
         self.in_doubt.iter().chain(&self.queue)
+    }
+
+    /// Returns true if an operation waits to be sent, or to be sent again. No host waits for a marker.
+    pub fn has_waiting_operation(&self) -> bool {
+        self.waiting().any(|queued| !matches!(queued.item, Item::Marker(_)))
     }
 
     pub fn batch(&mut self) -> Vec<Queued> {

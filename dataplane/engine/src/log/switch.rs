@@ -36,6 +36,8 @@ pub(super) struct Switch<'a, E, C: Chunks> {
     pub tail_start: Position,
     /// The operations of the tail.
     pub tail: &'a [Op],
+    /// The number of replicas that the new run must have.
+    pub min_replicas: usize,
 }
 
 /// What [`Switch::start_run`] does about a store without a free slot.
@@ -95,8 +97,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
         let mut failed = ReplicaError { replica_index: 0, error: StoreError::NoDevice };
         loop {
             let stores = segments.placeable_among(candidates, ReplicaSet::EMPTY);
-            let min_replicas = segments.min_replicas();
-            if !segments.suffices(stores) {
+            if !segments.reach_minimum(stores, self.min_replicas) {
                 return Err(failed);
             }
             let created = segments.create_until(
@@ -107,9 +108,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
                 stores,
             );
             let written = match created.await {
-                Ok((segment, replicas)) => {
-                    self.write(OpenSegment { segment, replicas, end: 0 }, min_replicas).await
-                }
+                Ok((segment, replicas)) => self.write(OpenSegment { segment, replicas, end: 0 }).await,
                 Err(failed) => Err(failed),
             };
             let Err(error) = written else { return written };
@@ -126,12 +125,8 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
     ///
     /// # Errors
     /// The error of a store that has failed or lagged. The segment is then deleted in the background.
-    pub async fn write(
-        &self,
-        open: OpenSegment<C::Chunk>,
-        min_replicas: usize,
-    ) -> Result<NewRun<C::Chunk>, ReplicaError> {
-        let (run, records) = self.encode(open, min_replicas);
+    pub async fn write(&self, open: OpenSegment<C::Chunk>) -> Result<NewRun<C::Chunk>, ReplicaError> {
+        let (run, records) = self.encode(open);
         let epoch = self.segments.epoch();
         let append_all = async |replica: &Replica<C::Chunk>| {
             if run.record.runs.len() > RUNS_MAX {
@@ -154,11 +149,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
     }
 
     /// Returns the run that starts in `open`, and its records with their offsets in bytes.
-    fn encode(
-        &self,
-        open: OpenSegment<C::Chunk>,
-        min_replicas: usize,
-    ) -> (NewRun<C::Chunk>, Vec<(u32, RecordBuffers)>) {
+    fn encode(&self, open: OpenSegment<C::Chunk>) -> (NewRun<C::Chunk>, Vec<(u32, RecordBuffers)>) {
         let segments = self.segments;
         let align = segments.align_bytes();
         let batches = self.batches();
@@ -173,7 +164,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
         });
         let marker = record.encode();
         let end = Position { segment: open.segment, offset: 0, ..self.tail_start };
-        let mut run = NewRun { open, record, end, min_replicas, places: Vec::new() };
+        let mut run = NewRun { open, record, end, min_replicas: self.min_replicas, places: Vec::new() };
 
         let mut assembler = Assembler::new(self.env, segments.cipher().clone(), align as usize, usize::MAX);
         let mut records = Vec::new();

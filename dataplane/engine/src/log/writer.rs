@@ -173,6 +173,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             failed: None,
             broken: ReplicaSet::EMPTY,
             last_error: None,
+            timed_out_after: Default::default(),
             unsealed: 0,
             seal_waiters: WaitList::default(),
             from_reserve: Vec::new(),
@@ -303,7 +304,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     pub fn set_min_replicas(&self, count: u8) {
         let shared = &self.handle.0;
         shared.segments.set_min_replicas(count);
-        let is_narrow = !shared.segments.follow_log(self.replica_set());
+        let is_narrow = !shared.segments.suffices(self.replica_set());
         shared.state.borrow_mut().must_switch |= is_narrow;
         shared.wake();
     }

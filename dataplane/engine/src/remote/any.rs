@@ -12,7 +12,7 @@ use crate::chunks::{
     Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Reserve, Seal,
     StoreError, StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, STORES_MAX, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, ChunkState};
 use crate::span::SpanStore;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
@@ -128,7 +128,7 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         chunk_bytes: Option<u32>,
     ) -> Vec<AnyStore<E, D>> {
         let mut stores = Vec::new();
-        for index in 0..(u32::BITS - indexes.held().leading_zeros()).min(REPLICAS_MAX as u32) as u8 {
+        for index in 0..(u32::BITS - indexes.held().leading_zeros()).min(STORES_MAX as u32) as u8 {
             stores.push(match self {
                 Self::Local(pool) => AnyStore::Local(ReplicaStore::new(pool, index, indexes, chunk_bytes)),
                 Self::Remote(link, driver) => {

@@ -22,74 +22,70 @@ type Operation<'a, T> = Pin<Box<dyn Future<Output = Result<T, StoreError>> + 'a>
 /// Maximum number of times that the lag timeout is doubled.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// The time after which one exclusion for lag is forgotten.
-const EXCLUSION_MEMORY: Duration = Duration::from_secs(30);
+/// The time after which one timeout for lag is forgotten.
+const TIMEOUT_MEMORY: Duration = Duration::from_secs(30);
 
 /// The time for which a store may lag behind the others.
 ///
-/// It doubles with each recent exclusion after the first. An overloaded store returns at once, and each cycle
+/// It doubles with each recent timeout after the first. An overloaded store returns at once, and each cycle
 /// costs new segments and a rebuild, which add to the load.
 pub(super) struct LagTimeout {
     time: Duration,
     /// The time for which a store may lag although the others do not suffice.
-    stand_in_time: Option<Duration>,
+    needed_time: Option<Duration>,
     sleep: Rc<dyn Fn(Duration) -> Timer>,
     now: Box<dyn Fn() -> Instant>,
-    /// The number of recent exclusions at the time of the last one, and that time.
-    exclusions: (u32, Instant),
+    /// The number of recent timeouts at the time of the last one, and that time.
+    timeouts: (u32, Instant),
 }
 
 impl LagTimeout {
-    fn recent_exclusions(&self) -> u32 {
-        let (count, last) = self.exclusions;
-        let forgotten = (self.now)().since(last).as_secs() / EXCLUSION_MEMORY.as_secs();
+    fn recent_timeouts(&self) -> u32 {
+        let (count, last) = self.timeouts;
+        let forgotten = (self.now)().since(last).as_secs() / TIMEOUT_MEMORY.as_secs();
         u64::from(count).saturating_sub(forgotten) as u32
     }
 
-    fn stand_in_timer(&self) -> Option<Timer> {
-        self.stand_in_time.map(|time| (self.sleep)(time))
+    fn needed_timer(&self) -> Option<Timer> {
+        self.needed_time.map(|time| (self.sleep)(time))
     }
 
     fn factor(&self) -> u32 {
-        1 << self.recent_exclusions().saturating_sub(1)
+        1 << self.recent_timeouts().saturating_sub(1)
     }
 }
 
 impl<C: Chunks> Segments<C> {
-    /// Returns the number of replicas that new data must have.
+    /// Returns the number of replicas that new data must have. That is the configured minimum, unless the log has
+    /// switched to fewer replicas. The absent ones are then stale already, and a checkpoint need not wait for them.
     #[must_use]
     pub fn min_replicas(&self) -> usize {
-        if self.is_minimum_waived() { 1 } else { self.configured_minimum() }
+        self.configured_minimum().min(self.inner.run_replicas.get().unwrap_or(usize::MAX))
     }
 
-    /// Returns what [`Self::min_replicas`] is unless it is waived.
+    /// Returns the number of replicas below which the log switches only if its coordinator permits that.
     pub(crate) fn configured_minimum(&self) -> usize {
         self.inner.min_replicas.get()
     }
 
-    pub(crate) fn is_minimum_waived(&self) -> bool {
-        self.inner.is_minimum_waived.get()
-    }
-
-    /// Lets one replica suffice until the log has the configured minimum again, or ends that.
-    pub(crate) fn set_minimum_waived(&self, is_waived: bool) {
-        if self.inner.is_minimum_waived.replace(is_waived) != is_waived {
-            self.notify_change();
-        }
-    }
-
-    /// Sets [`Self::min_replicas`], clamped to the number of stores.
+    /// Sets [`Self::configured_minimum`], clamped to the number of homes. It also applies to a run with fewer replicas.
     pub(crate) fn set_min_replicas(&self, count: u8) {
         self.inner.min_replicas.set(usize::from(count).clamp(1, self.stores().len()));
+self.inner.run_replicas.set(None);
         self.notify_change();
     }
 
-    /// Returns true if new data may be acknowledged once `replicas` have it: they are at least
-    /// [`Self::min_replicas`], and are not confined to one site while another is up. A minimum of 1 waives the
-    /// second condition.
+    /// Returns true if new data may be acknowledged once `replicas` have it.
     pub(crate) fn suffices(&self, replicas: ReplicaSet) -> bool {
-        let min = self.min_replicas();
-        replicas.len() >= min && (min == 1 || !self.inner.site_rule.is_violated_by(self.all(), replicas))
+        self.reach_minimum(replicas, self.min_replicas())
+    }
+
+    /// Returns true if `replicas` are in at least `min` failure domains, and are not confined to one site while another
+    /// is up. The second condition does not apply to a minimum of 1.
+    pub(crate) fn reach_minimum(&self, replicas: ReplicaSet, min: usize) -> bool {
+        // The site of a spare is not known here, so a spare never counts as being in the other site.
+        let is_confined = || self.inner.site_rule.is_violated_by(self.homes(), replicas.and(self.homes()));
+        self.redundancy(replicas) >= min && (min == 1 || !is_confined())
     }
 
     /// Sets the function that returns the current sites of the stores.
@@ -97,11 +93,11 @@ impl<C: Chunks> Segments<C> {
         self.inner.site_rule.set_source(source);
     }
 
-    /// Records that the log is now written to `replicas`, and returns true if they suffice.
+    /// Records that this owner now writes the log to `replicas`, and returns true if they suffice.
     pub(crate) fn follow_log(&self, replicas: ReplicaSet) -> bool {
-        self.inner.site_rule.follow_log(self.all(), replicas);
-        if replicas.len() >= self.configured_minimum() {
-            self.set_minimum_waived(false);
+        self.inner.site_rule.follow_log(self.homes(), replicas);
+        if self.inner.run_replicas.replace(Some(replicas.len())) != Some(replicas.len()) {
+            self.notify_change();
         }
         self.suffices(replicas)
     }
@@ -128,7 +124,7 @@ impl<C: Chunks> Segments<C> {
     /// store does not matter, unless there is no other.
     pub(crate) fn infos(&self) -> impl Iterator<Item = StoreInfo> {
         let working = self.placeable(ReplicaSet::EMPTY);
-        let counted = if working.is_empty() { self.all() } else { working };
+        let counted = if working.is_empty() { self.homes() } else { working };
         counted.iter().map(|replica_index| self.store(replica_index).info())
     }
 
@@ -137,10 +133,10 @@ impl<C: Chunks> Segments<C> {
         self.infos().map(|info| info.slots).min().unwrap_or(0)
     }
 
-    /// Reserves `segments` on each store like [`Chunks::reserve_space`], and returns the lowest refusal, or `None` if
+    /// Reserves `segments` on each home like [`Chunks::reserve_space`], and returns the lowest refusal, or `None` if
     /// no store has responded. Such a store becomes absent, and gets the reservation when it returns.
     pub(crate) async fn reserve_space(&self, segments: u32, force: bool) -> Option<Result<(), u32>> {
-        let requests = self.all().without(self.absent()).iter().map(|replica_index| {
+        let requests = self.homes().without(self.absent()).iter().map(|replica_index| {
             let store = self.store(replica_index);
             let request = store.reserve_space(self.lane(), Reservation { segments, replicas: 1 }, force);
             (replica_index, async move {
@@ -165,28 +161,27 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Sets the time for which a store may lag behind once enough others have completed an operation, and once
-    /// any other has (`stand_in_time`).
+    /// any other has (`needed_time`).
     pub(crate) fn set_lag_timeout(
         &self,
         clock: impl Clock + Clone + 'static,
         time: Duration,
-        stand_in_time: Option<Duration>,
+        needed_time: Option<Duration>,
     ) {
-        let (exclusions, reader) = ((0, clock.now()), clock.clone());
+        let (timeouts, reader) = ((0, clock.now()), clock.clone());
         let now = Box::new(move || reader.now());
         let sleep = Rc::new(move |time| Box::pin(pause_tolerant_sleep(clock.clone(), time)) as Timer);
-        *self.inner.lag_timeout.borrow_mut() =
-            Some(LagTimeout { time, stand_in_time, sleep, now, exclusions });
+        *self.inner.lag_timeout.borrow_mut() = Some(LagTimeout { time, needed_time, sleep, now, timeouts });
     }
 
-    /// Records that the log has excluded a store for lagging.
+    /// Records that the log has left a store behind for lagging.
     pub(crate) fn note_lag(&self) {
         if let Some(lag) = &mut *self.inner.lag_timeout.borrow_mut() {
-            lag.exclusions = ((lag.recent_exclusions() + 1).min(DOUBLINGS_MAX + 1), (lag.now)());
+            lag.timeouts = ((lag.recent_timeouts() + 1).min(DOUBLINGS_MAX + 1), (lag.now)());
         }
     }
 
-    /// Returns the factor by which recent exclusions lengthen the timeouts for a lagging store.
+    /// Returns the factor by which recent timeouts lengthen the wait for a lagging store.
     pub(crate) fn lag_factor(&self) -> u32 {
         self.inner.lag_timeout.borrow().as_ref().map_or(1, LagTimeout::factor)
     }
@@ -228,7 +223,7 @@ impl<C: Chunks> Segments<C> {
         });
         let given_up = async {
             holds(|| has_success.get()).await;
-            let timer = self.inner.lag_timeout.borrow().as_ref().and_then(LagTimeout::stand_in_timer);
+            let timer = self.inner.lag_timeout.borrow().as_ref().and_then(LagTimeout::needed_timer);
             match timer {
                 Some(timer) => timer.await,
                 None => pending().await,
@@ -267,7 +262,7 @@ impl<C: Chunks> Segments<C> {
             let lagging = async {
                 let has_succeeded = |(at, _): &(usize, &u8)| matches!(results.borrow()[*at], Some(Ok(_)));
                 let successes = || indexes.iter().enumerate().filter(has_succeeded).map(|(_, index)| *index);
-                holds(|| self.suffices(successes().collect())).await;
+                holds(|| self.can_continue_on(successes().collect(), indexes.iter().copied().collect())).await;
                 lag.await;
             };
             with_deadline(deadline, lagging).await;

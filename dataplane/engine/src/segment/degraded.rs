@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 
 use super::{Inner, Segments};
 use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
-use crate::ids::{REPLICAS_MAX, SegmentId};
+use crate::ids::{STORES_MAX, SegmentId};
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 
 /// Maximum size of the shard ranges that a lane reads for decoding at one time, in bytes.
@@ -133,7 +133,7 @@ impl<C: Chunks> Segments<C> {
         if let Some((stripe, _)) = self.inner.stripes.of(segment) {
             for index in stripe.indexes() {
                 let is_reachable = stripe.shard(index).is_some_and(|shard| responds(&shard.chunk));
-                mask |= u32::from(is_reachable) << (REPLICAS_MAX + usize::from(index));
+                mask |= u32::from(is_reachable) << (STORES_MAX + usize::from(index));
             }
         }
         mask

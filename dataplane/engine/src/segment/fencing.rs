@@ -20,7 +20,7 @@ use super::{Segments, Unseen};
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer, timeout_error};
 use crate::chunks::{ChunkStat, Numbers, select_chunks_from};
 use crate::format::lane_record::Version;
-use crate::ids::{Epoch, LaneId, REPLICAS_MAX, ReplicaSet, SegmentId};
+use crate::ids::{Epoch, LaneId, ReplicaSet, STORES_MAX, SegmentId};
 use crate::slices::SLICE_ITEMS;
 use crate::stripe::is_outage;
 
@@ -98,7 +98,7 @@ impl Fencing {
         Self {
             epoch,
             revision: Cell::new(0),
-            confirmed: Cell::new(ReplicaSet::first(if skips_assertions { REPLICAS_MAX } else { 0 })),
+            confirmed: Cell::new(ReplicaSet::first(if skips_assertions { STORES_MAX } else { 0 })),
             fenced: Cell::default(),
             with_all_devices: Cell::default(),
             horizon: Cell::new(0),

@@ -42,7 +42,7 @@ impl<C: Chunks> Segments<C> {
         length: Option<u32>,
         mut list: ChunkList,
     ) {
-        // The replica count may have been lowered since the list was saved.
+        // The replica count may have been lowered since the list was saved, or the node of a spare removed.
         list.remove(!u32::from(self.all().0));
         self.skip_to(segment.0);
         self.inner.set(segment, Some(SegmentEntry::new(kind, length, list)));
@@ -173,7 +173,10 @@ impl<C: Chunks> Segments<C> {
             let registry = self.inner.registry.borrow();
             let Some(entry) = registry.get(&segment) else { return };
             let store = self.store(replica_index);
-            if entry.replica(replica_index).is_some_and(|chunk| !chunk.is_failing()) {
+            let is_unlisted = entry.list.get(replica_index).is_none();
+            if entry.replica(replica_index).is_some_and(|chunk| !chunk.is_failing())
+                || (is_unlisted && self.is_surplus(segment, replica_index))
+            {
                 continue;
             }
             let listed = self.listed_id(segment, replica_index).and_then(|id| store.stat(id));
@@ -241,7 +244,9 @@ impl<C: Chunks> Segments<C> {
             let best = self.best_fallback(segment, entry, replica_index);
             best.map_or(entry.length.is_none(), |(best, _)| best.id == stat.id)
         };
-        self.healthy_replicas(segment).contains(replica_index) || !is_fallback()
+        self.healthy_replicas(segment).contains(replica_index)
+            || self.is_surplus(segment, replica_index)
+            || !is_fallback()
     }
 
     /// Returns whether the data of `segment` can be read, as far as that is known without device I/O.
@@ -301,7 +306,9 @@ impl<C: Chunks> Segments<C> {
             !is_working(entry.replica(replica_index))
                 && (store.may_hide_chunks(self.lane().key) || listed().is_some_and(is_pending))
         };
-        !self.absent().is_empty() || self.all().iter().any(may_regain)
+        // A spare has only the few segments that were written while a home was absent.
+        let stores = self.homes().with(entry.list.replica_set()).and(self.all());
+        !stores.and(self.absent()).is_empty() || stores.iter().any(may_regain)
     }
 
     fn is_sealed_short(&self, segment: SegmentId, entry: &SegmentEntry<C::Chunk>, replica_index: u8) -> bool {

@@ -4,7 +4,7 @@
 //! every segment in use. [`SegmentWriter`] appends raw bytes to its own segment; the log ([`crate::log`])
 //! appends records.
 //!
-//! A store's position among the lane's stores is the replica index of its chunks. Each segment has a list of its chunks
+//! Each store of the lane has a replica index, which is part of the IDs of its chunks. Each segment has a list of its chunks
 //! (`lists.rs`). Chunks are append-only, so nothing is repaired in place: a sealed copy takes the place of a chunk in
 //! that list.
 //!
@@ -21,6 +21,7 @@ mod lists;
 mod redundancy;
 mod seal;
 mod sites;
+mod spares;
 mod unseen;
 mod writer;
 
@@ -54,6 +55,7 @@ pub(crate) use fencing::{FenceBug, probe};
 pub use fencing::{FenceMode, Fencing, Listings};
 pub(crate) use lists::Availability;
 pub use sites::Sites;
+pub use spares::{ConnectSpare, Spare};
 pub(crate) use unseen::Unseen;
 pub use unseen::{Cut, UnseenHolder};
 pub use writer::SegmentWriter;
@@ -88,7 +90,11 @@ pub struct Segments<C: Chunks> {
 struct Inner<C: Chunks> {
     lane: LaneId,
     cipher: LaneCipher,
+    /// The homes, by replica index.
     stores: Vec<C>,
+    spares: spares::SpareStores<C>,
+    /// The homes and the spares.
+    all: Cell<ReplicaSet>,
     /// The stores that have draining holders.
     draining: ReplicaSet,
     /// The stores in the pool of this node, if there are several.
@@ -97,8 +103,10 @@ struct Inner<C: Chunks> {
     suspended: Cell<ReplicaSet>,
     /// Notified when the stores in use, or the minimum number of them, change.
     changed: WaitList,
+    /// See [`Segments::configured_minimum`].
     min_replicas: Cell<usize>,
-    is_minimum_waived: Cell<bool>,
+    /// The number of replicas of the log's current run, once this owner has started one.
+    run_replicas: Cell<Option<usize>>,
     site_rule: sites::SiteRule,
     below_minimum: RefCell<BTreeSet<SegmentId>>,
     lag_timeout: RefCell<Option<LagTimeout>>,
@@ -303,13 +311,15 @@ impl<C: Chunks> Segments<C> {
         let inner = Inner {
             lane,
             cipher,
+            all: Cell::new(ReplicaSet::first(stores.len())),
             stores,
+            spares: Default::default(),
             draining,
             colocated: if local.len() > 1 { local } else { ReplicaSet::EMPTY },
             suspended: Cell::default(),
             changed: WaitList::default(),
             min_replicas: Cell::new(1),
-            is_minimum_waived: Cell::new(false),
+            run_replicas: Cell::new(None),
             site_rule: sites::SiteRule::default(),
             below_minimum: RefCell::default(),
             lag_timeout: RefCell::default(),
@@ -380,8 +390,8 @@ impl<C: Chunks> Segments<C> {
         self.inner.stores.len() > 1
     }
 
-    /// Returns the stores that have a device for a new segment, preferring those in `first`. Ignores free
-    /// space.
+    /// Returns the stores for a new segment: the homes that have a device, and as many spares as it then takes to reach
+    /// the [configured minimum](Self::configured_minimum). Prefers those in `first`. Ignores free space.
     #[must_use]
     pub fn placeable(&self, first: ReplicaSet) -> ReplicaSet {
         self.placeable_among(self.all(), first)
@@ -391,8 +401,11 @@ impl<C: Chunks> Segments<C> {
     /// another index of its pool would have taken.
     pub(crate) fn placeable_among(&self, stores: ReplicaSet, first: ReplicaSet) -> ReplicaSet {
         let (stores, mut found) = (stores.without(self.absent()), ReplicaSet::EMPTY);
-        for replica_index in stores.and(first).iter().chain(stores.without(first).iter()) {
-            if self.store(replica_index).can_hold(found.0.into()) {
+        let in_order = |stores: ReplicaSet| stores.and(first).iter().chain(stores.without(first).iter());
+        for replica_index in in_order(stores.and(self.homes())).chain(in_order(stores.and(self.spares()))) {
+            let is_wanted = self.homes().contains(replica_index)
+                || (found.len() < self.configured_minimum() && self.is_apart(replica_index, found));
+            if is_wanted && self.store(replica_index).can_hold(found.0.into()) {
                 found = found.with(ReplicaSet::single(replica_index));
             }
         }
@@ -410,7 +423,7 @@ impl<C: Chunks> Segments<C> {
         &self.inner.cipher
     }
 
-    /// Returns the stores, by replica index.
+    /// Returns the homes, by replica index.
     #[must_use]
     pub fn stores(&self) -> &[C] {
         &self.inner.stores
@@ -421,10 +434,10 @@ impl<C: Chunks> Segments<C> {
         &self.inner.stripes
     }
 
-    /// Returns the set of all stores.
+    /// Returns the set of all stores: the homes and the spares.
     #[must_use]
     pub fn all(&self) -> ReplicaSet {
-        ReplicaSet::first(self.inner.stores.len())
+        self.inner.all.get()
     }
 
     /// Returns the capacity of a segment that fits on every store, in bytes.
@@ -488,7 +501,8 @@ impl<C: Chunks> Segments<C> {
     /// If there is no such store.
     #[must_use]
     pub fn store(&self, replica_index: u8) -> &C {
-        &self.inner.stores[usize::from(replica_index)]
+        let spare = || self.inner.spares.get(replica_index).map(|(store, _)| store);
+        self.inner.stores.get(usize::from(replica_index)).or_else(spare).expect("the lane has that store")
     }
 
     /// Registers a new segment, whose list is the original chunks `replicas`.
@@ -542,8 +556,8 @@ impl<C: Chunks> Segments<C> {
     /// Returns a number that changes whenever the state of any number of replicas or shards may have.
     pub(crate) fn revision(&self) -> u64 {
         let key = self.lane().key;
-        let stores =
-            self.stores().iter().flat_map(|store| [store.revision(key), store.may_hide_chunks(key).into()]);
+        let stores = self.all().iter().map(|replica_index| self.store(replica_index));
+        let stores = stores.flat_map(|store| [store.revision(key), store.may_hide_chunks(key).into()]);
         let sets = [self.absent(), self.placeable(ReplicaSet::EMPTY)].map(|set| u64::from(set.0));
         revision_of(stores.chain(sets).chain([self.inner.stripes.revision()]))
     }

@@ -43,14 +43,17 @@ impl<C: Chunks> Segments<C> {
         self.healthy_replicas(segment).without(self.draining_replicas(segment))
     }
 
-    /// Returns the stores on which a missing, failed or draining replica of `segment` could be rebuilt.
+    /// Returns the stores on which a missing, failed or draining replica of `segment` could be rebuilt. A spare takes a
+    /// copy only if a checkpoint waits for that copy.
     pub(crate) fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
         let healthy = self.healthy_replicas(segment);
         let placed = healthy.without(self.draining_replicas(segment));
-        if placed.with(self.absent()) == self.all() || !self.has_complete_chunk(segment) {
+        let wanted =
+            if self.inner.below_minimum.borrow().contains(&segment) { self.all() } else { self.homes() };
+        if wanted.without(placed).without(self.absent()).is_empty() || !self.has_complete_chunk(segment) {
             return ReplicaSet::EMPTY;
         }
-        self.placeable(healthy).without(placed)
+        self.placeable(healthy).and(wanted).without(placed)
     }
 
     /// Returns false if the lane has only 1 replica, and that one stays where it is.

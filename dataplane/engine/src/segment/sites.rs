@@ -7,7 +7,7 @@ use crate::ids::{REPLICAS_MAX, ReplicaSet};
 /// The sites of a lane's stores, as the coordinator knows them now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sites {
-    /// For each replica index, the indexes in the same site.
+    /// For each home, the homes in the same site.
     pub members: [ReplicaSet; REPLICAS_MAX],
     /// The stores whose nodes are not declared down.
     pub live: ReplicaSet,

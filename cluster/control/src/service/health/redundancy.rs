@@ -55,6 +55,17 @@ impl<'a> Redundancy<'a> {
         (0..self.group.replica_nodes.len()).filter(|index| self.usable >> index & 1 == 1)
     }
 
+    /// Returns the number of failure domains that can take writes: those of the usable replicas, and those of spares.
+    fn writable_count(&self) -> usize {
+        let add = |writable: u8, index: u8| {
+            let is_apart = |node| self.state.placer().same_domain(self.group, node) & writable == 0;
+            let counts =
+                self.group.writable_nodes(index.into()).all(|node| self.can_use(node) && is_apart(node));
+            writable | u8::from(counts) << index
+        };
+        self.group.spare_indexes().fold(self.usable, add).count_ones() as usize
+    }
+
     /// Returns true if the replica `index` has missed writes.
     pub fn is_stale(&self, index: usize) -> bool {
         self.stale >> index & 1 == 1
@@ -104,7 +115,7 @@ impl<'a> Redundancy<'a> {
 
     pub fn outage(&self) -> Option<Outage> {
         let usable = self.usable_replicas().count();
-        let is_below_minimum = usable < self.group.policy.min_replicas.into();
+        let is_below_minimum = self.writable_count() < self.group.policy.min_replicas.into();
         // Incomplete replicas may complement each other. The owner of an open group knows, and reports it.
         let may_lack_data = is_below_minimum || !self.is_open && usable < self.group.replica_nodes.len();
         let has_node = |index: &usize| self.shard_nodes(*index).any(|node| self.can_use(node));
@@ -155,7 +166,7 @@ impl<'a> Redundancy<'a> {
             Outage::BelowMinimum => format!(
                 "Writes need {} replicas, and can reach {}. {}",
                 group.policy.min_replicas,
-                self.usable_replicas().count(),
+                self.writable_count(),
                 missing(replicas.flat_map(|index| group.writable_nodes(index)).collect())
             ),
             Outage::NoOwner => "No node with a lease has taken it over.".to_owned(),

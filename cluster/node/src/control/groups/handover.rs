@@ -58,10 +58,9 @@ impl<P: Platform> Groups<P> {
             Action::ReleaseShards { indexes, .. } => {
                 self.release_holders(group, lanes.verify_shard_release(group.id, *indexes)).await
             }
+            Action::ReleaseSpares { .. } => self.release_spares(group).await,
             Action::ReplaceHolder { cause: MoveCause::Heal | MoveCause::Full, .. } => {
-                let is_unresponsive =
-                    after.holders.iter().any(|it| it.node == group.owner && it.unresponsive_in.is_some());
-                self.release_impaired(group, is_unresponsive).await
+                self.release_impaired(group).await
             }
             _ if after.policy.replicas < group.policy.replicas => {
                 self.release_group(group, CloseMode::CompleteOn(after.policy.replicas)).await
@@ -91,15 +90,23 @@ impl<P: Platform> Groups<P> {
         self.close_and_hold(&task, group.epoch, mode).await
     }
 
-    /// Closes a group whose checkpoint may wait for the very change that is to be committed. If the node's
-    /// store `is_unresponsive`, the close would even have to wait until that checkpoint has timed out.
-    async fn release_impaired(&self, group: &Group, is_unresponsive: bool) -> Result<(), Reason> {
+    /// Closes a group whose checkpoint may wait for the very change that is to be committed.
+    async fn release_impaired(&self, group: &Group) -> Result<(), Reason> {
         let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
-        if task.is_open() && !is_unresponsive {
+        if task.is_open() {
             let prepared = self.host.storage.lanes().prepare_close(group.id, CloseMode::Checkpoint);
             within(&self.host.env, IMPAIRED_CHECKPOINT_TIMEOUT, prepared).await;
         }
         self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await
+    }
+
+    /// Closes a group, and verifies that its replicas have all data. An open group could return to a spare at any time.
+    async fn release_spares(&self, group: &Group) -> Result<(), Reason> {
+        let task = self.wake(group.id).filter(|task| task.is_open()).ok_or_else(|| unavailable(NOT_OPEN))?;
+        let prepared = self.host.storage.lanes().prepare_close(group.id, CloseMode::Checkpoint);
+        let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;
+        prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))??;
+        self.close_and_hold(&task, group.epoch, CloseMode::CompleteOn(group.policy.replicas)).await
     }
 
     /// Closes a group, once `verified` has shown that it no longer needs the draining nodes to be released.

@@ -32,7 +32,7 @@ const CUT_TICKS: u32 = 4 * TICKS_PER_SECOND;
 const CUT_TIMEOUT_TICKS: u32 = 6 * TICKS_PER_SECOND;
 
 /// The same for the ticks with stalled I/O and slow paths. A tick with fast paths cancels only one, because a link that
-/// limits its rate by dropping packets is fast now and then. A tick without a stall cancels none, because each stand-in
+/// limits its rate by dropping packets is fast now and then. A tick without a stall cancels none, because each switch to a spare
 /// lets a few writes through.
 const SLOW_TICKS: u32 = 6 * TICKS_PER_SECOND;
 const SLOW_TIMEOUT_TICKS: u32 = 8 * TICKS_PER_SECOND;
@@ -198,11 +198,16 @@ impl<P: Platform> Groups<P> {
         let answers = join(peers.iter().map(|node| within(env, PROBE_TIMEOUT, control.is_fit(*node)))).await;
         let fit = peers.iter().zip(answers).filter(|(_, is_fit)| is_fit.flatten().unwrap_or(may_be_links));
         let (fit, state): (BTreeSet<_>, _) = (fit.map(|(node, _)| *node).collect(), control.state());
-        let has_stand_in =
-            |(name, group): (&Name, &Group)| state.stand_in(name, !present(group, &fit)).is_some();
+        let has_spare = |(_, group): (&Name, &Group)| {
+            let present = present(group, &fit);
+            state
+                .placer()
+                .find_spare(group, present, !present & state.membership().live_replicas(group))
+                .is_some()
+        };
         state.log_groups().any(|(_, group)| suffice(&state, group, &fit))
             || !is_needed(&state, &fit)
-            || state.log_groups().any(has_stand_in)
+            || state.log_groups().any(has_spare)
     }
 }
 

@@ -176,14 +176,14 @@ impl<P: Platform> Host<P> {
         closed
     }
 
-    /// Fails if too few replica nodes are up, and there is no stand-in. A recovery would then only commit another
+    /// Fails if too few replica nodes are up, and no node can be a spare. A recovery would then only commit another
     /// epoch.
     fn check_nodes(&self, id: GroupId) -> Result<(), DataFault> {
         let state = self.control.state();
-        let Some((name, group)) = state.catalog().group_by_id(id) else { return Ok(()) };
+        let Some((_, group)) = state.catalog().group_by_id(id) else { return Ok(()) };
         let (needed, total) = (usize::from(group.policy.min_replicas), group.replica_nodes.len());
         let live = state.membership().live_replicas(group);
-        if live.count_ones() as usize >= needed || state.stand_in(name, !live).is_some() {
+        if live.count_ones() as usize >= needed || state.placer().find_spare(group, live, 0).is_some() {
             return Ok(());
         }
         let nodes = (0..total).flat_map(|index| group.writable_nodes(index));

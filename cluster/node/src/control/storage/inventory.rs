@@ -18,7 +18,7 @@ use crate::ownership;
 /// list the indexes that the node has had before.
 pub(super) fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) -> bool + Send + use<>> {
     let (_, group) = state.catalog().group_of_lane(GroupId(key.0))?;
-    let replicas = u32::from(group.replica_indexes(state.local_node()));
+    let replicas = u32::from(group.stored_indexes(state.local_node()));
     let shards = group.shard_indexes(state.local_node());
     let is_lost = move |id: ChunkId| {
         let lacks = |mask: u32| mask.checked_shr(id.replica_index.into()).is_none_or(|rest| rest & 1 == 0);

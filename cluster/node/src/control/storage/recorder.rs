@@ -10,7 +10,7 @@ use ashlar_config::Bytes;
 use ashlar_control::service::ControlHandle;
 use ashlar_control::state_copy::Payload;
 use ashlar_engine::store::StateError;
-use ashlar_env::join::join;
+
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::within;
 use ashlar_env::{Clock, ReactorId, Spawn};
@@ -22,6 +22,7 @@ use super::describer::Describer;
 use super::dispatch::Dispatcher;
 use super::findings::describe_device;
 use crate::platform::Platform;
+use crate::recorded::{await_recorded, recording_nodes};
 
 /// How long a change that is not urgent waits for further ones.
 const BATCH_TIME: Duration = Duration::from_secs(5);
@@ -31,12 +32,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long the other devices get once the first has a revision.
 const LAG_TIME: Duration = Duration::from_millis(150);
-
-/// How long a group waits for as many nodes as its writes need, before it makes do with one.
-const QUORUM_TIME: Duration = Duration::from_millis(500);
-
-/// How long a group waits for that one.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A new snapshot replaces the changes once they take this much, and as much as the last one. Startup reads them all.
 const CHANGES_BYTES_MIN: usize = 256 << 10;
@@ -152,39 +147,28 @@ impl<P: Platform> Recorder<P> {
     /// # Errors
     /// If none of its nodes answers. Nodes that cannot store a copy at all do not stop the group.
     pub async fn await_group(&self, state: &State, group: &Group) -> Result<(), String> {
-        let mut nodes = group.replica_nodes.clone();
-        nodes.dedup();
-        nodes.retain(|node| state.membership().incarnation_of(*node).is_some());
-        let has_it = |node: &&NodeId| self.recorded.borrow().get(node) >= Some(&group.revision);
-        let count = || nodes.iter().filter(has_it).count();
-        let needed = nodes.len().min(group.policy.usual_min_replicas().into());
-        if count() >= needed {
+        let (nodes, needed) = recording_nodes(state, group);
+        let has_it = |node: &NodeId| self.recorded.borrow().get(node) >= Some(&group.revision);
+        if nodes.iter().filter(|node| has_it(node)).count() >= needed {
             return Ok(());
         }
-        let (revision, has_answer) = (state.history().revision(), Cell::new(false));
-        let ask = async |node: &NodeId| {
-            let answer = match *node == state.local_node() {
-                true => Ok(self.await_local(revision).await),
-                false => self.control.await_recorded(*node, revision).await,
+        let revision = state.history().revision();
+        let ask = async |node: NodeId| {
+            if has_it(&node) {
+                return Some(true);
+            }
+            let is_recorded = match node == state.local_node() {
+                true => self.await_local(revision).await,
+                false => self.control.await_recorded(node, revision).await.ok()?,
             };
-            has_answer.set(has_answer.get() || answer.is_ok());
-            if answer == Ok(true) {
+            if is_recorded {
                 let mut recorded = self.recorded.borrow_mut();
-                let known = recorded.entry(*node).or_default();
+                let known = recorded.entry(node).or_default();
                 *known = revision.max(*known);
             }
-            self.changed.notify();
+            Some(is_recorded)
         };
-        let asked = async { _ = join(nodes.iter().filter(|it| !has_it(it)).map(ask)).await };
-        let suffices = async {
-            within(&self.env, QUORUM_TIME, self.changed.wait_until(|| count() >= needed)).await;
-            within(&self.env, RECORD_TIMEOUT, self.changed.wait_until(|| count() > 0)).await;
-        };
-        or(asked, suffices).await;
-        match count() > 0 || has_answer.get() {
-            true => Ok(()),
-            false => Err("none of its nodes has stored the latest control state on a device yet".to_owned()),
-        }
+        await_recorded(&self.env, (nodes, needed), ask).await
     }
 
     /// Returns a finding for each device that is too small for a copy.

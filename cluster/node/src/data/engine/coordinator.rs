@@ -12,9 +12,9 @@ use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::lane_set::UnseenReader;
 use ashlar_engine::log::{
-    CommitError, Conversion, Coordinator, Doubt, Inventory, LaneRecord, Objects, Remedy,
+    CommitError, Conversion, Coordinator, Doubt, Inventory, LaneRecord, Objects, SpareAnswer,
 };
-use ashlar_engine::segment::{Cut, Sites, UnseenHolder};
+use ashlar_engine::segment::{Cut, Sites, Spare, UnseenHolder};
 use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneDoubt, LaneUpdate, NodeReport, State};
@@ -28,12 +28,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time after which a commit fails. Host writes to the lane wait until then.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long a lane waits for a store whose node is up, before it does without. A connection is restored sooner.
-const RECONNECT_TIME: Duration = Duration::from_millis(500);
-
-/// How long a lane waits for a stand-in to delete its former replica, before it continues on one replica.
-const DELETION_TIME: Duration = Duration::from_secs(8);
 
 /// Whether the pool lists every chunk. The control reactor sets it before it opens lanes, and the pool reads it.
 #[derive(Clone, Default)]
@@ -62,7 +56,7 @@ pub(in crate::data) struct ControlCoordinator<E> {
     pub(super) env: E,
     pub(super) control: ControlHandle,
     /// The epoch under which the group was opened. The control state refuses commits under any other.
-    group_epoch: u64,
+    pub(super) group_epoch: u64,
     pub(super) reader: UnseenReader,
 }
 
@@ -227,42 +221,18 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
             .then(|| Sites { members, live: ReplicaSet(state.membership().live_replicas(group)) })
     }
 
-    fn find_remedy(
+    fn spares(&self, lane: LaneId) -> Commit<Vec<Spare>> {
+        Box::pin(self.clone().recorded_spares(lane))
+    }
+
+    fn request_spare(
         &self,
         lane: LaneId,
-        lacking: ReplicaSet,
+        working: ReplicaSet,
+        failed: ReplicaSet,
         waited: Duration,
-    ) -> LocalBoxFuture<'static, Remedy> {
-        let answer = |remedy| -> LocalBoxFuture<'static, Remedy> { Box::pin(std::future::ready(remedy)) };
-        let (state, control, epoch) = (self.control.state(), self.control.clone(), self.group_epoch);
-        let Some((name, group)) =
-            state.catalog().group_of_lane(GroupId(lane.key.0)).filter(|(_, it)| it.epoch == epoch)
-        else {
-            return answer(Remedy::Replaced);
-        };
-        if lacking.0 & state.placer().working_replicas(group) != 0 && waited < RECONNECT_TIME {
-            return answer(Remedy::Wait);
-        }
-        let Some(step) = state.stand_in(name, lacking.0) else {
-            return answer(match group.policy.min_replicas {
-                2.. => Remedy::Nothing,
-                _ if waited < DELETION_TIME && state.placer().is_deleting_replica_of(group) => Remedy::Wait,
-                _ => Remedy::OneReplica,
-            });
-        };
-        if control.phase() != Phase::Ready {
-            return answer(Remedy::Nothing);
-        }
-        let (id, to) = (group.id, step.to.map(|node| state.membership().node_name(node)));
-        tracing::warn!(group = %name, to, "continuing on a stand-in: {}", step.reason);
-        Box::pin(async move {
-            let has_ended =
-                |state: &State| state.catalog().group_by_id(id).is_none_or(|(_, it)| it.epoch != epoch);
-            // The submission also waits for all nodes to act on the change. The control plane logs a failure.
-            let ended = control.wait_for_state(|state| has_ended(state).then_some(()));
-            or(ended, async { drop(control.submit(step.action).await) }).await;
-            if has_ended(&control.state()) { Remedy::Replaced } else { Remedy::Wait }
-        })
+    ) -> LocalBoxFuture<'static, SpareAnswer> {
+        Box::pin(self.clone().commit_spare(lane, working, failed, waited))
     }
 
     fn permits_one_replica(&self, lane: LaneId) -> bool {

@@ -11,6 +11,7 @@ mod peers;
 pub(super) mod pool;
 mod served;
 mod shared_space;
+mod spares;
 mod unseen;
 pub(super) mod verifier;
 

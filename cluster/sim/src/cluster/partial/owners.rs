@@ -161,7 +161,7 @@ pub fn hung_reactor(test: &str, seed: u64, victim: Victim) -> Measured {
     })
 }
 
-/// Hangs the owner's reactors while another replica node is down, so that the third needs a stand-in. Measures the time
+/// Hangs the owner's reactors while another replica node is down, so that the third needs a spare. Measures the time
 /// until a write succeeds.
 ///
 /// # Errors

@@ -1,4 +1,4 @@
-//! The loss of a node after a pause or a shutdown of another, and the stand-ins that make it harmless.
+//! The loss of a node after a pause or a shutdown of another, and the spares that make it harmless.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -8,11 +8,12 @@ use std::time::Duration;
 use ashlar_config::Bytes;
 use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, LinkFault, Report};
-use ashlar_state::{NodeRole, State};
+use ashlar_state::{Action, NodeRole, REPLICAS_MAX, SnapshotName, State};
 use futures_lite::future::{or, zip};
 
 use crate::cluster::directed::{Loss, Measured, Script, run, run_adjusted};
-use crate::host::Tolerance;
+use crate::cluster::lifecycle::{await_empty, volume_name};
+use crate::host::{Answer, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{DEFAULT_MINIMUM, GroupPlan, NodePlan};
@@ -42,6 +43,20 @@ impl Script {
     fn is_primary(&self, machine: &Machine) -> bool {
         let nodes = self.group().replica_nodes;
         nodes.into_iter().filter_map(|node| self.bed.machine_of(node)).any(|it| it.id == machine.id)
+    }
+
+    fn has_spare(&self) -> bool {
+        !self.group().spares.is_empty()
+    }
+
+    /// Checks that a lane has moved its log to a spare, and that none has continued on one replica.
+    async fn ensure_on_spare(&self, witness: &Machine) {
+        let state = witness.state().expect("the node is up");
+        let records = self.group().lanes().filter_map(|lane| state.lanes().record(lane, 0));
+        let runs: Vec<_> = records.filter_map(|record| Some(record.runs.last()?.replicas)).collect();
+        let is_safe =
+            runs.iter().all(|it| it.count_ones() >= 2) && runs.iter().any(|it| it >> REPLICAS_MAX != 0);
+        self.ensure("spare", is_safe, format!("the logs are on the replica indexes {runs:x?}")).await;
     }
 
     /// Writes and reads through `gateway`, regardless of errors, until `is_over`.
@@ -93,8 +108,8 @@ pub fn pause_then_loss(test: &str, seed: u64, planted: Planted) -> Result<Report
             paused.start();
         };
         let lose = async {
-            within(&bed.env, pause, bed.wait_until(|| !script.is_primary(&paused))).await;
-            // During the opening with the stand-in, before its rebuild, or at any later step.
+            within(&bed.env, pause, bed.wait_until(|| script.has_spare())).await;
+            // During the switch to the spare, before the next checkpoint, or at any later step.
             let latest = Duration::from_millis([400, 60, 400, 4_000, 400, 60, 8_000][(seed % 7) as usize]);
             bed.sleep_below(latest).await;
             lost.crash(Crash::Power);
@@ -113,20 +128,23 @@ pub fn pause_then_loss(test: &str, seed: u64, planted: Planted) -> Result<Report
     measured.map(|(report, _)| report)
 }
 
-/// Loses a replica node of a default group with 2 replicas. Hosts must continue on a stand-in.
+/// Loses a replica node of a default group with 2 replicas. Hosts must continue on a spare. Unless the owner is
+/// lost, the group is not reopened for that.
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn stand_in_for_a_lost_node(test: &str, seed: u64) -> Measured {
+pub fn spare_for_a_lost_node(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 3, Planted::default(), two_replicas, async move |script| {
         let victim = Rc::clone(&script.roles()[(seed % 2) as usize]);
         let loss = [Loss::Power, Loss::Crash, Loss::Pause, Loss::Partition][(seed / 2 % 4) as usize];
-        let probes = script.probes(&script.all_but(std::slice::from_ref(&victim))).await;
+        let others = script.all_but(std::slice::from_ref(&victim));
+        let (probes, epoch) = (script.probes(&others).await, script.group().epoch);
         let check = async {
             script.bed.sleep(Duration::from_millis(300)).await;
             probes.progress().await;
+            script.ensure_on_spare(&others[0]).await;
             script
-                .ensure("stand-in", !script.is_primary(&victim), "writes continue without a stand-in")
+                .ensure("spare", seed % 2 == 0 || script.group().epoch == epoch, "the group was reopened")
                 .await;
         };
         let outage = async {
@@ -140,11 +158,11 @@ pub fn stand_in_for_a_lost_node(test: &str, seed: u64) -> Measured {
 }
 
 /// Loses the owner of a default group with 2 replicas, so that the recovery commits a cut. The lost node must keep it,
-/// although the stand-in has the same replica index and has been read.
+/// although its replica index has gone to another node, which has been read.
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn cut_with_a_stand_in(test: &str, seed: u64) -> Result<Report, Failure> {
+pub fn cut_with_a_spare(test: &str, seed: u64) -> Result<Report, Failure> {
     let measured = run_adjusted(test, seed, 3, Planted::default(), two_replicas, async move |script| {
         let (bed, [owner, _, third]) = (&script.bed, script.roles());
         script.fill(&owner, 20).await;
@@ -154,12 +172,12 @@ pub fn cut_with_a_stand_in(test: &str, seed: u64) -> Result<Report, Failure> {
         owner.crash(Crash::Power);
         script.audit().await;
         bed.in_time("writing after the loss", script.tenant.probe()).await;
-        script.ensure("stand-in", script.is_primary(&third), "writes continue without a stand-in").await;
+        bed.in_time("the heal", bed.wait_until(|| script.is_primary(&third))).await;
         let is_only_lost = |state: &State| {
             state.unchecked_cuts().map(|(_, cut)| cut.node).collect::<BTreeSet<_>>() == [lost].into()
         };
         let is_read = || third.state().is_some_and(|state| is_only_lost(&state));
-        bed.in_time("ending only the cut of the stand-in", bed.wait_until(is_read)).await;
+        bed.in_time("ending all other cuts", bed.wait_until(is_read)).await;
         Duration::ZERO
     });
     measured.map(|(report, _)| report)
@@ -169,21 +187,19 @@ pub fn cut_with_a_stand_in(test: &str, seed: u64) -> Result<Report, Failure> {
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn stand_in_for_a_hung_node(test: &str, seed: u64) -> Measured {
+pub fn spare_for_a_hung_node(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 3, Planted::default(), two_replicas, async move |script| {
         let [owner, replica, third] = script.roles();
         let (victim, control) = (if seed % 3 == 2 { owner } else { replica }, &script.bed.control);
-        let probes = script.probes(&[third]).await;
+        let probes = script.probes(std::slice::from_ref(&third)).await;
         let outage = async {
             match seed % 3 {
                 1 => (0..victim.plan.reactors).for_each(|at| control.set_reactor_hung(victim.id, at, true)),
                 _ => victim.bays.disks().into_iter().for_each(|disk| control.set_disk_hung(disk, true)),
             }
             probes.progress().await;
-            script
-                .ensure("stand-in", !script.is_primary(&victim), "writes continue without a stand-in")
-                .await;
-            // The replica must not return to a node that still hangs.
+            script.ensure_on_spare(&third).await;
+            // The log must not return to a node that still hangs.
             script.bed.sleep(Duration::from_secs(3)).await;
         };
         probes.during(outage).await
@@ -191,7 +207,7 @@ pub fn stand_in_for_a_hung_node(test: &str, seed: u64) -> Measured {
 }
 
 /// Stalls the large packets on all links of an owner, with short breaks, as a rate limit that drops packets does. No
-/// stand-in can help it. Measures the time until it has resigned and a write has succeeded.
+/// spare can help it. Measures the time until it has resigned and a write has succeeded.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -229,7 +245,7 @@ pub fn owner_with_slow_links(test: &str, seed: u64) -> Measured {
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn stand_in_for_two_lost_nodes(test: &str, seed: u64) -> Measured {
+pub fn spare_for_two_lost_nodes(test: &str, seed: u64) -> Measured {
     run(test, seed, 5, Planted::default(), async move |script| {
         let mut victims = script.replicas();
         if seed % 2 == 1 {
@@ -242,30 +258,156 @@ pub fn stand_in_for_two_lost_nodes(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Checks that a node which returns soon gets its replica back before the stand-in has a full copy.
+/// Checks that the data which a spare has taken during a short outage returns to its replica, without a copy of the older
+/// data. The spare must then leave the group.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn short_outage(test: &str, seed: u64) -> Measured {
-    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
-        (group.replicas, group.min_replicas, group.lanes, group.is_thin) = (2, DEFAULT_MINIMUM, 1, true);
-        for node in nodes {
-            (node.lanes.checkpoint_bytes, node.repair.bandwidth) = (96 << 10, Some(Bytes::from_kib(32)));
-        }
-    };
-    run_adjusted(test, seed, 3, Planted::default(), adjust, async |script| {
-        let [owner, replica, _] = script.roles();
-        let filler = script.filler(2 << 20).await;
-        // The planner knows the size from the next usage report.
-        script.bed.sleep(Duration::from_secs(6)).await;
+    run_adjusted(test, seed, 3, Planted::default(), two_replicas, async |script| {
+        let (bed, [owner, replica, third]) = (&script.bed, script.roles());
+        let filler = script.filler(1 << 20).await;
+        let primaries = script.group().replica_nodes;
         replica.crash(Crash::Power);
-        script.fill(&owner, 5).await;
-        script.ensure("stand-in", !script.is_primary(&replica), "writes continue without a stand-in").await;
+        script.fill(&owner, 40).await;
+        script.ensure_on_spare(&owner).await;
         replica.start();
-        script.bed.in_time("swapping back", script.bed.wait_until(|| script.is_primary(&replica))).await;
+        bed.await_health().await;
+        bed.in_time("releasing the spare", bed.wait_until(|| !script.has_spare())).await;
+        script.ensure("spare", script.group().replica_nodes == primaries, "a replica has moved").await;
+        await_empty(script, &third).await;
+        script.tolerate_errors();
+        let _disruption = bed.disrupt();
+        owner.crash(Crash::Power);
         filler.verify().await;
         script.audit().await;
         Duration::ZERO
+    })
+}
+
+/// Loses the owner A of a group with 2 replicas on 3 nodes, while the replica of B is being rebuilt on C, and B has
+/// returned. B must become a spare, so that writes continue with two copies, whatever the minimum is.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn loss_during_a_heal(test: &str, seed: u64) -> Measured {
+    let slow_rebuilds = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        let min_replicas = if seed.is_multiple_of(2) { 2 } else { DEFAULT_MINIMUM };
+        (group.replicas, group.min_replicas, group.lanes, group.is_thin) = (2, min_replicas, 1, true);
+        nodes.iter_mut().for_each(|node| node.repair.bandwidth = Some(Bytes::from_kib(32)));
+    };
+    run_adjusted(test, seed, 3, Planted::default(), slow_rebuilds, async move |script| {
+        let (bed, [owner, replica, third]) = (&script.bed, script.roles());
+        let filler = script.filler(1 << 20).await;
+        replica.crash(Crash::Power);
+        script.fill(&owner, 5).await;
+        bed.in_time("the heal", bed.wait_until(|| script.is_primary(&third))).await;
+        script.fill(&owner, 5).await;
+        script.tolerate_errors();
+        let _disruption = bed.disrupt();
+        owner.crash(Crash::Power);
+        replica.start();
+        bed.in_time("the restart", bed.wait_until(|| replica.is_ready())).await;
+        let began = bed.now();
+        bed.in_time("writing", script.write_eventually(&third)).await;
+        let time = bed.now().since(began);
+        script.ensure_on_spare(&third).await;
+        filler.verify().await;
+        script.audit().await;
+        time
+    })
+}
+
+/// Loses the other replica node of a group with 2 replicas while a snapshot of the group is being restored. Measures the
+/// time that the restore takes.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn loss_during_a_restore(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 3, Planted::default(), two_replicas, async move |script| {
+        let (bed, [owner, replica, _]) = (&script.bed, script.roles());
+        let (target, volume) = (script.tenant.name().clone(), volume_name(script));
+        let snapshot = SnapshotName::parse(&format!("{target}@s")).expect("a valid name");
+        let block = |byte| vec![byte; script.volume.block_bytes as usize];
+        let expect = async |request: Request, expected: Answer| {
+            let host = script.host().await;
+            let answer = script.link(&host, &owner).await.send(&request).await;
+            script.ensure("data", answer == expected, format!("{request:?}: {answer:?}")).await;
+        };
+        expect(Request::Write(1, block(1)), Answer::Done).await;
+        script.submit(Action::CreateSnapshot { snapshot: snapshot.clone(), id: None }).await;
+        expect(Request::Write(1, block(2)), Answer::Done).await;
+        script.submit(Action::DetachVolume { target: target.clone(), volume: volume.clone() }).await;
+
+        // The node keeps its vote, so that the restore begins, and only then finds the replica unresponsive.
+        replica.bays.disks().into_iter().for_each(|disk| bed.control.set_disk_hung(disk, true));
+        let began = bed.now();
+        script.submit(Action::RestoreSnapshot { snapshot, volume: None, force: false }).await;
+        let time = bed.now().since(began);
+        script.ensure_on_spare(&owner).await;
+        script.submit(Action::AttachVolume { target, volume, nsid: Some(1) }).await;
+        expect(Request::Read(1), Answer::Data(block(1))).await;
+        time
+    })
+}
+
+/// Fails the three replica nodes of a group in quick succession under load, in a cluster of 5. The first two return, and the
+/// last, which is the owner, does not. The group must serve all data unaided.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn three_failures(test: &str, seed: u64) -> Measured {
+    let frequent_checkpoints = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes.iter_mut().for_each(|node| node.lanes.checkpoint_bytes = 96 << 10);
+    };
+    run_adjusted(test, seed, 5, Planted::default(), frequent_checkpoints, async move |script| {
+        let (bed, owner, replicas) = (&script.bed, script.owner(), script.replicas());
+        let gateway = script.all_but(&[replicas.clone(), vec![Rc::clone(&owner)]].concat()).remove(0);
+        script.fill(&owner, 60).await;
+        script.tolerate_errors();
+        let (_disruption, is_over) = (bed.disrupt(), Cell::new(false));
+        let faults = async {
+            for replica in &replicas {
+                bed.sleep(Duration::from_millis(400)).await;
+                replica.crash(Crash::Power);
+            }
+            if seed % 2 == 1 {
+                // The next opening finds a tail that only the owner has.
+                bed.sleep_below(Duration::from_millis(100)).await;
+                owner.crash(Crash::Process);
+                owner.start();
+            }
+            within(&bed.env, Duration::from_secs(8), bed.wait_until(|| script.has_spare())).await;
+            bed.sleep_below(Duration::from_millis([30, 300, 3_000][(seed % 3) as usize])).await;
+            owner.crash(Crash::Power);
+            replicas.iter().for_each(|replica| replica.start());
+            is_over.set(true);
+        };
+        zip(script.load(&gateway, &is_over), faults).await;
+        script.audit().await;
+        bed.in_time("writing after the loss", script.tenant.probe()).await;
+        Duration::ZERO
+    })
+}
+
+/// Hangs the disks of the primary of a replica that has an extension, and that its group needs.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn spare_for_an_extended_replica(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 4, Planted::default(), two_replicas, async move |script| {
+        let [owner, replica, extension] = script.roles();
+        let index = script.group().replica_index(script.id_of(&replica)).expect("it has a replica") as u8;
+        let (group, node) = (script.tenant.name().clone(), script.id_of(&extension));
+        script.submit(Action::ExtendReplica { group, index, node }).await;
+        script.bed.await_health().await;
+        let probes = script.probes(std::slice::from_ref(&owner)).await;
+        let outage = async {
+            replica.bays.disks().into_iter().for_each(|disk| script.bed.control.set_disk_hung(disk, true));
+            probes.progress().await;
+            script.ensure_on_spare(&owner).await;
+        };
+        probes.during(outage).await
     })
 }
 
@@ -274,7 +416,7 @@ pub fn short_outage(test: &str, seed: u64) -> Measured {
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn no_stand_in(test: &str, seed: u64) -> Measured {
+pub fn no_spare(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 3, Planted::default(), two_replicas_and_a_witness, async move |script| {
         let (bed, [owner, replica, _]) = (&script.bed, script.roles());
         let (victim, other) = if seed.is_multiple_of(2) { (replica, owner) } else { (owner, replica) };

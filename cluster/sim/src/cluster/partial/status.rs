@@ -288,45 +288,6 @@ pub fn last_replica(test: &str, seed: u64, is_stale: bool) -> Measured {
     })
 }
 
-/// Loses the owner of a group that needs both of its 2 replicas, while a stand-in still lacks the old data. The former
-/// replica node has that, so a lower minimum must be advised, and must work.
-///
-/// # Errors
-/// Returns the first checker failure.
-pub fn loss_during_a_move(test: &str, seed: u64) -> Measured {
-    let slow_rebuilds = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
-        (group.replicas, group.min_replicas, group.lanes, group.is_thin) = (2, 2, 1, true);
-        nodes.iter_mut().for_each(|node| node.repair.bandwidth = Some(Bytes::from_kib(32)));
-    };
-    run_adjusted(test, seed, 3, Planted::default(), slow_rebuilds, async move |script| {
-        let (bed, name) = (&script.bed, script.tenant.name());
-        let (owner, replica) = (script.owner(), script.replicas().remove(0));
-        let stand_in = script.all_but(&[Rc::clone(&owner), Rc::clone(&replica)]).remove(0);
-        let filler = script.filler(1 << 20).await;
-        replica.crash(Crash::Power);
-        script.fill(&owner, 5).await;
-        owner.crash(Crash::Power);
-        replica.start();
-        let advised = async {
-            while ask(script, &stand_in, name).await.find(&codes::data::TOO_FEW_REPLICAS).is_none() {
-                bed.sleep(POLL_INTERVAL).await;
-            }
-        };
-        bed.in_time("the restart", bed.wait_until(|| replica.is_ready())).await;
-        bed.in_time("waiting for the advice", advised).await;
-        let report = ask(script, &stand_in, name).await;
-        let is_partial = report.why.replicas.iter().all(|it| it.node == owner.name.as_str() || !it.complete);
-        expect(script, &report, is_partial).await;
-        let began = bed.now();
-        script.submit(set_policy(name, None, Some(1))).await;
-        script.fill(&stand_in, 2).await;
-        let time = bed.now().since(began);
-        filler.verify().await;
-        script.audit().await;
-        time
-    })
-}
-
 /// Hot-removes the disk of a pass-through volume that has a write in its cache. The flushed data must survive.
 ///
 /// # Errors

@@ -41,7 +41,7 @@ pub enum Return {
 /// Returns the first checker failure.
 pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
     let lacks_key = matches!(case, Return::WithoutKey | Return::WithoutKeyAfterRelease);
-    let has_stand_in = matches!(case, Return::WithoutKeyAfterRelease | Return::DiskByDisk);
+    let has_third_store = matches!(case, Return::WithoutKeyAfterRelease | Return::DiskByDisk);
     let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
         (group.replicas, group.min_replicas, group.lanes, group.is_thin) = (2, DEFAULT_MINIMUM, 1, true);
         for node in &mut *nodes {
@@ -49,7 +49,7 @@ pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
             (node.devices, node.placement.rebalance) = (if lacks_key { 1 } else { 2 }, false);
             node.repair.bandwidth = (case == Return::DiskByDisk).then_some(Bytes::from_kib(8));
         }
-        if !has_stand_in {
+        if !has_third_store {
             (nodes[2].roles, nodes[2].devices) = (&[NodeRole::Control, NodeRole::Gateway], 0);
         }
     };
@@ -63,7 +63,7 @@ pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
             || third.state()?.lanes().cuts_of(script.group().id).iter().find(|it| it.node == node).copied();
         bed.in_time("the takeover from one replica", bed.wait_until(|| cut().is_some())).await;
         let LaneCut { segment, .. } = cut().expect("it was awaited");
-        if has_stand_in {
+        if has_third_store {
             let is_replaced = || match case {
                 Return::DiskByDisk => !script.group().replica_nodes.contains(&node),
                 _ => !script.group().is_stored_on(node),

@@ -20,7 +20,7 @@ fn a_node_with_a_hung_reactor_resigns() {
 }
 
 #[test]
-fn a_hung_owner_resigns_in_favour_of_a_stand_in() {
+fn a_hung_owner_resigns_if_its_successor_can_get_a_spare() {
     assert_within(RESUMPTION_MAX, 1, |seed| {
         owners::hung_owner_without_a_replica("a_hung_owner_resigns", seed)
     });

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_cluster_sim::cluster::partial::redundancy as scripts;
 use ashlar_cluster_sim::nodes::Planted;
 
-use crate::cluster::{FAILOVER_MAX, assert_within};
+use crate::cluster::{FAILOVER_MAX, assert_pair_within, assert_within};
 use crate::run_seeds;
 
 #[test]
@@ -14,27 +14,25 @@ fn a_pause_and_the_loss_of_another_node_lose_nothing() {
 }
 
 #[test]
-fn a_stand_in_replaces_a_lost_node() {
-    assert_within(FAILOVER_MAX, |seed| scripts::stand_in_for_a_lost_node("replaces_a_lost_node", seed));
+fn a_spare_replaces_a_lost_node() {
+    assert_within(FAILOVER_MAX, |seed| scripts::spare_for_a_lost_node("replaces_a_lost_node", seed));
 }
 
 #[test]
-fn a_cut_with_a_stand_in_remains_only_for_the_lost_node() {
-    run_seeds(2, &[], |seed| scripts::cut_with_a_stand_in("cut_with_a_stand_in", seed));
+fn a_cut_with_a_spare_remains_only_for_the_lost_node() {
+    run_seeds(2, &[], |seed| scripts::cut_with_a_spare("cut_with_a_spare", seed));
 }
 
 #[test]
-fn a_stand_in_replaces_a_hung_node() {
+fn a_spare_replaces_a_hung_node() {
     assert_within(Duration::from_secs(5), |seed| {
-        scripts::stand_in_for_a_hung_node("replaces_a_hung_node", seed)
+        scripts::spare_for_a_hung_node("replaces_a_hung_node", seed)
     });
 }
 
 #[test]
-fn a_stand_in_replaces_one_of_two_lost_nodes() {
-    assert_within(Duration::from_secs(5), |seed| {
-        scripts::stand_in_for_two_lost_nodes("two_lost_nodes", seed)
-    });
+fn a_spare_replaces_one_of_two_lost_nodes() {
+    assert_within(Duration::from_secs(5), |seed| scripts::spare_for_two_lost_nodes("two_lost_nodes", seed));
 }
 
 #[test]
@@ -43,13 +41,39 @@ fn an_owner_with_only_slow_links_resigns() {
 }
 
 #[test]
-fn a_node_that_returns_soon_gets_its_replica_back() {
+fn a_node_that_returns_soon_gets_the_data_of_its_spare() {
     run_seeds(1, &[], |seed| Ok(scripts::short_outage("returns_soon", seed)?.0));
 }
 
 #[test]
-fn without_a_stand_in_writes_continue_on_one_replica() {
-    assert_within(FAILOVER_MAX, |seed| scripts::no_stand_in("without_a_stand_in", seed));
+fn a_former_replica_node_is_the_spare_after_a_loss_during_its_heal() {
+    assert_pair_within(Duration::from_secs(5), |seed| {
+        scripts::loss_during_a_heal("loss_during_its_heal", seed)
+    });
+}
+
+#[test]
+fn a_restore_continues_on_a_spare() {
+    assert_pair_within(Duration::from_secs(8), |seed| {
+        scripts::loss_during_a_restore("restore_continues", seed)
+    });
+}
+
+#[test]
+fn a_spare_replaces_an_extended_replica() {
+    assert_pair_within(Duration::from_secs(5), |seed| {
+        scripts::spare_for_an_extended_replica("an_extended_replica", seed)
+    });
+}
+
+#[test]
+fn a_group_survives_three_failures_of_which_the_last_is_final() {
+    run_seeds(2, &[], |seed| Ok(scripts::three_failures("survives_three_failures", seed)?.0));
+}
+
+#[test]
+fn without_a_spare_writes_continue_on_one_replica() {
+    assert_within(FAILOVER_MAX, |seed| scripts::no_spare("without_a_spare", seed));
 }
 
 #[test]

@@ -48,11 +48,6 @@ fn lower_minimum_is_advised_only_if_it_works() {
 }
 
 #[test]
-fn lower_minimum_is_advised_while_a_replica_moves() {
-    assert_takes(1, ..RECOVERY_MAX, |seed| status::loss_during_a_move("advised_while_a_replica_moves", seed));
-}
-
-#[test]
 fn remedies_of_outages() {
     assert_takes(1, .., |seed| membership::outages("remedies_of_outages", seed));
 }

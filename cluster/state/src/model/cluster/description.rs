@@ -9,7 +9,7 @@ use crate::model::codec::{from_json, to_json};
 use crate::model::storage::group::FIRST_EPOCH;
 use crate::{
     ANCESTORS_MAX, Group, GroupId, GroupUsage, HOLDERS_MAX, Holder, LANES_MAX, Labels, Map, Name, NodeId,
-    REPLICAS_MAX, SHARDS_MAX, VolumeId,
+    REPLICAS_MAX, SHARDS_MAX, Spare, VolumeId,
 };
 
 /// Maximum length of an encoded [`DescribedGroup`], in bytes. A slot header has no space for more.
@@ -94,7 +94,7 @@ impl DescribedGroup {
             && group.shard_nodes.len() <= usize::from(SHARDS_MAX)
             && group.holders.len() <= HOLDERS_MAX
             && group.holders.iter().all(|holder| holder.index < group.policy.replicas)
-            && group.draining_shards.iter().all(|holder| holder.index < SHARDS_MAX)
+            && group.has_valid_spares() && group.draining_shards.iter().all(|holder| holder.index < SHARDS_MAX)
             // A key that no master key wraps must never reach a device, nor be believed from one.
             && group.is_encrypted() == group.master_key().is_some()
             && group.described_part(Some).as_ref() == Some(group)
@@ -109,8 +109,7 @@ impl Group {
     /// returns. A failover or a report does not change that part.
     pub(crate) fn described_part(&self, translate: impl Fn(NodeId) -> Option<NodeId>) -> Option<Self> {
         let nodes = |nodes: &[NodeId]| nodes.iter().map(|node| translate(*node)).collect::<Option<Vec<_>>>();
-        let holder =
-            |it: &Holder| Some(Holder { node: translate(it.node)?, bytes: 0, unresponsive_in: None, ..*it });
+        let holder = |it: &Holder| Some(Holder { node: translate(it.node)?, bytes: 0, ..*it });
         Some(Self {
             id: self.id,
             ana_group_id: 1,
@@ -119,6 +118,11 @@ impl Group {
             failure_domain: self.failure_domain.clone(),
             replica_nodes: nodes(&self.replica_nodes)?,
             holders: self.holders.iter().map(holder).collect::<Option<_>>()?,
+            spares: self
+                .spares
+                .iter()
+                .map(|it| Some(Spare { node: translate(it.node)?, ..*it }))
+                .collect::<Option<_>>()?,
             shard_nodes: nodes(&self.shard_nodes)?,
             draining_shards: self.draining_shards.iter().map(holder).collect::<Option<_>>()?,
             pinned: None,

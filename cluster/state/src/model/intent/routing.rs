@@ -49,6 +49,7 @@ impl Action {
                 | Self::MoveGroup { .. }
                 | Self::ReleaseDraining { .. }
                 | Self::ReleaseShards { .. }
+                | Self::ReleaseSpares { .. }
                 | Self::ReopenDevice { .. }
                 | Self::ReopenVolume { .. }
                 | Self::ReplaceHolder { .. }
@@ -68,6 +69,7 @@ impl Action {
             Self::MoveGroup { group, .. }
             | Self::ReleaseDraining { group, .. }
             | Self::ReleaseShards { group, .. }
+            | Self::ReleaseSpares { group }
             | Self::ReplaceHolder { group, .. }
             | Self::ReplaceShard { group, .. }
             | Self::SetGroupPolicy { group, .. } => Some(group),

@@ -71,15 +71,14 @@ pub struct Holder {
     pub cause: MoveCause,
     /// The estimated size of its data when it began to drain, in bytes; 0 for an extension.
     pub bytes: u64,
-    /// The incarnation in which it was replaced because it did not respond, although it was up.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unresponsive_in: Option<u64>,
 }
 
 impl Group {
-    /// Returns each node that stores chunks of the group once: those with a replica, then those with only shards.
+    /// Returns each node that stores chunks of the group once: those with a replica, then those with only shards, and then
+    /// those that are only spares.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.replica_holders().chain(self.shard_holders().filter(|node| self.replica_index(*node).is_none()))
+        let shards = self.shard_holders().filter(|node| self.replica_index(*node).is_none());
+        self.replica_holders().chain(shards).chain(self.spare_nodes().filter(|node| !self.is_holder(*node)))
     }
 
     /// Returns each node that stores replicas once: the primaries, then the further holders.
@@ -124,12 +123,23 @@ impl Group {
 
     /// Returns true if `node` is one of the [`Group::nodes`].
     pub fn is_stored_on(&self, node: NodeId) -> bool {
+        self.is_holder(node) || self.spare_nodes().any(|other| other == node)
+    }
+
+    /// Returns true if `node` stores a replica or shards. Being a spare does not count.
+    pub fn is_holder(&self, node: NodeId) -> bool {
         self.replica_index(node).or(self.shard_index(node)).is_some()
     }
 
-    /// Returns the nodes that take new chunks of the replica `index`: its primary, then its extensions.
+    /// Returns the nodes that take new chunks of the replica `index`: its primary, then its extensions. For the index
+    /// of a spare, returns the nodes of that spare.
     pub fn writable_nodes(&self, index: usize) -> impl Iterator<Item = NodeId> {
-        self.replica_nodes.get(index).copied().into_iter().chain(self.extensions(index))
+        self.replica_nodes
+            .get(index)
+            .copied()
+            .into_iter()
+            .chain(self.extensions(index))
+            .chain(self.nodes_of_spare(index))
     }
 
     /// Returns the draining holders of the replica `index`.
@@ -201,7 +211,7 @@ impl Group {
     /// Returns the group in which `to` also stores every replica and shard index of `from`. It drains the new ones.
     pub(crate) fn with_draining_copy(&self, from: NodeId, to: NodeId) -> Self {
         let mut after = self.clone();
-        let cause = if self.is_stored_on(to) { MoveCause::Convert } else { MoveCause::Drain };
+        let cause = if self.is_holder(to) { MoveCause::Convert } else { MoveCause::Drain };
         let replicas = u32::from(self.replica_indexes(from) & !self.replica_indexes(to));
         let shards = self.shard_indexes(from) & !self.shard_indexes(to);
         let draining = |mask: u32| {
@@ -211,6 +221,7 @@ impl Group {
         };
         after.holders.extend(draining(replicas));
         after.draining_shards.extend(draining(shards));
+        after.share_spares(from, to);
         after
     }
 
@@ -220,6 +231,7 @@ impl Group {
         let mut after = self.with_draining_copy(from, to);
         after.remove_holders(|it| it.node == from && it.role == HolderRole::Draining);
         after.draining_shards.retain(|it| it.node != from);
+        after.spares.retain(|it| it.node != from);
         for index in (0..self.replica_nodes.len()).filter(|at| self.writable_nodes(*at).any(|it| it == from))
         {
             if !self.spans_nodes() || self.writable_index(to).is_none_or(|own| own == index) {
@@ -261,7 +273,7 @@ impl Holder {
     }
 
     pub(crate) fn extension(node: NodeId, index: usize, cause: MoveCause) -> Self {
-        Self { node, index: index as u8, role: HolderRole::Extension, cause, bytes: 0, unresponsive_in: None }
+        Self { node, index: index as u8, role: HolderRole::Extension, cause, bytes: 0 }
     }
 }
 

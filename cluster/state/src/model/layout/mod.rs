@@ -4,4 +4,5 @@ pub(crate) mod dependencies;
 pub(crate) mod domain;
 pub(crate) mod holders;
 pub(crate) mod shards;
+pub(crate) mod spares;
 pub(crate) mod usage;

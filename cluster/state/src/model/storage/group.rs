@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::model::layout::usage::is_default;
 use crate::{
     ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Holder, Labels, Map,
-    Name, NodeId, Reason, Schedule, Secret, Snapshot, VolumeId,
+    Name, NodeId, Reason, Schedule, Secret, Snapshot, Spare, VolumeId,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -190,6 +190,9 @@ pub struct Group {
     /// The further nodes that store its chunks; at most [`HOLDERS_MAX`](crate::HOLDERS_MAX).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holders: Vec<Holder>,
+    /// The nodes that take new segments while too few of the replicas work. They are added without a new epoch.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub spares: Vec<Spare>,
     /// The home of each shard index. Empty unless the group is erasure-coded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shard_nodes: Vec<NodeId>,
@@ -270,6 +273,7 @@ impl Group {
     pub(crate) fn has_placement_of(&self, other: &Self) -> bool {
         (&self.replica_nodes, &self.holders, self.policy)
             == (&other.replica_nodes, &other.holders, other.policy)
+            && self.spares == other.spares
             && (&self.shard_nodes, &self.draining_shards) == (&other.shard_nodes, &other.draining_shards)
     }
 

@@ -182,6 +182,11 @@ pub enum LaneUpdate {
         /// The lowest acceptable number.
         first: u64,
     },
+    /// Make a node a [`Spare`](crate::Spare) of the lane's group, unless it is one. The group's epoch continues.
+    AddSpare {
+        /// The node.
+        node: NodeId,
+    },
     /// The lane is on the devices and about to be written for the first time.
     Written,
     /// End the [`LaneDoubt`]. The writer has committed a record, or has found that the lane was never written.

@@ -4,4 +4,4 @@ mod holders;
 mod master_keys;
 mod planner;
 mod shards;
-mod stand_ins;
+mod spares;

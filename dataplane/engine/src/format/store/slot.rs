@@ -161,7 +161,7 @@ mod tests {
             any::<(u64, u16, u64, [u8; TAG_BYTES])>(),
             0..=SegmentId::MAX.0,
             kind,
-            0..crate::ids::REPLICAS_MAX as u8,
+            0..crate::ids::STORES_MAX as u8,
             creation,
         );
         fields.prop_map(|((key, lane, epoch, secret), segment, kind, replica_index, creation)| {

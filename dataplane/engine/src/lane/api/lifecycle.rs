@@ -57,10 +57,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             this.spawn_once_loaded(async |lane| lane.shards.maintain().await);
             this.spawn_once_loaded(async |lane| lane.shards.list_periodically().await);
         }
-        if base.segments.configured_minimum() > 1 {
-            this.spawn(async |lane| lane.minimum.watch().await);
+        if base.segments.is_replicated() {
+            this.spawn(async |lane| lane.stores.watch_spares().await);
         }
-        for replica_index in base.segments.all().iter() {
+        for replica_index in base.segments.homes().iter() {
             this.spawn(async move |lane| lane.stores.watch_store(replica_index).await);
             this.spawn(async move |lane| lane.space.serve_gc_requests(replica_index).await);
         }
@@ -191,7 +191,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     /// Closes the lane like [`Self::close`]. On success, it may next be opened with only its first `count`
-    /// stores.
+    /// stores, and without spares.
     ///
     /// # Errors
     /// As [`Self::close`], and [`LaneError::Unavailable`] if those stores may lack data. The lane is closed

@@ -117,10 +117,12 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         if !self.base.segments.is_replicated() {
             return false;
         }
-        let placeable = self.base.segments.placeable(ReplicaSet::EMPTY).len();
+        let placeable = self.base.segments.placeable(ReplicaSet::EMPTY);
         let segments = self.records.borrow();
         let mut needed = segments.iter().flat_map(CheckpointSegments::needed);
-        needed.any(|segment| self.base.segments.healthy_replicas(segment).len() < placeable)
+        needed.any(|segment| {
+            self.base.segments.is_improved_by(self.base.segments.healthy_replicas(segment), placeable)
+        })
     }
 
     /// Invalidates the base, which forces the next checkpoint to be a full one.

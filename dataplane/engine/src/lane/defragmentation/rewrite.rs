@@ -72,7 +72,7 @@ impl<E: Env, C: Chunks> Rewriter<E, C> {
 
     /// Returns false during a pause, and while rewritten blocks would get fewer replicas than they may have now.
     pub(super) fn may_rewrite(&self) -> bool {
-        let all = self.base.segments.all();
+        let all = self.base.segments.homes();
         self.pauses.get() == 0
             && self.base.check().is_ok()
             && self.base.log().healthy_replicas() == all

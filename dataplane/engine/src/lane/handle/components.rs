@@ -24,7 +24,7 @@ use crate::lane::findings::Findings;
 use crate::lane::handle::volume_disk::VolumeDisk;
 use crate::lane::integrity::census::Census;
 use crate::lane::integrity::health::Health;
-use crate::lane::integrity::minimum::ReplicaMinimum;
+
 use crate::lane::integrity::offline_check::OfflineChecker;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::lane::integrity::repair::Repair;
@@ -80,7 +80,7 @@ pub(crate) struct Components<E: Env, C: Chunks> {
     pub checkpointer: Rc<Checkpointer<E, C>>,
     pub repair: Rc<Repair<E, C>>,
     pub stores: Rc<StoreWatcher<E, C>>,
-    pub minimum: Rc<ReplicaMinimum<E, C>>,
+
     pub rebuilder: Rc<Rebuilder<E, C>>,
     pub census: Rc<Census<E, C>>,
     pub health: Health<E, C>,
@@ -183,7 +183,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
         let repair =
             Rc::new(Repair::new(&base, &pools, &requests, &findings, &committer, &segment_reader, &shards));
         let stores = Rc::new(StoreWatcher::new(&base, &reservation, &shards, &repair));
-        let minimum = Rc::new(ReplicaMinimum::new(&base, &requests, Rc::clone(coordinator)));
+
         let rebuilder = Rc::new(Rebuilder::new(
             &base,
             &requests,
@@ -195,10 +195,9 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &checkpointer,
             &repair,
             &stores,
-            &minimum,
         ));
         let census = Rc::new(Census::new(&base, &victims, &rebuilder));
-        let health = Health::new(&base, &findings, &encoder, &checkpointer, &census, &minimum, &rebuilder);
+        let health = Health::new(&base, &findings, &encoder, &checkpointer, &census, &rebuilder);
         let scrubber = Rc::new(Scrubber::new(
             &base,
             &pools,
@@ -209,7 +208,6 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &shards,
             &checkpointer,
             &repair,
-            &minimum,
             &rebuilder,
         ));
         let verifier =
@@ -264,7 +262,6 @@ impl<E: Env, C: Chunks> Components<E, C> {
             checkpointer,
             repair,
             stores,
-            minimum,
             rebuilder,
             census,
             health,

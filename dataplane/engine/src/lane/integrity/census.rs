@@ -34,6 +34,8 @@ pub(crate) struct Summary {
     pub rebuildable_segments: u64,
     /// The stores whose active holders lack a valid replica of some segment.
     pub unreleasable: ReplicaSet,
+    /// True if a segment depends on a spare.
+    pub needs_spares: bool,
     /// True if a segment lacks replicas although compaction has emptied it.
     pub has_degraded_victim: bool,
     /// True if a replicated segment has no replica.
@@ -56,6 +58,7 @@ impl Summary {
         self.moving_bytes += other.moving_bytes;
         self.rebuildable_segments += other.rebuildable_segments;
         self.unreleasable = self.unreleasable.with(other.unreleasable);
+        self.needs_spares |= other.needs_spares;
         self.has_degraded_victim |= other.has_degraded_victim;
         self.has_unstored_segment |= other.has_unstored_segment;
         self.lost_segments += other.lost_segments;
@@ -221,15 +224,16 @@ impl<E: Env, C: Chunks> Census<E, C> {
     /// Adds the state of the replicas of the registered segment `id` to `summary`.
     fn add_replicas(&self, summary: &mut Summary, id: SegmentId) {
         let segments = &self.base.segments;
-        let draining = segments.with_draining_holders().iter();
-        let lacking = draining.filter(|at| self.rebuilder.lacks_active_replica(id, *at));
-        summary.unreleasable = summary.unreleasable.with(lacking.collect());
         let healthy = segments.healthy_replicas(id);
         let moving = healthy.and(segments.draining_replicas(id)).len();
-        let lacking = segments.all().without(healthy);
-        if lacking.is_empty() && moving == 0 {
+        let lacking = segments.homes().without(healthy);
+        let is_on_spare = !segments.spares_of(id).is_empty();
+        if lacking.is_empty() && moving == 0 && !is_on_spare {
             return;
         }
+        let unreleasable = segments.homes().iter().filter(|at| self.rebuilder.lacks_active_replica(id, *at));
+        summary.unreleasable = summary.unreleasable.with(unreleasable.collect());
+        summary.needs_spares |= is_on_spare && !self.rebuilder.is_dead_or_lost(id);
         // Checkpoint segments are not in the segment table.
         let state = self.base.state();
         let table = state.table();
@@ -242,7 +246,8 @@ impl<E: Env, C: Chunks> Census<E, C> {
         }
         // A lane opens without any replica of a dead segment.
         if is_stored || !table.is_empty(id) {
-            summary.lacking_max = summary.lacking_max.max(lacking.len());
+            summary.lacking_max =
+                summary.lacking_max.max(segments.homes().len().saturating_sub(segments.redundancy(healthy)));
         }
         // The last checkpoint may still need a segment that compaction has emptied, but it is never rebuilt.
         if !segment.has_chunks() {
@@ -252,7 +257,8 @@ impl<E: Env, C: Chunks> Census<E, C> {
         summary.has_unstored_segment |= !is_stored;
         summary.moving_bytes += len * moving as u64;
         summary.rebuild_bytes += len * (lacking.len() + moving) as u64;
-        let is_rebuildable = segment.sealed.is_some() && !segments.missing_replicas(id).is_empty();
+        let is_rebuildable = segment.sealed.is_some()
+            && (!segments.missing_replicas(id).is_empty() || segments.may_leave_spares(id));
         summary.rebuildable_segments += u64::from(is_rebuildable);
     }
 }

@@ -12,7 +12,6 @@ use crate::lane::compaction::victims::Garbage;
 use crate::lane::erasure::Encoder;
 use crate::lane::findings::Findings;
 use crate::lane::integrity::census::{Census, Summary};
-use crate::lane::integrity::minimum::ReplicaMinimum;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::stripe::ShardStatus;
 
@@ -29,15 +28,15 @@ pub struct ReplicationStatus {
     pub writable: usize,
     /// True if writes wait although `writable` suffices, because those replicas are all in one site.
     pub lacks_site: bool,
-    /// The stores that are not in use, because they have failed or did not respond.
+    /// The homes that are not in use, because they have failed or did not respond.
     pub absent: ReplicaSet,
     /// The number of under-replicated segments.
     pub degraded_segments: u64,
     /// The size of the under-replicated segments, in bytes.
     pub degraded_bytes: u64,
-    /// The stores that are absent or lack a healthy replica of some segment.
+    /// The homes that are absent or lack a healthy replica of some segment.
     pub incomplete: ReplicaSet,
-    /// The lowest number of healthy replicas of any segment. Those on draining holders count.
+    /// The lowest number of healthy replicas of any segment. Those on draining holders and on spares count.
     pub replicas_min: usize,
     /// The space that one complete replica occupies, in bytes.
     pub replica_bytes: u64,
@@ -54,6 +53,9 @@ pub struct ReplicationStatus {
     /// The stores that appear complete without their draining holders: see
     /// [`crate::lane::Lane::verify_release`].
     pub releasable: ReplicaSet,
+    /// True if every home appears to have all data, and no segment depends on a spare. The spares may leave once
+    /// [`crate::lane::Lane::close_complete_on`] has confirmed that.
+    pub is_complete_without_spares: bool,
     /// The segments that the rebuild can copy now, because a device is available.
     pub rebuildable_segments: u64,
     /// Replicas rebuilt since the lane was opened.
@@ -76,7 +78,6 @@ pub(crate) struct Health<E: Env, C: Chunks> {
     encoder: Rc<Encoder<E, C>>,
     checkpointer: Rc<Checkpointer<E, C>>,
     census: Rc<Census<E, C>>,
-    minimum: Rc<ReplicaMinimum<E, C>>,
     rebuilder: Rc<Rebuilder<E, C>>,
 }
 
@@ -87,7 +88,6 @@ impl<E: Env, C: Chunks> Health<E, C> {
         encoder: &Rc<Encoder<E, C>>,
         checkpointer: &Rc<Checkpointer<E, C>>,
         census: &Rc<Census<E, C>>,
-        minimum: &Rc<ReplicaMinimum<E, C>>,
         rebuilder: &Rc<Rebuilder<E, C>>,
     ) -> Self {
         Self {
@@ -96,7 +96,6 @@ impl<E: Env, C: Chunks> Health<E, C> {
             encoder: Rc::clone(encoder),
             checkpointer: Rc::clone(checkpointer),
             census: Rc::clone(census),
-            minimum: Rc::clone(minimum),
             rebuilder: Rc::clone(rebuilder),
         }
     }
@@ -125,16 +124,17 @@ impl<E: Env, C: Chunks> Health<E, C> {
         let segments = &self.base.segments;
         let (wanted, known) = (segments.stores().len(), self.census.current());
         let summary = known.unwrap_or_default();
+        let absent = segments.absent().and(segments.homes());
         let live_bytes = self.base.state().live_bytes();
         let has_snapshots = !self.base.state().snapshots().is_empty();
         let mut status = ReplicationStatus {
             wanted,
             live_bytes,
             has_snapshots,
-            min_replicas: self.minimum.hard_minimum(),
+            min_replicas: if self.rebuilder.preserves_absent_replica() { 1 } else { segments.min_replicas() },
             writable: segments.placeable(ReplicaSet::EMPTY).len(),
-            absent: segments.absent(),
-            incomplete: segments.absent(),
+            absent,
+            incomplete: absent,
             repaired: self.findings.repaired(),
             unrepaired: self.findings.unrepaired(),
             replicas_min: wanted,
@@ -148,7 +148,7 @@ impl<E: Env, C: Chunks> Health<E, C> {
         if known.is_none() {
             return ReplicationStatus {
                 is_unknown: true,
-                incomplete: segments.all(),
+                incomplete: segments.homes(),
                 degraded_segments: 1,
                 ..status
             };
@@ -163,7 +163,7 @@ impl<E: Env, C: Chunks> Health<E, C> {
         status.replicas_min = wanted - summary.lacking_max;
         // Checkpoint segments are not in the segment table.
         let records = self.checkpointer.record_segments().into_iter();
-        let lacking = records.map(|segment| segments.all().without(segments.healthy_replicas(segment)));
+        let lacking = records.map(|segment| segments.homes().without(segments.healthy_replicas(segment)));
         let lacking = lacking.fold(ReplicaSet::EMPTY, ReplicaSet::with);
         // A copy counts once a committed checkpoint lists it.
         status.degraded_segments += u64::from(!lacking.is_empty() || segments.uncommitted().has_repairs());
@@ -174,14 +174,16 @@ impl<E: Env, C: Chunks> Health<E, C> {
             || summary.has_degraded_victim
             || (summary.has_unstored_segment && !self.rebuilder.has_dropped_obsolete());
         status.rebuildable_segments = summary.rebuildable_segments + u64::from(needs_checkpoint);
-        let complete = segments.all().without(segments.absent()).without(summary.unreleasable);
+        let complete = segments.homes().without(absent).without(summary.unreleasable);
+        status.is_complete_without_spares =
+            complete == segments.homes() && !summary.needs_spares && !needs_checkpoint;
         status.releasable =
             segments.with_draining_holders().and(match self.base.config.planted.release_early() {
                 true => segments.all(),
                 false => complete,
             });
         self.add_shard_status(&mut status, &summary);
-        status.rebuildable_segments *= u64::from(!self.minimum.postpones_rebuild());
+        status.rebuildable_segments *= u64::from(!self.rebuilder.is_postponed());
         status
     }
 

@@ -1,12 +1,12 @@
 //! Detection and repair of corruption and of missing replicas.
 //!
 //! `repair` replaces one replica, and `rebuild` replaces all that are missing. `scrub`, `verify` and
-//! `offline_check` search for corruption. `stores` and `minimum` react to stores that return or stay absent, and
+//! `offline_check` search for corruption. `stores` reacts to stores that return, and
 //! `health` reports the result. The known damage is in [`super::findings`].
 
 pub(super) mod census;
 pub(super) mod health;
-pub(super) mod minimum;
+
 pub(super) mod offline_check;
 pub(super) mod rebuild;
 pub(super) mod remaining;

@@ -16,14 +16,13 @@ use ashlar_env::sync::WaitList;
 
 use super::repair::MissingReplica;
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
-use crate::ids::{ChunkId, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, REPLICAS_MAX, ReplicaSet, STORES_MAX, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::committer::Committer;
 use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::findings::Findings;
-use crate::lane::integrity::minimum::ReplicaMinimum;
 use crate::lane::integrity::repair::Repair;
 use crate::lane::integrity::stores::StoreWatcher;
 use crate::lane::pacing::rebuild_budget::{RebuildBudget, STREAMS_MAX};
@@ -59,7 +58,7 @@ impl<K: Chunk> Work<K> {
     fn store_bit(&self) -> u32 {
         match self {
             Self::Replica(replica) => 1 << replica.replica_index,
-            Self::Shard((_, index)) => 1 << (REPLICAS_MAX + usize::from(*index)),
+            Self::Shard((_, index)) => 1 << (STORES_MAX + usize::from(*index)),
         }
     }
 }
@@ -77,7 +76,6 @@ pub(crate) struct Rebuilder<E: Env, C: Chunks> {
     checkpointer: Rc<Checkpointer<E, C>>,
     repair: Rc<Repair<E, C>>,
     stores: Rc<StoreWatcher<E, C>>,
-    minimum: Rc<ReplicaMinimum<E, C>>,
 
     has_dropped_obsolete: Cell<bool>,
 }
@@ -95,7 +93,6 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         checkpointer: &Rc<Checkpointer<E, C>>,
         repair: &Rc<Repair<E, C>>,
         stores: &Rc<StoreWatcher<E, C>>,
-        minimum: &Rc<ReplicaMinimum<E, C>>,
     ) -> Self {
         Self {
             base: Rc::clone(base),
@@ -108,7 +105,6 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             checkpointer: Rc::clone(checkpointer),
             repair: Rc::clone(repair),
             stores: Rc::clone(stores),
-            minimum: Rc::clone(minimum),
             has_dropped_obsolete: Cell::default(),
         }
     }
@@ -121,7 +117,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<u64, LaneError> {
         let segments = &self.base.segments;
-        if !segments.may_need_rebuild() || self.minimum.postpones_rebuild() {
+        if !segments.may_need_rebuild() || self.is_postponed() {
             return Ok(0);
         }
         self.stores.list_draining(segments.all()).await;
@@ -203,8 +199,37 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             self.requests.submit_copies();
         }
         copied?;
+        self.leave_spares().await;
         self.requests.commit_copies().await?;
         if full.get() == 0 { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
+    }
+
+    /// Takes the spares off the lists of the segments that every home has. A run is the list of its segments, and stays
+    /// as it is until a checkpoint drops it.
+    async fn leave_spares(&self) {
+        let segments = &self.base.segments;
+        let leave = |_: &Table, segment, entry: &Segment| {
+            let is_in_run = entry.kind == SegmentKind::Log && segment >= self.committer.replay_start();
+            if !is_in_run && segments.may_leave_spares(segment) {
+                segments.leave_spares(segment);
+            }
+            None::<()>
+        };
+        if !segments.spares().is_empty() {
+            self.base.select_segments(leave).await;
+        }
+    }
+
+    /// Returns true if the lane lacks its second replica, and will continue without it once an operation waits.
+    pub(super) fn preserves_absent_replica(&self) -> bool {
+        self.base.segments.lacks_stores()
+            && self.base.segments.min_replicas() > 1
+            && self.base.log().permits_one_replica()
+    }
+
+    /// Returns true if a rebuild has nowhere to copy to, and its checkpoints would make the absent replica stale.
+    pub(super) fn is_postponed(&self) -> bool {
+        self.preserves_absent_replica() && self.base.segments.with_draining_holders().is_empty()
     }
 
     /// Starts to replace `chunks`, which the drain of their device cannot move. See
@@ -331,7 +356,13 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                 self.requests.execute(Request::Checkpoint).await?;
             }
         }
-        if self.to_rebuild().await.iter().any(|(_, replica)| self.repair.is_in_run(*replica)) {
+        let has_run_on_spare = self
+            .base
+            .segments
+            .any(|id| id >= self.committer.replay_start() && self.base.segments.may_leave_spares(id));
+        if has_run_on_spare.await
+            || self.to_rebuild().await.iter().any(|(_, replica)| self.repair.is_in_run(*replica))
+        {
             self.requests.execute(Request::Log).await?;
         }
         if self.has_obsolete_degraded_segment().await {
@@ -348,7 +379,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         let segments = &self.base.segments;
         let is_obsolete = |id| match self.base.state().table().get(id).map(Segment::has_chunks) {
             Some(true) => segments.chunks_found(id) == 0 && !self.has_dropped_obsolete.get(),
-            Some(false) => segments.placed_replicas(id) != segments.all(),
+            Some(false) => segments.placed_replicas(id) != segments.homes(),
             None => false,
         };
         segments.any(is_obsolete).await
@@ -385,10 +416,10 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
 
     /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
     pub(super) fn has_under_replicated_stream(&self) -> bool {
-        let placeable = self.base.segments.placeable(ReplicaSet::EMPTY).len();
+        let (segments, placeable) = (&self.base.segments, self.base.segments.placeable(ReplicaSet::EMPTY));
         self.open_segments()
             .into_iter()
-            .any(|segment| self.base.segments.placed_replicas(segment).len() < placeable)
+            .any(|segment| segments.is_improved_by(segments.placed_replicas(segment), placeable))
     }
 
     /// Returns the replicas to rebuild for which a device is available, each with its rank. Lower is more urgent.

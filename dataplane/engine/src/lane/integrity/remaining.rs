@@ -36,7 +36,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
     pub(crate) async fn verify_remaining(self: &Rc<Self>, count: usize, timeout: Duration) -> Option<bool> {
         let (env, state) = (&self.base.env, &self.remaining);
         let verify = async {
-            if self.minimum.spares_absent_replica() {
+            if self.rebuilder.preserves_absent_replica() {
                 // This lets the lane continue without that replica, which the final checkpoint requires.
                 let _ = self.base.log().roll().await;
             }

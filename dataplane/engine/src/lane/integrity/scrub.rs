@@ -35,7 +35,6 @@ use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::findings::{Findings, ScrubCorruption};
-use crate::lane::integrity::minimum::ReplicaMinimum;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::lane::integrity::remaining::Verification;
 use crate::lane::integrity::repair::Repair;
@@ -131,7 +130,6 @@ pub(crate) struct Scrubber<E: Env, C: Chunks> {
     shards: Rc<ShardRepair<E, C>>,
     checkpointer: Rc<Checkpointer<E, C>>,
     pub(super) repair: Rc<Repair<E, C>>,
-    pub(super) minimum: Rc<ReplicaMinimum<E, C>>,
     pub(super) rebuilder: Rc<Rebuilder<E, C>>,
 
     counters: RefCell<Counters>,
@@ -151,7 +149,6 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
         shards: &Rc<ShardRepair<E, C>>,
         checkpointer: &Rc<Checkpointer<E, C>>,
         repair: &Rc<Repair<E, C>>,
-        minimum: &Rc<ReplicaMinimum<E, C>>,
         rebuilder: &Rc<Rebuilder<E, C>>,
     ) -> Self {
         Self {
@@ -164,7 +161,6 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
             shards: Rc::clone(shards),
             checkpointer: Rc::clone(checkpointer),
             repair: Rc::clone(repair),
-            minimum: Rc::clone(minimum),
             rebuilder: Rc::clone(rebuilder),
             counters: RefCell::default(),
             cursor: Cell::new(base.state().scrub_cursor()),

@@ -74,7 +74,9 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         let (segments, store) = (&self.base.segments, ReplicaSet::single(replica_index));
         let interval = self.base.config.log.create_retry_interval;
         let sleep = |intervals: u32| self.base.sleep(interval * intervals);
-        let is_unused = || self.base.log().replica_set().without(segments.absent()).and(store).is_empty();
+        // The log is meant to use a spare only for a time.
+        let in_use = || self.base.log().replica_set().with(segments.spares()).without(segments.absent());
+        let is_unused = || !in_use().contains(replica_index);
         let (mut backoff, mut last_attempt) = (1, self.base.env.now());
         while self.base.unless_stopped(self.sweep_until(replica_index, is_unused)).await {
             if self.base.env.now().since(last_attempt) > interval * STABLE_INTERVALS {
@@ -90,7 +92,9 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                 return;
             }
             let has_returned = self.fence_if_returned(replica_index).await;
-            if !segments.absent().contains(replica_index) {
+            if segments.absent().contains(replica_index) {
+                self.base.unless_stopped(self.base.log().widen_to_spare()).await;
+            } else {
                 self.base.log().add_replicas().await;
             }
             if has_returned && self.base.is_loaded() {
@@ -101,6 +105,18 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                 return;
             }
             (backoff, last_attempt) = ((backoff * 2).min(BACKOFF_MAX), self.base.env.now());
+        }
+    }
+
+    /// Starts [`Self::watch_store`] for each spare that the lane has or gets, until the lane is closed or has failed.
+    pub(crate) async fn watch_spares(self: &Rc<Self>) {
+        let (segments, mut watched) = (&self.base.segments, ReplicaSet::EMPTY);
+        while self.base.unless_stopped(segments.wait_until(|| segments.spares() != watched)).await {
+            for replica_index in segments.spares().without(watched).iter() {
+                let this = Rc::clone(self);
+                self.base.env.spawn(async move { this.watch_store(replica_index).await });
+            }
+            watched = segments.spares();
         }
     }
 

@@ -36,7 +36,7 @@ use self::leftovers::{delete_remains, may_hold_data};
 use self::opening::Fenced;
 use self::takeover::take_over;
 use crate::chunks::{Chunks, StoreError, timeout_error};
-use crate::ids::{LaneId, SegmentKind};
+use crate::ids::{LaneId, ReplicaSet, SegmentKind};
 use crate::lane::base::Base;
 use crate::lane::committer::{commit_failed, committed_checkpoint};
 use crate::lane::handle::components::Components;
@@ -44,7 +44,7 @@ use crate::lane::state::LaneState;
 use crate::lane::{Lane, LaneConfig, LaneError};
 use crate::log::recover::RecoverError;
 use crate::log::{Coordinator, Doubt, Inventory, LocalCoordinator, Log, LogError};
-use crate::segment::{ReplicaError, Segments};
+use crate::segment::{ConnectSpare, ReplicaError, Segments};
 use crate::stripe::ShardStore;
 use crate::timeout::pause_tolerant_sleep;
 
@@ -61,11 +61,13 @@ pub struct Stores<C> {
     pub replicas: Vec<C>,
     /// The stores for shards. A lane that has any must have at least 2 replicas.
     pub shards: Vec<ShardStore<C>>,
+    /// The way to the spares that the coordinator names. Without it, the lane uses none.
+    pub connect_spare: Option<ConnectSpare<C>>,
 }
 
 impl<C> From<Vec<C>> for Stores<C> {
     fn from(replicas: Vec<C>) -> Self {
-        Self { replicas, shards: Vec::new() }
+        Self { replicas, shards: Vec::new(), connect_spare: None }
     }
 }
 
@@ -157,8 +159,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
         let epoch = segments.epoch();
-        // The takeover has obtained the coordinator's permission.
-        segments.set_minimum_waived(segments.visible().len() < segments.min_replicas());
+        if segments.redundancy(segments.visible()) < segments.min_replicas() {
+            // The takeover has found no spare, and the coordinator permits a first run on one replica.
+            segments.follow_log(segments.placeable(ReplicaSet::EMPTY));
+        }
         let base = Base::new(env.clone(), config, segments.clone(), LaneState::new(config.shape));
         // An earlier creator may have left a checkpoint.
         let lane = Components::new(base, &coordinator, epoch.0 << 32);

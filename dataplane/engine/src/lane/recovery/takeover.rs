@@ -1,6 +1,7 @@
 //! Taking over a lane whose previous owner may still be running. `docs/design/replication.md` has the safety
 //! argument. [`crate::lane::integrity::stores`] handles the later return of the stores that were unreachable.
 
+use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::ids::{ChecksumSeed, Epoch, LaneId, SecretGenerator};
 use crate::lane::committer::committed_checkpoint;
 use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::{LaneConfig, LaneError};
-use crate::log::{Coordinator, Inventory, Remedy, fencing};
+use crate::log::{Coordinator, Inventory, SpareAnswer, add_known_spares, fencing, request_spare};
 use crate::segment::{FenceMode, Fencing, Listings, Segments};
 use crate::timeout::pause_tolerant_sleep;
 
@@ -51,6 +52,10 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         segments.set_horizon(replay_start.saturating_sub(config.recent_segments));
         let source = Rc::clone(coordinator);
         segments.set_sites(move || source.sites(lane));
+        // The previous owner may have added a spare until this one has obtained its epoch.
+        add_known_spares(&segments, &**coordinator)
+            .await
+            .map_err(|error| LaneError::Unavailable(format!("its spares are not recorded: {error}")))?;
         let is_predecessor = || {
             (stores.replicas.iter().all(C::is_local) || coordinator.doubt(lane).is_some())
                 && coordinator.newest_epoch(lane) <= Some(epoch)
@@ -86,13 +91,14 @@ fn segments_of<E: Env, C: Chunks>(
         Segments::with_shards(lane, stores.replicas, stores.shards, fencing, secrets, cipher, |plan| {
             env.pool(plan)
         });
+    stores.connect_spare.into_iter().for_each(|connect| segments.set_spare_connector(connect));
     if config.planted.unseeded_checksums() {
         segments.adopt_checksum_seed(ChecksumSeed(0));
     }
     segments.set_slice_items(config.slice_items);
     segments.set_min_replicas(config.log.min_replicas);
     if let Some(time) = config.log.lag_timeout {
-        segments.set_lag_timeout(env.clone(), time, config.log.stand_in_timeout);
+        segments.set_lag_timeout(env.clone(), time, config.log.needed_store_timeout);
     }
     if let Some(time) = config.log.last_store_timeout {
         let env = env.clone();
@@ -137,7 +143,8 @@ async fn fence_and_list<E: Env, C: Chunks>(
     Ok(listings)
 }
 
-/// Fences and lists the stores. Fails if those that respond do not suffice, unless the coordinator permits one.
+/// Fences and lists the stores, and asks for a spare if those that respond do not suffice. Fails if there is none, unless
+/// the coordinator permits one replica.
 async fn fence_enough<E: Env, C: Chunks>(
     env: &E,
     segments: &Segments<C>,
@@ -145,12 +152,13 @@ async fn fence_enough<E: Env, C: Chunks>(
     config: &LaneConfig,
 ) -> Result<Listings, LaneError> {
     let (log, needed) = (&config.log, segments.min_replicas());
-    let (mut stand_in_timeout, mut waited) = (log.stand_in_timeout, Duration::ZERO);
+    let (mut needed_store_timeout, mut waited) = (log.needed_store_timeout, Duration::ZERO);
     loop {
-        let timeout = stand_in_timeout.unwrap_or(log.response_timeout).max(log.fence_timeout);
+        let timeout = needed_store_timeout.unwrap_or(log.response_timeout).max(log.fence_timeout);
         let [lag, deadline] =
             [log.fence_timeout, timeout].map(|time| pause_tolerant_sleep(env.clone(), time));
-        let listings = segments.fence(segments.all(), FenceMode::Probe, lag, deadline).await?;
+        let asked = segments.all();
+        let listings = segments.fence(asked, FenceMode::Probe, lag, deadline).await?;
         let reachable = segments.visible();
         if segments.suffices(reachable) {
             return Ok(listings);
@@ -161,21 +169,35 @@ async fn fence_enough<E: Env, C: Chunks>(
         if listings.has_timed_out {
             waited += timeout;
         }
-        let remedy = match (1..needed).contains(&reachable.len()) {
-            true => coordinator.find_remedy(segments.lane(), segments.all().without(reachable), waited).await,
-            false => Remedy::Nothing,
+        let count = segments.redundancy(reachable);
+        let answer = match (1..needed).contains(&count) {
+            true => Some(request_spare(segments, coordinator, reachable, waited).await),
+            false => None,
         };
-        let why = match remedy {
-            Remedy::OneReplica => return Ok(listings),
-            Remedy::Wait if waited < log.response_timeout => {
+
+        let why = match answer {
+            Some(SpareAnswer::Granted) => {
+                // The stores that have just timed out are not waited for again.
+                let spares = segments.all().without(asked);
+                let deadline = pause_tolerant_sleep(env.clone(), timeout);
+                segments.fence(spares, FenceMode::Probe, pending(), deadline).await?;
+                if segments.suffices(segments.visible()) {
+                    return Ok(listings);
+                }
+                continue;
+            }
+            Some(SpareAnswer::Unavailable) if coordinator.permits_one_replica(segments.lane()) => {
+                return Ok(listings);
+            }
+            Some(SpareAnswer::Later) if waited < log.response_timeout => {
                 env.sleep_until(env.now().plus(log.create_retry_interval)).await;
                 waited += log.create_retry_interval;
                 continue;
             }
-            Remedy::Replaced => "it is being reopened with a stand-in for one of its replicas".to_owned(),
-            _ if listings.has_timed_out && stand_in_timeout.take().is_some() => continue,
-            _ if reachable.len() < needed => {
-                format!("{} of the group's replicas are reachable, and it needs {needed}", reachable.len())
+
+            _ if listings.has_timed_out && needed_store_timeout.take().is_some() => continue,
+            _ if count < needed => {
+                format!("{count} of the group's replicas are reachable, and it needs {needed}")
             }
             _ => "the group's replicas in another site are unreachable, although their nodes are up".into(),
         };

@@ -14,7 +14,7 @@ use crate::chunks::Chunks;
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
-use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
+use crate::ids::{GRANULE_BYTES, STORES_MAX, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::base::Base;
 use crate::lane::findings::Findings;
 use crate::lane::pools::Pools;
@@ -162,7 +162,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         let secret = self.base.segments.secret(segment)?;
         bytes.clear();
         bytes.reserve_exact(len as usize);
-        let mut ahead: [ReadAhead; REPLICAS_MAX] = Default::default();
+        let mut ahead: [ReadAhead; STORES_MAX] = Default::default();
         while bytes.len() < len as usize {
             let at = bytes.len();
             for (nth, replica_index) in self.base.segments.read_order(segment).into_iter().enumerate() {

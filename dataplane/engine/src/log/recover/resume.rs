@@ -120,17 +120,15 @@ impl<C: Chunks> ReadLog<C> {
 
     /// Returns true if the coordinator has permitted this takeover although it has reached too few stores.
     fn lacks_stores(&self) -> bool {
-        self.segments.visible().len() < self.segments.configured_minimum()
+        self.segments.redundancy(self.segments.visible()) < self.segments.configured_minimum()
     }
 
     async fn start_run(&self, env: &impl Env) -> Result<NewRun<C::Chunk>, RecoverError> {
         let segments = &self.segments;
-        let switch =
-            Switch { env, segments, record: &self.record, tail_start: self.tail_start, tail: &self.tail };
-        segments.set_minimum_waived(self.lacks_stores());
-        let started = switch.start_run(segments.visible(), IfFull::Fail).await;
-        segments.set_minimum_waived(false);
-        Ok(started?)
+        let min_replicas = if self.lacks_stores() { 1 } else { segments.min_replicas() };
+        let (record, tail_start, tail) = (&self.record, self.tail_start, &self.tail);
+        let switch = Switch { env, segments, record, tail_start, tail, min_replicas };
+        Ok(switch.start_run(segments.visible(), IfFull::Fail).await?)
     }
 
     /// Commits that no later takeover replays more than this one has found, or less than it knows to be acknowledged.

@@ -11,7 +11,7 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::{ChunkLocation, PoolDevice};
-use crate::ids::{ChunkId, LaneId, LaneKey, REPLICAS_MAX, SegmentKind};
+use crate::ids::{ChunkId, LaneId, LaneKey, STORES_MAX, SegmentKind};
 use crate::slices::{self, SLICE_ITEMS};
 use crate::store::status::ChunkRecord;
 
@@ -19,13 +19,13 @@ type Location<E, D> = Rc<ChunkLocation<E, D>>;
 
 /// The number of chunks per lane and replica index. Lanes without chunks have no entry.
 #[derive(Default)]
-struct Counts(BTreeMap<LaneId, [u32; REPLICAS_MAX]>);
+struct Counts(BTreeMap<LaneId, [u32; STORES_MAX]>);
 
 impl Counts {
     fn add(&mut self, lane: LaneId, index: usize, change: i32) {
         let counts = self.0.entry(lane).or_default();
         counts[index] = counts[index].checked_add_signed(change).expect("each chunk is counted");
-        if *counts == [0; REPLICAS_MAX] {
+        if *counts == [0; STORES_MAX] {
             self.0.remove(&lane);
         }
     }

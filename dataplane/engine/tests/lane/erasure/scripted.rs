@@ -1,6 +1,7 @@
 //! Encoding, degraded reads, repair, compaction and conversion, one at a time.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
@@ -219,7 +220,15 @@ fn reads_fail_while_too_many_shards_are_gone() {
         fixture.world.disk_states[..3].iter().for_each(|state| state.gone.set(true));
         assert!(!fixture.read_errors().await.is_empty());
         fixture.world.disk_states.iter().for_each(|state| state.gone.set(false));
-        fixture.restart(&[0, 1, 2]).await.unwrap();
+        // A lane does not open without any replica of its metadata.
+        let mut replicas = BTreeMap::<_, Vec<_>>::new();
+        for (at, store) in fixture.pool.stores().iter().enumerate() {
+            let chunks = store.list(None).into_iter().filter(|stat| stat.id.lane == LANE);
+            chunks.for_each(|stat| replicas.entry(stat.id.segment).or_default().push(at));
+        }
+        let mut triples = (0..6).flat_map(|a| (0..a).flat_map(move |b| (0..b).map(move |c| [a, b, c])));
+        let has_metadata = |absent: &[usize; 3]| replicas.values().all(|on| on.iter().any(|at| !absent.contains(at)));
+        fixture.restart(&triples.find(has_metadata).unwrap()).await.unwrap();
         let errors = fixture.read_errors().await;
         assert!(!errors.is_empty() && errors.iter().all(|error| *error == DiskError::Gone), "{errors:?}");
         fixture.restart(&[]).await.unwrap();

@@ -380,7 +380,11 @@ impl World {
             _ => self.remote(),
         };
         let store = pool.register_lane(lane.shards(), indexes, None).await.swap_remove(0);
-        Stores { replicas, shards: vec![ShardStore { store, indexes, has_replica: true }] }
+        Stores {
+            replicas,
+            shards: vec![ShardStore { store, indexes, has_replica: true }],
+            connect_spare: None,
+        }
     }
 
     /// Formats all disks and returns the stores of [`LANE`].

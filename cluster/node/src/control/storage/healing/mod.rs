@@ -5,11 +5,11 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `exclusions` | logging excluded and readmitted replicas |
-//! | `release` | proposing the release of draining holders |
+//! | `absences` | logging the replicas that leave and return |
+//! | `release` | proposing the release of draining holders and spares |
 //! | `usage` | reporting the usage of groups and the node's capacity, for the planner |
 
-mod exclusions;
+mod absences;
 mod release;
 mod usage;
 
@@ -26,7 +26,7 @@ use ashlar_env::{Clock, Spawn};
 use ashlar_state::{Action, Group, Name, NodeReport, State};
 
 use super::dispatch::Dispatcher;
-use super::healing::exclusions::ExclusionLog;
+use super::healing::absences::AbsenceLog;
 use super::healing::release::Releases;
 use super::healing::usage::UsageReporter;
 use super::lanes::GroupLanes;
@@ -87,7 +87,7 @@ pub(super) struct ReplicaMonitor<P: Platform> {
     lanes: Rc<GroupLanes<P>>,
     rebuilder: Rc<Rebuilder<P>>,
     rebuild_request: Singleton,
-    exclusions: ExclusionLog,
+    absences: AbsenceLog,
     releases: Releases,
     usage: UsageReporter,
 }
@@ -100,8 +100,8 @@ impl<P: Platform> ReplicaMonitor<P> {
         lanes: Rc<GroupLanes<P>>,
         rebuilder: Rc<Rebuilder<P>>,
     ) -> Self {
-        let (rebuild_request, exclusions, releases, usage) = Default::default();
-        Self { env, dispatcher, control, lanes, rebuilder, rebuild_request, exclusions, releases, usage }
+        let (rebuild_request, absences, releases, usage) = Default::default();
+        Self { env, dispatcher, control, lanes, rebuilder, rebuild_request, absences, releases, usage }
     }
 
     /// Polls until the data reactors stop.
@@ -117,7 +117,7 @@ impl<P: Platform> ReplicaMonitor<P> {
     async fn poll(&mut self) -> Result<(), Stopped> {
         let survey = self.survey().await?;
         let (env, state) = (&self.env, &survey.state);
-        self.exclusions.update(state, &survey.lanes, env.now());
+        self.absences.update(state, &survey.lanes, env.now());
         if self.rebuilder.update(&survey.lanes) && !self.rebuilder.resume() {
             let control = self.control.clone();
             self.rebuild_request.spawn(env, async move {

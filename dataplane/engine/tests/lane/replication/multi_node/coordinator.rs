@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
-use ashlar_engine::log::{Commit, CommitError, Coordinator, Doubt, LaneRecord, LocalCoordinator, Remedy};
-use ashlar_engine::protocol::BoxedFuture;
+use ashlar_engine::log::{Commit, CommitError, Coordinator, Doubt, LaneRecord, LocalCoordinator};
+
 use ashlar_engine::segment::Sites;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
@@ -178,11 +178,6 @@ impl Coordinator for Client {
 
     fn sites(&self, _: LaneId) -> Option<Sites> {
         self.state.sites.get()
-    }
-
-    fn find_remedy(&self, lane: LaneId, _: ReplicaSet, _: Duration) -> BoxedFuture<Remedy> {
-        let remedy = if self.permits_one_replica(lane) { Remedy::OneReplica } else { Remedy::Nothing };
-        Box::pin(std::future::ready(remedy))
     }
 
     fn permits_one_replica(&self, _: LaneId) -> bool {

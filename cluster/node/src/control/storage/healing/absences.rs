@@ -1,4 +1,4 @@
-//! Logs when the owner of a group excludes or readmits a replica.
+//! Logs when the owner of a group stops or resumes using a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,18 +15,18 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What was last logged about a group.
 struct Report {
-    excluded: BTreeSet<NodeId>,
+    absent: BTreeSet<NodeId>,
     at: Instant,
 }
 
 /// The last report on each group that this node owns.
 #[derive(Default)]
-pub(super) struct ExclusionLog {
+pub(super) struct AbsenceLog {
     reports: BTreeMap<GroupId, Report>,
 }
 
-impl ExclusionLog {
-    /// Logs the changes, given the status of the open `lanes`. A replica is excluded if any lane lacks it.
+impl AbsenceLog {
+    /// Logs the changes, given the status of the open `lanes`. A replica is absent if any lane lacks it.
     pub fn update(&mut self, state: &State, lanes: &BTreeMap<LaneKey, ReplicationStatus>, now: Instant) {
         self.reports.retain(|id, _| {
             state.catalog().group_by_id(*id).is_some_and(|(_, it)| it.owner == state.local_node())
@@ -38,23 +38,23 @@ impl ExclusionLog {
             {
                 continue;
             }
-            let (mut excluded, mut has_changed) = (BTreeSet::new(), false);
+            let (mut absent, mut has_changed) = (BTreeSet::new(), false);
             for (index, node) in (0..).zip(&group.replica_nodes) {
-                let is_excluded = lane_keys(group).any(|key| lanes[&key].absent.contains(index));
-                excluded.extend(is_excluded.then_some(*node));
-                if is_excluded == last.is_some_and(|last| last.excluded.contains(node)) {
+                let is_absent = lane_keys(group).any(|key| lanes[&key].absent.contains(index));
+                absent.extend(is_absent.then_some(*node));
+                if is_absent == last.is_some_and(|last| last.absent.contains(node)) {
                     continue;
                 }
                 has_changed = true;
                 let node = state.membership().node_name(*node);
-                if is_excluded {
-                    tracing::warn!(group = %name, %node, "excluded a replica that has failed or does not respond");
+                if is_absent {
+                    tracing::warn!(group = %name, %node, "continuing without a replica that has failed or does not respond");
                 } else {
-                    tracing::info!(group = %name, %node, "readmitted a replica");
+                    tracing::info!(group = %name, %node, "using a replica again");
                 }
             }
             if has_changed {
-                self.reports.insert(group.id, Report { excluded, at: now });
+                self.reports.insert(group.id, Report { absent, at: now });
             }
         }
     }
