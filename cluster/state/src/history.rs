@@ -42,6 +42,9 @@ pub struct History {
     /// The groups of those lanes that the devices describe.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     found_groups: Map<GroupId, FoundGroup>,
+    /// The found groups that were listed. A node that returns late must not bring back one that was deleted since.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    listed_groups: Map<GroupId, ()>,
     /// The UUIDs of the nodes that have lost a device, or have deleted unlisted lanes, while groups may be unlisted.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     lossy_nodes: BTreeSet<Uuid>,
@@ -262,6 +265,7 @@ impl History {
     /// Records that the found `group` is listed.
     pub(crate) fn list_found(&mut self, group: &Group) {
         self.found_groups.remove(&group.id);
+        self.listed_groups.insert(group.id, ());
         for node in self.unlisted_lanes.keys().copied().collect::<Vec<_>>() {
             self.unlisted_lanes.update(node, |lanes| group.lanes().for_each(|lane| _ = lanes.remove(&lane)));
         }
@@ -271,8 +275,9 @@ impl History {
     /// was deleted.
     pub(crate) fn has_seen(&self, description: &DescribedGroup) -> bool {
         let (history, revision) = (description.history, description.group.revision);
-        !(self.has_overruled_devices && history == self.id)
-            && self.includes(&Position { cluster: self.cluster, history, revision, applied: 0 })
+        let is_included = !(self.has_overruled_devices && history == self.id)
+            && self.includes(&Position { cluster: self.cluster, history, revision, applied: 0 });
+        is_included || self.listed_groups.contains_key(&description.id())
     }
 
     /// Records that the node with the UUID `node` has lost data, if that can matter to a group that is listed later.

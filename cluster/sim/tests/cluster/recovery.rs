@@ -63,6 +63,11 @@ fn groups_that_no_state_lists_are_found() {
 }
 
 #[test]
+fn a_clone_that_no_state_lists_reads_its_inherited_blocks() {
+    crate::run_seeds(1, &[], |seed| found_groups::lost_clone("a_clone_that_no_state", seed));
+}
+
+#[test]
 fn groups_of_a_returning_node_are_found() {
     crate::run_seeds(1, &[], |seed| found_groups::returning_node("groups_of_a_returning", seed));
 }

@@ -221,6 +221,7 @@ impl Catalog {
             flattened_from: None,
             is_flattening_stopped: false,
             is_found_base: false,
+            awaited_parent: None,
             limits: QosLimits::default(),
             failure: None,
             identity: crate::DiskIdentity::default(),

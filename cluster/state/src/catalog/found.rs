@@ -49,7 +49,8 @@ impl Catalog {
             let name = VolumeName::parse(&format!("{group}/lost-found-{:08x}", id.0.as_fields().0));
             let name = name.ok().filter(|name| !self.index.volume_names.contains_key(name));
             let name = name.ok_or_else(|| conflict(format!("there is no name for its volume {id}")))?;
-            self.insert_volume(found_volume(id, name, size_bytes, unlisted.bases.contains(&id), time_ms));
+            let volume = found_volume(id, name, size_bytes, unlisted.bases.contains(&id), time_ms);
+            self.insert_volume(Volume { awaited_parent: unlisted.parents.get(&id).copied(), ..volume });
             events.push(Event::VolumeCreated { volume: id });
         }
         for (&id, volumes) in &unlisted.snapshots {
@@ -75,7 +76,7 @@ impl Catalog {
         Ok(events)
     }
 
-    /// Adds the `found` `group` with its described volumes, but without their parents. Changes nothing after an error.
+    /// Adds the `found` `group` with its described volumes, which await their parents. Changes nothing after an error.
     pub(crate) fn insert_found(
         &mut self,
         membership: &Membership,
@@ -115,36 +116,37 @@ impl Catalog {
         Ok(())
     }
 
-    /// Gives the listed volume of `described` its ancestors. Those that were found as volumes become bases again; returns
-    /// their groups. The caller must discard the catalog after an error.
-    pub(crate) fn link_ancestors(
-        &mut self,
-        described: &VolumeDescription,
-        is_attached: impl Fn(VolumeId) -> bool,
-    ) -> Result<Vec<Name>, String> {
-        let (mut child, mut groups) = (described.id, Vec::new());
-        for &id in &described.ancestors {
-            let base = self.volumes.get(&id).filter(|it| it.is_parent() || it.is_found_base).cloned();
-            let base = base.ok_or_else(|| format!("it inherits from volume {id}, which is not listed"))?;
-            let height = self.ancestors_of(&base).count() + self.depth_below(child);
-            let is_cyclic = id == child || self.ancestors_of(&base).any(|it| it.id == child);
-            ensure(!is_cyclic && height < ANCESTORS_MAX, || "its clones have too many ancestors".to_owned())?;
-            self.update_volume(child, |volume| volume.parent = Some(id));
-            // The state knows the ancestors of a listed base.
-            if base.is_parent() {
-                break;
+    /// Returns true if a volume awaits its parent.
+    pub(crate) fn has_orphans(&self) -> bool {
+        self.index.orphans.iter().next().is_some()
+    }
+
+    /// Gives each volume its awaited parent, if that is listed. A parent that was found as a volume becomes a base again,
+    /// unless a target has it. Returns the groups whose volumes have changed.
+    pub(crate) fn link_parents(&mut self, is_attached: impl Fn(VolumeId) -> bool) -> BTreeSet<Name> {
+        let mut groups = BTreeSet::new();
+        for child in self.index.orphans.clone().iter().copied() {
+            let base = self.volumes[&child].awaited_parent.and_then(|id| self.volumes.get(&id));
+            let base = base.filter(|it| it.is_parent() || (it.is_found_base && !is_attached(it.id)));
+            // The devices are hostile input.
+            let is_possible = |base: &&Volume| {
+                let is_cyclic = base.id == child || self.ancestors_of(base).any(|it| it.id == child);
+                !is_cyclic && self.ancestors_of(base).count() + self.depth_below(child) < ANCESTORS_MAX
+            };
+            let Some(base) = base.filter(is_possible).cloned() else { continue };
+            self.update_volume(child, |volume| volume.parent = volume.awaited_parent.take());
+            groups.insert(self.volumes[&child].group());
+            if base.is_found_base {
+                self.update_volume(base.id, |volume| {
+                    // The source is unknown. An origin that no longer existed would start a flattening of the clone.
+                    volume.origin = Some(Origin { snapshot: NO_SNAPSHOT, volume: base.id });
+                    volume.base_of = Some(Name::parse("lost-found").expect("a valid name"));
+                    volume.is_found_base = false;
+                });
+                groups.insert(base.group());
             }
-            ensure(!is_attached(id), || format!("it inherits from volume {}; detach that", base.name))?;
-            self.update_volume(id, |volume| {
-                // The source is unknown. An origin that no longer existed would start a flattening of the clone.
-                volume.origin = Some(Origin { snapshot: NO_SNAPSHOT, volume: id });
-                volume.base_of = Some(Name::parse("lost-found").expect("a valid name"));
-                volume.is_found_base = false;
-            });
-            groups.push(base.group());
-            child = id;
         }
-        Ok(groups)
+        groups
     }
 
     /// Returns the length of the longest chain of volumes that inherit from `base`.
@@ -153,7 +155,7 @@ impl Catalog {
     }
 }
 
-/// Returns the record of a `described` volume in `group`, without its parent.
+/// Returns the record of a `described` volume in `group`.
 fn described_volume(group: &Name, described: &VolumeDescription, time_ms: u64) -> Result<Volume, String> {
     let &VolumeDescription { id, size_bytes, block_size_bytes, is_thick, read_only, is_base, .. } = described;
     let name = described.name.as_ref().map_or_else(|| group.to_string(), |name| format!("{group}/{name}"));
@@ -163,6 +165,7 @@ fn described_volume(group: &Name, described: &VolumeDescription, time_ms: u64) -
         block_size_bytes,
         backing: Backing::Log { thick: is_thick },
         read_only: read_only || is_base,
+        awaited_parent: described.parent,
         ..found_volume(id, name, size_bytes, is_base, time_ms)
     })
 }
@@ -186,6 +189,7 @@ fn found_volume(id: VolumeId, name: VolumeName, size_bytes: u64, is_base: bool, 
         flattened_from: None,
         is_flattening_stopped: false,
         is_found_base: is_base,
+        awaited_parent: None,
         limits: Default::default(),
         failure: None,
         identity: Default::default(),

@@ -61,6 +61,8 @@ pub(super) struct Index {
     pub bases: MultiMap<NodeId, VolumeId>,
     /// The volumes that inherit from each base.
     pub children: MultiMap<VolumeId, VolumeId>,
+    /// The volumes that have a [`Volume::awaited_parent`].
+    pub orphans: Set<VolumeId>,
     /// The clones and bases of each volume within its group, also after the deletion of that volume.
     pub clones: MultiMap<VolumeId, VolumeId>,
     pub images: MultiMap<NodeId, VolumeId>,
@@ -121,6 +123,9 @@ impl Index {
         }
         if let Some(parent) = volume.parent {
             self.children.set(parent, volume.id, present);
+        }
+        if volume.awaited_parent.is_some() {
+            self.orphans.set(volume.id, present);
         }
         self.owned_volume(volume, group, present);
         self.charged_volume(volume, group, present);

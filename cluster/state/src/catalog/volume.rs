@@ -165,6 +165,7 @@ impl Catalog {
             flattened_from: None,
             is_flattening_stopped: false,
             is_found_base: false,
+            awaited_parent: None,
             limits: new.limits,
             failure: None,
             identity: new.identity.clone(),

@@ -4,16 +4,19 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use uuid::Uuid;
+
 use super::State;
 use crate::catalog::Catalog;
 use crate::error::ensure;
 use crate::history::FoundGroup;
+use crate::membership::Membership;
 use crate::model::cluster::description::VolumeDescription;
 use crate::model::codec::to_json;
 use crate::model::event::Outcome;
 use crate::{
     ApiErrorKind, Backing, DESCRIPTION_BYTES_MAX, DedupRole, DescribedGroup, Group, GroupId, KeyId, Name,
-    NodeId, Reason, Severity, Volume,
+    Node, NodeId, Reason, Severity, Volume,
 };
 
 /// The number of a group's volumes from which its description is chosen. It bounds the time that this takes.
@@ -23,8 +26,11 @@ const CANDIDATES_MAX: usize = 256;
 struct Listing {
     /// The catalog with those groups.
     catalog: Catalog,
-    /// The groups, with the groups in which they have taken a found volume for a base.
-    groups: BTreeMap<GroupId, Vec<Name>>,
+    /// The members, with a record for each node that only a description names.
+    membership: Membership,
+    groups: BTreeSet<GroupId>,
+    /// The groups in which a volume has got its parent, or has become a base.
+    linked: BTreeSet<Name>,
     obstacles: BTreeMap<GroupId, String>,
 }
 
@@ -42,11 +48,9 @@ impl State {
             volumes: Vec::new(),
         };
         let stored = self.catalog.volumes_of(name).take(CANDIDATES_MAX).filter(|it| it.failure.is_none());
-        let mut candidates: Vec<_> = stored.collect();
-        // The lanes do not know the parent of a clone, and a clone can be listed only after its base.
-        candidates.sort_by_key(|volume| (volume.parent.is_none(), !volume.is_parent()));
+
         let mut length = description.encode().len();
-        for volume in candidates.into_iter().map(|volume| self.describe_volume(volume)) {
+        for volume in stored.map(|volume| self.describe_volume(volume)) {
             length += to_json(&volume).len() + ",".len();
             if length > DESCRIPTION_BYTES_MAX {
                 break;
@@ -65,7 +69,7 @@ impl State {
             is_thick: volume.backing == Backing::Log { thick: true },
             read_only: volume.read_only,
             is_base: volume.is_base() || volume.is_found_base,
-            ancestors: self.catalog.ancestors_of(volume).map(|base| base.id).collect(),
+            parent: volume.parent.or(volume.awaited_parent),
         }
     }
 
@@ -98,9 +102,15 @@ impl State {
         Ok(())
     }
 
-    /// Returns true if [`RecoveryAction::ListFoundGroups`](crate::RecoveryAction::ListFoundGroups) would list a group.
+    /// Returns true if a group that was found on the devices is not listed yet, or a found clone awaits its parent.
+    pub fn has_found_objects(&self) -> bool {
+        self.history.has_found_groups() || self.catalog.has_orphans()
+    }
+
+    /// Returns true if [`RecoveryAction::ListFoundGroups`](crate::RecoveryAction::ListFoundGroups) would change anything.
     pub fn can_list_found_groups(&self) -> bool {
-        !self.plan_listing(0).groups.is_empty()
+        let Listing { groups, linked, .. } = self.plan_listing(0);
+        !groups.is_empty() || !linked.is_empty()
     }
 
     /// Returns, for each node with lanes that belong to no group, why those cannot be listed now.
@@ -125,20 +135,27 @@ impl State {
         self.history.found_groups().values().any(|found| found.description.group.master_key() == Some(key))
     }
 
-    /// Lists the found groups that have no obstacle, and puts them in doubt like all groups of a recovered state.
+    /// Lists the found groups that have no obstacle, and puts them in doubt like all groups of a recovered state. Gives
+    /// found clones their parents.
     pub(super) fn list_found_groups(&mut self, time_ms: u64) -> Outcome {
-        let Listing { catalog, groups, .. } = self.plan_listing(time_ms);
-        if groups.is_empty() {
+        let Listing { catalog, membership, groups, linked, .. } = self.plan_listing(time_ms);
+        if groups.is_empty() && linked.is_empty() {
             return Ok(Vec::new());
         }
-        self.catalog = catalog;
+        (self.catalog, self.membership) = (catalog, membership);
         self.history.revise();
-        let names: Vec<_> = groups.keys().map(|id| found_name(*id)).collect();
+        let names: Vec<_> = groups.iter().map(|id| found_name(*id)).collect();
         let mut events = self.doubt_groups(names.clone(), time_ms);
         for name in &names {
             let group = self.catalog.groups()[name].clone();
             let has_lost_data = |node: &NodeId| {
-                self.membership.nodes().get(node).is_some_and(|it| self.history.has_lost_data(it.id))
+                let described = &self.history.found_groups()[&group.id].description.nodes;
+                // Whatever joins in the place of an unknown node has none of its devices.
+                let is_unknown = |it: &Node| !described.values().any(|uuid| *uuid == it.id);
+                self.membership
+                    .nodes()
+                    .get(node)
+                    .is_some_and(|it| is_unknown(it) || self.history.has_lost_data(it.id))
             };
             let lossy = group.nodes().filter(has_lost_data);
             let lost = lossy.fold(0, |mask, node| mask | group.stored_indexes(node));
@@ -148,46 +165,52 @@ impl State {
             let message = format!("the devices had the former group {former}, which is now listed as {name}");
             self.log(Severity::Warning, "lost_found", message, time_ms);
         }
-        // An owner opens a base in another way than other volumes.
-        let sources: BTreeSet<_> = groups.into_values().flatten().filter(|it| !names.contains(it)).collect();
-        events.extend(self.reopen_groups(&Vec::from_iter(sources), "a clone of its group was found"));
+        // An owner opens a base in another way than other volumes, and a clone with its parent.
+        let sources: Vec<_> = linked.into_iter().filter(|it| !names.contains(it)).collect();
+        events.extend(self.reopen_groups(&sources, "a clone of its group was found"));
         self.check()
             .map_err(|cause| Reason::new(ApiErrorKind::Invalid, format!("they are unusable: {cause}")))?;
         Ok(events)
     }
 
-    /// Returns the largest set of found groups that have all that they depend on. Groups can depend on each other.
+    /// Returns the largest set of found groups that have all that they depend on.
     fn plan_listing(&self, time_ms: u64) -> Listing {
         let mut obstacles = BTreeMap::new();
         loop {
-            let (mut catalog, mut inserted) = (self.catalog.clone(), Vec::new());
+            let (mut catalog, mut membership, mut inserted) =
+                (self.catalog.clone(), self.membership.clone(), Vec::new());
             for (id, found) in self.history.found_groups() {
                 if obstacles.contains_key(id) {
                     continue;
                 }
-                let insert =
-                    |group| catalog.insert_found(&self.membership, found_name(*id), group, found, time_ms);
-                match self.place_found(found).and_then(insert) {
-                    Ok(()) => inserted.push(&found.description),
+                let mut extended = membership.clone();
+                let placed = self.place_found(&mut extended, found);
+                match placed
+                    .and_then(|group| catalog.insert_found(&extended, found_name(*id), group, found, time_ms))
+                {
+                    Ok(()) => {
+                        membership = extended;
+                        inserted.push(&found.description);
+                    }
                     Err(obstacle) => drop(obstacles.insert(*id, obstacle)),
                 }
             }
-            let mut groups = BTreeMap::new();
-            for description in &inserted {
-                match self.link_found(&mut catalog, description) {
-                    Ok(sources) => drop(groups.insert(description.id(), sources)),
-                    Err(obstacle) => drop(obstacles.insert(description.id(), obstacle)),
-                }
+            let lacking =
+                inserted.iter().filter_map(|it| Some((it.id(), check_block_store(&catalog, it).err()?)));
+            let lacking: Vec<_> = lacking.collect();
+            if lacking.is_empty() {
+                let linked = catalog.link_parents(|base| !self.exports.attachments(base).is_empty());
+                let groups = inserted.iter().map(|it| it.id()).collect();
+                return Listing { catalog, membership, groups, linked, obstacles };
             }
-            if groups.len() == inserted.len() {
-                return Listing { catalog, groups, obstacles };
-            }
+            obstacles.extend(lacking);
         }
     }
 
-    /// Returns the record of a `found` group, with the present ids of its nodes.
-    fn place_found(&self, found: &FoundGroup) -> Result<Group, String> {
-        let (membership, description) = (&self.membership, &found.description);
+    /// Returns the record of a `found` group, with the present ids of its nodes. Adds a former node to `membership` for
+    /// each node of the group that the state does not know.
+    fn place_found(&self, membership: &mut Membership, found: &FoundGroup) -> Result<Group, String> {
+        let description = &found.description;
         // A node that has yet to join is one that the operator has resumed the cluster without.
         if let Some(node) = self.history.unconfirmed_pools().find(|node| !membership.is_removed(*node)) {
             let node = membership.node_name(node);
@@ -195,12 +218,19 @@ impl State {
                 "node {node} has yet to examine all its devices, which may describe it better"
             ));
         }
-        let translate = |node: NodeId| {
-            let uuid = description.nodes.get(&node)?;
-            membership.nodes().values().find(|it| it.id == *uuid).map(|it| it.node_id)
-        };
-        let group = description.group.described_part(translate);
-        let group = group.ok_or("it is stored on a node that the cluster does not know")?;
+        let known =
+            |uuid: &Uuid| self.membership.nodes().values().find(|it| it.id == *uuid).map(|it| it.node_id);
+        ensure(description.nodes.values().any(|uuid| known(uuid).is_some()), || {
+            "it is stored on nodes that the cluster does not know".to_owned()
+        })?;
+        let mut ids = BTreeMap::new();
+        for node in description.group.nodes() {
+            let uuid = description.nodes.get(&node).ok_or("its description lacks the UUID of a node")?;
+            let id = known(uuid).map_or_else(|| membership.add_unknown_node(*uuid), Ok);
+            ids.insert(node, id.map_err(|reason| reason.cause)?);
+        }
+        let group =
+            description.group.described_part(|node| ids.get(&node).copied()).expect("each node has an id");
         // Suppose that node D has just replaced node C, and that only D and B have the last writes. The description on
         // node A may still name C. A former node of the group, in contrast, has an older description of its own.
         for (node, lanes) in self.history.unlisted_lanes() {
@@ -221,25 +251,18 @@ impl State {
         ensure(!is_pending, || "another group with its id or name is being changed".to_owned())?;
         Ok(group)
     }
+}
 
-    /// Connects the group of `description` in `catalog` with its block store and its bases. Returns the groups in which a
-    /// found volume has become a base.
-    fn link_found(&self, catalog: &mut Catalog, description: &DescribedGroup) -> Result<Vec<Name>, String> {
-        if let (Some(DedupRole::Participant(domain)), Some(id)) =
-            (&description.group.dedup, description.block_store)
-        {
-            ensure(catalog.block_store(domain).is_some_and(|(_, store)| store.id == id), || {
-                format!("its block store in dedup domain {domain} is not listed")
-            })?;
-        }
-        let (mut linked, mut sources) = (catalog.clone(), Vec::new());
-        for volume in &description.volumes {
-            let is_attached = |base| !self.exports.attachments(base).is_empty();
-            sources.extend(linked.link_ancestors(volume, is_attached)?);
-        }
-        *catalog = linked;
-        Ok(sources)
-    }
+/// Checks that `catalog` has the block store to which the group of `description` may refer.
+fn check_block_store(catalog: &Catalog, description: &DescribedGroup) -> Result<(), String> {
+    let (Some(DedupRole::Participant(domain)), Some(id)) =
+        (&description.group.dedup, description.block_store)
+    else {
+        return Ok(());
+    };
+    ensure(catalog.block_store(domain).is_some_and(|(_, store)| store.id == id), || {
+        format!("its block store in dedup domain {domain} is not listed")
+    })
 }
 
 /// Returns the name of a found group. The former name could give the data to another project that has its name now.

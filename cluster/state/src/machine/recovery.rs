@@ -9,14 +9,12 @@ use uuid::Uuid;
 
 use super::State;
 use crate::error::{conflict, list_names};
+use crate::membership::FORMER_ID_MIN;
 use crate::model::event::Outcome;
 use crate::{
     Action, ApiErrorKind, Change, Device, DeviceFinding, DeviceState, Event, Group, GroupId, KeyAction,
     LaneCut, Name, Node, NodeId, Position, Reason, RecoveryAction, Severity, Unlisted, VolumeId,
 };
-
-/// The lowest id of a node that has yet to join the new quorum. No quorum assigns ids this high.
-const FORMER_ID_MIN: u64 = 1 << 48;
 
 impl State {
     /// Returns the state from which a recovery starts if its first node has none.

@@ -36,6 +36,9 @@ pub struct Membership {
     abandoned_nodes: Set<NodeId>,
 }
 
+/// The lowest id of a node that has yet to join the new quorum. No quorum assigns ids this high.
+pub(crate) const FORMER_ID_MIN: u64 = 1 << 48;
+
 impl Default for Membership {
     fn default() -> Self {
         let (nodes, incarnations, capacities, join_tokens) = Default::default();
@@ -323,6 +326,31 @@ impl Membership {
         self.nodes.insert(node_id, node);
         self.incarnations.insert(node_id, 1);
         Ok(node_id)
+    }
+
+    /// Returns the id of a former node that takes the place of the node with the UUID `described`, which only the description
+    /// of a found group names. That record has another UUID, so that the real node can still join as a new one.
+    pub(crate) fn add_unknown_node(&mut self, described: Uuid) -> Result<NodeId, Reason> {
+        let id = Uuid::new_v5(&described, b"unknown node");
+        if let Some(known) = self.nodes.values().find(|node| node.id == id) {
+            return Ok(known.node_id);
+        }
+        let slot = self.free_slot();
+        let node = Node {
+            node_id: NodeId(FORMER_ID_MIN + u64::from(slot)),
+            id,
+            name: Name::parse(&format!("lost-found-{:08x}", described.as_fields().0)).expect("a valid name"),
+            created_ms: 0,
+            public_key: None,
+            profile: NodeProfile::default(),
+            removed: true,
+            abandoned: false,
+            draining: false,
+            maintenance_until_ms: None,
+            slot,
+        };
+        let node_id = node.node_id;
+        self.store_node(node).map(|()| node_id)
     }
 
     /// Returns the lowest [`Node::slot`] that no node has.

@@ -58,6 +58,7 @@ fn create_sets_every_field() {
         flattened_from: None,
         is_flattening_stopped: false,
         is_found_base: false,
+        awaited_parent: None,
         limits: QosLimits::default(),
         failure: None,
         identity: DiskIdentity::default(),

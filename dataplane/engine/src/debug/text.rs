@@ -341,10 +341,13 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
             put_version(out, held.origin, (held.mapped, held.stored), held.root);
         }
     }
-    let Lineage { bases, branch_points, restore_target, restored_volume, retained } = &state.lineage;
+    let Lineage { bases, parents, branch_points, restore_target, restored_volume, retained } = &state.lineage;
     bases
         .iter()
         .for_each(|volume| line(out, 1, format!("volume {volume} is a base of clones in other lanes")));
+    parents
+        .iter()
+        .for_each(|(volume, parent)| line(out, 1, format!("volume {volume} inherits from {}", parent.0)));
     retained.iter().for_each(|number| line(out, 1, format!("snapshot {number} is retained")));
     for (number, birth) in branch_points {
         line(out, 1, format!("snapshot {number} was restored at birth {birth}"));

@@ -771,6 +771,7 @@ pub(crate) mod tests {
     fn a_lineage_round_trips() {
         let lineage = Lineage {
             bases: [2].into(),
+            parents: [(2, VolumeId(uuid::Uuid::max()))].into(),
             branch_points: [(SnapshotNumber(1), Birth(3))].into(),
             restore_target: Some(SnapshotNumber(2)),
             restored_volume: Some(1),

@@ -46,6 +46,8 @@ pub enum Control {
         id: VolumeId,
         /// Size in bytes.
         size_bytes: u64,
+        /// The parent's UUID.
+        parent: VolumeId,
     },
     /// Code 17: records that a clone no longer shares anything with its source snapshot.
     Detach {
@@ -181,8 +183,8 @@ impl Control {
                 .bytes(id.0.as_bytes())
                 .u32(snapshot.0)
                 .u32(of),
-            Self::CreateInherited { volume, id, size_bytes } => {
-                out.u8(14).u32(volume).bytes(id.0.as_bytes()).u64(size_bytes)
+            Self::CreateInherited { volume, id, size_bytes, parent } => {
+                out.u8(14).u32(volume).bytes(id.0.as_bytes()).u64(size_bytes).bytes(parent.0.as_bytes())
             }
             Self::RetireSnapshot { number } => out.u8(16).u32(number.0),
             Self::Detach { volume } => out.u8(17).u32(volume),
@@ -231,6 +233,7 @@ impl Control {
                 volume: fields.u32()?,
                 id: id(&mut fields)?,
                 size_bytes: fields.u64()?,
+                parent: id(&mut fields)?,
             },
             16 => Self::RetireSnapshot { number: SnapshotNumber(fields.u32()?) },
             17 => Self::Detach { volume: fields.u32()? },
@@ -295,7 +298,7 @@ mod tests {
             Control::Create { volume: 1, id, size_bytes: 1 << 40, thick: true },
             Control::Clone { volume: 2, id, snapshot: SnapshotNumber(3), of: 1, is_base: false },
             Control::Clone { volume: 2, id, snapshot: SnapshotNumber(3), of: 1, is_base: true },
-            Control::CreateInherited { volume: 1, id, size_bytes: 1 << 40 },
+            Control::CreateInherited { volume: 1, id, size_bytes: 1 << 40, parent: id },
             Control::RetireSnapshot { number: SnapshotNumber(4) },
             Control::Detach { volume: 2 },
             Control::RestoreIntentFor { number: SnapshotNumber(4) },

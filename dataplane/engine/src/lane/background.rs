@@ -161,7 +161,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
     /// Runs a round, and repeats it for a limited time while it fails for lack of stores.
     async fn round_with_enough_stores(&self, full: bool, space: bool) -> Result<(), LaneError> {
         let deadline = self.base.env.now().plus(self.base.config.log.replica_wait_max);
-let mut has_tried_log = false;
+        let mut has_tried_log = false;
         loop {
             let result = match self.rebuilder.restore_min_replicas().await {
                 Ok(()) if self.base.may_sweep() => self.round(full, space).await,

@@ -64,9 +64,10 @@ impl<E: Env, C: Chunks> Volumes<E, C> {
         &self,
         id: VolumeId,
         size_bytes: u64,
+        parent: VolumeId,
     ) -> Result<VolumeNumber, LaneError> {
         let volume = self.allocate_volume_number(id)?;
-        self.appender.log_control(Control::CreateInherited { volume, id, size_bytes }).await?;
+        self.appender.log_control(Control::CreateInherited { volume, id, size_bytes, parent }).await?;
         self.check_created(volume)
     }
 

@@ -347,10 +347,11 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         key: LaneKey,
         id: VolumeId,
         size_bytes: u64,
+        parent: VolumeId,
         compression: Compression,
     ) -> Result<(), LaneError> {
         let lane = self.lane_for_volume(key, compression).await?;
-        lane.create_inherited(id, size_bytes).await.map(drop)
+        lane.create_inherited(id, size_bytes, parent).await.map(drop)
     }
 
     /// Creates volume `to` as a clone of volume `from` in `snapshot`.

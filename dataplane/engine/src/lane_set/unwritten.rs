@@ -64,6 +64,7 @@ impl Unwritten {
             deduplicated_bytes: 0,
             origin: None,
             is_base: false,
+            parent: None,
             may_share: false,
             thick: false,
             reserved_bytes: 0,

@@ -71,7 +71,7 @@ impl<C: Chunks> Segments<C> {
     /// Sets [`Self::configured_minimum`], clamped to the number of homes. It also applies to a run with fewer replicas.
     pub(crate) fn set_min_replicas(&self, count: u8) {
         self.inner.min_replicas.set(usize::from(count).clamp(1, self.stores().len()));
-self.inner.run_replicas.set(None);
+        self.inner.run_replicas.set(None);
         self.notify_change();
     }
 
@@ -262,7 +262,8 @@ self.inner.run_replicas.set(None);
             let lagging = async {
                 let has_succeeded = |(at, _): &(usize, &u8)| matches!(results.borrow()[*at], Some(Ok(_)));
                 let successes = || indexes.iter().enumerate().filter(has_succeeded).map(|(_, index)| *index);
-                holds(|| self.can_continue_on(successes().collect(), indexes.iter().copied().collect())).await;
+                holds(|| self.can_continue_on(successes().collect(), indexes.iter().copied().collect()))
+                    .await;
                 lag.await;
             };
             with_deadline(deadline, lagging).await;

@@ -69,8 +69,8 @@ pub struct LogVolume {
     pub block_size_bytes: u32,
     /// Whether its whole size is reserved at once. Fails with [`ApiErrorKind::NoSpace`] if it does not fit.
     pub thick: bool,
-    /// Whether it starts with the contents of its [`Volume::parent`] instead of zeros.
-    pub is_inherited: bool,
+    /// The base whose blocks it inherits, if it is a clone of a volume in another group.
+    pub parent: Option<VolumeId>,
 }
 
 /// A clone to be created in the group of its snapshot.
@@ -501,7 +501,7 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
         size_bytes: volume.size_bytes,
         block_size_bytes: volume.block_size_bytes,
         thick,
-        is_inherited: volume.parent.is_some(),
+        parent: volume.parent,
     })
 }
 

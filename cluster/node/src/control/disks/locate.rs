@@ -436,6 +436,7 @@ pub(super) mod tests {
             flattened_from: None,
             is_flattening_stopped: false,
             is_found_base: false,
+            awaited_parent: None,
             limits: QosLimits::default(),
             failure: None,
             identity,

@@ -92,12 +92,12 @@ async fn confirm_pool(dispatcher: &Dispatcher, control: &ControlHandle) -> Optio
     control.submit(Action::Recovery(RecoveryAction::ConfirmPool { unlisted })).await.ok().map(drop)
 }
 
-/// Has the state list the groups that the nodes have found, as soon as it can. Never returns.
+/// Has the state list the groups that the nodes have found, and give found clones their parents, as soon as it can.
+/// Never returns.
 pub(super) async fn list_found_groups(clock: impl Clock, control: ControlHandle) {
     let mut examined = None;
     loop {
-        let has_work =
-            |state: &State| state.history().has_found_groups() && examined != Some(state.applied());
+        let has_work = |state: &State| state.has_found_objects() && examined != Some(state.applied());
         let state = control.wait_for_state(|state| has_work(state).then(|| state.clone())).await;
         // The control plane logs a failure.
         if !state.can_list_found_groups()
@@ -229,7 +229,10 @@ fn unlisted(state: &State, name: &Name, group: &Group, reports: &[(GroupLane, La
         written.any(|(_, report)| report.volumes.iter().all(|it| it.id.0 != id.0))
     };
     let bases = reports.iter().flat_map(|(_, report)| &report.volumes).filter(|it| it.is_base);
+    let stored = reports.iter().flat_map(|(_, report)| &report.volumes);
+    let parents = stored.filter_map(|it| Some((VolumeId(it.id.0), VolumeId(it.parent?.0))));
     Unlisted {
+        parents: parents.filter(|(id, _)| volumes.contains_key(id)).collect(),
         bases: bases.map(|it| VolumeId(it.id.0)).filter(|id| volumes.contains_key(id)).collect(),
         absent_volumes: state.catalog().volumes_of(name).map(|it| it.id).filter(is_absent).collect(),
         absent_snapshots: group.snapshots.keys().copied().filter(|number| !is_stored(number)).collect(),

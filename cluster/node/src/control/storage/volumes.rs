@@ -181,8 +181,8 @@ async fn create_part(engine: &dyn DynEngine, lane: GroupLane, new: &LogVolume) -
     }
     let created = if new.thick {
         lanes.create_thick_volume(lane.key, id, size_bytes, compression).await
-    } else if new.is_inherited {
-        lanes.create_inherited_volume(lane.key, id, size_bytes, compression).await
+    } else if let Some(parent) = new.parent {
+        lanes.create_inherited_volume(lane.key, id, size_bytes, VolumeId(parent.0), compression).await
     } else {
         lanes.create_volume(lane.key, id, size_bytes, compression).await
     };

@@ -94,7 +94,7 @@ interface! {
             -> LaneResult;
         async fn create_thick_volume(&self, key: LaneKey, id: VolumeId, bytes: u64, method: Compression)
             -> LaneResult;
-        async fn create_inherited_volume(&self, key: LaneKey, id: VolumeId, bytes: u64, method: Compression)
+        async fn create_inherited_volume(&self, key: LaneKey, id: VolumeId, bytes: u64, parent: VolumeId, method: Compression)
             -> LaneResult;
         async fn clone_volume(&self, key: LaneKey, snapshot: SnapshotNumber, from: VolumeId, to: VolumeId)
             -> LaneResult;

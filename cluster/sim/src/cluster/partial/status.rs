@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_api::{Definition, ExplanationView, Finding, Health, StatusView, codes};
-use ashlar_config::Bytes;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, DiskGeometry};

@@ -27,7 +27,7 @@ impl Script {
         let bed = &self.bed;
         let is_listed = |state: &State| {
             let found = |id| state.catalog().group_by_id(id).is_some_and(|(_, group)| !group.is_unconfirmed);
-            before.catalog().groups().values().all(|group| found(group.id))
+            before.catalog().groups().values().all(|group| found(group.id)) && !state.has_found_objects()
         };
         let are_listed = || bed.members().iter().all(|it| it.state().is_some_and(|state| is_listed(&state)));
         bed.in_time("listing the groups", bed.wait_until(are_listed)).await;
@@ -54,7 +54,8 @@ impl Script {
             }
             for (nsid, id) in &target.namespaces {
                 if listed.is_none_or(|it| it.nsid_of(*id).is_none()) {
-                    let volume = before.catalog().volumes()[id].name.clone();
+                    let state = bed.state().expect("a node is up");
+                    let volume = state.catalog().volumes()[id].name.clone();
                     self.submit(Action::AttachVolume { target: name.clone(), volume, nsid: Some(*nsid) })
                         .await;
                 }
@@ -131,6 +132,33 @@ pub fn lost_state(test: &str, seed: u64) -> Result<Report, Failure> {
             bed.env.marks().hit("found: without one of its nodes");
         }
         bed.await_health().await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
+/// Restores a backup that lists two groups, but lacks a clone of one in the other. Only the lanes know the clone's parent.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn lost_clone(test: &str, seed: u64) -> Result<Report, Failure> {
+    let measured = run(test, seed, 3, Planted::default(), async move |script| {
+        let bed = &script.bed;
+        // A found volume has blocks of 512 bytes.
+        let mut tenant = bed.tenant("source", group_plan(3, 2, 1), forgiving()).with_block_bytes(512);
+        bed.in_time("creating the group", tenant.set_up()).await;
+        let (group, _) = bed.in_time("cloning", tenant.clone_into_new_group()).await;
+        let backup = script.backup().await;
+        bed.in_time("writing", tenant.probe()).await;
+        bed.in_time("cloning", tenant.clone_into_group(&group)).await;
+        bed.await_health().await;
+
+        let (before, _disruption) = (bed.state().expect("a node is up"), bed.disrupt());
+        script.lose_data_directories();
+        break_state_areas(script, &bed.machines);
+        script.recover_on(&bed.machines, Startup::Restore(backup)).await;
+        script.export_again(&before).await;
+        bed.in_time("reading the clones", tenant.audit()).await;
         Duration::ZERO
     });
     measured.map(|(report, _)| report)

@@ -83,9 +83,21 @@ impl Tenant {
     /// Clones the first volume into a new group. Returns that group and the clone's model.
     pub async fn clone_into_new_group(&mut self) -> (Name, Rc<Volume>) {
         let snapshot = self.create_snapshot(self.name.clone()).await;
-        let (volume, group) = (self.images().remove(0).1, self.new_group_name());
-        let clone = self.clone_volume(&snapshot, &volume, &group).await;
-        (group, Rc::clone(&self.volumes[&clone].model))
+        let group = self.new_group_name();
+        let clone = self.clone_first_volume(&snapshot, &group).await;
+        (group, clone)
+    }
+
+    /// Clones the first volume into the existing `group`, from a new snapshot. Returns the clone's model.
+    pub async fn clone_into_group(&mut self, group: &Name) -> Rc<Volume> {
+        let snapshot = self.create_snapshot(self.name.clone()).await;
+        self.clone_first_volume(&snapshot, group).await
+    }
+
+    async fn clone_first_volume(&mut self, snapshot: &SnapshotName, group: &Name) -> Rc<Volume> {
+        let volume = self.images().remove(0).1;
+        let clone = self.clone_volume(snapshot, &volume, group).await;
+        Rc::clone(&self.volumes[&clone].model)
     }
 
     /// Creates a clone in another group, takes a snapshot of it, and starts to flatten it. The snapshot then

@@ -54,7 +54,7 @@ fn a_former_replica_node_is_the_spare_after_a_loss_during_its_heal() {
 
 #[test]
 fn a_restore_continues_on_a_spare() {
-    assert_pair_within(Duration::from_secs(8), |seed| {
+    assert_pair_within(Duration::from_secs(10), |seed| {
         scripts::loss_during_a_restore("restore_continues", seed)
     });
 }

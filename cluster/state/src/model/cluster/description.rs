@@ -8,8 +8,8 @@ use uuid::Uuid;
 use crate::model::codec::{from_json, to_json};
 use crate::model::storage::group::FIRST_EPOCH;
 use crate::{
-    ANCESTORS_MAX, Group, GroupId, GroupUsage, HOLDERS_MAX, Holder, LANES_MAX, Labels, Map, Name, NodeId,
-    REPLICAS_MAX, SHARDS_MAX, Spare, VolumeId,
+    Group, GroupId, GroupUsage, HOLDERS_MAX, Holder, LANES_MAX, Labels, Map, Name, NodeId, REPLICAS_MAX,
+    SHARDS_MAX, Spare, VolumeId,
 };
 
 /// Maximum length of an encoded [`DescribedGroup`], in bytes. A slot header has no space for more.
@@ -54,9 +54,9 @@ pub(crate) struct VolumeDescription {
     /// True for a base of clones, or the attachment of a snapshot.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_base: bool,
-    /// The bases through which it inherits, nearest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ancestors: Vec<VolumeId>,
+    /// The base from which it inherits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<VolumeId>,
 }
 
 impl DescribedGroup {
@@ -99,7 +99,6 @@ impl DescribedGroup {
             && group.is_encrypted() == group.master_key().is_some()
             && group.described_part(Some).as_ref() == Some(group)
             && !self.volumes.is_empty()
-            && self.volumes.iter().all(|volume| volume.ancestors.len() <= ANCESTORS_MAX)
             && self.encode().len() <= DESCRIPTION_BYTES_MAX
     }
 }

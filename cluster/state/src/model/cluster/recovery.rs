@@ -30,6 +30,9 @@ pub struct Unlisted {
     /// Those of the volumes that are bases or attachments of snapshots.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub bases: BTreeSet<VolumeId>,
+    /// The base from which each of those volumes has inherited blocks, if it has.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub parents: BTreeMap<VolumeId, VolumeId>,
     /// The volumes of each snapshot with their sizes in bytes, by its number.
     pub snapshots: BTreeMap<u64, BTreeMap<VolumeId, u64>>,
     /// The listed volumes that the group lacks.

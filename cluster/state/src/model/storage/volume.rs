@@ -107,6 +107,10 @@ pub struct Volume {
     /// hidden and deleted as a base is, because clones that the state lacks may have needed its data.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_found_base: bool,
+    /// For a clone that a recovery has found: the base that becomes its parent once the state lists that base. The clone's
+    /// inherited blocks cannot be read until then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awaited_parent: Option<VolumeId>,
     /// For a clone that has been flattened: its source, as `group@snapshot`, at that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flattened_from: Option<Box<str>>,

@@ -88,6 +88,21 @@ fn the_newest_description_is_listed_in_doubt_and_a_deleted_group_is_not() {
 }
 
 #[test]
+fn a_node_that_returns_late_does_not_bring_a_deleted_found_group_back() {
+    let old = storage_cluster_of(3);
+    let mut new = old.clone();
+    create(&mut new, volume_in_domain("db", "node"));
+    let description = describe(&new, "db");
+    let mut state = recovered(&old, std::slice::from_ref(&description));
+    let volume = state.catalog().volumes()[&VolumeId(id_of("db"))].name.clone();
+    perform(&mut state, N1, Action::DeleteVolume { volume });
+    assert!(state.catalog().groups().is_empty());
+    state.history.end_recovery(state.position().history, [N1].into_iter());
+    report(&mut state, N1, &[description]);
+    assert!(!state.has_found_objects());
+}
+
+#[test]
 fn a_node_that_has_lost_a_device_since_the_recovery_proves_nothing() {
     let mut state = storage_cluster_of(3);
     let mut new = state.clone();
@@ -124,6 +139,41 @@ fn a_group_is_not_listed_from_a_description_that_omits_a_node_with_its_data() {
 }
 
 #[test]
+fn a_group_on_a_node_that_the_state_lacks_is_listed_without_the_evidence_of_that_node() {
+    let mut new = storage_cluster_of(3);
+    create(&mut new, volume_in_domain("db", "node"));
+    let description = describe(&new, "db");
+    let mut state = recovered(&storage_cluster_of(2), std::slice::from_ref(&description));
+    let group = state.catalog().group_by_id(description.id()).unwrap().1.clone();
+    let unknown = &state.membership().nodes()[&group.replica_nodes[2]];
+    assert!(unknown.removed && !unknown.abandoned && unknown.name.as_str().starts_with("lost-found-"));
+    let doubt = state.lanes().writer(group.id, 0).doubt;
+    assert_eq!(doubt, Some(LaneDoubt::Outdated { min_replicas: 2, lost_replicas: 0b100 }));
+    recover_alone(&mut state, N1);
+    assert_eq!(state.check(), Ok(()));
+}
+
+#[test]
+fn a_clone_that_only_the_lanes_list_gets_its_parent() {
+    let mut old = storage_cluster_of(3);
+    create(&mut old, volume_in_domain("a", "node"));
+    create_clone(&mut old, "a", "b");
+    create(&mut old, volume_in_domain("c", "node"));
+    let mut state = recovered(&old, &[]);
+    let [clone, base] = ["c/clone", "base of b"].map(|it| VolumeId(id_of(it)));
+    let unlisted = Unlisted {
+        volumes: [(clone, 1 << 20)].into(),
+        parents: [(clone, base)].into(),
+        ..Unlisted::default()
+    };
+    let Group { id: group, owner, epoch, .. } = state.catalog().groups()[&name("c")];
+    step(&mut state, owner, RecoveryAction::ConfirmGroup { group, unlisted });
+    step(&mut state, N1, RecoveryAction::ListFoundGroups);
+    assert_eq!(state.catalog().volumes()[&clone].parent, Some(base));
+    assert!(state.catalog().groups()[&name("c")].epoch > epoch && !state.has_found_objects());
+}
+
+#[test]
 fn clones_are_listed_with_their_bases_even_if_two_groups_inherit_from_each_other() {
     let old = storage_cluster_of(3);
     let mut new = old.clone();
@@ -131,7 +181,9 @@ fn clones_are_listed_with_their_bases_even_if_two_groups_inherit_from_each_other
     create_clone(&mut new, "a", "b");
     create_clone(&mut new, "b", "a/nested");
     let [a, b] = ["a", "b"].map(|group| describe(&new, group));
-    assert_obstacle(&recovered(&old, std::slice::from_ref(&b)), "inherits from");
+    let alone = recovered(&old, std::slice::from_ref(&b));
+    let clone = &alone.catalog().volumes()[&VolumeId(id_of("b"))];
+    assert_eq!((clone.parent, clone.awaited_parent), (None, Some(VolumeId(id_of("base of b")))));
     let state = recovered(&old, &[a, b]);
     let ancestors = |state: &State| {
         let nested = &state.catalog().volumes()[&VolumeId(id_of("a/nested"))];
@@ -148,10 +200,10 @@ fn a_clone_waits_for_the_owner_of_a_listed_group_to_find_its_base() {
     let mut new = old.clone();
     create_clone(&mut new, "b", "c");
     let mut state = recovered(&old, &[describe(&new, "c")]);
-    assert_obstacle(&state, "inherits from");
+    assert!(state.has_found_objects() && !state.can_list_found_groups());
     let [first, second] = ["base of c", "base of b"].map(|it| VolumeId(id_of(it)));
-    let unlisted =
-        Unlisted { volumes: [(first, 1 << 20)].into(), bases: [first].into(), ..Unlisted::default() };
+    let (volumes, parents) = ([(first, 1 << 20)].into(), [(first, second)].into());
+    let unlisted = Unlisted { volumes, parents, bases: [first].into(), ..Unlisted::default() };
     let Group { id: group, owner, .. } = state.catalog().groups()[&name("b")];
     step(&mut state, owner, RecoveryAction::ConfirmGroup { group, unlisted });
     step(&mut state, N1, RecoveryAction::ListFoundGroups);
@@ -189,14 +241,14 @@ fn a_participant_is_listed_only_with_its_own_block_store() {
 }
 
 #[test]
-fn a_description_has_the_clones_first_and_no_plain_key() {
+fn a_description_has_the_volumes_that_fit_and_no_plain_key() {
     let mut state = storage_cluster_of(3);
     create(&mut state, volume_in_domain("a", "node"));
     (0..50).for_each(|number| create(&mut state, volume_in_domain(&format!("b/{number}"), "node")));
-    create_clone(&mut state, "a", "b/last");
+
     let description = describe(&state, "b");
-    assert_eq!((description.volume_count, description.volumes[0].id), (51, VolumeId(id_of("b/last"))));
-    assert!((15..51).contains(&description.volumes.len()), "{}", description.volumes.len());
+    assert_eq!(description.volume_count, 50);
+    assert!((15..50).contains(&description.volumes.len()), "{}", description.volumes.len());
 
     let data_key = Some(DataKey::new([1; 32]).into());
     let group = Group { data_key, ..state.catalog().groups()[&name("a")].clone() };
@@ -244,5 +296,5 @@ fn a_forged_description_is_refused_or_leaves_a_valid_state() {
             outcomes.insert(state.catalog().groups().len());
         }
     }
-    assert!(outcomes.contains(&1) && outcomes.contains(&3), "{outcomes:?}");
+    assert!(outcomes.contains(&2) && outcomes.contains(&3), "{outcomes:?}");
 }

@@ -131,7 +131,7 @@ fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
         Control::Reflink { volume: VOLUME, first: 9, entries: [entry(64), Entry::EMPTY].into() },
         Control::Noop,
         Control::RestoreIntent,
-        Control::CreateInherited { volume: 6, id, size_bytes: 1 << 20 },
+        Control::CreateInherited { volume: 6, id, size_bytes: 1 << 20, parent: id },
         Control::RetireSnapshot { number: SnapshotNumber(1) },
         Control::Detach { volume: 5 },
         Control::RestoreIntentFor { number: SnapshotNumber(1) },
@@ -243,6 +243,7 @@ fn checkpoint() -> Checkpoint {
         volumes: vec![volume],
         snapshots: vec![SnapshotRecord { number: SnapshotNumber(1), deleted: false, volumes: vec![held] }],
         lineage: Lineage {
+            parents: [(VOLUME, VolumeId(Uuid::max()))].into(),
             bases: [VOLUME].into(),
             branch_points: [(SnapshotNumber(1), Birth(2))].into(),
             ..Lineage::default()

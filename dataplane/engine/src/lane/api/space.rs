@@ -36,6 +36,8 @@ pub struct VolumeReport {
     pub origin: Option<(SnapshotNumber, VolumeNumber)>,
     /// True for a base volume, which later snapshots do not contain.
     pub is_base: bool,
+    /// The base in another lane from which it has inherited blocks, even if it has copied them since.
+    pub parent: Option<VolumeId>,
     /// True if the volume may share blocks with snapshots, its origin or reflinks.
     pub may_share: bool,
     /// True if space is reserved for the volume's full size.
@@ -185,6 +187,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 deduplicated_bytes: volume.space.deduplicated.now().max(0) as u64 * BLOCK_BYTES as u64,
                 origin,
                 is_base: state.lineage().bases.contains(&number),
+                parent: state.lineage().parents.get(&number).copied(),
                 may_share,
                 thick: volume.thick.is_some(),
                 reserved_bytes,

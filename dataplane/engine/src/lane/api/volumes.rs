@@ -52,13 +52,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.volumes.create_volume(id, size_bytes).await
     }
 
-    /// Creates a thin volume of `size_bytes` bytes that has the contents of its parent, and returns its number.
+    /// Creates a thin volume of `size_bytes` bytes that has the contents of `parent`, and returns its number.
     /// [`Self::set_parent`] must precede its use. Costs one log record, regardless of the size.
     ///
     /// # Errors
     /// As for [`Self::create_volume`].
-    pub async fn create_inherited(&self, id: VolumeId, size_bytes: u64) -> Result<VolumeNumber, LaneError> {
-        self.0.volumes.create_inherited(id, size_bytes).await
+    pub async fn create_inherited(
+        &self,
+        id: VolumeId,
+        size_bytes: u64,
+        parent: VolumeId,
+    ) -> Result<VolumeNumber, LaneError> {
+        self.0.volumes.create_inherited(id, size_bytes, parent).await
     }
 
     /// Creates an empty thick volume, with space reserved for all of its `size_bytes` bytes.

@@ -477,7 +477,8 @@ impl LaneState {
                 let thick = thick.then_some(Thick::NONE_EXCLUSIVE);
                 self.add(volume, Volume { id, size_bytes, tree, origin, space, thick });
             }
-            Control::CreateInherited { volume, id, size_bytes } => {
+            Control::CreateInherited { volume, id, size_bytes, parent } => {
+                self.lineage.parents.insert(volume, parent);
                 let tree = Tree::inherited(self.shape, blocks_of(size_bytes), self.birth, self.generation);
                 self.add(
                     volume,
@@ -486,7 +487,11 @@ impl LaneState {
             }
             Control::Clone { volume, id, snapshot, of, is_base } => {
                 self.clone_volume(volume, id, snapshot, of);
-                self.lineage.bases.extend((is_base && self.volumes.contains_key(&volume)).then_some(volume));
+                if self.volumes.contains_key(&volume) {
+                    self.lineage.bases.extend(is_base.then_some(volume));
+                    let parent = self.lineage.parents.get(&of).copied();
+                    self.lineage.parents.extend(parent.map(|parent| (volume, parent)));
+                }
             }
             Control::Detach { volume } => {
                 self.volumes.get_mut(&volume).into_iter().for_each(|volume| volume.origin = None);
@@ -503,6 +508,7 @@ impl LaneState {
                 if let Some(removed) = self.volumes.remove(&volume) {
                     self.discard(volume, removed);
                     self.lineage.bases.remove(&volume);
+                    self.lineage.parents.remove(&volume);
                     self.release_retained();
                 }
             }

@@ -227,7 +227,8 @@ fn reads_fail_while_too_many_shards_are_gone() {
             chunks.for_each(|stat| replicas.entry(stat.id.segment).or_default().push(at));
         }
         let mut triples = (0..6).flat_map(|a| (0..a).flat_map(move |b| (0..b).map(move |c| [a, b, c])));
-        let has_metadata = |absent: &[usize; 3]| replicas.values().all(|on| on.iter().any(|at| !absent.contains(at)));
+        let has_metadata =
+            |absent: &[usize; 3]| replicas.values().all(|on| on.iter().any(|at| !absent.contains(at)));
         fixture.restart(&triples.find(has_metadata).unwrap()).await.unwrap();
         let errors = fixture.read_errors().await;
         assert!(!errors.is_empty() && errors.iter().all(|error| *error == DiskError::Gone), "{errors:?}");

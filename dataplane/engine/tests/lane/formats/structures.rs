@@ -298,7 +298,10 @@ fn control_operations() {
         (Control::Noop, Vec::new()),
         (create(true), created.clone()),
         (Control::RestoreIntent, Vec::new()),
-        (Control::CreateInherited { volume: 1, id, size_bytes: 2 }, created),
+        (
+            Control::CreateInherited { volume: 1, id, size_bytes: 2, parent: id },
+            [created, vec![("parent", uuid(DEVICE))]].concat(),
+        ),
         (Control::Clone { volume: 1, id, snapshot: SnapshotNumber(3), of: 4, is_base: true }, cloned),
         (Control::RetireSnapshot { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
         (Control::Detach { volume: 1 }, vec![("volume", 1)]),
@@ -707,6 +710,7 @@ fn lineage_follows_the_checkpoint() {
         branch_points: [(SnapshotNumber(3), Birth(4))].into(),
         restore_target: Some(SnapshotNumber(5)),
         restored_volume: Some(6),
+        parents: [(7, VolumeId(DEVICE))].into(),
     };
     let bytes = Checkpoint { lineage, lists_in_parts: true, ..checkpoint() }.encode(SECRET);
     let mut rest = &bytes[..];
@@ -719,6 +723,8 @@ fn lineage_follows_the_checkpoint() {
         ("branch points 0 birth", 4),
         ("restore target", 5),
         ("restored volume", 6),
+        ("parents 0 volume", 7),
+        ("parents 0 parent", uuid(DEVICE)),
     ];
     assert_fields(&read("lineage", rest), &expected);
 }

@@ -265,7 +265,7 @@ fn every_version_retains_its_contents_on_any_branch() {
         world.config.free_share_min = [64, 256][seed as usize / 2 % 2];
         control.goal_on(control.node("chaos", 1), 0, |env| async move {
             let (lane, template) = (world.create(&world.format().await).await, Template::new(world.env()));
-            let volume = lane.create_inherited(id(1), BYTES as u64).await.unwrap();
+            let volume = lane.create_inherited(id(1), BYTES as u64, id(99)).await.unwrap();
             lane.set_parent(volume, template.clone());
             let volumes = Contents::from([(volume, template.bytes.clone())]);
             let mut model =
@@ -305,7 +305,7 @@ fn branches_survive_concurrent_writes_and_crashes() {
 fn a_huge_clone_takes_a_few_map_nodes() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
-        let volume = lane.create_inherited(id(1), (1 << 50) + 4096).await.unwrap();
+        let volume = lane.create_inherited(id(1), (1 << 50) + 4096, id(99)).await.unwrap();
         lane.set_parent(volume, Template::new(world.env()));
         write(&lane, volume, 1 << 49, 4096, 7).await;
         assert!(lane.check().await.unwrap().is_valid());
@@ -318,7 +318,7 @@ fn a_huge_clone_takes_a_few_map_nodes() {
 fn inherited_blocks_fail_without_their_parent_and_others_do_not() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
-        let volume = lane.create_inherited(id(1), BYTES as u64).await.unwrap();
+        let volume = lane.create_inherited(id(1), BYTES as u64, id(99)).await.unwrap();
         let disk = lane.disk(volume, 512);
         write(&lane, volume, 0, 4096, 7).await;
         disk.discard(ByteRange { start: 4096, len: 4096 }).await.unwrap();
@@ -346,7 +346,7 @@ impl Parent for Silent {
 fn writes_that_wait_for_the_parent_delay_no_others() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
-        let volume = lane.create_inherited(id(1), BYTES as u64).await.unwrap();
+        let volume = lane.create_inherited(id(1), BYTES as u64, id(99)).await.unwrap();
         lane.set_parent(volume, Rc::new(Silent));
         let (disk, env, second) = (lane.disk(volume, 512), world.env(), Duration::from_secs(1));
         let source = [ByteRange { start: 8192, len: 4096 }];
@@ -386,7 +386,7 @@ fn a_base_holds_its_snapshot_and_is_in_no_later_one() {
 fn a_snapshot_from_before_the_flatten_still_depends_on_the_parent() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
-        let volume = lane.create_inherited(id(1), BYTES as u64).await.unwrap();
+        let volume = lane.create_inherited(id(1), BYTES as u64, id(99)).await.unwrap();
         lane.set_parent(volume, Template::new(world.env()));
         let before = lane.snapshot().await.unwrap();
         lane.flatten(volume).await.unwrap();
@@ -426,7 +426,7 @@ fn resharing_frees_the_copies_and_retains_writes_discards_and_snapshots() {
         run(move |world| async move {
             let lane = world.create(&world.format().await).await;
             let template = Template::new(world.env());
-            let mut clone = lane.create_inherited(id(1), BYTES as u64).await.unwrap();
+            let mut clone = lane.create_inherited(id(1), BYTES as u64, id(99)).await.unwrap();
             lane.set_parent(clone, template.clone());
             if has_origin {
                 lane.flatten(clone).await.unwrap();
