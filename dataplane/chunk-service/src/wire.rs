@@ -148,7 +148,7 @@ structs! {
     ChunkStat { id, epoch, secret, sealed }
     ReactorId { 0 }
     Place { device, driver, slot }
-    ChunkState { stat, place, device_offset, is_failing, blocks_drain }
+    ChunkState { stat, place, device_offset, is_failing, is_leaving }
     PoolStatus { sequence, generation, chunk_bytes, align_bytes, slots, free, writable_devices, has_failed, inventory }
     Indexes { active, draining }
     IoStatus { error, is_failing, has_moved }
@@ -415,7 +415,7 @@ mod tests {
         let sealed = Some(Seal { length: 4096 });
         let stat = ChunkStat { id, epoch: Epoch(3), secret: SegmentSecret([4; 16]), sealed };
         let place = Place { device: Uuid::max(), driver: ReactorId(6), slot: 7 };
-        ChunkState { stat, place, device_offset: 8, is_failing: true, blocks_drain: false }
+        ChunkState { stat, place, device_offset: 8, is_failing: true, is_leaving: false }
     }
 
     #[test]

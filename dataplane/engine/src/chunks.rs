@@ -250,7 +250,7 @@ pub trait Chunk: Clone + 'static {
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static;
 
     /// Starts filling `buf` from byte `offset` at the chunk's last known location, bypassing its store. The
-    /// chunk may have moved, so the caller must verify the data against a checksum.
+    /// slot may have been reused, so the caller must verify the data against a checksum.
     ///
     /// # Errors
     /// Returns the buffer if a direct read is not possible.
@@ -273,6 +273,11 @@ pub trait Chunk: Clone + 'static {
     /// Returns true if the chunk's device rejects writes. Such a replica is read last and should be rebuilt
     /// elsewhere.
     fn is_failing(&self) -> bool {
+        false
+    }
+
+    /// Returns true if the chunk's device is being drained. The chunk stays valid, and the rebuild replaces it by a copy.
+    fn is_leaving(&self) -> bool {
         false
     }
 
@@ -414,8 +419,14 @@ pub trait Chunks: Clone + 'static {
         self.list_after(lane, None, usize::MAX).len()
     }
 
-    /// Returns a number that changes whenever chunks of lane `key` may have failed, left or returned without a
-    /// request of its owner.
+    /// Returns true if a chunk of `lane` is [leaving](Chunk::is_leaving), whether or not the lane needs it.
+    fn has_leaving_chunks(&self, lane: LaneId) -> bool {
+        let _ = lane;
+        false
+    }
+
+    /// Returns a number that changes whenever chunks of lane `key` may have failed, left, returned or become leaving
+    /// without a request of its owner.
     fn revision(&self, key: LaneKey) -> u64 {
         let _ = key;
         self.info().failed.into()

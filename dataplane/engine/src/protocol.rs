@@ -200,8 +200,8 @@ pub struct ChunkState {
     pub device_offset: u64,
     /// True if its device rejects writes.
     pub is_failing: bool,
-    /// True if it is open or unreadable, and its device is being drained.
-    pub blocks_drain: bool,
+    /// True if its device is being drained.
+    pub is_leaving: bool,
 }
 
 /// Why a [`PoolRequest`] has no reply.

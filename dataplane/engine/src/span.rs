@@ -329,6 +329,10 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         self.chunk_counts(lane).into_iter().sum()
     }
 
+    fn has_leaving_chunks(&self, lane: LaneId) -> bool {
+        self.visible().any(|holder| holder.store.has_leaving_chunks(lane))
+    }
+
     fn revision(&self, key: LaneKey) -> u64 {
         revision_of(self.0.holders.iter().map(|it| (self.is_visible(it), it.store.revision(key))))
     }

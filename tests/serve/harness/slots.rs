@@ -24,7 +24,7 @@ pub fn chunks_on(device: &Path) -> Vec<(u64, Label)> {
     let geometry = superblock_of(device).geometry;
     let chunk_in = |slot| match SlotHeader::decode(&sector(geometry.slot_start(slot))).ok()?.content {
         Content::Open(label) | Content::Sealed(label, _) => Some((geometry.data_start(slot), label)),
-        Content::Free | Content::Copying(_) => None,
+        Content::Free => None,
     };
     (0..geometry.slots).filter_map(chunk_in).collect()
 }

@@ -161,7 +161,7 @@ pub fn run_with_slots(seed: u64, slots: u64, test: impl AsyncFnOnce(&Cluster) + 
                 let options = FormatOptions { slot_bytes: SLOT_BYTES, ..options };
                 let env = cluster.control.env(cluster.machines[index], driver_of(index, at));
                 let store = ChunkStore::format(env.clone(), env.open_disk(*disk), options).await;
-                cluster.add(index, at, store.unwrap()).await;
+                cluster.add(index, driver_of(index, at), store.unwrap()).await;
             }
             node.inventory.set(Some(Inventory::Complete));
         }
@@ -246,10 +246,15 @@ impl Cluster {
 
     /// Opens a device and adds it to its node's pool. The inventory is complete once both are there.
     pub async fn open_device(&self, index: usize, at: usize) {
+        self.open_device_on(index, at, driver_of(index, at)).await;
+    }
+
+    /// Opens a device like [`Self::open_device`], on the reactor `driver`.
+    pub async fn open_device_on(&self, index: usize, at: usize, driver: u16) {
         let node = self.node(index);
-        let env = self.control.env(self.machines[index], driver_of(index, at));
+        let env = self.control.env(self.machines[index], driver);
         let store = ChunkStore::open(env.clone(), env.open_disk(self.disks[index][at])).await;
-        self.add(index, at, store.unwrap()).await;
+        self.add(index, driver, store.unwrap()).await;
         node.inventory.set(Some(if node.pool().devices().len() == 2 {
             Inventory::Complete
         } else {
@@ -257,10 +262,10 @@ impl Cluster {
         }));
     }
 
-    async fn add(&self, index: usize, at: usize, store: ChunkStore<SimEnv, SimDisk>) {
+    async fn add(&self, index: usize, driver: u16, store: ChunkStore<SimEnv, SimDisk>) {
         let node = self.node(index);
         store.set_reserve(reserve_slots(store.info().slots));
-        node.pool().adopt(node.drivers[usize::from(driver_of(index, at))].attach(store)).await.unwrap();
+        node.pool().adopt(node.drivers[usize::from(driver)].attach(store)).await.unwrap();
     }
 
     /// Removes a device from its node's pool, as after a hot removal.

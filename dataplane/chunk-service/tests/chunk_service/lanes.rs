@@ -314,14 +314,19 @@ fn a_device_is_drained_while_a_remote_owner_writes() {
         replica.pool().close(device(1, 1)).unwrap();
         volume.write(60).await;
         replica.pool().reopen(device(1, 1)).unwrap();
-        let mut passes = 0;
-        while !replica.pool().drain(device(1, 0), |_| ()).await.unwrap().open.is_empty() {
-            passes += 1;
-            assert!(passes < 4, "the owner does not roll its segments");
+        replica.pool().set_leaving(device(1, 0), true).unwrap();
+        let lane = cluster.node(0).lanes.lane(KEY).unwrap();
+        let has_work = || lane.replication_status().rebuildable_segments > 0;
+        cluster.until("the owner sees the mark", has_work).await;
+        for passes in 0.. {
+            let status = lane.replication_status();
+            assert!(passes < 4 && status.replicas_min == 3, "{status:?}");
             volume.write(1).await;
-            sleep(&cluster.env, ms(2000)).await;
+            lane.rebuild(|_, _| ()).await.unwrap();
+            if !has_work() {
+                break;
+            }
         }
-        assert!(passes > 0);
         replica.pool().remove(device(1, 0), false).unwrap();
         assert_eq!(volume.rebuild().await, 0, "no replica was lost");
         cluster.set_down(0, true);

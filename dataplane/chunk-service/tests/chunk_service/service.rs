@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_chunk_service::{Clients, Cluster as _, service};
@@ -11,7 +10,7 @@ use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind
 use ashlar_engine::remote::{PeerPools, RemoteChunk, RemoteStore};
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::DiskError;
-use ashlar_env::timeout::{with_deadline, within};
+use ashlar_env::timeout::within;
 use ashlar_env::{Buf, BufPool, Clock, Rng};
 use ashlar_peer::{Encryption, Outgoing, ReplySpace};
 use ashlar_sim::conformance::{join_all, sleep};
@@ -49,7 +48,7 @@ async fn read(chunk: &RemoteChunk, offset: u32, len: usize) -> Result<Vec<u8>, S
 
 impl Cluster {
     fn store(&self, owner: usize) -> RemoteStore {
-        self.node(owner).clients.store(1, LANE, 1, INDEXES, Rc::new(|_| ())).unwrap()
+        self.node(owner).clients.store(1, LANE, 1, INDEXES).unwrap()
     }
 
     /// Returns a store that is fenced and listed.
@@ -446,22 +445,15 @@ fn a_deletion_by_a_deposed_owner_hides_no_chunk() {
 }
 
 #[test]
-fn a_read_finds_a_chunk_that_a_drain_has_moved_and_the_next_one_goes_there() {
-    with_three_reactors(async |cluster, store, chunk, _| {
-        let (server, source) = (cluster.node(1), chunk.device().unwrap());
+fn a_read_finds_a_chunk_whose_device_has_another_driver_and_the_next_one_goes_there() {
+    with_three_reactors(async |cluster, _store, chunk, _| {
+        let (server, at) = (cluster.node(1), device_of(&chunk));
         chunk.seal(FIRST, seal_at(4096)).await.unwrap();
-        // A second chunk keeps the drain, and with it the pool's generation, from advancing.
-        server.pool().close(device(1, 1 - device_of(&chunk))).unwrap();
-        store.create(id(2), FIRST, SegmentSecret::NONE).await.unwrap().seal(FIRST, seal_at(0)).await.unwrap();
-        server.pool().reopen(device(1, 1 - device_of(&chunk))).unwrap();
-        let (generation, has_moved) = (server.pool().generation(), std::cell::Cell::new(false));
-        let first_moved =
-            std::future::poll_fn(|_| if has_moved.get() { Poll::Ready(()) } else { Poll::Pending });
-        with_deadline(first_moved, server.pool().drain(source, |_| has_moved.set(true))).await;
-        assert_eq!((server.pool().generation(), chunk.device()), (generation, Some(source)));
+        cluster.lose_device(1, at);
+        cluster.open_device_on(1, at, driver_of(1, 1 - at)).await;
 
         assert_eq!(read(&chunk, 0, 4096).await.unwrap(), [1; 4096]);
-        cluster.until("the client knows the new place", || chunk.device() != Some(source)).await;
+        chunk.device_slot().await.unwrap();
         let messages = || server.drivers[0].counters().pool_messages.load(Ordering::Relaxed);
         let before = messages();
         for _ in 0..100 {
@@ -540,7 +532,7 @@ fn a_pool_with_another_chunk_size_is_unreachable() {
     run(1, async |cluster| {
         let node = cluster.node(0);
         let clients = Clients::new(node.env.clone(), 2 * CHUNK_BYTES, node.view.clone());
-        let store = clients.store(1, LANE, 1, INDEXES, Rc::new(|_| ())).unwrap();
+        let store = clients.store(1, LANE, 1, INDEXES).unwrap();
         assert_eq!((store.refresh_listing(LANE.key).await, store.can_hold(0)), (Err(GONE), false));
     });
 }

@@ -48,12 +48,8 @@ fn formats() {
     let id = ChunkId::original(lane, SegmentId(6), SegmentKind::Relocated, 2);
     let label = Label { id, epoch: Epoch(9), secret: SegmentSecret([10; 16]) };
     let seal = Seal { length: 12345 };
-    let contents = [
-        ("free", Content::Free),
-        ("open", Content::Open(label)),
-        ("sealed", Content::Sealed(label, seal)),
-        ("copying", Content::Copying(label)),
-    ];
+    let contents =
+        [("free", Content::Free), ("open", Content::Open(label)), ("sealed", Content::Sealed(label, seal))];
     for (name, content) in contents {
         structure(
             "store_format",

@@ -318,8 +318,8 @@ async fn check_lanes<E: Env, D: Disk>(
     let coordinator: Rc<dyn Coordinator> = Rc::new(coordinator);
     for (path, store) in stores {
         match lane_set.add(store.clone()).await {
-            Ok(added) => {
-                for id in added.differing {
+            Ok(duplicates) => {
+                for id in duplicates {
                     let description =
                         format!("segment {} conflicts with a duplicate on another device", id.segment.0);
                     report.add_corruption(path, description);

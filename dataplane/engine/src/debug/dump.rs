@@ -269,7 +269,7 @@ impl<D: Disk> RawDevice<'_, D> {
                 Content::Sealed(label, seal) => {
                     (label, Some(seal.length.min(superblock.geometry.chunk_bytes())))
                 }
-                Content::Free | Content::Copying(_) => continue,
+                Content::Free => continue,
             };
             if wanted(&label.id) {
                 found.push((label, sealed, slot));

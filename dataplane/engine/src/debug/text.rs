@@ -59,7 +59,6 @@ pub(super) fn content(content: &Content) -> String {
     let (label, state) = match content {
         Content::Free => return "free".into(),
         Content::Open(label) => (label, "open".to_owned()),
-        Content::Copying(label) => (label, "incomplete copy".to_owned()),
         Content::Sealed(label, seal) => (label, format!("sealed at {} bytes", seal.length)),
     };
     let id = &label.id;

@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::chunks::{Chunks, StoreError};
 use crate::dedup::Domains;
-use crate::ids::{LaneId, LaneKey, REPLICAS_MAX, SnapshotNumber};
+use crate::ids::{ChunkId, LaneId, LaneKey, REPLICAS_MAX, SnapshotNumber};
 use crate::lane::{
     Compression, Lane, LaneConfig, LaneError, LaneReport, RebuildBudget, Recovery, ReplicationStatus,
     ScrubProgress, VolumeDisk,
@@ -31,7 +31,7 @@ use crate::lane::{
 use crate::log::LogError;
 use crate::remote::{AnyPool, AnyStore, PeerPools};
 use crate::segment::ReplicaError;
-use crate::store::pool::{Added, Pool, PoolError};
+use crate::store::pool::{Pool, PoolError};
 use crate::store::{ChunkStore, reserve_slots};
 use crate::stripe::Code;
 pub use placement::{LanePlacement, ReplicaHolder, ShardNode, ShardRole};
@@ -112,11 +112,11 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         Self { inner }
     }
 
-    /// Sets the GC reserve of `store` and adds it to the pool.
+    /// Sets the GC reserve of `store` and adds it to the pool like [`Pool::add`].
     ///
     /// # Errors
     /// [`PoolError`]; the pool is then unchanged.
-    pub async fn add(&self, store: ChunkStore<E, D>) -> Result<Added, PoolError> {
+    pub async fn add(&self, store: ChunkStore<E, D>) -> Result<Vec<ChunkId>, PoolError> {
         store.set_reserve(reserve_slots(store.info().slots));
         self.pool().add(store).await
     }

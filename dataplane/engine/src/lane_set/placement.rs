@@ -11,11 +11,11 @@ use std::time::Duration;
 use ashlar_env::{Disk, Env};
 
 use super::{LANE_REPLICAS_MAX, LaneSet, lane_of};
-use crate::chunks::{ChunkStat, Chunks, Indexes};
+use crate::chunks::{Chunks, Indexes};
 use crate::ids::{LaneId, LaneKey};
 use crate::lane::{LaneConfig, LaneError, Stores};
 use crate::log::Coordinator;
-use crate::remote::{AnyStore, PeerPools, UnblockDrain};
+use crate::remote::{AnyStore, PeerPools};
 use crate::segment::{ConnectSpare, Spare};
 use crate::span::SpanStore;
 use crate::stripe::{SHARDS_MAX, ShardStore};
@@ -238,16 +238,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         indexes: Indexes,
         wanted: impl Iterator<Item = u8> + Clone,
     ) -> Vec<(u8, AnyStore<E, D>)> {
-        let (pools, inner) = (self.inner.peer_pools.borrow().clone(), Rc::downgrade(&self.inner));
-        let unblock: UnblockDrain = Rc::new(move |chunks: &[ChunkStat]| {
-            let Some(inner) = inner.upgrade() else { return };
-            let Some(open) = inner.lanes.borrow().get(&lane.key).cloned() else { return };
-            open.unblock_drain(chunks);
-        });
-        let peer = |index| {
-            let store = pools.as_ref()?.store(node, lane, index, indexes, Rc::clone(&unblock))?;
-            Some((index, store.into()))
-        };
+        let pools = self.inner.peer_pools.borrow().clone();
+        let peer = |index| Some((index, pools.as_ref()?.store(node, lane, index, indexes)?.into()));
         if let Some(peers) = wanted.clone().map(peer).collect() {
             return peers;
         }

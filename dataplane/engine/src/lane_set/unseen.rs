@@ -50,7 +50,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let pools = self.inner.peer_pools.borrow().clone()?;
         let indexes = Indexes { active: 1_u32.checked_shl(replica_index.into())?, draining: 0 };
         // The lane's own store of that index hides a chunk of this node behind another holder's copy.
-        let store: AnyStore<E, D> = match pools.store(node, lane, replica_index, indexes, Rc::new(|_| ())) {
+        let store: AnyStore<E, D> = match pools.store(node, lane, replica_index, indexes) {
             Some(store) => store.into(),
             None => self.inner.pool.register_lane(lane, indexes, Some(pools.chunk_bytes())).await.pop()?,
         };

@@ -132,8 +132,7 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
             stores.push(match self {
                 Self::Local(pool) => AnyStore::Local(ReplicaStore::new(pool, index, indexes, chunk_bytes)),
                 Self::Remote(link, driver) => {
-                    // The node tells its own lanes of a drain.
-                    let store = RemoteStore::new(link, lane, index, indexes, chunk_bytes, Rc::new(|_| ()));
+                    let store = RemoteStore::new(link, lane, index, indexes, chunk_bytes);
                     // One page brings the pool's status. After an error the link's task repeats it.
                     let _ = store.refresh_range(lane.key, 0..=0).await;
                     AnyStore::Remote(store, Some(Rc::clone(driver)))
@@ -241,6 +240,10 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
 
     fn chunk_count(&self, lane: LaneId) -> usize {
         query!(self, store => store.chunk_count(lane))
+    }
+
+    fn has_leaving_chunks(&self, lane: LaneId) -> bool {
+        query!(self, store => store.has_leaving_chunks(lane))
     }
 
     fn revision(&self, key: LaneKey) -> u64 {
@@ -377,6 +380,13 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         match self {
             Self::Local(_) | Self::Remote(_, Some(_)) => true,
             Self::Remote(chunk, None) => chunk.is_local(),
+        }
+    }
+
+    fn is_leaving(&self) -> bool {
+        match self {
+            Self::Local(chunk) => chunk.is_leaving(),
+            Self::Remote(chunk, _) => chunk.is_leaving(),
         }
     }
 

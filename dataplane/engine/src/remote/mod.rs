@@ -16,11 +16,8 @@ pub use link::Link;
 pub use server::PoolServer;
 pub use store::{RemoteChunk, RemoteStore};
 
-use crate::chunks::{ChunkStat, Indexes};
+use crate::chunks::Indexes;
 use crate::ids::LaneId;
-
-/// Asks a lane to replace the chunks that a drain cannot move.
-pub type UnblockDrain = Rc<dyn Fn(&[ChunkStat])>;
 
 /// A reactor's access to the pools of the other nodes.
 pub trait PeerPools {
@@ -32,23 +29,7 @@ pub trait PeerPools {
 
     /// Returns a new store for one replica index of `lane` on `node`, or `None` if that is the local node.
     /// `indexes` are all those of `lane` on that node.
-    ///
-    /// The store calls `unblock` when the node drains a device that has open or unreadable chunks of the lane.
-    fn store(
-        &self,
-        node: u64,
-        lane: LaneId,
-        replica_index: u8,
-        indexes: Indexes,
-        unblock: UnblockDrain,
-    ) -> Option<RemoteStore> {
-        Some(RemoteStore::new(
-            &self.link(node)?,
-            lane,
-            replica_index,
-            indexes,
-            Some(self.chunk_bytes()),
-            unblock,
-        ))
+    fn store(&self, node: u64, lane: LaneId, replica_index: u8, indexes: Indexes) -> Option<RemoteStore> {
+        Some(RemoteStore::new(&self.link(node)?, lane, replica_index, indexes, Some(self.chunk_bytes())))
     }
 }

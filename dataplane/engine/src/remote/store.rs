@@ -13,7 +13,7 @@ use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::sync::{Call, WaitList};
 use uuid::Uuid;
 
-use super::{Link, UnblockDrain};
+use super::Link;
 use crate::chunks::{
     ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Reserve,
     Seal, StoreError, StoreInfo,
@@ -39,8 +39,9 @@ pub(super) struct Store {
     /// All indexes of the lane in the pool.
     indexes: Indexes,
     chunk_bytes: Option<u32>,
-    unblock: UnblockDrain,
     chunks: RefCell<BTreeMap<ChunkId, Rc<Entry>>>,
+    /// The number of cached chunks that are leaving.
+    leaving: Cell<usize>,
     /// Counts the changes of the cache that no request of the lane has caused.
     revision: Cell<u64>,
     /// The epoch of the last fence that succeeded.
@@ -92,8 +93,6 @@ struct Page {
     inventory: Inventory,
     fence: Epoch,
     last: Option<ChunkId>,
-    /// The chunks that block a drain.
-    blocking: Vec<ChunkStat>,
 }
 
 /// The reply of a pool that suits the lane, and its status.
@@ -103,8 +102,6 @@ impl RemoteStore {
     /// Creates the store of `replica_index`, which is one of the `indexes` of `lane` in the pool behind `link`. It lists
     /// no chunk before [`Chunks::refresh_listing`]. See [`ReplicaStore::new`](crate::store::pool::ReplicaStore::new) for
     /// `chunk_bytes`.
-    ///
-    /// The store calls `unblock` when the pool drains a device that has open or unreadable chunks of the lane.
     #[must_use]
     pub fn new(
         link: &Rc<Link>,
@@ -112,7 +109,6 @@ impl RemoteStore {
         replica_index: u8,
         indexes: Indexes,
         chunk_bytes: Option<u32>,
-        unblock: UnblockDrain,
     ) -> Self {
         let store = Rc::new(Store {
             link: Rc::clone(link),
@@ -120,8 +116,8 @@ impl RemoteStore {
             replica_index,
             indexes,
             chunk_bytes,
-            unblock,
             chunks: RefCell::default(),
+            leaving: Cell::new(0),
             revision: Cell::new(0),
             epoch: Cell::new(Epoch(0)),
             listing: Cell::new(Listing::Unused),
@@ -262,16 +258,12 @@ impl Store {
     /// Continues a listing after `page`, up to segment `last`. Returns the last page, or `None` if the pool's
     /// generation has changed.
     async fn following_pages(self: &Rc<Self>, mut page: Page, last: u64) -> Result<Option<Page>, StoreError> {
-        let (generation, mut blocking) = (page.generation, std::mem::take(&mut page.blocking));
+        let generation = page.generation;
         while page.last.is_some_and(|id| id.segment.0 <= last) {
             page = self.page(page.last).await?;
             if page.generation != generation {
                 return Ok(None);
             }
-            blocking.append(&mut page.blocking);
-        }
-        if !blocking.is_empty() {
-            (self.unblock)(&blocking);
         }
         Ok(Some(page))
     }
@@ -296,8 +288,7 @@ impl Store {
             };
             chunks.retain(|state| state.stat.id.store_index() == store.replica_index);
             store.apply_page(after, last, &chunks, inventory);
-            let blocking = chunks.iter().filter(|state| state.blocks_drain).map(|state| state.stat).collect();
-            Ok(Page { generation: status.generation, inventory, fence, last, blocking })
+            Ok(Page { generation: status.generation, inventory, fence, last })
         })
     }
 
@@ -336,14 +327,24 @@ impl Store {
                 self.set_state(entry.get(), state);
                 return false;
             }
-            btree_map::Entry::Occupied(mut entry) => entry.insert(new()).is_deleted.set(true),
+            btree_map::Entry::Occupied(mut entry) => self.retire(&entry.insert(new())),
             btree_map::Entry::Vacant(entry) => _ = entry.insert(new()),
         }
+        self.leaving.update(|count| count + usize::from(state.is_leaving));
         true
     }
 
+    /// Replaces the state of `entry`. Only that of a cached entry may differ in `is_leaving`.
     fn set_state(&self, entry: &Entry, state: ChunkState) {
-        self.note_change(entry.state.replace(state).is_failing != state.is_failing);
+        let old = entry.state.replace(state);
+        self.leaving.update(|count| count + usize::from(state.is_leaving) - usize::from(old.is_leaving));
+        self.note_change((old.is_failing, old.is_leaving) != (state.is_failing, state.is_leaving));
+    }
+
+    /// Records that `entry` has left the cache.
+    fn retire(&self, entry: &Entry) {
+        entry.is_deleted.set(true);
+        self.leaving.update(|count| count - usize::from(entry.state.get().is_leaving));
     }
 
     /// Records that the pool does not list chunk `id`. While a device of another node is missing the chunk stays, as a
@@ -353,13 +354,13 @@ impl Store {
         if inventory == Inventory::Complete || self.link.is_local() {
             self.remove(id);
         } else if let Some(entry) = self.chunks.borrow().get(&id) {
-            self.set_state(entry, ChunkState { is_failing: true, ..entry.state.get() });
+            self.set_state(entry, ChunkState { is_failing: true, is_leaving: false, ..entry.state.get() });
         }
     }
 
     fn remove(&self, id: ChunkId) {
         if let Some(entry) = self.chunks.borrow_mut().remove(&id) {
-            entry.is_deleted.set(true);
+            self.retire(&entry);
         }
     }
 
@@ -532,6 +533,10 @@ impl Chunks for RemoteStore {
         if lane == self.0.lane { self.0.chunks.borrow().len() } else { 0 }
     }
 
+    fn has_leaving_chunks(&self, lane: LaneId) -> bool {
+        lane == self.0.lane && self.0.leaving.get() > 0
+    }
+
     fn revision(&self, _: LaneKey) -> u64 {
         self.0.revision.get() << 1 | u64::from(self.0.link.status().is_some())
     }
@@ -574,7 +579,7 @@ impl Chunks for RemoteStore {
     }
 }
 
-/// A handle to a chunk of a [`RemoteStore`]. It outlives connections, and follows the chunk when that moves.
+/// A handle to a chunk of a [`RemoteStore`]. It outlives connections, and follows the chunk to a new driver.
 #[derive(Clone)]
 pub struct RemoteChunk {
     store: Rc<Store>,
@@ -613,7 +618,7 @@ impl RemoteChunk {
             entry.is_locating.set(false);
             let state = *response.ok()?.0.chunks.first()?;
             if state.stat == entry.state.get().stat {
-                store.set_state(&entry, state);
+                store.set_state(&entry, ChunkState { is_leaving: entry.state.get().is_leaving, ..state });
             }
             Some(state)
         })
@@ -646,6 +651,10 @@ impl Chunk for RemoteChunk {
 
     fn is_local(&self) -> bool {
         self.store.link.is_local()
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.state().is_leaving
     }
 
     fn secret(&self) -> SegmentSecret {

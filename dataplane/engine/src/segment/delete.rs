@@ -43,7 +43,7 @@ impl<C: Chunks> Segments<C> {
             let deletes = batch.map(|(index, stat)| {
                 self.assert_fenced(epoch, ReplicaSet::single(*index));
                 let deleted = self.store(*index).delete(stat.id, epoch);
-                // A failed device keeps its chunks until it is drained. Its store may have other devices.
+                // A failed device cannot delete its chunks. Its store may have other devices.
                 let is_harmless = |error: &StoreError| error.is_device_error() && !is_outage(error);
                 (*index, async move {
                     deleted.await.or_else(|error| if is_harmless(&error) { Ok(()) } else { Err(error) })

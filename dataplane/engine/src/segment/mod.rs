@@ -484,15 +484,11 @@ impl<C: Chunks> Segments<C> {
         self.inner.draining
     }
 
-    /// Returns the stores whose replica of the segment is on a draining holder.
+    /// Returns the stores whose replica of the segment is on a draining holder or on a leaving device.
     pub(crate) fn draining_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        if self.inner.draining.is_empty() {
-            return ReplicaSet::EMPTY;
-        }
-
         let is_draining =
             |at: &u8| self.listed_id(segment, *at).is_some_and(|id| self.store(*at).is_draining(id));
-        self.inner.draining.iter().filter(is_draining).collect()
+        self.leaving_replicas(segment).with(self.inner.draining.iter().filter(is_draining).collect())
     }
 
     /// Returns the store with replica index `replica_index`.

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use ashlar_codec::DataChecksum;
 use ashlar_env::buf::BufPool;
 use ashlar_env::spawn::yield_now;
 
 use super::Segments;
-use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::ids::{Epoch, ReplicaSet, SegmentId};
 use crate::protocol::PAGE_CHUNKS_MAX;
 
@@ -37,8 +38,8 @@ impl<C: Chunks> Segments<C> {
         self.replicas(segment).iter().any(|replica| !replica.chunk.is_failing())
     }
 
-    /// Returns the stores whose replica of `segment` needs no rebuild: it is healthy, and not on a draining
-    /// holder.
+    /// Returns the stores whose replica of `segment` needs no rebuild: it is healthy, and neither on a draining
+    /// holder nor on a leaving device.
     pub(crate) fn placed_replicas(&self, segment: SegmentId) -> ReplicaSet {
         self.healthy_replicas(segment).without(self.draining_replicas(segment))
     }
@@ -58,7 +59,20 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns false if the lane has only 1 replica, and that one stays where it is.
     pub(crate) fn may_need_rebuild(&self) -> bool {
-        self.is_replicated() || !self.with_draining_holders().is_empty()
+        self.is_replicated() || !self.with_draining_holders().is_empty() || self.has_leaving_chunks()
+    }
+
+    /// Returns the stores whose replica or fallback of `segment` is on a leaving device.
+    pub(crate) fn leaving_replicas(&self, segment: SegmentId) -> ReplicaSet {
+        let registry = self.inner.registry.borrow();
+        let sources = registry.get(&segment).into_iter().flat_map(super::SegmentEntry::sources);
+        sources.filter(|it| it.chunk.is_leaving()).map(|it| it.replica_index).collect()
+    }
+
+    /// Returns true if a leaving device of a store that is in use has a replica, a shard or garbage of the lane.
+    pub(crate) fn has_leaving_chunks(&self) -> bool {
+        self.all().without(self.absent()).iter().any(|at| self.store(at).has_leaving_chunks(self.lane()))
+            || self.stripes().has_leaving_chunks()
     }
 
     /// Returns the interval between two sweeps of a store that is in use.
@@ -95,5 +109,26 @@ impl<C: Chunks> Segments<C> {
             yield_now().await;
         }
         Ok(())
+    }
+
+    /// Reads the first `len` bytes of `chunk`, and returns their checksum. `segment` is as for [`Self::append_all`].
+    pub(crate) async fn read_back(
+        &self,
+        chunk: &C::Chunk,
+        segment: Option<SegmentId>,
+        len: u32,
+    ) -> Result<u32, StoreError> {
+        let mut checksum = DataChecksum::default();
+        for offset in (0..len).step_by(APPEND_BYTES) {
+            let part = APPEND_BYTES.min((len - offset) as usize);
+            let buf = heap_buffer(part.next_multiple_of(self.align_bytes() as usize)).await;
+            let mut buf = self.with_timeout(chunk.read(offset, buf)).await?;
+            if let Some(segment) = segment {
+                self.cipher().decrypt(segment, offset, &mut buf);
+            }
+            checksum.update(&buf[..part]);
+            yield_now().await;
+        }
+        Ok(checksum.value())
     }
 }

@@ -5,8 +5,6 @@
 //!   (slot) ----------> open ------------> sealing -> sealed ------------> deleting -> (slot)
 //!                        |                                                  ^
 //!                        +--------------------------------------------------+
-//!            copy
-//!   (slot) ----------> copying -> sealed, or the slot is free at the next startup
 //! ```
 //!
 //! A handle references the chunk's state directly, so operations need no lookup. A seal waits for appends in
@@ -36,7 +34,6 @@ use crate::ids::{Epoch, SegmentSecret};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     Open,
-    Copying,
     Sealing(Seal),
     Sealed(Seal),
     Deleting,
@@ -138,16 +135,14 @@ impl ChunkEntry {
 
     /// Fails with `StoreError::Fenced` if a newer writer has superseded `epoch`.
     pub fn admit(&self, epoch: Epoch) -> Result<(), StoreError> {
-        // A copy writes no new data.
-        let fence = if self.state.get() == State::Copying { Epoch(0) } else { self.fence.get() };
-        let epoch_min = self.label.epoch.max(fence);
+        let epoch_min = self.label.epoch.max(self.fence.get());
         if epoch < epoch_min { Err(StoreError::Fenced { fence: epoch_min.0 }) } else { Ok(()) }
     }
 
     /// Validates an append of `len` bytes at `offset` and claims its range.
     fn claim(&self, epoch: Epoch, offset: u32, len: u32, capacity: u32) -> Result<Claim, StoreError> {
         match self.state.get() {
-            State::Open | State::Copying => {}
+            State::Open => {}
             State::Sealing(_) | State::Sealed(_) => return self.admit(epoch).and(Err(StoreError::Sealed)),
             State::Deleting | State::Deleted => return Err(StoreError::NotFound),
         }
@@ -194,7 +189,7 @@ impl ChunkEntry {
     /// Validates `seal`. Returns false if the chunk is already sealed, or being sealed, with the same seal.
     fn may_seal(&self, seal: Seal, capacity: u32) -> Result<bool, StoreError> {
         match self.state.get() {
-            State::Open | State::Copying => {}
+            State::Open => {}
             State::Sealing(other) | State::Sealed(other) if other == seal => return Ok(false),
             State::Sealing(_) | State::Sealed(_) => return Err(StoreError::Sealed),
             State::Deleting | State::Deleted => return Err(StoreError::NotFound),
@@ -278,10 +273,6 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         self.entry.record()
     }
 
-    pub(crate) fn align_bytes(&self) -> u32 {
-        self.store.superblock.get().geometry.align_bytes
-    }
-
     fn claim(&self, epoch: Epoch, offset: u32, data: &[Buf]) -> Result<Claim, StoreError> {
         let align = self.store.superblock.get().geometry.align_bytes as usize;
         self.store.device.check()?;
@@ -347,27 +338,10 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
 
     /// Implements [`Chunk::seal`].
     pub(crate) fn begin_seal(&self, epoch: Epoch, seal: Seal) -> DetachOnDrop<Result<(), StoreError>> {
-        self.seal_as(self.entry.admit(epoch), seal, epoch == self.entry.label.epoch)
-    }
-
-    /// Implements [`Chunk::seal`] with `admitted` as the result of the epoch check.
-    pub(crate) fn seal_now(
-        &self,
-        admitted: Result<(), StoreError>,
-        seal: Seal,
-    ) -> DetachOnDrop<Result<(), StoreError>> {
-        self.seal_as(admitted, seal, true)
-    }
-
-    /// Seals the chunk. `is_writer` is false for recovery, which has read and verified what it seals.
-    fn seal_as(
-        &self,
-        admitted: Result<(), StoreError>,
-        seal: Seal,
-        is_writer: bool,
-    ) -> DetachOnDrop<Result<(), StoreError>> {
+        // Recovery is not the writer, and has read and verified what it seals.
+        let is_writer = epoch == self.entry.label.epoch;
         let entry = Rc::clone(&self.entry);
-        let claimed = admitted.and_then(|()| self.claim_seal(seal));
+        let claimed = self.entry.admit(epoch).and_then(|()| self.claim_seal(seal));
         let store = Rc::clone(&self.store);
         self.store.detacher.run(async move {
             match claimed? {
@@ -398,7 +372,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         let geometry = &self.store.superblock.get().geometry;
         let align = geometry.align_bytes;
         let readable = match self.entry.state.get() {
-            State::Open | State::Copying | State::Sealing(_) => geometry.chunk_bytes(),
+            State::Open | State::Sealing(_) => geometry.chunk_bytes(),
             State::Sealed(seal) => seal.length.next_multiple_of(align),
             State::Deleting | State::Deleted => return Err(StoreError::NotFound),
         };

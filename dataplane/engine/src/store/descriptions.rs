@@ -35,7 +35,7 @@ pub(super) struct Descriptions {
 
 /// Returns the lane whose description belongs into a header with `content`.
 fn described_lane(content: Content) -> Option<LaneKey> {
-    let (Content::Open(label) | Content::Sealed(label, _) | Content::Copying(label)) = content else {
+    let (Content::Open(label) | Content::Sealed(label, _)) = content else {
         return None;
     };
     (label.id.kind == SegmentKind::Checkpoint).then_some(label.id.lane.key)
@@ -128,7 +128,7 @@ async fn rewrite_if_outdated<E: Env, D: Disk>(
         }
         State::Open => (Content::Open(entry.label), &entry.restoring_header),
         State::Sealed(seal) => (Content::Sealed(entry.label, seal), &entry.writing_header),
-        State::Copying | State::Sealing(_) | State::Deleting | State::Deleted => return Ok(()),
+        State::Sealing(_) | State::Deleting | State::Deleted => return Ok(()),
     };
     if !store.descriptions.borrow().is_outdated(entry.slot, content) {
         return Ok(());

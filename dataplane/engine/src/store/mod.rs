@@ -29,7 +29,6 @@
 //! * *seal*: the chunk is open or sealed.
 //! * *delete*: the chunk is unchanged, or the slot is free.
 //! * *fence*: either the old or the new fence is in effect.
-//! * *copy* (while another device is drained): the slot is free. An incomplete copy is not a chunk.
 //!
 //! A chunk that is found open when the store is opened accepts no appends, because its end is unknown until
 //! it has been read. Recovery reads and seals it.
@@ -46,7 +45,6 @@
 
 mod backing;
 mod chunk;
-mod copy;
 mod descriptions;
 mod device;
 mod driver;
@@ -278,13 +276,6 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         (entry.label.id == id && entry.is_visible()).then(|| LocalChunk::new(&self.inner, &entry))
     }
 
-    /// Returns the chunk that [`Self::begin_copy`] has created.
-    fn copy_target(&self, id: ChunkId) -> Option<LocalChunk<E, D>> {
-        let table = self.inner.table.borrow();
-        let entry = table.chunks.get(&id).filter(|entry| entry.state.get() == State::Copying)?;
-        Some(LocalChunk::new(&self.inner, entry))
-    }
-
     /// Sets the number of slots reserved for [`Chunks::create_reserved`].
     pub fn set_reserve(&self, slots: u32) {
         self.inner.reserve_slots_target.set(slots);
@@ -341,20 +332,6 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         })
     }
 
-    /// Creates the target for copying a sealed chunk from another store. Fences do not apply, because no new
-    /// data is written.
-    pub(crate) fn begin_copy(&self, stat: ChunkStat) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
-        let label = Label { id: stat.id, epoch: stat.epoch, secret: stat.secret };
-        self.begin(label, State::Copying, self.inner.withheld_slots(), Priority::Data)
-    }
-
-    /// Deletes a chunk regardless of its epoch, because it is stored elsewhere.
-    pub(crate) fn evict(&self, id: ChunkId) -> DetachOnDrop<Result<(), StoreError>> {
-        let entry = self.inner.table.borrow().chunks.get(&id).map(Rc::clone);
-        let inner = Rc::clone(&self.inner);
-        self.inner.detacher.run(async move { delete(&inner, &entry.ok_or(StoreError::NotFound)?).await })
-    }
-
     /// Implements [`Chunks::create`] and [`Chunks::create_reserved`].
     pub(crate) fn begin_create(
         &self,
@@ -368,22 +345,13 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             Reserve::Gc => (self.inner.withheld_from(id.kind), Priority::of(id.kind)),
             Reserve::Log => (self.inner.admit_log(id), self.inner.log_priority(id, epoch)),
         };
-        self.begin(Label { id, epoch, secret }, State::Open, withheld, priority)
-    }
-
-    fn begin(
-        &self,
-        label: Label,
-        state: State,
-        reserve: u32,
-        priority: Priority,
-    ) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
+        let label = Label { id, epoch, secret };
         self.inner.creations.update(|count| count + 1);
-        let claimed = self.claim(label, state);
+        let claimed = self.claim(label);
         let inner = Rc::clone(&self.inner);
         self.inner.detacher.run(async move {
             claimed?;
-            let created = create(&inner, label, state, reserve, priority).await;
+            let created = create(&inner, label, withheld, priority).await;
             inner.table.borrow_mut().creating.remove(&label.id);
             inner.released.notify();
             let created = created?;
@@ -395,10 +363,10 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     }
 
     /// Checks the fence and claims the chunk ID for a creation.
-    fn claim(&self, label: Label, state: State) -> Result<(), StoreError> {
+    fn claim(&self, label: Label) -> Result<(), StoreError> {
         self.inner.device.check()?;
         let fence = self.inner.fences.get(label.id.lane.key);
-        if state == State::Open && label.epoch < fence {
+        if label.epoch < fence {
             return Err(StoreError::Fenced { fence: fence.0 });
         }
         let mut table = self.inner.table.borrow_mut();
@@ -414,7 +382,6 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
 async fn create<E: Env, D: Disk>(
     inner: &StoreInner<E, D>,
     label: Label,
-    state: State,
     reserve: u32,
     priority: Priority,
 ) -> Result<Rc<ChunkEntry>, StoreError> {
@@ -428,11 +395,10 @@ async fn create<E: Env, D: Disk>(
     let (Allocation::Blank(slot) | Allocation::Written(slot)) = taken else { return Err(StoreError::Full) };
     trim::count_allocation(inner);
     inner.preallocate_slot(slot, priority).await?;
-    let content = if state == State::Copying { Content::Copying(label) } else { Content::Open(label) };
-    inner.write_header(slot, content).await?;
+    inner.write_header(slot, Content::Open(label)).await?;
     let fence = inner.table.borrow_mut().fence_of(label.id.lane.key, inner.fences.get(label.id.lane.key));
     let data_start = inner.superblock.get().geometry.data_start(slot);
-    let entry = Rc::new(ChunkEntry::new(label, slot, data_start, state, fence, Some(0)));
+    let entry = Rc::new(ChunkEntry::new(label, slot, data_start, State::Open, fence, Some(0)));
     let is_unwritten = matches!(taken, Allocation::Blank(_)) && inner.backing.is_file();
     if is_unwritten && label.id.kind == SegmentKind::Log && !inner.device.disk.is_memory() {
         entry.prefill.enable();
@@ -498,7 +464,7 @@ async fn fence<E: Env, D: Disk>(
     let older = |entry: &&Rc<ChunkEntry>| entry.label.epoch < epoch && entry.is_appending();
     let busy: Vec<Rc<ChunkEntry>> =
         inner.table.borrow().active_chunks(key).filter(older).map(Rc::clone).collect();
-    for entry in busy.iter().filter(|entry| entry.state.get() != State::Copying) {
+    for entry in &busy {
         inner.detacher.wait_until(&entry.changed, || !entry.is_appending()).await;
     }
     Ok(())
@@ -572,8 +538,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Implements [`Chunks::delete`].
     pub(crate) fn begin_delete(&self, id: ChunkId, epoch: Epoch) -> DetachOnDrop<Result<(), StoreError>> {
         let found = self.inner.table.borrow().chunks.get(&id).map(Rc::clone);
-        let claimed = found.filter(|entry| entry.state.get() != State::Copying).ok_or(StoreError::NotFound);
-        let claimed = claimed.and_then(|entry| entry.admit(epoch).map(|()| entry));
+        let claimed = found.ok_or(StoreError::NotFound).and_then(|entry| entry.admit(epoch).map(|()| entry));
         let inner = Rc::clone(&self.inner);
         self.inner.detacher.run(async move {
             let entry = claimed?;
@@ -622,9 +587,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Waits for the appends, seals and deletes in flight on the chunks of lane `key` that writers below
     /// `epoch` have created.
     pub(crate) async fn wait_for_changes(&self, key: LaneKey, epoch: Epoch) {
-        let is_busy = |entry: &ChunkEntry| {
-            entry.state.get() != State::Copying && (entry.is_appending() || entry.writing_header.get())
-        };
+        let is_busy = |entry: &ChunkEntry| entry.is_appending() || entry.writing_header.get();
         let is_older = |entry: &&Rc<ChunkEntry>| entry.label.epoch < epoch && is_busy(entry);
         let busy: Vec<_> =
             self.inner.table.borrow().active_chunks(key).filter(is_older).map(Rc::clone).collect();

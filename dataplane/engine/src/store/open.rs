@@ -78,15 +78,13 @@ pub struct OpenReport {
     pub fences_degraded: Vec<u32>,
     /// Fence pages with both copies unreadable.
     pub fences_lost: Vec<u32>,
-    /// Number of chunk copies that were in flight when the store stopped. Their slots are free.
-    pub copies_dropped: u32,
 }
 
 impl OpenReport {
-    /// Returns true if no defect was found. An interrupted chunk copy is not a defect.
+    /// Returns true if no defect was found.
     #[must_use]
     pub fn is_clean(&self) -> bool {
-        *self == Self { copies_dropped: self.copies_dropped, ..Self::default() }
+        *self == Self::default()
     }
 }
 
@@ -456,8 +454,7 @@ async fn read_table<D: Disk>(
         let (label, state) = match header.content {
             Content::Open(label) => (label, State::Open),
             Content::Sealed(label, seal) => (label, State::Sealed(seal)),
-            Content::Free | Content::Copying(_) => {
-                report.copies_dropped += u32::from(header.content != Content::Free);
+            Content::Free => {
                 table.free.push(Reverse(slot));
                 continue;
             }

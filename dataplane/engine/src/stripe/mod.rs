@@ -46,23 +46,13 @@ pub(crate) struct Shard<K> {
     pub is_corrupt: bool,
     /// True if it is corrupt, and the other shards are damaged in the same places. It is then as good as it can be.
     pub is_beyond_repair: bool,
-    /// True if the drain of its device cannot copy it.
-    pub is_undrainable: bool,
     /// False if the stripe does not list it. It is then read in place of a chunk that cannot be reached, until a copy is listed.
     is_listed: bool,
 }
 
 impl<K: Chunk> Shard<K> {
     fn new(chunk: K, store: usize, id: ChunkId) -> Self {
-        Self {
-            chunk,
-            store,
-            id,
-            is_corrupt: false,
-            is_beyond_repair: false,
-            is_undrainable: false,
-            is_listed: true,
-        }
+        Self { chunk, store, id, is_corrupt: false, is_beyond_repair: false, is_listed: true }
     }
 
     /// Returns true if the shard is on a working device, and not known to be corrupt.
@@ -77,7 +67,7 @@ impl<K: Chunk> Shard<K> {
 
     /// Returns true if nothing but damage could be a reason to replace the shard on its store.
     pub fn may_stay(&self) -> bool {
-        self.is_listed && !self.is_undrainable && !self.chunk.is_failing()
+        self.is_listed && !self.chunk.is_failing()
     }
 
     fn is_same(&self, other: &Self) -> bool {
@@ -154,11 +144,6 @@ impl<K: Chunk> Stripe<K> {
     /// Records that the chunk `id` is corrupt, and that no rebuild can change that.
     pub fn set_beyond_repair(&self, id: ChunkId) {
         self.update(id, |it| (it.is_corrupt, it.is_beyond_repair) = (true, true));
-    }
-
-    /// Records that the drain of its device cannot copy the chunk `id`.
-    pub fn set_undrainable(&self, id: ChunkId) {
-        self.update(id, |it| it.is_undrainable = true);
     }
 
     fn update(&self, id: ChunkId, change: impl FnOnce(&mut Shard<K>)) {
@@ -353,6 +338,11 @@ impl<C: Chunks> Stripes<C> {
         self.stores.iter().filter(|it| it.is_visible()).map(|it| it.store.chunk_count(self.lane)).sum()
     }
 
+    /// Returns true if a leaving device of a visible store has a chunk, whether or not a stripe lists it.
+    pub fn has_leaving_chunks(&self) -> bool {
+        self.stores.iter().any(|it| it.is_visible() && it.store.has_leaving_chunks(self.lane))
+    }
+
     /// Returns the state of the working stores on which compaction of the stripes would free space.
     pub fn infos(&self) -> impl Iterator<Item = StoreInfo> {
         let stores = if self.is_empty() { &[] } else { &self.stores[..] };
@@ -539,7 +529,7 @@ impl<C: Chunks> Stripes<C> {
         self.is_at_home(stripe, index, Shard::is_usable)
     }
 
-    /// Returns true if shard `index` of `stripe` is on the store where it belongs, and satisfies `condition`.
+    /// Returns true if shard `index` of `stripe` is on the store where it belongs, is not leaving, and satisfies `condition`.
     pub fn is_at_home(
         &self,
         stripe: &Stripe<C::Chunk>,
@@ -547,7 +537,9 @@ impl<C: Chunks> Stripes<C> {
         condition: impl Fn(&Shard<C::Chunk>) -> bool,
     ) -> bool {
         let shard = &stripe.shards.borrow()[usize::from(index)];
-        shard.as_ref().is_some_and(|shard| condition(shard) && self.stores[shard.store].is_home_of(index))
+        shard.as_ref().is_some_and(|shard| {
+            condition(shard) && self.stores[shard.store].is_home_of(index) && !shard.chunk.is_leaving()
+        })
     }
 
     /// Returns the position of the visible store for new shards with `index`.
@@ -572,7 +564,8 @@ impl<C: Chunks> Stripes<C> {
             return false;
         }
         let is_working = |shard: &Shard<C::Chunk>| !shard.chunk.is_failing();
-        let own = stripe.shard(index).filter(is_working);
+        // A failed device is drained because it is still readable.
+        let own = stripe.shard(index).filter(|shard| is_working(shard) || shard.chunk.is_leaving());
         let others = stripe
             .indexes()
             .filter(|other| *other != index && stripe.shard(*other).is_some_and(|it| is_working(&it)));

@@ -262,7 +262,7 @@ impl<C: Chunks> Stripes<C> {
                         unresponsive.push(store);
                         self.note_garbage(store);
                     }
-                    // A failed device keeps its chunks until it is drained.
+                    // A failed device cannot delete its chunks.
                     _ => {}
                 }
             }

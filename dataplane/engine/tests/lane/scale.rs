@@ -1,8 +1,6 @@
 //! The work of a status, of an opening and of compaction, which must not grow with the size of a lane.
 
-use std::future::{Future, poll_fn};
-use std::pin::pin;
-use std::task::Poll;
+use std::future::Future;
 
 use ashlar_engine::chunks::{Chunks, Inventory};
 use ashlar_engine::lane::{LaneConfig, ReplicationStatus};
@@ -203,20 +201,6 @@ fn inner_map_pages_are_loaded_on_demand_and_take_memory_by_their_contents() {
         assert!(memory.inner > PLACES as usize && memory.bytes < memory.inner * 256, "{memory:?}");
         let expected = [1, 2, 3].map(|pattern| filled(4096, pattern).to_vec()).concat();
         assert_eq!(read(&lane, volume, start(7), 3 * 4096).await, expected);
-    });
-}
-
-#[test]
-fn a_device_takes_no_chunk_while_it_is_being_found_empty() {
-    run(None, async |Aged { pool, .. }: Aged| {
-        let device = pool.devices()[0].device();
-        let mut closing = pin!(pool.close_if_empty(device));
-        assert!(
-            poll_fn(|cx| Poll::Ready(closing.as_mut().poll(cx).is_pending())).await,
-            "the walk has slices"
-        );
-        assert!(!pool.accepts_chunks(device));
-        assert_eq!((closing.await.unwrap(), pool.accepts_chunks(device)), (1, true));
     });
 }
 

@@ -350,21 +350,6 @@ fn misplaced_stale_and_duplicate_headers_are_rejected() {
 }
 
 #[test]
-fn incomplete_chunk_copy_leaves_a_free_slot() {
-    fault_free(|env, disk| async move {
-        filled(&env, disk).await;
-        let content = Content::Copying(Label { id: id(1, 5), epoch: Epoch(2), secret: SegmentSecret::NONE });
-        plant(&env, disk, 2, SlotHeader { device: Uuid::from_u128(1), slot: 2, sequence: 50, content }).await;
-        let store = open(&env, disk).await.unwrap();
-        assert_eq!((store.report().copies_dropped, store.report().is_clean()), (1, true));
-        assert_eq!(store.info().free, SLOTS as u32 - 2);
-        assert!(store.create(id(1, 5), Epoch(3), SegmentSecret::NONE).await.is_ok());
-        let store = open(&env, disk).await.unwrap();
-        assert_eq!(store.report().copies_dropped, 0);
-    });
-}
-
-#[test]
 fn the_layout_is_as_documented() {
     let geometry = plan();
     assert_eq!(geometry.slots, SLOTS as u32);

@@ -9,7 +9,6 @@ mod full_file_system;
 mod grow;
 mod model;
 mod ordering;
-mod parallel_drain;
 mod patrol;
 mod pool;
 mod recorder;

@@ -7,12 +7,11 @@ use std::time::Duration;
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
 use ashlar_engine::format::store::{Geometry, HEADER_BYTES, SlotHeader};
 use ashlar_engine::ids::{Epoch, LaneKey, SegmentSecret};
-use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
+use ashlar_engine::store::ChunkStore;
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Env, Spawn};
 use ashlar_sim::{Profile, Sim, SimEnv};
-use uuid::Uuid;
 
 use super::model::id;
 use super::{SLOTS, geometry, options};
@@ -197,39 +196,6 @@ fn header_sequence_numbers_increase_across_reopens() {
             last = header.sequence;
         }
     });
-}
-
-#[test]
-fn drain_rejects_a_copy_that_fails_read_back() {
-    let sim = Sim::new(1, Profile::fault_free());
-    let node = sim.node("node", 1);
-    let disks = [sim.disk("good", geometry()), sim.disk("rotten", geometry())];
-    sim.goal_on(node, 0, |env| async move {
-        let pool = Pool::new(&env, Uuid::nil());
-        let mut test_disks = Vec::new();
-        for (number, disk) in disks.into_iter().enumerate() {
-            let disk = TestDisk::open(&env, disk);
-            let options = FormatOptions { device: Uuid::from_u128(10 + number as u128), ..options() };
-            let store = ChunkStore::format(env.clone(), disk.clone(), options).await.unwrap();
-            pool.add(store).await.unwrap();
-            test_disks.push(disk);
-        }
-        let chunk = pool.create(id(1, 1), Epoch(1), SegmentSecret::NONE).await.unwrap();
-        assert_eq!(chunk.device(), Uuid::from_u128(10), "the first of two equal ones");
-        chunk.append(Epoch(1), 0, &[Buf::zeroes(1024)]).await.unwrap();
-        chunk.seal(Epoch(1), Seal { length: 1024 }).await.unwrap();
-        test_disks[1].disk_state.corrupts_data.set(true);
-        let drained = pool.drain(Uuid::from_u128(10), |_| ()).await.unwrap();
-        assert_eq!((drained.unreadable, drained.progress.chunks_moved), (vec![id(1, 1)], 0));
-        assert_eq!(chunk.device(), Uuid::from_u128(10));
-        let data = chunk.read(0, env.buffers().alloc(1024).await).await.unwrap();
-        assert!(data.iter().all(|&byte| byte == 0));
-        let faulty_store = &pool.stores()[1];
-        assert_eq!(faulty_store.info().free, faulty_store.info().slots, "the copy's slot is free again");
-        test_disks[1].disk_state.corrupts_data.set(false);
-        assert_eq!(pool.drain(Uuid::from_u128(10), |_| ()).await.unwrap().progress.chunks_moved, 1);
-    });
-    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 /// A discard can take minutes. Slots that are still queued for a discard are reused without one.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use allocation_counter::measure;
 use ashlar_engine::chunks::{Chunk, Chunks, Seal};
-use ashlar_engine::ids::{Epoch, LaneKey, SegmentSecret};
+use ashlar_engine::ids::{Epoch, SegmentSecret};
 use ashlar_engine::store::pool::PoolError;
 use ashlar_env::Clock;
 
@@ -42,8 +42,7 @@ fn a_removal_hides_all_chunks_at_once_and_frees_them_in_slices() {
         assert_eq!((pool.chunk_count(last.lane), pool.chunk_ids(last.lane, None, 1)), (0, vec![]));
 
         // The device returns before its old records have been freed.
-        let added = pool.add(stores[0].clone()).await.unwrap();
-        assert!(added.deleted.is_empty() && added.differing.is_empty());
+        assert_eq!(pool.add(stores[0].clone()).await, Ok(vec![]));
         pool.wait_for_removals().await;
         assert_eq!(Rc::strong_count(&removed), 1);
         assert_eq!(
@@ -63,24 +62,5 @@ fn a_store_is_not_freed_in_one_step() {
         let dropped = measure(|| drop(stores));
         let frees = dropped.count_total.cast_signed() - dropped.count_current;
         assert!((2..SLICE as i64).contains(&frees), "{frees}");
-    });
-}
-
-#[test]
-fn the_chunks_of_a_device_that_returns_after_a_rebuild_are_swept_in_slices() {
-    with(&[geometry_of(CHUNKS as u64 + 8); 2], |env, pool, stores| async move {
-        pool.close(device(1)).unwrap();
-        fill(&pool, Epoch(1)).await;
-        pool.remove(device(0), true).unwrap();
-        pool.reopen(device(1)).unwrap();
-        pool.fence(LaneKey(1), Epoch(2)).await.unwrap();
-        fill(&pool, Epoch(2)).await;
-        assert_eq!(pool.add(stores[0].clone()).await.unwrap().differing.len(), CHUNKS);
-        for left in (0..CHUNKS).step_by(SLICE).rev() {
-            pool.sweep_shadowed();
-            env.sleep_until(env.now().plus(Duration::from_secs(5))).await;
-            assert_eq!(stores[0].used_slots() as usize, left);
-        }
-        assert_eq!(pool.chunk_count(id(1, 0).lane), CHUNKS);
     });
 }

@@ -187,7 +187,7 @@ impl<P: Platform> Devices<P> {
     /// Returns true if a device has data of a group that has no replica on another node, or is still being opened.
     async fn may_have_local_data(&self, id: Uuid) -> Result<bool, Stopped> {
         let lanes = self.dispatcher.on_pool(async move |pool| {
-            let lanes = pool.chunks().lanes_on(id).await;
+            let lanes = pool.chunks().lanes_on(id);
             pool.devices().iter().any(|store| store.device() == id).then_some(lanes)
         });
         let Some(lanes) = lanes.await? else { return Ok(true) };
@@ -556,7 +556,7 @@ impl<P: Platform> Devices<P> {
 
     /// Returns the groups that have chunks on a device.
     pub async fn groups_on<'a>(&self, state: &'a State, id: Uuid) -> Result<Vec<&'a Group>, Stopped> {
-        let lanes = self.dispatcher.on_pool(async move |pool| pool.chunks().lanes_on(id).await).await?;
+        let lanes = self.dispatcher.on_pool(async move |pool| pool.chunks().lanes_on(id)).await?;
         let groups = state.stored_groups().map(|(_, group)| group);
         Ok(groups.filter(|group| lane_keys(group).any(|key| lanes.contains(&key))).collect())
     }

@@ -514,7 +514,12 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn drain_device(&self, device: Uuid, operation: u64) -> LocalBoxFuture<'_, ()> {
-        Box::pin(async move { self.drainer.start(device, operation) })
+        Box::pin(async move {
+            // No owner moves the chunks that no longer belong on this node.
+            self.replicas.request_sweep();
+            self.rebuilder.reset_delays(|_| true);
+            self.drainer.start(device, operation);
+        })
     }
 
     fn rebuild_replicas(&self, _operation: u64) -> LocalBoxFuture<'_, ()> {

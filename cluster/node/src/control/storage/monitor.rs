@@ -175,7 +175,6 @@ impl<P: Platform> DeviceMonitor<P> {
         let counts = replica_counts.clone();
         let pool = self.dispatcher.on_pool(async move |pool| {
             pool.start_refresh();
-            pool.chunks().sweep_shadowed();
             PoolStatus::read(pool, &counts)
         });
         Ok(Observation { pool: pool.await?, state, replica_counts })

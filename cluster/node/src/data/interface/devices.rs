@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::LocalBoxFuture;
-use ashlar_engine::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
+use ashlar_engine::chunks::{Chunks, StoreError, StoreInfo};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use ashlar_engine::store::pool::{Capacity, Drained, Pool, PoolDevice, PoolError, Progress};
+use ashlar_engine::store::pool::{Capacity, Pool, PoolDevice, PoolError};
 use ashlar_engine::store::{Attachment, BackingReport, OpenError, StateError, StoreStatus, StoredState};
 use ashlar_env::{Disk, Env};
 use ashlar_state::{Device, History, Position, Reason, State};
@@ -92,18 +92,17 @@ interface! {
         async fn apportion(&self, bytes_by_lane: &'a BTreeMap<LaneKey, u64>) -> BTreeMap<Uuid, u64>;
 
         fn close(&self, device: Uuid) -> Result<(), PoolError>;
-        async fn drain(&self, device: Uuid, progress: &'a dyn Fn(Progress)) -> Result<Drained, PoolError>;
-        async fn close_if_empty(&self, device: Uuid) -> Result<usize, PoolError>;
+        fn set_leaving(&self, device: Uuid, is_leaving: bool) -> Result<(), PoolError>;
+        fn chunks_on(&self, device: Uuid) -> usize;
+        async fn has_unreadable_chunk(&self, device: Uuid) -> bool;
 
-        fn stat(&self, id: ChunkId) -> Option<ChunkStat> = Chunks::stat(self, id);
         fn chunk_count(&self, lane: LaneId) -> usize = Chunks::chunk_count(self, lane);
         fn fence_of(&self, key: LaneKey) -> Epoch;
-        async fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey>;
+        fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey>;
         async fn parts(&self) -> BTreeMap<LaneKey, Vec<ChunkId>>;
         async fn discard(&self, key: LaneKey, last_epoch: Epoch) -> Result<(), StoreError>;
         async fn discard_part(&self, key: LaneKey, last_epoch: Epoch, matches: &'a dyn Fn(ChunkId) -> bool)
             -> Result<bool, StoreError>;
-        fn sweep_shadowed(&self);
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
-use ashlar_engine::chunks::ChunkStat;
 use ashlar_engine::dedup::Domains;
 use ashlar_engine::ids::{LaneKey, SnapshotNumber};
 use ashlar_engine::lane::multi_lane::SnapshotLane;
@@ -179,8 +178,6 @@ interface! {
             = SnapshotLane::pending_restore(self);
 
         async fn refresh_replicas(&self);
-        async fn roll(&self) -> LaneResult;
-        fn unblock_drain(&self, chunks: &[ChunkStat]);
         async fn first_store_lacks_device(&self) -> bool;
         async fn is_complete_on(&self, count: usize) -> bool;
         async fn verify_remaining(&self, count: usize, timeout: Duration) -> Option<bool>;

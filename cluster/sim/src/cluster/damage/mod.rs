@@ -234,8 +234,8 @@ async fn repair_all(bed: &Testbed) -> Suspension<'_> {
     repair(bed, |_| true).await
 }
 
-/// Has the damage repaired that `event` need not cope with. A drain rebuilds what it cannot read, but copies the rest
-/// without verifying it. A check must find nothing.
+/// Has the damage repaired that `event` need not cope with. A drain must cope with bad sectors.
+/// A check must find nothing.
 pub(super) async fn prepare_disk_event(bed: &Testbed, event: DiskEvent) -> Suspension<'_> {
     if matches!(event, DiskEvent::Replacement) {
         let suspension = repair(bed, |entry| entry.fault != Fault::BadSector).await;

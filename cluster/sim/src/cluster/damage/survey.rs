@@ -101,7 +101,7 @@ fn chunks_on(bed: &Testbed, node: &Name, disk: DiskId) -> Vec<Stored> {
                 let written = sectors.take_while(|at| bed.control.last_write(disk, *at) > Some(created));
                 (label.id, None, written.count() as u64 * SECTOR_BYTES)
             }
-            Content::Free | Content::Copying(_) => return None,
+            Content::Free => return None,
         };
         Some(Stored { id, seal, node: node.clone(), disk, slot, length, image: Rc::clone(&image) })
     };

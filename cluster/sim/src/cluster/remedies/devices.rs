@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_api::{LossVerdict, RemovalMethod, ReplaceDeviceRequest, ReplacementView, codes};
+use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, DiskFaults, DiskId, Profile, Rate};
 use ashlar_state::{ApiError, ApiErrorKind, Device, DeviceState, ErrorCode};
 use futures_lite::future::zip;
@@ -344,6 +345,43 @@ pub fn unreadable_disk(test: &str, seed: u64, fails_writes: bool) -> Measured {
             .script
             .ensure("replacement", is_complete, format!("{plan:?} leaves {:?}", scene.devices()))
             .await;
+        Duration::ZERO
+    })
+}
+
+/// Replaces a disk that has data of a closed group. The drain must name the group, and succeed once that is open again.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn closed_group(test: &str, seed: u64) -> Measured {
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        nodes[0].devices = 2;
+        (group.replicas, group.min_replicas, group.label) = (1, 1, Some("device"));
+    };
+    run_adjusted(test, seed, 1, Planted::default(), adjust, async move |script| {
+        let scene = Scene::new(script, Place::SingleNode).await;
+        let (bed, bays) = (&script.bed, &scene.machine.bays);
+        let _disruption = bed.disrupt();
+        // A group with 1 replica needs every device to open.
+        let (other, other_path) = (bays.disks()[1], bays.path_of(bays.disks()[1]));
+        scene.machine.crash(Crash::Power);
+        bays.unplug(&bed.control, other);
+        scene.machine.start();
+        bed.in_time("the restart", bed.wait_until(|| scene.machine.is_ready())).await;
+        let path = scene.insert(Bay::Other);
+        let drain = scene.expect_success(scene.request(path)).await.operation.expect("the disk is drained");
+        let failure = || Some(scene.machine.state()?.operations().all()[&drain].failure()?.to_owned());
+        within(&bed.env, Duration::from_secs(120), bed.wait_until(|| failure().is_some())).await;
+        let state = scene.machine.state().expect("the node is up");
+        let (name, _) = state.catalog().group_by_id(script.group().id).expect("the group exists");
+        // architecture: allows wording, because the message is what this script tests
+        let is_named = failure().is_some_and(|cause| cause.contains(&format!("{name} (closed)")));
+        script.ensure("drain", is_named, format!("it ended with {:?}", failure())).await;
+
+        bays.plug(&other_path, other);
+        bed.await_health().await;
+        scene.expect_success(scene.request(path)).await;
+        scene.verify(path).await;
         Duration::ZERO
     })
 }

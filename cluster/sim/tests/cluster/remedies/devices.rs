@@ -58,6 +58,11 @@ fn a_second_fault_stops_a_replacement() {
 }
 
 #[test]
+fn a_drain_names_the_closed_group_that_it_waits_for() {
+    run_seeds(1, &[], |seed| Ok(devices::closed_group("a_drain_names_the_closed", seed)?.0));
+}
+
+#[test]
 fn an_unreadable_disk_is_abandoned_after_its_drain() {
     run_seeds(1, &[], |seed| Ok(devices::unreadable_disk("an_unreadable_disk_is", seed, false)?.0));
 }

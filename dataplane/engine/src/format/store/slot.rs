@@ -24,7 +24,6 @@ const SECRET: std::ops::Range<usize> = 88..88 + TAG_BYTES;
 const FREE: u8 = 1;
 const OPEN: u8 = 2;
 const SEALED: u8 = 3;
-const COPYING: u8 = 4;
 
 /// The owner of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,8 +45,6 @@ pub enum Content {
     Open(Label),
     /// A sealed chunk.
     Sealed(Label, Seal),
-    /// A partial copy of a sealed chunk from another store. It is invalid until sealed.
-    Copying(Label),
 }
 
 /// A slot's header.
@@ -75,7 +72,6 @@ impl SlotHeader {
         match self.content {
             Content::Free => bytes[12] = FREE,
             Content::Open(label) => put_label(&mut bytes, OPEN, label),
-            Content::Copying(label) => put_label(&mut bytes, COPYING, label),
             Content::Sealed(label, seal) => {
                 put_label(&mut bytes, SEALED, label);
                 put(&mut bytes, 72, seal.length.to_le_bytes());
@@ -107,7 +103,6 @@ impl SlotHeader {
                 Content::Free
             }
             OPEN => Content::Open(label(bytes)?),
-            COPYING => Content::Copying(label(bytes)?),
             SEALED => Content::Sealed(label(bytes)?, seal_of(bytes)?),
             _ => return Err(DecodeError::Field("state")),
         };
@@ -179,7 +174,6 @@ mod tests {
         let contents = prop_oneof![
             Just(Content::Free),
             labels().prop_map(Content::Open),
-            labels().prop_map(Content::Copying),
             (labels(), seals).prop_map(|(label, seal)| Content::Sealed(label, seal)),
         ];
         (any::<(u128, u32, u64)>(), contents).prop_map(|((device, slot, sequence), content)| SlotHeader {

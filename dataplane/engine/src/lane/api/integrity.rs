@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_env::Env;
 
-use crate::chunks::{ChunkStat, Chunks, Inventory};
+use crate::chunks::{Chunks, Inventory};
 use crate::lane::integrity::health::ReplicationStatus;
 use crate::lane::integrity::offline_check::{CheckReport, MapReport};
 use crate::lane::integrity::scrub::ScrubProgress;
@@ -70,7 +70,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.rebuild_within(&RebuildBudget::default(), progress).await
     }
 
-    /// Rebuilds every replica and shard that is missing, has failed or is on a draining holder, if a device
+    /// Rebuilds every replica and shard that is missing, has failed, or is on a draining holder or a leaving device, if a device
     /// is available for it. Starts with the data that survives the fewest failures. Calls `progress` with the
     /// bytes copied and their expected total, which shrinks when a replica is skipped. Returns the number of
     /// replicas rebuilt. The future may be dropped at any time.
@@ -85,16 +85,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ) -> Result<u64, LaneError> {
         self.loaded().await?;
         self.0.rebuilder.rebuild_within(budget, &mut progress).await
-    }
-
-    /// Starts to replace `chunks`, which the drain of their device cannot move. The open ones are sealed. The sealed
-    /// ones are unreadable, and are rebuilt from the other replicas or shards, as far as those are intact.
-    pub fn unblock_drain(&self, chunks: &[ChunkStat]) {
-        if self.is_loaded() {
-            return self.0.rebuilder.unblock_drain(chunks);
-        }
-        let chunks = chunks.to_vec();
-        self.spawn_once_loaded(async move |lane| lane.rebuilder.unblock_drain(&chunks));
     }
 
     /// Verifies that the lane does not depend on the draining holders of `replica_index`, whether or not they
@@ -226,7 +216,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.verifier.verify(bytes_per_second, report).await
     }
 
-    /// Closes all open segments and continues in new ones, so that a device can be removed.
+    /// Closes all open segments and continues in new ones.
     ///
     /// # Errors
     /// Any error from the log or from a checkpoint.

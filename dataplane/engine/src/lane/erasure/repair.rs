@@ -117,7 +117,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         shards
     }
 
-    /// Writes a shard that is missing, corrupt or on a draining store. Returns true if it has done so.
+    /// Writes a shard that is missing, corrupt, on a draining store or on a leaving device. Returns true if it has done so.
     pub(crate) async fn rebuild_shard(
         &self,
         shard: &ShardRef<C::Chunk>,
@@ -146,14 +146,22 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         self.base.check()?;
         let written = async {
             let chunk = segments.with_timeout(claim.create(self.base.epoch, false)).await?;
+            let mut checksum = DataChecksum::default();
             for (piece, offset) in bytes.chunks(budget.piece_bytes()).zip((0..).step_by(budget.piece_bytes()))
             {
                 let append =
                     segments.append_all(self.pools.device(), &chunk, self.base.epoch, None, offset, piece);
                 budget.paced(&self.base.env, (chunk.device(), Direction::Write), piece.len(), append).await?;
+                checksum.update(piece);
+            }
+            // A drain must not trade a good shard for one that its new device has corrupted.
+            if stripe.shard(*index).is_some_and(|old| old.chunk.is_leaving())
+                && segments.read_back(&chunk, None, stripe.record().length).await? != checksum.value()
+            {
+                return Ok(None);
             }
             segments.with_timeout(claim.seal(&chunk, self.base.epoch, stripe.record().length)).await?;
-            Ok(chunk)
+            Ok(Some(chunk))
         };
         let chunk = match written.await {
             Err(StoreError::NoDevice | StoreError::Exists | StoreError::NotFound) => return Ok(false),
@@ -161,6 +169,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             Err(StoreError::Disk(_)) if stripe.sources().is_empty() => return Ok(false),
             written => self.base.check_fence(written)?,
         };
+        let Some(chunk) = chunk else { return Ok(false) };
         let id = claim.replace(stripe, chunk);
         if !is_intact {
             self.give_up(stripe, id);

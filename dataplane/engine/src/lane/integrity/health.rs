@@ -46,9 +46,9 @@ pub struct ReplicationStatus {
     pub live_bytes: u64,
     /// True if the lane has a snapshot, even a deleted one whose blocks are not released yet.
     pub has_snapshots: bool,
-    /// The size of the replicas that are missing, have failed or are on draining holders, in bytes.
+    /// The size of the replicas that are missing, have failed or must move, in bytes.
     pub rebuild_bytes: u64,
-    /// The part of `rebuild_bytes` that is healthy on draining holders.
+    /// The part of `rebuild_bytes` that is healthy on draining holders or leaving devices.
     pub moving_bytes: u64,
     /// The stores that appear complete without their draining holders: see
     /// [`crate::lane::Lane::verify_release`].
@@ -170,6 +170,7 @@ impl<E: Env, C: Chunks> Health<E, C> {
         status.incomplete = status.incomplete.with(lacking);
         status.replicas_min = status.replicas_min.min(wanted - usize::from(status.degraded_segments > 0));
         let needs_checkpoint = self.rebuilder.has_under_replicated_stream()
+            || segments.has_leaving_chunks()
             || segments.uncommitted().has_copies()
             || summary.has_degraded_victim
             || (summary.has_unstored_segment && !self.rebuilder.has_dropped_obsolete());

@@ -1,4 +1,4 @@
-//! The rebuild: copies every replica that is missing, has failed or is on a draining holder.
+//! The rebuild: copies every replica that is missing, has failed, or is on a draining holder or a leaving device.
 //!
 //! Each call derives its work from the chunk lists, and commits a checkpoint with the new lists after each batch of
 //! copies. A crash thus costs at most one batch. A replica is streamed from the nearest healthy one in large reads, and verified before it is sealed.
@@ -15,8 +15,8 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
 
 use super::repair::MissingReplica;
-use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
-use crate::ids::{ChunkId, REPLICAS_MAX, ReplicaSet, STORES_MAX, SegmentId, SegmentKind};
+use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::ids::{REPLICAS_MAX, ReplicaSet, STORES_MAX, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
@@ -109,7 +109,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         }
     }
 
-    /// Rebuilds every replica and shard that is missing, has failed or is on a draining holder, if a device
+    /// Rebuilds every replica and shard that is missing, has failed or must move, if a device
     /// is available for it. See [`crate::lane::Lane::rebuild_within`].
     pub(crate) async fn rebuild_within(
         &self,
@@ -124,7 +124,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         self.roll_degraded_streams().await?;
         segments.locate_all(segments.all()).await;
         self.stores.sweep(segments.all()).await;
-        if !segments.stripes().is_empty() {
+        if !segments.stripes().is_empty() || segments.stripes().has_leaving_chunks() {
             self.shards.refresh_stores(true).await;
         }
         let replicas = self.to_rebuild().await.into_iter().map(|(rank, it)| (rank, Work::Replica(it)));
@@ -229,36 +229,9 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
 
     /// Returns true if a rebuild has nowhere to copy to, and its checkpoints would make the absent replica stale.
     pub(super) fn is_postponed(&self) -> bool {
-        self.preserves_absent_replica() && self.base.segments.with_draining_holders().is_empty()
-    }
-
-    /// Starts to replace `chunks`, which the drain of their device cannot move. See
-    /// [`crate::lane::Lane::unblock_drain`].
-    pub(crate) fn unblock_drain(self: &Rc<Self>, chunks: &[ChunkStat]) {
-        let segments = &self.base.segments;
-        let is_listed = |id: &ChunkId| segments.listed_id(id.segment, id.replica_index) == Some(*id);
-        let replicas: Vec<_> = chunks.iter().map(|stat| stat.id).filter(is_listed).collect();
-        let shards = chunks.iter().filter(|stat| stat.sealed.is_some() && stat.id.kind == SegmentKind::Shard);
-        for (id, stripe) in
-            shards.filter_map(|stat| Some((stat.id, segments.stripes().get(stat.id.segment)?)))
-        {
-            stripe.set_undrainable(id);
-            segments.stripes().suspect(&stripe);
-        }
-        if !replicas.is_empty() {
-            let repair = Rc::clone(&self.repair);
-            self.base.env.spawn(async move {
-                for id in replicas {
-                    repair.replace_undrainable(id.segment, id.replica_index).await;
-                }
-            });
-        }
-        // This also deletes checkpoints and emptied segments, which are never rebuilt. A shard is open only while it
-        // is being written. After an error, the drain's next pass asks again.
-        if chunks.iter().any(|stat| stat.id.kind != SegmentKind::Shard) {
-            let this = Rc::clone(self);
-            self.base.env.spawn(async move { drop(this.roll().await) });
-        }
+        self.preserves_absent_replica()
+            && self.base.segments.with_draining_holders().is_empty()
+            && !self.base.segments.has_leaving_chunks()
     }
 
     /// Verifies that the lane does not depend on the draining holders of `replica_index`, whether or not they
@@ -349,6 +322,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     /// recovery no longer needs the degraded ones.
     async fn roll_degraded_streams(&self) -> Result<(), LaneError> {
         self.add_log_replicas().await;
+        self.roll_leaving_log().await;
         if self.has_under_replicated_stream() {
             // The second checkpoint deletes the segments that the first one left behind.
             for _ in 0..2 {
@@ -405,6 +379,22 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         }
     }
 
+    /// Moves the log off the leaving devices. That takes two rolls if its preallocated segment is on one.
+    async fn roll_leaving_log(&self) {
+        let (segments, log) = (&self.base.segments, self.base.log());
+        let is_leaving = |id| {
+            id >= log.segment()
+                && segments.kind(id) == Some(SegmentKind::Log)
+                && !segments.leaving_replicas(id).is_empty()
+        };
+        for _ in 0..2 {
+            if segments.has_leaving_chunks() && segments.any(is_leaving).await {
+                // The sealed segments can move nevertheless, and the next call retries.
+                let _ = log.roll().await;
+            }
+        }
+    }
+
     /// Returns the segments that cannot be rebuilt in their current state: open segments and checkpoint
     /// segments.
     fn open_segments(&self) -> Vec<SegmentId> {
@@ -450,23 +440,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         self.requests.execute(Request::Checkpoint).await?;
         // The second checkpoint deletes the previous checkpoint segment.
         self.requests.execute(Request::Checkpoint).await?;
-        // A device that was slow or absent can have open chunks that are garbage, and a drain does not wait for a sweep.
+        // A device that was slow or absent can have open chunks that are garbage.
         self.stores.reconcile_chunks(self.base.segments.all()).await;
-        self.copy_unsealed_segments().await
-    }
-
-    /// Copies the complete segments of which no chunk could be sealed. A failed device cannot record a seal, and a drain
-    /// moves only sealed chunks.
-    async fn copy_unsealed_segments(&self) -> Result<(), LaneError> {
-        let segments = &self.base.segments;
-        let source_of = |segment| {
-            self.base.sealed_at(segment).filter(|_| segments.replica_set(segment).is_empty())?;
-            let replica_index = segments.all().iter().find(|at| segments.chunk_on(segment, *at).is_some())?;
-            Some((segment, replica_index))
-        };
-        for (segment, replica_index) in segments.select(source_of).await {
-            self.repair.replace_undrainable(segment, replica_index).await;
-        }
-        self.requests.commit_copies().await
+        Ok(())
     }
 }

@@ -12,6 +12,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use ashlar_codec::DataChecksum;
 use ashlar_env::Env;
 use ashlar_env::buf::{Buf, CLASS_BYTES, PoolPlan};
 use ashlar_env::join::join;
@@ -69,8 +70,6 @@ pub(crate) struct Repair<E: Env, C: Chunks> {
 
     /// The replicas that are being written. A second copy would only replace the first.
     claimed: RefCell<BTreeSet<(SegmentId, u8)>>,
-    /// The replicas that are being replaced because the drain of their device cannot read them.
-    undrainable: RefCell<BTreeSet<(SegmentId, u8)>>,
 }
 
 impl<E: Env, C: Chunks> Repair<E, C> {
@@ -92,21 +91,6 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             segment_reader: Rc::clone(segment_reader),
             shards: Rc::clone(shards),
             claimed: RefCell::default(),
-            undrainable: RefCell::default(),
-        }
-    }
-
-    /// Seals or replaces a listed chunk that its drain cannot move, even if no replica has all of the segment intact.
-    pub(super) async fn replace_undrainable(&self, segment: SegmentId, replica_index: u8) {
-        let Some((kind, len)) = self.base.sealed_at(segment) else { return };
-        if !self.undrainable.borrow_mut().insert((segment, replica_index)) {
-            return;
-        }
-        let _claim = Claim(&self.undrainable, (segment, replica_index));
-        if self.base.segments.replica_set(segment).contains(replica_index) {
-            self.verify_and_repair(segment, replica_index).await;
-        } else if !self.seal_fallback(segment, replica_index).await {
-            self.repair(MissingReplica { segment, kind, len, replica_index }).await;
         }
     }
 
@@ -228,8 +212,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         let MissingReplica { segment, kind, len, replica_index } = what;
         let mut bytes = self.segment_reader.assemble(segment, kind, len, false, Vec::new()).await;
         // Replacing one damaged replica by another would gain nothing.
-        let must_move = !segments.placed_replicas(segment).contains(replica_index)
-            || self.undrainable.borrow().contains(&(segment, replica_index));
+        let must_move = !segments.placed_replicas(segment).contains(replica_index);
         if bytes.is_none() && must_move && kind != SegmentKind::Checkpoint {
             bytes = Box::pin(self.segment_reader.assemble_damaged(segment, kind, len)).await;
             bytes.iter().for_each(|_| self.findings.count_unrepaired());
@@ -291,7 +274,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         outcome
     }
 
-    /// Writes and seals chunk `id`. Returns `None`, and leaves the chunk open, if `source` is not intact.
+    /// Writes and seals chunk `id`. Returns `None`, and leaves the chunk open, if `source` or the copy is not intact.
     async fn write_copy(
         &self,
         what: MissingReplica,
@@ -306,14 +289,27 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         if self.base.config.planted.list_before_copy() {
             return Ok(Some(chunk));
         }
+        // A drain must not trade a good replica, possibly the only one, for a copy that its new device has corrupted.
+        let mut written =
+            segments.leaving_replicas(what.segment).contains(replica_index).then(DataChecksum::default);
+        let mut note_written = |piece: &[u8]| written.iter_mut().for_each(|checksum| checksum.update(piece));
         match source {
             Source::Assembled(bytes) => {
+                note_written(bytes);
                 segments
                     .append_all(self.pools.device(), &chunk, self.base.epoch, Some(what.segment), 0, bytes)
                     .await?
             }
-            Source::Nearest(budget) if self.stream_replica(what, &chunk, budget).await? => {}
-            Source::Nearest(_) => return Ok(None),
+            Source::Nearest(budget) => {
+                if !self.stream_replica(what, &chunk, budget, &mut note_written).await? {
+                    return Ok(None);
+                }
+            }
+        }
+        if let Some(written) = written
+            && segments.read_back(&chunk, Some(what.segment), what.len).await? != written.value()
+        {
+            return Ok(None);
         }
         segments.seal_chunk(replica_index, &chunk, Seal { length: what.len }).await?;
         Ok(Some(chunk))
@@ -329,7 +325,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         if !self.base.segments.missing_replicas(what.segment).contains(what.replica_index) {
             return Ok(false);
         }
-        // A chunk that has only missed its seal needs no copy, unless it is on a draining holder.
+        // A chunk that has only missed its seal needs no copy, unless it must move.
         let is_sealed = self.seal_fallback(what.segment, what.replica_index).await;
         if is_sealed && self.base.segments.placed_replicas(what.segment).contains(what.replica_index) {
             return Ok(true);
@@ -349,12 +345,14 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     }
 
     /// Appends the segment's first replica in read order to `target`, reading each piece while the previous
-    /// one is written. Returns false if that replica is unreadable or corrupt, or the lane has stopped.
+    /// one is written. Passes the plaintext to `observe`. Returns false if that replica is unreadable or corrupt, or the
+    /// lane has stopped.
     async fn stream_replica(
         &self,
         what: MissingReplica,
         target: &C::Chunk,
         budget: &RebuildBudget,
+        observe: &mut dyn FnMut(&[u8]),
     ) -> Result<bool, StoreError> {
         let (segments, MissingReplica { segment, len, .. }) = (&self.base.segments, what);
         let Some(source) = segments.replica_index_of(segment, 0) else { return Ok(false) };
@@ -389,6 +387,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             else {
                 return Ok(false);
             };
+            observe(&piece[..piece.len().min((len - offset) as usize)]);
             segments.cipher().encrypt(segment, offset, &mut piece);
             let start = offset;
             offset += piece.len() as u32;

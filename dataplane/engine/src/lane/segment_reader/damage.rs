@@ -20,7 +20,7 @@ pub(crate) const READS: usize = 3;
 
 impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Assembles a sealed segment of `len` bytes despite damage. Returns `None` if a replica that may lack the damage is
-    /// unreachable, or if nothing can be read.
+    /// unreachable, or if nothing can be read, or if a leaving device may have returned other data than it stores.
     pub(crate) async fn assemble_damaged(
         &self,
         segment: SegmentId,
@@ -30,7 +30,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         let secret = self.base.segments.secret(segment)?;
         let copies = self.read_replicas(segment, len).await?;
         let align_bytes = self.base.align_bytes;
-        let mut bytes = Vec::with_capacity(len as usize);
+        let (mut bytes, mut has_valid_header) = (Vec::with_capacity(len as usize), false);
         while bytes.len() < len as usize {
             let at = bytes.len();
             let rests: Vec<_> = copies.iter().map(|copy| &copy[at..len as usize]).collect();
@@ -39,21 +39,27 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                     Unit::Intact(total) => Some(rest[..total].to_vec()),
                     _ => None,
                 });
-            bytes.extend(unit.unwrap_or_else(|| {
+            let unit = unit.or_else(|| {
                 let key = secret.at(at as u32);
-                let merged = rests.iter().find_map(|rest| match kind {
+                rests.iter().find_map(|rest| match kind {
                     SegmentKind::Log => {
                         let record =
                             decode_header(rest, key).ok().filter(|it| it.total_bytes() <= rest.len())?;
                         merge_record(&record, rest, &rests)
                     }
                     _ => merge_batch(rest, &rests, key, align_bytes),
-                });
-                merged.unwrap_or_else(|| most_plausible(&rests, align_bytes).to_vec())
-            }));
+                })
+            });
+            has_valid_header |= unit.is_some();
+            bytes.extend(unit.unwrap_or_else(|| most_plausible(&rests, align_bytes).to_vec()));
             yield_now().await;
         }
-        Some(bytes)
+        // Misdirected reads return zeros, or other bytes each time. A drain would delete the intact data behind them.
+        let segments = &self.base.segments;
+        let is_implausible = !has_valid_header
+            && !segments.leaving_replicas(segment).is_empty()
+            && (copies.len() > segments.chunks_found(segment) || bytes.iter().all(|byte| *byte == 0));
+        (!is_implausible).then_some(bytes)
     }
 
     /// Returns the distinct results of reading the replicas of `segment`, with zeros in place of unreadable sectors.

@@ -2,8 +2,8 @@
 //!
 //! A store lives on the reactor that drives its device. Appends and reads name the [`Place`] of their chunk, and go
 //! straight there from any reactor. The pool's reactor sees one only if its place is outdated: a driver that does not
-//! find the chunk of a read passes the read to the pool, which passes it on to the chunk's new place. Appends need no
-//! such redirection, because only sealed chunks move.
+//! find the chunk of a read passes the read to the pool, which passes it on to the chunk's current place. A place changes only
+//! when its device is opened again, after which its chunks take no appends.
 
 mod calls;
 mod order;
@@ -16,7 +16,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use ashlar_env::buf::{BufMut, BufPool, PoolPlan};
+use ashlar_env::buf::BufMut;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::sync::{CallTable, DetachOnDrop};
 use ashlar_env::{Disk, Env};
@@ -27,7 +27,6 @@ pub use self::calls::{StoreMessage, Superseded};
 use self::order::ChangeOrder;
 use self::queue::RequestQueue;
 use self::sender::{Sender, spawn_sender};
-use super::copy::COPIES_MAX;
 use super::{ChunkStore, LocalChunk, StoreStatus};
 use crate::chunks::{Chunk, StoreError};
 use crate::format::store::FenceEntry;
@@ -74,8 +73,6 @@ pub struct Driver<E, D> {
     pending: RefCell<Pending>,
     order: RefCell<ChangeOrder<(ReactorId, Message)>>,
     io_calls: Rc<CallTable<IoReply>>,
-    /// Buffers for copying chunks to this reactor's stores, one for each copy.
-    scratch: BufPool,
     counters: Arc<MessageCounters>,
 }
 
@@ -93,7 +90,6 @@ pub struct Attachment {
 /// A store on its driver.
 pub(super) struct Attached<E, D> {
     pub store: ChunkStore<E, D>,
-    pub driver: Weak<Driver<E, D>>,
     number: u64,
     /// The device, from the time at which the store has the pool's fences until it is detached.
     serves: Cell<Option<Uuid>>,
@@ -168,7 +164,6 @@ impl<E: Env, D: Disk> Driver<E, D> {
             pending: RefCell::default(),
             order: RefCell::default(),
             io_calls: Rc::default(),
-            scratch: env.pool(PoolPlan { limits: [1, 0, 0, COPIES_MAX, 0] }),
             counters: Arc::default(),
         })
     }
@@ -183,8 +178,8 @@ impl<E: Env, D: Disk> Driver<E, D> {
     pub fn attach(&self, store: ChunkStore<E, D>) -> Attachment {
         self.last_number.update(|number| number + 1);
         let (number, status, fences) = (self.last_number.get(), store.status(), store.fences());
-        let (driver, serves, queue) = (self.this.clone(), Cell::new(None), OnceCell::new());
-        self.stores.borrow_mut().push(Rc::new(Attached { store, driver, number, serves, queue }));
+        let (serves, queue) = (Cell::new(None), OnceCell::new());
+        self.stores.borrow_mut().push(Rc::new(Attached { store, number, serves, queue }));
         Attachment { reactor: self.local_id, number, status, fences }
     }
 
@@ -262,10 +257,6 @@ impl<E: Env, D: Disk> Driver<E, D> {
 
     pub(super) fn local_id(&self) -> ReactorId {
         self.local_id
-    }
-
-    pub(super) fn scratch(&self) -> &BufPool {
-        &self.scratch
     }
 
     /// Returns the store of attachment `number`, unless it was detached.

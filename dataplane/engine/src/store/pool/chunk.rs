@@ -27,14 +27,10 @@ pub(super) struct ChunkLocation<E, D> {
     secret: Cell<SegmentSecret>,
     /// The device that the chunk is being created on. Only the table of locations, which counts it, may set it.
     pub pending_device: Cell<Option<Uuid>>,
-    /// True while the chunk is being moved or deleted.
+    /// True while a deletion of the chunk runs. Another one waits for it.
     pub busy: Cell<bool>,
     /// True while its device is deleting it.
     pub is_deleting: Cell<bool>,
-    /// True if deletion failed because the device rejects writes. The chunk ID may then be reused.
-    pub is_abandoned: Cell<bool>,
-    /// True if the last attempt to move the chunk could not read it.
-    pub is_unreadable: Cell<bool>,
 }
 
 /// A chunk on a device.
@@ -47,20 +43,9 @@ struct Stored<E, D> {
 
 impl<E: Env, D: Disk> ChunkLocation<E, D> {
     pub fn new(id: ChunkId) -> Rc<Self> {
-        let (stored, device, pending_device, busy, is_deleting, is_abandoned, is_unreadable) =
-            Default::default();
+        let (stored, device, pending_device, busy, is_deleting) = Default::default();
         let secret = Cell::new(SegmentSecret::NONE);
-        Rc::new(Self {
-            id,
-            stored,
-            device,
-            secret,
-            pending_device,
-            busy,
-            is_deleting,
-            is_abandoned,
-            is_unreadable,
-        })
+        Rc::new(Self { id, stored, device, secret, pending_device, busy, is_deleting })
     }
 
     /// Records that the chunk is now on `device`. Once it is in the table of locations, only that may call this.
@@ -95,11 +80,6 @@ impl<E: Env, D: Disk> ChunkLocation<E, D> {
         self.stat().is_some_and(|stat| stat.sealed.is_some())
     }
 
-    /// Returns true if the chunk is on `device`, or is being created or copied there.
-    pub(super) fn is_on(&self, device: Uuid) -> bool {
-        (self.device() == device || self.pending_device.get() == Some(device)) && !self.is_orphan()
-    }
-
     /// Returns true if the chunk's device has left the pool, and the record has not been cleared yet.
     pub fn is_orphan(&self) -> bool {
         self.stored.borrow().as_ref().is_some_and(|stored| stored.device.is_removed())
@@ -110,7 +90,7 @@ impl<E: Env, D: Disk> ChunkLocation<E, D> {
     }
 }
 
-/// A handle to a chunk of a pool. It remains valid when the chunk moves to another store.
+/// A handle to a chunk of a pool.
 pub struct PoolChunk<E, D> {
     pub(super) location: Rc<ChunkLocation<E, D>>,
 }
@@ -140,7 +120,7 @@ enum Appending<E, D> {
 }
 
 impl<E: Env, D: Disk> PoolChunk<E, D> {
-    /// Returns the device that currently holds the chunk.
+    /// Returns the device that holds the chunk.
     #[must_use]
     pub fn device(&self) -> Uuid {
         self.location.device()
@@ -149,13 +129,11 @@ impl<E: Env, D: Disk> PoolChunk<E, D> {
     /// Returns the chunk's entry in a listing, unless it has left the pool.
     pub(crate) fn state(&self) -> Option<ChunkState> {
         let (device, ChunkRecord { stat, slot, device_offset }) = self.location.get()?;
-        let blocks_drain = device.is_closed() && (stat.sealed.is_none() || self.location.is_unreadable.get());
         let (place, is_failing) = (device.place(slot), device.info().failed);
-        Some(ChunkState { stat, place, device_offset, is_failing, blocks_drain })
+        Some(ChunkState { stat, place, device_offset, is_failing, is_leaving: device.is_leaving() })
     }
 
-    /// Returns the chunk on its current store, if this reactor drives that. A move waits for reads in flight before it
-    /// deletes the source.
+    /// Returns the chunk on its store, if this reactor drives that.
     pub(crate) fn local(&self) -> Option<LocalChunk<E, D>> {
         self.location.stored()?.local.clone()
     }
@@ -219,6 +197,10 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
         stored
             .as_ref()
             .is_none_or(|it| it.local.as_ref().map_or_else(|| it.device.info().failed, Chunk::is_failing))
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.location.stored().is_some_and(|it| it.device.is_leaving())
     }
 
     fn secret(&self) -> SegmentSecret {

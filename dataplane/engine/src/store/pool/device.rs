@@ -16,12 +16,10 @@ use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Disk, Env, Instant};
 use uuid::Uuid;
 
-use super::shadowed::Shadowed;
-use crate::chunks::{ChunkStat, Chunks, Reserve, Seal, StoreError, StoreInfo};
-use crate::format::store::FenceEntry;
-use crate::ids::{ChunkId, Epoch, LaneKey, SegmentSecret};
+use crate::chunks::{Chunks, Reserve, Seal, StoreError, StoreInfo};
+use crate::format::store::{FenceEntry, Label};
+use crate::ids::{ChunkId, Epoch, LaneKey};
 use crate::protocol::{BoxedFuture, GONE, Place, one_shot};
-use crate::store::copy::{CopyError, Source};
 use crate::store::driver::Attached;
 use crate::store::status::ChunkRecord;
 use crate::store::{Attachment, ChunkStore, Driver, StoreStatus, reserve_slots};
@@ -57,8 +55,8 @@ pub struct PoolDevice<E, D> {
     timed_out_creations: Cell<u32>,
     refreshes: Cell<u32>,
     is_closed: Cell<bool>,
+    is_leaving: Cell<bool>,
     is_removed: Cell<bool>,
-    pub(super) shadowed: Shadowed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,19 +65,6 @@ struct Change {
     epoch: Epoch,
     /// The start, if it is a creation.
     creating_since: Option<Instant>,
-}
-
-/// A chunk to be created.
-#[derive(Clone, Copy)]
-pub(super) enum Creation {
-    Chunk {
-        id: ChunkId,
-        epoch: Epoch,
-        secret: SegmentSecret,
-        reserve: Reserve,
-    },
-    /// The target for copying a sealed chunk.
-    Copy(ChunkStat),
 }
 
 impl<E: Env, D: Disk> PoolDevice<E, D> {
@@ -163,8 +148,8 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
             timed_out_creations: Cell::new(0),
             refreshes: Cell::new(0),
             is_closed: Cell::new(true),
+            is_leaving: Cell::new(false),
             is_removed: Cell::new(false),
-            shadowed: Shadowed::default(),
         })
     }
 
@@ -206,13 +191,23 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
         self.is_closed.set(is_closed);
     }
 
+    /// Returns true if the device is closed or leaving.
     pub(super) fn is_closed(&self) -> bool {
-        self.is_closed.get()
+        self.is_closed.get() || self.is_leaving()
+    }
+
+    /// Sets the mark of a device that is being drained, and returns the previous one.
+    pub(super) fn replace_leaving(&self, is_leaving: bool) -> bool {
+        self.is_leaving.replace(is_leaving)
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_leaving.get()
     }
 
     /// Returns true if the device is neither closed nor failed. It may still be unresponsive.
     pub(super) fn is_open(&self) -> bool {
-        !self.is_closed.get() && !self.info().failed
+        !self.is_closed() && !self.info().failed
     }
 
     pub(super) fn is_removed(&self) -> bool {
@@ -272,18 +267,17 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
     }
 
     /// Creates a chunk. The future must run to completion.
-    pub(super) async fn create(self: &Rc<Self>, creation: Creation) -> Result<ChunkRecord, StoreError> {
-        let (Creation::Chunk { id, epoch, .. } | Creation::Copy(ChunkStat { id, epoch, .. })) = creation;
+    pub(super) async fn create(
+        self: &Rc<Self>,
+        label: Label,
+        reserve: Reserve,
+    ) -> Result<ChunkRecord, StoreError> {
+        let Label { id, epoch, secret } = label;
         let env = self.driver.env();
         self.creations.update(|count| count + 1);
         let change = Change { key: id.lane.key, epoch, creating_since: Some(env.now()) };
         let mut created = pin!(self.change(change, move |it| {
-            let started = match creation {
-                Creation::Chunk { id, epoch, secret, reserve } => {
-                    it.store.begin_create(id, epoch, secret, reserve)
-                }
-                Creation::Copy(stat) => it.store.begin_copy(stat),
-            };
+            let started = it.store.begin_create(id, epoch, secret, reserve);
             Box::pin(async move { Ok(started.await?.record()) })
         }));
         let mut result =
@@ -294,19 +288,6 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
             self.timed_out_creations.update(|count| count - 1);
         }
         result.filter(|_| !self.is_removed()).unwrap_or(Err(GONE))
-    }
-
-    /// Fills the target that [`Creation::Copy`] has created, and seals it.
-    pub(super) async fn copy(&self, source: Source) -> Result<(), CopyError> {
-        let copied = self.call(move |it| {
-            Box::pin(async move {
-                let (driver, target) =
-                    it.driver.upgrade().zip(it.store.copy_target(source.stat.id)).ok_or(GONE)?;
-                Ok(source.copy_to(&driver, &target).await)
-            })
-        });
-        let copied = copied.await.map_err(CopyError::Target)?;
-        if self.is_removed() { Err(CopyError::Target(GONE)) } else { copied }
     }
 
     /// Seals a chunk, and calls `on_sealed` if that succeeds.
@@ -328,13 +309,6 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
     pub(super) fn delete(self: &Rc<Self>, id: ChunkId, epoch: Epoch) -> Outcome<()> {
         let change = Change { key: id.lane.key, epoch, creating_since: None };
         self.change(change, move |it| Box::pin(it.store.begin_delete(id, epoch)))
-    }
-
-    /// Deletes a chunk regardless of its epoch, because it is stored elsewhere. That continues if the future is dropped.
-    /// If the store has failed, the chunk is found when it is added again.
-    pub(super) fn evict(&self, id: ChunkId) -> impl Future<Output = ()> + use<E, D> {
-        let evicted = self.call(move |it| Box::pin(it.store.evict(id)));
-        async move { _ = evicted.await }
     }
 
     /// Raises the store's fences to those in `fences`.

@@ -66,17 +66,4 @@ pub enum PoolError {
         /// The number of chunks.
         chunks: usize,
     },
-    /// No other store accepts the device's chunks.
-    #[error(
-        "{left} chunks of the device {device} do not fit on the other devices ({error}). No data was lost; \
-         add a device or free space, then drain again"
-    )]
-    NoTarget {
-        /// The device's UUID.
-        device: Uuid,
-        /// The number of sealed chunks still on the device.
-        left: usize,
-        /// The error from the last store tried.
-        error: StoreError,
-    },
 }

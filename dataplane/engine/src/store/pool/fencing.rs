@@ -154,13 +154,12 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         Ok(())
     }
 
-    /// Returns true if `store` has chunks of lane `key`, or is creating one.
-    fn is_used_by(&self, store: &PoolDevice<E, D>, key: LaneKey) -> bool {
-        self.locations.borrow().has_lane_on(key, store.device()) || store.shadowed.has_lane(key)
-    }
-
     /// Returns one of the first chunks of lane `key` on `store`.
-    async fn any_chunk_on(&self, store: &PoolDevice<E, D>, key: LaneKey) -> Option<PoolChunk<E, D>> {
+    pub(super) async fn any_chunk_on(
+        &self,
+        store: &PoolDevice<E, D>,
+        key: LaneKey,
+    ) -> Option<PoolChunk<E, D>> {
         let open = |it: &Rc<ChunkLocation<E, D>>| {
             let matches = it.id.lane.key == key && it.stat().is_some() && it.device() == store.device();
             matches.then(|| PoolChunk { location: Rc::clone(it) })
@@ -211,7 +210,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         self.persist_fence(key, epoch).await?;
         // Any other device receives the fence before the lane's next chunk, because its jobs start in order.
         let mut stores = self.stores.borrow().clone();
-        stores.retain(|store| self.is_used_by(store, key));
+        stores.retain(|store| self.locations.borrow().has_lane_on(key, store.device()));
         let pending = RefCell::new(stores.iter().map(|store| store.device()).collect::<Vec<_>>());
         let progressed = WaitList::default();
         let all = join(stores.iter().map(async |store| {

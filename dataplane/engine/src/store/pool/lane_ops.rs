@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use ashlar_env::{Disk, Env};
 
+use super::Pool;
 use super::timeouts::DeviceTimeouts;
-use super::{Pool, PoolInner};
 use crate::chunks::{
     Chunk, ChunkStat, Chunks, Inventory, Reservation, StoreError, revision_of, select_chunks,
 };
@@ -39,7 +39,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     }
 
     /// Returns a number that changes when cached listings become outdated: when a device joins, fails or
-    /// leaves, and after each pass of a drain.
+    /// leaves, and when its drain starts or ends.
     #[must_use]
     pub fn generation(&self) -> u64 {
         let stores = self.inner.stores.borrow();
@@ -149,7 +149,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             let Some(chunk) = self.open(stat.id) else { continue };
             match timeouts.wait(chunk.device(), self.delete(stat.id, last_epoch)).await {
                 None | Some(Ok(()) | Err(StoreError::NotFound | StoreError::Fenced { .. })) => {}
-                // A failed device keeps its chunks until it is drained or returns.
+                // A failed device keeps its chunks until it returns. The pool has forgotten this one.
                 Some(Err(_)) if chunk.is_failing() => {}
                 Some(Err(error)) => return Err(error),
             }
@@ -157,38 +157,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(())
     }
 
-    /// Starts to delete the chunks that are shadowed by a sealed chunk on a working device. Listings
-    /// omit them, so the sweep of a lane's owner cannot find them. Each call visits the next slice of each device.
-    pub fn sweep_shadowed(&self) {
-        for store in self.devices() {
-            let is_superseded = |id: &ChunkId| {
-                self.stat(*id).is_some_and(|stat| stat.sealed.is_some())
-                    && self
-                        .open(*id)
-                        .is_some_and(|chunk| chunk.device() != store.device() && !chunk.is_failing())
-            };
-            for id in store.shadowed.next_slice().into_iter().filter(is_superseded) {
-                store.shadowed.remove(id);
-                drop(store.evict(id));
-            }
-        }
-    }
-
     /// Returns [`Self::inventory`] for a listing of lane `key`, to which further devices may be invisible.
     #[must_use]
     pub fn inventory_of(&self, key: LaneKey) -> Option<Inventory> {
         self.inventory().map(|all| if self.inner.fences.hides_any(key) { Inventory::Partial } else { all })
-    }
-}
-
-impl<E: Env, D: Disk> PoolInner<E, D> {
-    /// Deletes the duplicates of chunk `id`, which its owner has deleted. They would
-    /// otherwise reappear at the next startup.
-    pub(super) async fn delete_duplicates(&self, id: ChunkId) {
-        let stores: Vec<_> =
-            self.stores.borrow().iter().filter(|store| store.shadowed.remove(id)).cloned().collect();
-        for store in stores {
-            store.evict(id).await;
-        }
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct ChunkLocations<E, D> {
     counts: Counts,
     /// The chunks that each device holds.
     stored: BTreeMap<Uuid, Counts>,
-    /// The chunks that are being created on each device, or copied there.
+    /// The chunks that are being created on each device.
     pending: BTreeMap<Uuid, Counts>,
 }
 
@@ -120,7 +120,7 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
         self.count(location, entries);
     }
 
-    /// Records the device on which the chunk of `location` is being created, or to which it is being copied.
+    /// Records the device on which the chunk of `location` is being created.
     pub fn set_pending(&mut self, location: &ChunkLocation<E, D>, device: Option<Uuid>) {
         let id = location.id;
         for (device, change) in [(location.pending_device.replace(device), -1), (device, 1)] {
@@ -174,6 +174,12 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
     /// Returns true if lane `key` has chunks on `device`, including pending ones.
     pub fn has_lane_on(&self, key: LaneKey, device: Uuid) -> bool {
         self.counts_on(device).any(|counts| counts.has(key))
+    }
+
+    /// Returns true if `device` has a chunk of `lane` with a replica index in the bit mask `indexes`, even a pending one.
+    pub fn has_chunk_on(&self, lane: LaneId, indexes: u32, device: Uuid) -> bool {
+        let mut counts = self.counts_on(device).filter_map(|counts| counts.0.get(&lane));
+        counts.any(|counts| (0..REPLICAS_MAX).any(|index| indexes >> index & 1 == 1 && counts[index] > 0))
     }
 
     fn counts_on(&self, device: Uuid) -> impl Iterator<Item = &Counts> {

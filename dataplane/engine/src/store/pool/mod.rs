@@ -6,9 +6,8 @@
 //! are raised on every store, wherever a writer's chunks are. A store that joins the pool merges its fences
 //! with the pool's before it receives a chunk.
 //!
-//! A store is *drained* before its device is removed ([`Pool::drain`]): it accepts no new chunks, and its
-//! sealed chunks move to other stores while remaining readable. Open chunks stay until their writer seals or
-//! deletes them.
+//! A chunk stays on its device until it is deleted. To empty a device, the pool marks it as leaving (`leaving.rs`), and
+//! the lanes replace their chunks there by copies.
 //!
 //! Lanes can reserve slots with [`Chunks::reserve_space`]. When no slot is free, a lane sends a GC request to
 //! the other lanes with [`Chunks::request_gc`].
@@ -16,16 +15,15 @@
 mod capacity;
 mod chunk;
 mod device;
-mod drain;
 mod error;
 mod fencing;
 mod gc_requests;
 mod lane_ops;
+mod leaving;
 mod locations;
 mod placement;
 mod replica_store;
 mod reservation;
-mod shadowed;
 mod timeouts;
 
 use std::cell::{Cell, RefCell};
@@ -46,15 +44,13 @@ use crate::chunks::{
     ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Reserve, StoreError, StoreInfo,
     revision_of,
 };
-use crate::ids::{ChunkId, CreationNumber, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentSecret};
+use crate::format::store::Label;
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentSecret};
 use crate::protocol::PAGE_CHUNKS_MAX;
-use crate::slices::{self, SLICE_ITEMS};
 pub use capacity::Capacity;
 use chunk::ChunkLocation;
 pub use chunk::PoolChunk;
-use device::Creation;
 pub use device::PoolDevice;
-pub use drain::{Drained, Progress};
 pub use error::PoolError;
 use fencing::LaneFences;
 use gc_requests::GcRequests;
@@ -62,7 +58,6 @@ use locations::ChunkLocations;
 use placement::{Candidate, FreeSlots, Pin, RecentChunks, Request, choose};
 pub use replica_store::ReplicaStore;
 use reservation::Reservations;
-use timeouts::DeviceTimeouts;
 
 /// A device with more than its slots divided by this free takes chunks in the place of an overused one.
 const ROOM_DIVISOR: u32 = 8;
@@ -101,7 +96,7 @@ struct PoolInner<E, D> {
     /// Counts the changes that no owner has asked for.
     changes: Cell<u64>,
     detacher: Rc<Detacher>,
-    /// Notified when a move or delete of a chunk completes.
+    /// Notified when the deletion of a chunk completes.
     chunk_idle: WaitList,
 }
 
@@ -114,17 +109,6 @@ struct PlacementHint {
     is_urgent: bool,
     /// Devices to avoid.
     avoid: SmallVec<[Uuid; 4]>,
-}
-
-/// The result of adding a store to a pool.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Added {
-    /// Identical duplicates of chunks on other stores, each with the device it was deleted from. They result
-    /// from an interrupted drain or a device failure.
-    pub deleted: Vec<(Uuid, ChunkId)>,
-    /// Chunks that differ from a chunk with the same ID on another store. Both are retained, and the pool
-    /// uses the preferred one.
-    pub differing: Vec<ChunkId>,
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
@@ -214,19 +198,29 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(())
     }
 
-    /// Adds a store of the pool's own reactor, and its chunks.
+    /// Reverts [`Self::close`].
+    ///
+    /// # Errors
+    /// [`PoolError::Unknown`]
+    pub fn reopen(&self, device: Uuid) -> Result<(), PoolError> {
+        self.inner.store(device)?.set_closed(false);
+        Ok(())
+    }
+
+    /// Adds a store of the pool's own reactor like [`Self::adopt`].
     ///
     /// # Errors
     /// As [`Self::adopt`].
-    pub async fn add(&self, store: ChunkStore<E, D>) -> Result<Added, PoolError> {
+    pub async fn add(&self, store: ChunkStore<E, D>) -> Result<Vec<ChunkId>, PoolError> {
         self.adopt(self.inner.driver.attach(store)).await
     }
 
-    /// Adds a store of any reactor, and its chunks. Several stores may be added at once.
+    /// Adds a store of any reactor, and its chunks. Several stores may be added at once. Returns the IDs that another
+    /// store has too, of each of which the pool ignores one chunk.
     ///
     /// # Errors
     /// [`PoolError`]; the store is then released. The pool may have adopted its fences, but none of its chunks.
-    pub async fn adopt(&self, mut attachment: Attachment) -> Result<Added, PoolError> {
+    pub async fn adopt(&self, mut attachment: Attachment) -> Result<Vec<ChunkId>, PoolError> {
         let (inner, fences) = (&self.inner, std::mem::take(&mut attachment.fences));
         let store = PoolDevice::new(&inner.driver, &inner.detacher, attachment);
         let device = store.device();
@@ -240,41 +234,24 @@ impl<E: Env, D: Disk> Pool<E, D> {
             return Err(PoolError::Fences { device, error });
         }
         store.start_serving();
-        let (mut added, mut after) = (Added::default(), None);
+        let (mut duplicates, mut after) = (Vec::new(), None);
         loop {
             let page = store.page(after).await.ok().filter(|_| !store.is_removed());
             let page = page.ok_or(PoolError::Unknown { device })?;
-            page.iter().for_each(|record| inner.register_chunk(&store, *record, &mut added));
+            duplicates.extend(page.iter().filter_map(|record| inner.register_chunk(&store, *record)));
             let Some(last) = page.get(PAGE_CHUNKS_MAX - 1) else { break };
             after = Some(last.stat.id);
             yield_now().await;
         }
-        let mut timeouts = DeviceTimeouts::new(&inner.env);
-        for (at, &(unused, id)) in added.deleted.iter().enumerate() {
-            slices::pace(at, SLICE_ITEMS).await;
-            // The device with the other chunk may have left meanwhile.
-            let is_duplicate =
-                inner.locations.borrow().get(&id).is_some_and(|other| other.device() != unused);
-            if let (true, Ok(store)) = (is_duplicate, inner.store(unused)) {
-                timeouts.wait(unused, store.evict(id)).await;
-            }
-        }
         store.set_closed(false);
         inner.note_change();
-        Ok(added)
+        Ok(duplicates)
     }
 
     /// Returns the lanes that have chunks, including chunks being created. Does not iterate over the chunks.
     #[must_use]
     pub fn lane_keys(&self) -> BTreeSet<LaneKey> {
         self.inner.locations.borrow().lanes().map(|lane| lane.key).collect()
-    }
-
-    /// Returns the lanes that have chunks on `device`, including chunks being created there.
-    pub async fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey> {
-        let mut lanes = BTreeSet::new();
-        self.inner.select_on(device, |location| lanes.insert(location.id.lane.key).then_some(())).await;
-        lanes
     }
 
     /// Removes a store from the pool. Without `force` the store must be empty. With `force` the pool forgets
@@ -284,7 +261,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// [`PoolError`]; the pool is then unchanged.
     pub fn remove(&self, device: Uuid, force: bool) -> Result<usize, PoolError> {
         let store = self.inner.store(device)?;
-        let chunks = self.inner.locations.borrow().chunks_on(device);
+        let chunks = self.chunks_on(device);
         if !force && chunks > 0 {
             return Err(PoolError::NotEmpty { device, chunks });
         }
@@ -315,8 +292,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             let location = location?;
             let reserve =
                 if reserve == Reserve::None && inner.is_reserved(id) { Reserve::Gc } else { reserve };
-            let created =
-                inner.try_stores(&location, Creation::Chunk { id, epoch, secret, reserve }, &hint).await;
+            let created = inner.try_stores(&location, Label { id, epoch, secret }, reserve, &hint).await;
             let mut locations = inner.locations.borrow_mut();
             locations.set_pending(&location, None);
             match created {
@@ -356,16 +332,14 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         }
     }
 
-    /// Takes `store` and its chunks out of the pool, and returns their number. A chunk that is only being created or
-    /// copied there stays: that operation picks another store, or leaves the chunk at its source.
+    /// Takes `store` and its chunks out of the pool, and returns their number. A chunk that is only being created
+    /// there stays until that creation has failed.
     fn remove(self: &Rc<Self>, store: &Rc<PoolDevice<E, D>>) -> usize {
         let (device, is_local) = (store.device(), store.local().is_some());
-        let mut lanes = self.locations.borrow().lanes_on(device);
-        lanes.extend(store.shadowed.lanes());
+        let lanes = self.locations.borrow().lanes_on(device);
         self.stores.borrow_mut().retain(|other| !Rc::ptr_eq(other, store));
         self.detach(store, lanes);
         self.fences.forget_device(device);
-        slices::dispose_large(&self.detacher, store.shadowed.take());
         let orphans = self.locations.borrow_mut().forget_device(device);
         if orphans > 0 {
             self.start_purge(is_local);
@@ -438,63 +412,31 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         location.stat().filter(|_| !self.fences.hides(location.id.lane.key, location.device()))
     }
 
-    /// Returns what `select` makes of the chunks on `device`, including those being created there. Works in slices.
-    async fn select_on<T>(
-        &self,
-        device: Uuid,
-        mut select: impl FnMut(&Rc<ChunkLocation<E, D>>) -> Option<T>,
-    ) -> Vec<T> {
-        let following = |last: Option<&Rc<ChunkLocation<E, D>>>, count| {
-            self.locations.borrow().slice(last.map(|location| location.id), count)
-        };
-        slices::walk(SLICE_ITEMS, &following, &mut |location| {
-            select(Some(location).filter(|it| it.is_on(device))?)
-        })
-        .await
-    }
-
-    /// Registers a chunk of a store that is being added. Of two chunks with the same ID the pool prefers, in
-    /// this order: the sealed one (an open one was left by a failed writer); the one of the later epoch (it
-    /// replaced the other while that device was missing); the one on a writable device (the other was moved
-    /// off a failed device); the one that was registered first.
-    fn register_chunk(&self, store: &Rc<PoolDevice<E, D>>, record: ChunkRecord, added: &mut Added) {
-        let (stat, device) = (record.stat, store.device());
-        let mut locations = self.locations.borrow_mut();
-        let Some(location) = locations.get(&stat.id).map(Rc::clone) else {
-            let location = ChunkLocation::new(stat.id);
+    /// Registers a chunk of a store that is being added. Returns its ID if another store has that too.
+    ///
+    /// An owner never uses an ID twice. But while a device is missing, a group can be deleted and created again under
+    /// the same key, or the control state can be replaced by an older one. The pool then uses the chunk of the later
+    /// epoch, else the sealed one, else the first. It cannot be sure of that choice, so it leaves the other chunk on its
+    /// device. Once the ID is free again, the next startup lists that chunk, and the owner's sweep deletes it.
+    fn register_chunk(&self, store: &Rc<PoolDevice<E, D>>, record: ChunkRecord) -> Option<ChunkId> {
+        let (id, mut locations) = (record.stat.id, self.locations.borrow_mut());
+        let Some(location) = locations.get(&id).map(Rc::clone) else {
+            let location = ChunkLocation::new(id);
             location.set(store, record);
-            return locations.insert(location);
+            locations.insert(location);
+            return None;
         };
-        let other = location.get().map(|(_, other)| other.stat);
-        let is_equal = stat.sealed.is_some() && other == Some(stat);
-        let is_other_sealed = other.is_some_and(|other| other.sealed.is_some());
-        // An open chunk may have a writer, whose appends name its place. It keeps that while its device is drained.
-        let is_other_writable = self
-            .store(location.device())
-            .is_ok_and(|other| if is_other_sealed { other.is_open() } else { !other.info().failed });
-        // The new store stays closed until all its chunks are registered, so `is_open` does not apply.
-        let is_writable = !store.info().failed;
-        let other_epoch = other.map_or(Epoch(0), |other| other.epoch);
-        let is_better = (stat.sealed.is_some(), stat.epoch, is_writable)
-            > (is_other_sealed, other_epoch, is_other_writable);
-        let unused = if is_better { location.device() } else { device };
-        if is_better {
+        let rank = |record: ChunkRecord| (record.stat.epoch, record.stat.sealed.is_some());
+        if location.get().is_some_and(|(_, other)| rank(record) > rank(other)) {
             locations.set_device(&location, store, record);
         }
-        if is_equal {
-            added.deleted.push((unused, stat.id));
-        } else {
-            if let Ok(store) = self.store(unused) {
-                store.shadowed.insert(stat.id);
-            }
-            added.differing.push(stat.id);
-        }
+        Some(id)
     }
 
     /// Claims the ID of a new chunk.
     fn claim(&self, id: ChunkId) -> Result<Rc<ChunkLocation<E, D>>, StoreError> {
         let mut locations = self.locations.borrow_mut();
-        if locations.get(&id).is_some_and(|location| !location.is_abandoned.get()) {
+        if locations.get(&id).is_some() {
             return Err(StoreError::Exists);
         }
         let location = ChunkLocation::new(id);
@@ -506,34 +448,30 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// return.
     ///
     /// A device that fails during creation may still hold the chunk, open and empty, and recovery could not
-    /// distinguish it from the real one. The ID of a new chunk is therefore not retried but reported as
-    /// existing. A copy is retried, because it is listed only once it is sealed.
+    /// distinguish it from the real one. The ID is therefore not retried but reported as existing, and the
+    /// lane takes another segment number or creation number.
     async fn try_stores(
         &self,
         location: &ChunkLocation<E, D>,
-        creation: Creation,
+        label: Label,
+        reserve: Reserve,
         hint: &PlacementHint,
     ) -> Result<(Rc<PoolDevice<E, D>>, ChunkRecord), StoreError> {
-        let is_copy =
-            matches!(creation, Creation::Copy(_)) || location.id.creation != CreationNumber::ORIGINAL;
-        let (mut tried, from_reserve) = match creation {
-            Creation::Chunk { reserve, .. } => (Vec::new(), reserve != Reserve::None),
-            Creation::Copy(_) => (vec![location.device()], false),
-        };
-        let mut last = if self.has_no_eligible_device(location.id, &tried, hint) {
+        let (mut tried, from_reserve) = (Vec::new(), reserve != Reserve::None);
+        let mut last = if self.has_no_eligible_device(location.id, hint) {
             StoreError::NoDevice
         } else {
             StoreError::Full
         };
         while let Some(store) = self.best(location.id, &tried, from_reserve, hint) {
-            if matches!(last, StoreError::Disk(_)) && !is_copy {
+            if matches!(last, StoreError::Disk(_)) {
                 return Err(StoreError::Exists);
             }
             tried.push(store.device());
             self.recent.borrow_mut().record(store.device(), self.stores.borrow().len());
             // Publish the device, so that concurrently created replicas of the segment avoid it.
             self.locations.borrow_mut().set_pending(location, Some(store.device()));
-            match store.create(creation).await {
+            match store.create(label, reserve).await {
                 Err(error @ (StoreError::Full | StoreError::Disk(_))) => last = error,
                 created => return created.map(|record| (store, record)),
             }
@@ -542,10 +480,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     }
 
     /// Returns true if every store that accepts chunks is excluded, because it holds another replica or by
-    /// `hint` or `except`.
-    fn has_no_eligible_device(&self, id: ChunkId, except: &[Uuid], hint: &PlacementHint) -> bool {
+    /// `hint`.
+    fn has_no_eligible_device(&self, id: ChunkId, hint: &PlacementHint) -> bool {
         let (mut excluded, pins) = (self.siblings(id, self.active_indexes(id.lane)), self.pins(id, hint));
-        excluded.extend(hint.avoid.iter().chain(except));
+        excluded.extend(&hint.avoid);
         excluded.extend(pins.iter().filter(|pin| pin.replica != id.replica_index).map(|pin| pin.device));
         let is_eligible = |store: &Rc<PoolDevice<E, D>>| {
             let device = store.device();
@@ -624,12 +562,11 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     async fn delete(&self, location: &Rc<ChunkLocation<E, D>>, epoch: Epoch) -> Result<(), StoreError> {
         self.detacher.wait_until(&self.chunk_idle, || !location.busy.replace(true)).await;
         let outcome = self.delete_on_device(location, epoch).await;
-        if outcome.is_ok() {
-            self.delete_duplicates(location.id).await;
+        // A failed device cannot record the deletion, and could otherwise never be drained. If the device returns, the
+        // owner's sweep finds the chunk again.
+        let has_failed = || location.get().is_some_and(|(device, _)| device.info().failed);
+        if outcome.is_ok() || (matches!(outcome, Err(StoreError::Disk(_))) && has_failed()) {
             self.locations.borrow_mut().remove(location);
-        }
-        if matches!(outcome, Err(StoreError::Disk(_))) {
-            location.is_abandoned.set(location.get().is_some_and(|(device, _)| device.info().failed));
         }
         location.busy.set(false);
         self.chunk_idle.notify();
@@ -738,6 +675,10 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
 
     fn chunk_count(&self, lane: LaneId) -> usize {
         self.inner.locations.borrow().chunk_count(lane, u32::MAX) as usize
+    }
+
+    fn has_leaving_chunks(&self, lane: LaneId) -> bool {
+        self.has_leaving_among(lane, u32::MAX)
     }
 
     fn revision(&self, key: LaneKey) -> u64 {

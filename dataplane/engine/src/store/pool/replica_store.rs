@@ -231,6 +231,10 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         self.pool.inner.locations.borrow().chunk_count(lane, 1 << self.replica_index) as usize
     }
 
+    fn has_leaving_chunks(&self, lane: LaneId) -> bool {
+        self.pool.has_leaving_among(lane, 1 << self.replica_index)
+    }
+
     fn revision(&self, key: LaneKey) -> u64 {
         self.pool.revision(key)
     }

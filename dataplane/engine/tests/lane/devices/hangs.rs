@@ -111,7 +111,7 @@ fn rebuild_returns_when_its_target_hangs() {
     });
 }
 
-/// A create that completes after its timeout leaves an open chunk of no segment, which a drain cannot move.
+/// A create that completes after its timeout leaves an open chunk of no segment.
 #[test]
 fn roll_and_rebuild_delete_the_chunk_of_a_late_create() {
     for (reactor, rolls) in [(0, true), (1, true), (0, false)] {

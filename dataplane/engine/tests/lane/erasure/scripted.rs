@@ -6,7 +6,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{ChunkId, CreationNumber, SegmentId, SegmentSecret};
+use ashlar_engine::ids::{ChunkId, CreationNumber, Epoch, LaneKey, SegmentId, SegmentSecret};
 use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::log::Inventory;
 use ashlar_engine::store::pool::Pool;
@@ -21,6 +21,7 @@ use crate::harness::cold_start::{self, check_stripes};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{id, pool};
 use crate::harness::world::{LANE, SimLane, World, tiny};
+use crate::replication::drain::{drain, drain_and_remove};
 use crate::seeds::reproducible;
 
 const BLOCK_BYTES: usize = 4096;
@@ -376,15 +377,44 @@ fn a_drain_moves_a_shard_whose_damage_no_other_can_repair() {
     run(4, &[code(2, 1)], 200, async |fixture| {
         fixture.settle().await;
         let [disk, _] = [0, 2].map(|index| fixture.break_sector(index));
-        let device = fixture.pool.stores()[disk].device();
-        for _ in 0..4 {
-            let drained = fixture.pool.drain(device, |_| ()).await.unwrap();
-            let left = drained.open.iter().chain(&drained.unreadable).filter_map(|id| fixture.pool.stat(*id));
-            fixture.lane.unblock_drain(&left.collect::<Vec<_>>());
-            fixture.settle().await;
-        }
-        assert_eq!(fixture.pool.remove(device, false), Ok(0));
+        drain_and_remove(&fixture.env, &fixture.pool, &fixture.lane, disk).await;
         assert_eq!(fixture.read_errors().await.len(), 1);
+    });
+}
+
+#[test]
+fn a_drain_moves_shards_only_to_a_device_that_stores_them_intact() {
+    run(4, &[code(2, 1)], 200, async |mut fixture| {
+        fixture.settle().await;
+        let (disk, ..) = fixture.oldest_shard(0);
+        let (before, disks) = (fixture.placement().remove(disk), fixture.world.disk_states.clone());
+        // The open segments move first, because nothing reads a checkpoint back.
+        fixture.pool.close(fixture.pool.stores()[disk].device()).unwrap();
+        fixture.lane.roll().await.unwrap();
+        fixture.lane.roll().await.unwrap();
+        disks.iter().for_each(|disk| disk.corrupts_data.set(true));
+        assert!(!drain(&fixture.env, &fixture.pool, &fixture.lane, disk).await);
+        assert!(before.iter().all(|id| fixture.placement()[disk].contains(id)));
+        assert!(fixture.shards().moving_bytes > 0 && fixture.shards().degraded_stripes == 0);
+
+        disks.iter().for_each(|disk| disk.corrupts_data.set(false));
+        drain_and_remove(&fixture.env, &fixture.pool, &fixture.lane, disk).await;
+        fixture.restart(&[disk]).await.unwrap();
+        assert_eq!((fixture.read_errors().await, fixture.shards().degraded_stripes), (vec![], 0));
+    });
+}
+
+#[test]
+fn a_drain_moves_the_shards_of_a_failed_device_that_no_others_can_replace() {
+    run(5, &[code(2, 1)], 200, async |mut fixture| {
+        fixture.settle().await;
+        let (lost, failed) = (fixture.oldest_shard(0).0, fixture.oldest_shard(1).0);
+        fixture.restart(&[lost]).await.unwrap();
+        let position = failed - usize::from(lost < failed);
+        fixture.world.disk_states[failed].failing.set(true);
+        fixture.pool.stores()[position].fence(LaneKey(0x99), Epoch(1)).await.unwrap_err();
+        drain_and_remove(&fixture.env, &fixture.pool, &fixture.lane, position).await;
+        assert_eq!(fixture.read_errors().await, []);
     });
 }
 

@@ -128,7 +128,7 @@ fn slot_header_in_each_state() {
     let id = ChunkId { creation, ..ChunkId::original(LANE, SegmentId(11), SegmentKind::Relocated, 2) };
     let label = Label { id, epoch: Epoch(12), secret: SECRET };
     let seal = Seal { length: 4096 };
-    let states = [Content::Free, Content::Open(label), Content::Sealed(label, seal), Content::Copying(label)];
+    let states = [Content::Free, Content::Open(label), Content::Sealed(label, seal)];
     for (content, state) in states.into_iter().zip(1..) {
         let bytes = SlotHeader { device: DEVICE, slot: 14, sequence: 15, content }.encode();
         let of_chunk = |number: u128| if state == 1 { 0 } else { number };

@@ -59,9 +59,6 @@ async fn recover_and_check(world: &World, env: &SimEnv) -> Result<MapHashes, Str
         rebuild_all(env, &lane).await?;
     }
     env.sleep_until(env.now().plus(IDLE)).await;
-    // Delete the stale chunks whose ids were shared with chunks still being written at the first call.
-    pool.sweep_shadowed();
-    env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
     check_replicas_match(world)?;
     if has_all_devices {
         check_stripes(world, &lane)?;
@@ -147,7 +144,7 @@ pub fn slots(image: &DiskImage) -> Vec<Slot> {
         let (label, seal) = match copies.max_by_key(|header| header.sequence)?.content {
             Content::Open(label) => (label, None),
             Content::Sealed(label, seal) => (label, Some(seal)),
-            Content::Free | Content::Copying(_) => return None,
+            Content::Free => return None,
         };
         let start = geometry.data_start(slot);
         let end = start + u64::from(geometry.chunk_bytes());

@@ -508,7 +508,6 @@ impl World {
     pub async fn open_on(&self, pool: &Pool<SimEnv, TestDisk>) -> Result<(SimLane, Recovery), LaneError> {
         let stores = self.with_shards(self.lane_stores(pool.clone()).await, LANE).await;
         let opened = Lane::open_with(self.env(), stores, LANE, self.coordinator(), self.config).await;
-        pool.sweep_shadowed();
         opened.inspect(|(lane, _)| self.set_code(lane))
     }
 }

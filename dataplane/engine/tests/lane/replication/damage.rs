@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_engine::log::{Doubt, Inventory};
@@ -11,6 +10,7 @@ use ashlar_env::{Clock, Disk, Env};
 use ashlar_sim::Crash;
 
 use super::device_loss::{rebuild_all, run};
+use super::drain::drain_and_remove;
 use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::world::{LANE, SimLane, World};
 
@@ -217,14 +217,7 @@ fn drain_moves_a_segment_that_is_unreadable_in_all_replicas() {
             world.absent.borrow_mut().clear();
             let pool = world.open_pool().await;
             let (lane, _) = world.open_on(&pool).await.unwrap();
-            let device = pool.stores()[damaged[0]].device();
-            for _ in 0..4 {
-                let drained = pool.drain(device, |_| ()).await.unwrap();
-                let left = drained.open.iter().chain(&drained.unreadable).filter_map(|id| pool.stat(*id));
-                lane.unblock_drain(&left.collect::<Vec<_>>());
-                env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
-            }
-            assert_eq!(pool.remove(device, false), Ok(0));
+            drain_and_remove(&env, &pool, &lane, damaged[0]).await;
             assert_eq!(lost_blocks(&world, &lane, volume).await, [7]);
         });
     }

@@ -11,6 +11,7 @@ use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, SimEnv};
 
 use super::device_loss::{check, fail, fill, rebuild_all, run};
+use super::drain::{drain, drain_and_remove};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{filled, write};
 use crate::harness::world::{SimLane, World};
@@ -32,21 +33,6 @@ fn log_devices(pool: &TestPool) -> Vec<usize> {
     let replicas = open.iter().filter(|stat| stat.id.segment == open[0].id.segment);
     let devices = replicas.map(|stat| pool.open(stat.id).unwrap().device());
     devices.map(|device| pool.stores().iter().position(|it| it.device() == device).unwrap()).collect()
-}
-
-/// Drains and removes a device as a node does, while `lane` stays open.
-async fn drain(env: &SimEnv, pool: &TestPool, lane: &SimLane, device: usize) {
-    let device = pool.stores()[device].device();
-    for _ in 0..4 {
-        let drained = pool.drain(device, |_| ()).await.unwrap();
-        assert_eq!(drained.unreadable, []);
-        if drained.open.is_empty() {
-            break;
-        }
-        lane.roll().await.unwrap();
-        env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
-    }
-    assert_eq!(pool.remove(device, false), Ok(0));
 }
 
 /// Checks the data after a restart with only the device `survivor`.
@@ -71,7 +57,7 @@ fn an_unreplicated_lane_continues_on_another_device() {
                 write(&lane, volume, 0, 4096, 0).await;
             }
             check(&lane, volume).await;
-            drain(&env, &pool, &lane, device).await;
+            drain_and_remove(&env, &pool, &lane, device).await;
             write(&lane, volume, 4096, 4096, 1).await;
             check(&lane, volume).await;
             assert_eq!(lane.failure(), None);
@@ -92,11 +78,33 @@ fn an_unreplicated_lane_opens_although_its_device_has_failed() {
             world.disk_states[device].failing.set(true);
             let (lane, _) = world.open_on(&pool).await.unwrap();
             check(&lane, volume).await;
-            drain(&env, &pool, &lane, device).await;
+            drain_and_remove(&env, &pool, &lane, device).await;
             drop((lane, pool));
             check_on(&world, 1 - device, volume).await;
         });
     }
+}
+
+/// A failed device cannot delete its chunks. It may accept writes again after a restart in the middle of its drain.
+#[test]
+fn chunks_drained_from_a_failed_device_stay_moved_after_a_restart() {
+    run(2, |mut world, env| async move {
+        world.replicas = 1;
+        let (pool, lane, volume) = create(&world).await;
+        fail(&world, &pool, 0).await;
+        assert!(drain(&env, &pool, &lane, 0).await);
+        drop((lane, pool));
+        world.restart(Crash::Power);
+        world.disk_states[0].failing.set(false);
+        let pool = world.open_pool().await;
+        assert!(pool.stores()[0].has_chunks());
+        pool.set_leaving(pool.stores()[0].device(), true).unwrap();
+        let (lane, _) = world.open_on(&pool).await.unwrap();
+        drain_and_remove(&env, &pool, &lane, 0).await;
+        assert_eq!(lane.replication_status().repaired, 0, "nothing is copied again");
+        drop((lane, pool));
+        check_on(&world, 1, volume).await;
+    });
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod damage;
 pub mod device_loss;
+pub mod drain;
 mod failed_device;
 mod missing_devices;
 mod multi_node;

@@ -23,7 +23,7 @@ use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Clock, Spawn};
-use ashlar_state::{Action, Group, Name, NodeReport, State};
+use ashlar_state::{Action, DeviceState, Group, Name, NodeReport, State};
 
 use super::dispatch::Dispatcher;
 use super::healing::absences::AbsenceLog;
@@ -138,8 +138,9 @@ impl<P: Platform> ReplicaMonitor<P> {
         let is_served = |group: &Group| self.lanes.served_epoch(group.id) == Some(group.epoch);
         let served = state.log_groups().filter(|(_, group)| is_served(group));
         let mut served: Vec<_> = served.map(|(name, _)| name.clone()).collect();
-        // The reactors of a single node without replicas or projects stay asleep.
+        // The reactors of a single node without replicas, projects or drains stay asleep.
         let is_needed = usage::is_needed(&state)
+            || state.local_devices().any(|device| device.state == DeviceState::Draining)
             || state.log_groups().any(|(_, group)| group.policy.replicas > 1 || group.is_moving());
         let lanes = if is_needed { self.dispatcher.replication().await? } else { BTreeMap::new() };
         served.retain(|name| is_served(&state.catalog().groups()[name]));

@@ -1,4 +1,6 @@
-//! Draining a device: moves its chunks to the other devices while volumes are in use.
+//! Draining a device: marks it as leaving, and waits until the owners of the groups have moved their chunks off it.
+//!
+//! The owners' [rebuilds](super::rebuild) do all the copying. `docs/design/devices.md` has the design.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -7,44 +9,40 @@ use std::time::Duration;
 
 use ashlar_config::Bytes;
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::chunks::ChunkStat;
 use ashlar_engine::ids::LaneKey;
-use ashlar_engine::store::pool::{PoolError, Progress};
 use ashlar_engine::store::reserve_slots;
 use ashlar_env::{Clock, Spawn};
-use ashlar_state::GroupId;
-use ashlar_state::{ApiErrorKind, Reason};
+use ashlar_state::{ApiErrorKind, GroupId, OperationKind, Reason, State};
 use uuid::Uuid;
 
 use super::{finish, is_shutting_down};
 use crate::control::storage::dispatch::Dispatcher;
 use crate::data::Stopped;
-use crate::data::interface::{DynChunks, DynEngine};
+use crate::data::interface::DynChunks;
 use crate::platform::Platform;
 
-/// Maximum number of rounds that seal the open segments and move them. Each round leaves fewer.
-const ROUNDS_MAX: u32 = 16;
+/// The interval at which a drain counts the chunks that are left.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The number of rounds that a single node runs without a pause.
-const PROMPT_ROUNDS_MAX: u32 = 4;
+/// The idle time after which a drain looks for an obstacle. A drain is *idle* while its device loses no chunk, and no
+/// owner of the remaining ones runs a rebuild.
+const INSPECTION_TIME: Duration = Duration::from_secs(10);
 
-/// The time per round in which the owners on other nodes notice the drain and seal their open segments.
-const REMOTE_ROLL_TIME: Duration = Duration::from_secs(2);
+/// The idle time after which a drain fails without a known obstacle. An owner repeats a failed rebuild within 60 s.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// The time per round in which the owners rebuild unreadable chunks.
-const REPAIR_TIME: Duration = Duration::from_secs(2);
+/// The time without progress after which a drain fails although rebuilds run. They copy degraded groups first, and
+/// delete the old chunks only after a batch of up to 4 GiB.
+const STALL_TIME_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// Consecutive rounds without fewer unreadable chunks after which a drain fails.
-const REPAIR_ROUNDS_MAX: u32 = 5;
+/// The maximum number of groups that a message names.
+const NAMED_GROUPS_MAX: usize = 5;
 
 /// Chunks that a lane has open per replica: for the log, map pages, compaction and checkpoints.
 const OPEN_CHUNKS: u64 = 8;
 
 /// Consecutive rounds of compaction without progress after which a drain stops compacting.
 const STALLED_ROUNDS_MAX: u32 = 3;
-
-/// The assumed size of a chunk that has not been moved yet, for progress reports.
-const CHUNK_BYTES_ESTIMATE: u64 = 16 << 20;
 
 /// Admits and runs drains.
 pub(crate) struct Drainer<P: Platform> {
@@ -62,23 +60,10 @@ struct LaneUsage {
     replicas: u8,
 }
 
-/// The outcome of one pass over a device.
-enum Pass {
-    Complete,
-    /// Only segments that are still being written remain.
-    OpenSegments,
-    /// These chunks must be rebuilt from other replicas or shards.
-    Unreadable(Vec<ChunkStat>),
-    /// Host writes have taken the free space of the other devices.
-    OutOfSpace(String),
-}
-
 /// Why a drain ended early.
 enum DrainError {
     /// The device has data that can be neither read nor rebuilt.
     Unreadable(String),
-    /// The other devices are full.
-    OutOfSpace(String),
     Failed(String),
     Stopped,
 }
@@ -124,9 +109,13 @@ impl<P: Platform> Drainer<P> {
             .await?
     }
 
-    /// Checks that a drained device is empty, and closes it to new chunks. The control plane removes it next.
+    /// Checks that a drained device is empty, and keeps it so. The control plane removes it next.
     pub async fn confirm_empty(&self, device: Uuid) -> Result<(), String> {
-        let lanes = self.dispatcher.on_pool(async move |pool| pool.chunks().close_if_empty(device).await);
+        // The device has lost its mark if it was closed and opened again since the last poll.
+        let lanes = self.dispatcher.on_pool(async move |pool| {
+            let lanes = pool.chunks().lanes_on(device).len();
+            pool.chunks().set_leaving(device, lanes == 0).map(|()| lanes)
+        });
         match lanes.await?.map_err(|error| error.to_string())? {
             0 => Ok(()),
             lanes => Err(format!("{lanes} group(s) wrote to the device again during the drain")),
@@ -145,13 +134,12 @@ impl<P: Platform> Drainer<P> {
         self.forget(device);
         let was_writable =
             self.dispatcher.on_pool(async move |pool| pool.chunks().accepts_chunks(device)).await?;
-        let (failure, is_undrainable) = match self.move_all(device, operation).await {
+        let (failure, is_undrainable) = match self.wait_until_empty(device, operation).await {
             Ok(()) => (None, false),
             Err(DrainError::Stopped) => return Ok(()),
             Err(_) if is_shutting_down(&self.control) => return Ok(()),
             Err(DrainError::Unreadable(cause)) => (Some(cause), true),
-            Err(DrainError::OutOfSpace(cause)) => (Some(cause), false),
-            // A failed device cannot seal its open chunks, which then block the drain without being read.
+            // The operator must be able to abandon a failed device, whatever has stopped its drain.
             Err(DrainError::Failed(cause)) => (
                 Some(cause),
                 self.control.state().devices().find(device).is_ok_and(|it| it.failure.is_some()),
@@ -160,10 +148,14 @@ impl<P: Platform> Drainer<P> {
         if is_undrainable {
             self.undrainable.borrow_mut().insert(device);
         }
-        let stays_in_use = failure.is_some() && was_writable;
+        let has_failed = failure.is_some();
         let clean_up = self.dispatcher.on_engine(self.dispatcher.device_reactor(), async move |engine| {
-            if stays_in_use {
-                engine.pool().enable_writes(device);
+            if has_failed {
+                // A device that has left the pool has no mark.
+                let _ = engine.pool().chunks().set_leaving(device, false);
+                if was_writable {
+                    engine.pool().enable_writes(device);
+                }
             }
             engine.progress().remove(operation);
         });
@@ -172,56 +164,108 @@ impl<P: Platform> Drainer<P> {
         Ok(())
     }
 
-    async fn move_all(&self, device: Uuid, operation: u64) -> Result<(), DrainError> {
-        let mut failure = DrainError::Failed("segments of the device are still being written".to_owned());
-        let (mut fewest_unreadable, mut stalled_rounds) = (usize::MAX, 0);
-        let mut rounds = 0;
-        while rounds < ROUNDS_MAX {
-            rounds += 1;
-            self.make_space(device).await?;
-            let pass = self.dispatcher.on_engine(self.dispatcher.device_reactor(), async move |engine| {
-                move_sealed_chunks(engine, device, operation).await
-            });
-            match pass.await?.map_err(DrainError::Failed)? {
-                Pass::Complete => return Ok(()),
-                Pass::OutOfSpace(error) => failure = DrainError::OutOfSpace(error),
-                Pass::Unreadable(chunks) => {
-                    // Repairs may take any number of rounds while they make progress.
-                    rounds -= 1;
-                    let count = chunks.len();
-                    failure = DrainError::Unreadable(format!(
-                        "{count} segments of the device cannot be read, and were not rebuilt"
-                    ));
-                    stalled_rounds = if count < fewest_unreadable { 0 } else { stalled_rounds + 1 };
-                    fewest_unreadable = fewest_unreadable.min(count);
-                    if stalled_rounds == REPAIR_ROUNDS_MAX {
-                        break;
-                    }
-                    self.dispatcher.on_all(async move |engine| start_repairs(engine, &chunks)).await?;
-                    self.env.sleep_until(self.env.now().plus(REPAIR_TIME)).await;
-                }
-                Pass::OpenSegments => {
-                    let rolled = self.dispatcher.on_all(async |engine| roll_segments(engine).await).await?;
-                    // A lane that fails here is reopened, which seals its segments too.
-                    if let Some(error) = rolled.into_iter().find_map(Result::err) {
-                        failure = DrainError::Failed(error);
-                        self.env.sleep_until(self.env.now().plus(REPAIR_TIME)).await;
-                    }
-                    if self.control.state().membership().nodes().len() > 1 {
-                        self.env.sleep_until(self.env.now().plus(REMOTE_ROLL_TIME)).await;
-                    } else if rounds > PROMPT_ROUNDS_MAX {
-                        // A failed device cannot seal its open chunks. They stay until the rebuild has replaced them.
-                        self.env.sleep_until(self.env.now().plus(REPAIR_TIME)).await;
-                    }
+    async fn wait_until_empty(&self, device: Uuid, operation: u64) -> Result<(), DrainError> {
+        // Before the mark, because the owners would otherwise fill the other devices with garbage.
+        self.make_space(device).await?;
+        let (mut total, mut fewest) = (0, usize::MAX);
+        // Counted, not measured: a pause of this node says nothing about the owners.
+        let (mut stalled, mut idle) = (Duration::ZERO, Duration::ZERO);
+        loop {
+            let (chunks, lanes) = self.poll(device, operation, total).await?;
+            if chunks == 0 {
+                return Ok(());
+            }
+            total = total.max(chunks);
+            if chunks < fewest {
+                (fewest, stalled, idle) = (chunks, Duration::ZERO, Duration::ZERO);
+            }
+            stalled += POLL_INTERVAL;
+            if !is_any_owner_rebuilding(&self.control.state(), &lanes) {
+                idle += POLL_INTERVAL;
+                if idle == INSPECTION_TIME {
+                    self.inspect(device, chunks, &lanes).await?;
                 }
             }
+            if idle >= IDLE_TIME_MAX || stalled >= STALL_TIME_MAX {
+                let groups = self.describe_groups(&lanes).await?;
+                return Err(DrainError::Failed(format!(
+                    "only the owner of a group moves its data, and {chunks} segments of these groups were not \
+                     moved: {groups}. No data was lost; see `ashlar status`, then drain again"
+                )));
+            }
+            self.env.sleep_until(self.env.now().plus(POLL_INTERVAL)).await;
         }
-        Err(failure)
+    }
+
+    /// Marks `device` as leaving, and reports how many of its `total` chunks have left. Returns the number of the
+    /// remaining chunks, and their lanes.
+    async fn poll(
+        &self,
+        device: Uuid,
+        operation: u64,
+        total: usize,
+    ) -> Result<(usize, BTreeSet<LaneKey>), DrainError> {
+        let polled = self.dispatcher.on_engine(self.dispatcher.device_reactor(), async move |engine| {
+            let pool = engine.pool().chunks();
+            pool.set_leaving(device, true).map_err(|error| error.to_string())?;
+            let chunks = pool.chunks_on(device);
+            let chunk_bytes = pool.devices().first().map_or(0, |store| u64::from(store.info().chunk_bytes));
+            let [done_bytes, total_bytes] =
+                [total.saturating_sub(chunks), total.max(chunks)].map(|count| count as u64 * chunk_bytes);
+            engine.progress().set(operation, done_bytes, total_bytes);
+            Ok((chunks, pool.lanes_on(device)))
+        });
+        polled.await?.map_err(DrainError::Failed)
+    }
+
+    /// Fails if the disk or a lack of space keeps the owners of `lanes` from moving the remaining `chunks`.
+    async fn inspect(
+        &self,
+        device: Uuid,
+        chunks: usize,
+        lanes: &BTreeSet<LaneKey>,
+    ) -> Result<(), DrainError> {
+        let groups = self.describe_groups(lanes).await?;
+        if self.dispatcher.on_pool(async move |pool| pool.chunks().has_unreadable_chunk(device).await).await?
+        {
+            return Err(DrainError::Unreadable(format!(
+                "segments of the device cannot be read, and were not rebuilt. It still has data of {groups}"
+            )));
+        }
+        // Host writes may have taken the space since the start.
+        if self.make_space(device).await? > 0 {
+            return Err(DrainError::Failed(format!(
+                "{chunks} segments of the device do not fit on the other devices. No data was lost; add a device \
+                 or free space, then drain again"
+            )));
+        }
+        tracing::warn!(%device, "the drain makes no progress, and waits for these groups: {groups}");
+        Ok(())
+    }
+
+    /// Names the groups of `lanes`, each with the likely reason for which its chunks have not moved.
+    async fn describe_groups(&self, lanes: &BTreeSet<LaneKey>) -> Result<String, Stopped> {
+        let open = self.dispatcher.on_all(async |engine| engine.lanes().open_lanes()).await?;
+        let (open, state) = (open.into_iter().flatten().collect::<BTreeSet<_>>(), self.control.state());
+        let describe = |key: &LaneKey| match state.catalog().group_of_lane(GroupId(key.0)) {
+            None => "a group that the control state does not list".to_owned(),
+            Some((name, group)) if group.owner != state.local_node() => {
+                format!("{name} (owned by node {})", state.membership().node_name(group.owner))
+            }
+            Some((name, _)) if !open.contains(key) => format!("{name} (closed)"),
+            Some((name, _)) => name.to_string(),
+        };
+        let mut groups = Vec::from_iter(lanes.iter().map(describe).collect::<BTreeSet<_>>());
+        if groups.len() > NAMED_GROUPS_MAX {
+            let others = groups.split_off(NAMED_GROUPS_MAX).len();
+            groups.push(format!("and {others} more"));
+        }
+        Ok(groups.join(", "))
     }
 
     /// Closes `device` to new chunks, and compacts until its chunks fit on the other devices or compaction
-    /// stalls. Devices in use fill up with overwritten data.
-    async fn make_space(&self, device: Uuid) -> Result<(), DrainError> {
+    /// stalls. Devices in use fill up with overwritten data. Returns the number of chunks that do not fit.
+    async fn make_space(&self, device: Uuid) -> Result<u64, DrainError> {
         let closed = self.dispatcher.on_pool(async move |pool| {
             pool.chunks().close(device).map_err(|error| error.to_string())?;
             Ok(shortfall(pool.chunks(), device))
@@ -233,45 +277,16 @@ impl<P: Platform> Drainer<P> {
             stalled_rounds = if current < lowest { 0 } else { stalled_rounds + 1 };
             lowest = lowest.min(current);
         }
-        Ok(())
+        Ok(lowest)
     }
 }
 
-async fn move_sealed_chunks(engine: &dyn DynEngine, device: Uuid, operation: u64) -> Result<Pass, String> {
-    let report = |progress: Progress| {
-        let remaining_bytes = (progress.chunks_total - progress.chunks_moved) as u64 * CHUNK_BYTES_ESTIMATE;
-        engine.progress().set(operation, progress.bytes_moved, progress.bytes_moved + remaining_bytes);
-    };
-    match engine.pool().chunks().drain(device, &report).await {
-        Ok(drained) if !drained.unreadable.is_empty() => {
-            let stats = drained.unreadable.iter().filter_map(|id| engine.pool().chunks().stat(*id));
-            Ok(Pass::Unreadable(stats.collect()))
-        }
-        Ok(drained) if drained.open.is_empty() => Ok(Pass::Complete),
-        Ok(_) => Ok(Pass::OpenSegments),
-        Err(error @ PoolError::NoTarget { .. }) => Ok(Pass::OutOfSpace(error.to_string())),
-        Err(error) => Err(error.to_string()),
-    }
-}
-
-/// Has the lanes of a reactor rebuild their `unreadable` chunks. Owners on other nodes see them in their listings.
-fn start_repairs(engine: &dyn DynEngine, unreadable: &[ChunkStat]) {
-    for chunks in unreadable.chunk_by(|one, next| one.id.lane.key == next.id.lane.key) {
-        if let Some(lane) = engine.lanes().lane(chunks[0].id.lane.key) {
-            lane.unblock_drain(chunks);
-        }
-    }
-}
-
-/// Seals the open segments of all lanes of a reactor.
-async fn roll_segments(engine: &dyn DynEngine) -> Result<(), String> {
-    let mut rolled = Ok(());
-    for key in engine.lanes().open_lanes() {
-        if let Some(lane) = engine.lanes().lane(key) {
-            rolled = rolled.and(lane.roll().await);
-        }
-    }
-    rolled.map_err(|error| error.to_string())
+/// Returns true if the owner of one of `lanes` runs a rebuild.
+fn is_any_owner_rebuilding(state: &State, lanes: &BTreeSet<LaneKey>) -> bool {
+    let groups = lanes.iter().filter_map(|key| state.catalog().group_of_lane(GroupId(key.0)));
+    let owners: BTreeSet<_> = groups.map(|(_, group)| group.owner).collect();
+    let mut running = state.operations().all().values().filter(|it| it.is_running());
+    running.any(|it| it.kind == OperationKind::RebuildReplicas {} && owners.contains(&it.runner()))
 }
 
 fn check_capacity(
@@ -322,8 +337,7 @@ const fn compacted_chunks(live_bytes: u64, chunk_bytes: u64) -> u64 {
 /// Returns how many chunks of `device` do not fit into the unreserved free slots of the other devices.
 fn shortfall(pool: &dyn DynChunks, device: Uuid) -> u64 {
     let stores = pool.devices();
-    let Some(drained) = stores.iter().find(|store| store.device() == device) else { return 0 };
     let others = stores.iter().map(|store| store.info()).filter(|info| info.device != device && !info.failed);
     let free: u64 = others.map(|info| u64::from(info.free)).sum();
-    u64::from(drained.status().used_slots).saturating_sub(free.saturating_sub(pool.reserved_chunks()))
+    (pool.chunks_on(device) as u64).saturating_sub(free.saturating_sub(pool.reserved_chunks()))
 }

@@ -117,8 +117,7 @@ impl Process {
     /// Returns the store of `replica_index` on node `to`, whose pool is behind `link`.
     pub fn store(&self, link: &Rc<Link>, to: usize, replica_index: u8, chunk_bytes: u32) -> RemoteStore {
         let indexes = Indexes { active: 1 << replica_index, draining: 0 };
-        let create =
-            || RemoteStore::new(link, LANE, replica_index, indexes, Some(chunk_bytes), Rc::new(|_| ()));
+        let create = || RemoteStore::new(link, LANE, replica_index, indexes, Some(chunk_bytes));
         self.stores.borrow_mut().entry((to, replica_index)).or_insert_with(create).clone()
     }
 }
