@@ -23,6 +23,7 @@ use ashlar_env::join::join;
 
 use crate::chunks::Chunks;
 use crate::ids::SnapshotNumber;
+use crate::lane::snapshot::restore::RESTORE_ATTEMPTS_MAX;
 use crate::lane::{Lane, LaneError, RestorePoint};
 
 /// The time for which the first attempt to pause a lane waits for its writes in flight.
@@ -150,11 +151,14 @@ async fn try_snapshot<M: SnapshotLane>(lanes: &[M]) -> Result<SnapshotNumber, La
 /// # Errors
 /// [`RestoreError`], which says whether any lane may have changed.
 pub async fn restore<M: SnapshotLane>(lanes: &[M], point: RestorePoint) -> Result<(), RestoreError> {
-    all(lanes, |lane| lane.prepare_restore(point)).await.map_err(RestoreError::NotStarted)?;
-    pause(lanes).await.map_err(RestoreError::NotStarted)?;
-    if let Err(error) = all(lanes, |lane| lane.check_restore(point)).await {
+    for attempt in 1.. {
+        all(lanes, |lane| lane.prepare_restore(point)).await.map_err(RestoreError::NotStarted)?;
+        pause(lanes).await.map_err(RestoreError::NotStarted)?;
+        let Err(error) = all(lanes, |lane| lane.check_restore(point)).await else { break };
         resume(lanes).await;
-        return Err(RestoreError::NotStarted(error));
+        if attempt == RESTORE_ATTEMPTS_MAX || !matches!(error, LaneError::InUse(_)) {
+            return Err(RestoreError::NotStarted(error));
+        }
     }
     restore_paused(lanes, point).await.map_err(RestoreError::Incomplete)?;
     resume(lanes).await;

@@ -179,8 +179,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Rolls all volumes, or one, back to a snapshot. Later snapshots stay. Writes block during the rollback.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`] if it lacks the one volume, [`LaneError::InUse`] if a later
-    /// snapshot is being reclaimed, or any error from the log.
+    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`] if it lacks the one volume, [`LaneError::InUse`] if later
+    /// snapshots keep being deleted or their reclamation is not committed, or any error from the log.
     pub async fn restore(&self, point: impl Into<RestorePoint>) -> Result<(), LaneError> {
         self.0.snapshots.restore(point.into()).await
     }

@@ -9,10 +9,11 @@ use crate::ids::SnapshotNumber;
 use crate::lane::LaneError;
 use crate::lane::requests::Request;
 use crate::lane::snapshot::operations::Snapshots;
-use crate::lane::state::VolumeNumber;
+use crate::lane::state::{LaneState, VolumeNumber};
 
-/// Maximum number of reclamation batches for which a restore waits because they may release a later snapshot.
-const RELEASE_ROUNDS_MAX: usize = 4;
+/// Maximum number of times that a restore is prepared. Until it has blocked the writers, a deletion or the end of a
+/// flattening can release another later snapshot.
+pub(crate) const RESTORE_ATTEMPTS_MAX: usize = 4;
 
 /// The scope of a restore. A snapshot's number alone selects all its volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,11 +33,18 @@ impl From<SnapshotNumber> for RestorePoint {
 impl<E: Env, C: Chunks> Snapshots<E, C> {
     /// Rolls back to `point`. See [`crate::lane::Lane::restore`].
     pub(crate) async fn restore(&self, point: RestorePoint) -> Result<(), LaneError> {
-        self.prepare_restore(point).await?;
-        // The exclusive lock also excludes new snapshots.
-        let _exclusive = self.write_lock.exclusive().await;
-        self.check_restore(point)?;
-        self.restore_locked(point).await
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            self.prepare_restore(point).await?;
+            // The exclusive lock also excludes new snapshots.
+            let _exclusive = self.write_lock.exclusive().await;
+            match self.check_restore(point) {
+                Ok(()) => return self.restore_locked(point).await,
+                Err(LaneError::InUse(_)) if attempts < RESTORE_ATTEMPTS_MAX => {}
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// Returns the number of the only volume of `point`, which its snapshot must contain.
@@ -53,23 +61,7 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
     pub(crate) async fn prepare_restore(&self, point: RestorePoint) -> Result<(), LaneError> {
         let number = point.snapshot;
         self.persist_snapshot(number).await?;
-        for _ in 0..RELEASE_ROUNDS_MAX {
-            if !self.base.state().may_release_retained() {
-                break;
-            }
-            self.requests.execute(Request::Checkpoint).await?;
-        }
-        while self.base.state().deletion_in_progress_after(number).is_some() {
-            self.requests.execute(Request::Checkpoint).await?;
-            // If the round had enough space, only a refused commit or a new deletion can still block the
-            // restore. `check_restore` reports those.
-            if !self.requests.is_out_of_space() {
-                break;
-            }
-            if !self.base.segments.request_gc().await {
-                return Err(LaneError::Full);
-            }
-        }
+        self.reclaim_after(number).await?;
         let volumes = match self.only_volume(point)? {
             Some(volume) => vec![volume],
             None => self.base.state().volumes().keys().copied().collect(),
@@ -79,6 +71,30 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
                 // Volumes created after the snapshot are left unchanged.
                 Ok(()) | Err(LaneError::NoVolume) => {}
                 Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until no snapshot after `number` awaits reclamation, or is about to. Each batch can release further snapshots,
+    /// so this continues for as long as the existing ones make progress. [`Self::check_restore`] reports what remains:
+    /// a refused commit, or snapshots that were taken and deleted meanwhile.
+    async fn reclaim_after(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        let end = self.base.state().next_snapshot();
+        let is_pending = |state: &LaneState| {
+            state.may_release_retained() || state.deletion_in_progress_after(number).is_some()
+        };
+        while is_pending(&self.base.state()) {
+            let steps = self.base.state().deletion_steps_before(end);
+            self.requests.execute(Request::Checkpoint).await?;
+            if self.requests.is_out_of_space()
+                && self.base.state().deletion_in_progress_after(number).is_some()
+            {
+                if !self.base.segments.request_gc().await {
+                    return Err(LaneError::Full);
+                }
+            } else if self.base.state().deletion_steps_before(end) >= steps {
+                break;
             }
         }
         Ok(())

@@ -262,6 +262,13 @@ impl LaneState {
         deleted.map(|(later, _)| *later).or(uncommitted)
     }
 
+    /// Returns the number of steps until all snapshots before `end` would be gone: the release of each, its reclamation,
+    /// and that of its volumes. It only ever decreases, and so measures the progress of their deletion.
+    pub fn deletion_steps_before(&self, end: SnapshotNumber) -> usize {
+        let steps = |snapshot: &Snapshot| usize::from(!snapshot.is_released()) + 1 + snapshot.volumes.len();
+        self.snapshots.range(..end).map(|(_, snapshot)| steps(snapshot)).sum()
+    }
+
     /// Returns each volume of snapshot `number` with its [neighbours](Self::neighbours_in).
     pub fn neighbours_of(&self, number: SnapshotNumber) -> Option<Vec<(VolumeNumber, Tree, Tree, Birth)>> {
         let volumes = self.snapshots.get(&number)?.volumes.keys();

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::lane::LaneError;
+use ashlar_engine::lane::{LaneError, multi_lane};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
@@ -96,6 +96,39 @@ fn a_restore_waits_for_the_deletion_of_later_snapshots() {
         let listed: Vec<_> = lane.report().snapshots.iter().map(|snapshot| snapshot.number).collect();
         assert_eq!(listed, [first]);
     });
+}
+
+/// The end of a clone releases its deleted origin at any moment of a restore, also after the restore has waited for
+/// the other deletions.
+#[test]
+fn a_restore_waits_for_later_snapshots_that_are_released_meanwhile() {
+    for (delay_us, is_group) in (0..12_000).step_by(500).flat_map(|delay| [(delay, false), (delay, true)]) {
+        run(1, move |world, _| async move {
+            let lane = world.create(&world.format().await).await;
+            let volume = lane.create_volume(id(1), 4096).await.unwrap();
+            write(&lane, volume, 0, 4096, 0xa).await;
+            let first = lane.snapshot().await.unwrap();
+            write(&lane, volume, 0, 4096, 0xb).await;
+            let origin = lane.snapshot().await.unwrap();
+            let clone = lane.clone_volume(id(2), origin, volume).await.unwrap();
+            lane.flatten(clone).await.unwrap();
+            lane.retire_snapshot(origin).await.unwrap();
+            lane.delete_snapshot(lane.snapshot().await.unwrap()).await.unwrap();
+
+            let detaching = lane.clone();
+            world.control.spawn_on(world.node, world.reactor, move |env| async move {
+                env.sleep_until(env.now().plus(Duration::from_micros(delay_us))).await;
+                assert_eq!(detaching.detach(clone).await, Ok(true));
+            });
+            if is_group {
+                multi_lane::restore(std::slice::from_ref(&lane), first.into()).await.unwrap();
+            } else {
+                lane.restore(first).await.unwrap();
+            }
+            assert!(read(&lane, volume, 0, 4096).await == filled(4096, 0xa)[..]);
+            assert!(lane.check().await.unwrap().is_valid());
+        });
+    }
 }
 
 /// A backup schedule without pauses: a deletion is pending at every checkpoint, while a host overwrites
