@@ -4,8 +4,22 @@
 use std::ops::Range;
 
 use super::batch;
-use super::record::{Extent, FIXED_BYTES, Record};
-use crate::ids::{GRANULE_BYTES, TagKey};
+use super::record::{Extent, HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX, Record, decode_header};
+use crate::ids::{GRANULE_BYTES, SegmentSecret, TagKey};
+
+/// Returns the header of the record at byte `at` of the log segment with `secret`. `rest` is the segment from there on. A
+/// damaged header is taken from its copy in the next record, if the segment has that.
+pub(crate) fn find_header(
+    rest: &[u8],
+    secret: SegmentSecret,
+    at: u32,
+    align_bytes: usize,
+) -> Option<Record<'_>> {
+    let decode = |skipped: usize| decode_header(&rest[skipped..], secret.at(at + skipped as u32)).ok();
+    let end = rest.len().min(HEADERS_BYTES_MAX + PAYLOAD_BYTES_MAX + 1);
+    let restore = || (align_bytes..end).step_by(align_bytes).find_map(decode)?.previous_header(secret.at(at));
+    decode(0).or_else(restore).filter(|record| record.total_bytes() <= rest.len())
+}
 
 /// Fills the range `part` of `merged` from a copy in which it `is_intact`. Returns false, and leaves it
 /// unchanged, if there is none.
@@ -19,11 +33,12 @@ fn take_intact(
     intact.zip(merged.get_mut(part)).map(|(intact, merged)| merged.copy_from_slice(intact)).is_some()
 }
 
-/// Returns the bytes of `record`, which was decoded from `source`, with each block from any of the `copies` that has it
-/// intact. Other blocks are zeros. Returns `None` if a control operation is intact in no copy.
-pub(crate) fn merge_record(record: &Record<'_>, source: &[u8], copies: &[&[u8]]) -> Option<Vec<u8>> {
-    let mut merged = source[..FIXED_BYTES + record.extents_bytes()].to_vec();
+/// Returns the bytes of `record`, with each block from any of the `copies` that has it intact. Other blocks are zeros.
+/// Returns `None` if a control operation is intact in no copy.
+pub(crate) fn merge_record(record: &Record<'_>, copies: &[&[u8]]) -> Option<Vec<u8>> {
+    let mut merged = record.encoded().to_vec();
     merged.resize(record.total_bytes(), 0);
+    take_intact(&mut merged, copies, record.copy_range(), |bytes| record.follows(bytes));
     let mut has_controls = true;
     record.for_each(&mut Vec::new(), |extent, mut at| match extent {
         Extent::Data { checksums, .. } => {

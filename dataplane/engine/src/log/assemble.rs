@@ -67,19 +67,21 @@ impl Assembler {
         }
     }
 
-    /// Returns the buffers of the record with `header` and the payloads of `ops`. Each is a multiple of the
-    /// alignment. They are valid only at byte `offset` of `segment`.
+    /// Returns the buffers of the record with `header`, a `copy` of the preceding one, and the payloads of `ops`. Each is a
+    /// multiple of the alignment. They are valid only at byte `offset` of `segment`.
     pub fn assemble<'a>(
         &mut self,
         segment: SegmentId,
         offset: u32,
         header: &[u8],
+        copy: &[u8],
         ops: impl Iterator<Item = &'a Op> + Clone,
     ) -> RecordBuffers {
         (self.segment, self.offset) = (segment, offset);
-        self.plan(header.len(), ops.clone());
+        self.plan(header.len() + copy.len(), ops.clone());
         self.run_left = self.runs.pop().expect("the header has a run");
         self.copy(header);
+        self.copy(copy);
         self.pad(self.align);
         for (at, op) in ops.enumerate() {
             if let Op::Data { payload, .. } = op {

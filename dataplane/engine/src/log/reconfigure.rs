@@ -168,8 +168,17 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         min_replicas: usize,
     ) -> Result<NewRun<C::Chunk>, ReplicaError> {
         let record = self.state.borrow().record.clone();
-        let (segments, tail_start) = (&self.segments, self.state.borrow().applied);
-        let switch = Switch { env: &self.env, segments, record: &record, tail_start, tail, min_replicas };
+        let tail_start = self.state.borrow().applied;
+        let previous_header = &self.state.borrow().headers.before(tail_start.sequence).to_vec();
+        let switch = Switch {
+            env: &self.env,
+            segments: &self.segments,
+            record: &record,
+            tail_start,
+            previous_header,
+            tail,
+            min_replicas,
+        };
         if let Some(open) = prepared {
             match switch.write(open).await {
                 Err(failed) if !is_fatal(&failed) => self.state.borrow_mut().mark_broken(failed),
@@ -239,6 +248,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         state.applied = run.end;
         state.sequence = run.end.sequence;
         state.previous = run.end.previous;
+        *state.headers.before_mut(run.end.sequence) = run.last_header;
         state.unsealed += 1;
         // The marker of a checkpoint is sent again, because it must name the new run.
         let mut acknowledged =

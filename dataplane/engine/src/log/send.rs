@@ -54,15 +54,26 @@ enum Step {
 #[derive(Clone, Copy)]
 pub(super) struct Size {
     pub header: usize,
+    /// The copy of the preceding record's header.
+    pub copy: usize,
     pub payload: usize,
 }
 
 impl Size {
-    pub const EMPTY: Self = Self { header: FIXED_BYTES, payload: 0 };
+    pub const EMPTY: Self = Self { header: FIXED_BYTES, copy: 0, payload: 0 };
+
+    /// The size of a *next* record.
+    pub const NEXT: Self = Self { header: FIXED_BYTES + EXTENT_BYTES, ..Self::EMPTY };
 
     /// Returns the size of the marker with the `encoded` lane record.
     pub const fn of_marker(encoded: &[u8]) -> Self {
-        Self { header: FIXED_BYTES + EXTENT_BYTES + encoded.len(), payload: 0 }
+        Self { header: FIXED_BYTES + EXTENT_BYTES + encoded.len(), ..Self::EMPTY }
+    }
+
+    /// Returns the size with a copy of the preceding header, which has `header_bytes`.
+    #[inline]
+    pub const fn after(self, header_bytes: usize) -> Self {
+        Self { copy: header_bytes, ..self }
     }
 
     pub fn plus(self, op: &Op) -> Self {
@@ -74,12 +85,25 @@ impl Size {
             }
             _ => (EXTENT_BYTES, 0),
         };
-        Self { header: self.header + header, payload: self.payload + data_bytes + op.control_bytes() }
+        Self { header: self.header + header, payload: self.payload + data_bytes + op.control_bytes(), ..self }
     }
 
+    #[inline]
     pub fn total(self, align: u32) -> usize {
-        let align = align as usize;
-        self.header.next_multiple_of(align) + self.payload.next_multiple_of(align)
+        self.payload_at(align) + self.payload.next_multiple_of(align as usize)
+    }
+
+    #[inline]
+    pub fn payload_at(self, align: u32) -> usize {
+        (self.header + self.copy).next_multiple_of(align as usize)
+    }
+
+    /// Returns the room that the record needs in a segment. The record that follows it may be an empty or a *next* record.
+    /// One sector is reserved for each of those, which the copy of a large header exceeds.
+    #[inline]
+    pub fn claim(self, align: u32) -> usize {
+        let excess = (Self::NEXT.header + self.header).saturating_sub(align as usize);
+        self.total(align) + excess.next_multiple_of(align as usize)
     }
 
     pub fn is_record(self) -> bool {
@@ -90,7 +114,8 @@ impl Size {
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Returns true if `op` is valid and fits into an empty segment.
     pub fn fits(&self, op: &Op) -> bool {
-        op.is_valid() && Size::EMPTY.plus(op).total(self.align) <= self.limit as usize
+        op.is_valid()
+            && Size::EMPTY.plus(op).after(Size::NEXT.header).claim(self.align) <= self.limit as usize
     }
 
     /// Sends as many records as possible. Returns true if it made progress.
@@ -144,7 +169,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             return Step::Wait;
         }
         // The tail of a switch and its marker can take the room of the empty record. A roll is a proof too.
-        if matches!(state.proof, Proof::Due) && state.current.end > self.limit {
+        let copy_bytes = state.headers.before(state.sequence).len();
+        if matches!(state.proof, Proof::Due)
+            && state.current.end as usize + Size::NEXT.after(copy_bytes).total(self.align)
+                > (self.limit + self.align) as usize
+        {
             state.proof = Proof::Complete;
             state.queue.push_front(Queued { item: Item::Roll, waiter: self.waiters.call().id() });
         }
@@ -157,7 +186,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Item::Roll => {}
             &Item::Marker(root) => {
                 let size = Size::of_marker(&state.record.with_root(state.record.version, root).encode());
-                if state.current.end as usize + size.total(self.align) <= self.limit as usize {
+                if state.current.end as usize + size.after(copy_bytes).claim(self.align)
+                    <= self.limit as usize
+                {
                     let mut request = state.batch();
                     request.extend(state.queue.pop_front());
                     return Step::Marker(root, request);
@@ -170,12 +201,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 return if is_allocating { Step::Wait } else { reject(&mut state) };
             }
             Item::Op(op) => {
-                let total = Size::EMPTY.plus(op).total(self.align);
+                let size = Size::EMPTY.plus(op);
                 let (segment_room, tail_room) = self.room_bytes(&state);
-                if total > tail_room {
+                if size.total(self.align) > tail_room {
                     return Step::Wait;
                 }
-                if total <= segment_room {
+                if size.after(copy_bytes).claim(self.align) <= segment_room {
                     return Step::Record(self.collect(&mut state, segment_room.min(tail_room)));
                 }
             }
@@ -215,12 +246,15 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Dequeues the operations for one record in the current segment; always at least one.
     fn collect(&self, state: &mut State<C::Chunk>, remaining_bytes: usize) -> Vec<Queued> {
         let mut batch = state.batch();
-        let mut size = Size::EMPTY;
+        let mut size = Size::EMPTY.after(state.headers.before(state.sequence).len());
         while let Some(Queued { item: Item::Op(op), .. }) = state.queue.front() {
             let with = size.plus(op);
-            let total = with.total(self.align);
-            let joins = with.is_record() && total <= self.config.record_bytes_max.min(remaining_bytes);
-            if !batch.is_empty() && (!joins || (op.takes_space() && state.full)) {
+            let joins = || {
+                with.is_record()
+                    && with.after(0).total(self.align) <= self.config.record_bytes_max
+                    && with.claim(self.align) <= remaining_bytes
+            };
+            if !batch.is_empty() && (!joins() || (op.takes_space() && state.full)) {
                 break;
             }
             size = with;
@@ -240,24 +274,29 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
         let logged = ops.iter().filter_map(Queued::op);
-        let mut size = logged.clone().fold(Size::EMPTY, Size::plus);
-        state.header.clear();
-        let header = self.header(state, size.payload);
-        let key = state.current.next_key();
-        let link = match own {
-            Some(own) => {
-                size.header += own.header_bytes();
-                encode_header(&header, [own].into_iter(), key, &mut state.header)
-            }
-            None => {
-                encode_header(&header, logged.clone().flat_map(|op| extents(op, key)), key, &mut state.header)
-            }
-        };
-        let buffers =
-            state.assembler.assemble(state.current.segment, state.current.end, &state.header, logged);
-        let ids = start(state, buffers, slots, attempt);
         let (sequence, offset) = (state.sequence, state.current.end);
-        let payload_at = offset + size.header.next_multiple_of(self.align as usize) as u32;
+        let mut size =
+            logged.clone().fold(Size::EMPTY, Size::plus).after(state.headers.before(sequence).len());
+        if let Some(own) = own {
+            size.header += own.header_bytes();
+            // The tail of a switch can fill a small segment so far that only a bare *next* record fits.
+            if offset as usize + size.total(self.align) > self.segments.segment_bytes() as usize {
+                size.copy = 0;
+            }
+        }
+        let header = self.header(state, size);
+        let key = state.current.next_key();
+        let encoded = state.headers.before_mut(sequence + 1);
+        encoded.clear();
+        let link = match own {
+            Some(own) => encode_header(&header, [own].into_iter(), key, encoded),
+            None => encode_header(&header, logged.clone().flat_map(|op| extents(op, key)), key, encoded),
+        };
+        let (encoded, copy) =
+            (state.headers.before(sequence + 1), &state.headers.before(sequence)[..size.copy]);
+        let buffers = state.assembler.assemble(state.current.segment, offset, encoded, copy, logged);
+        let ids = start(state, buffers, slots, attempt);
+        let payload_at = offset + size.payload_at(self.align) as u32;
         let end = offset + size.total(self.align) as u32;
         let replica_set = state.healthy();
         let segment = state.current.segment;
@@ -320,13 +359,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         ids
     }
 
-    fn header(&self, state: &State<C::Chunk>, payload: usize) -> Header {
+    fn header(&self, state: &State<C::Chunk>, size: Size) -> Header {
         Header {
             epoch: self.epoch,
             sequence: state.sequence,
             previous: state.previous,
+            copy_bytes: size.copy as u16,
             in_flight: state.in_flight.len() as u16,
-            payload_bytes: payload as u32,
+            payload_bytes: size.payload as u32,
             align_shift: self.align.trailing_zeros() as u8,
         }
     }

@@ -64,6 +64,30 @@ pub(super) struct InFlight {
     pub restarts: u32,
 }
 
+/// The encoded headers of the records in flight and of the last applied one. Each record has a copy of the header before
+/// it, and so has the first record of a switch.
+pub(super) struct Headers(Box<[Vec<u8>]>);
+
+impl Headers {
+    /// Creates the headers of a log with a `window` of records, in which `header` precedes the record `sequence`.
+    pub fn new(window: usize, sequence: u64, header: Vec<u8>) -> Self {
+        let mut headers = Self(vec![Vec::new(); (window + 1).next_power_of_two()].into());
+        *headers.before_mut(sequence) = header;
+        headers
+    }
+
+    /// Returns the header of the record before the one with `sequence`. It is empty if a checkpoint covers that record.
+    #[inline]
+    pub fn before(&self, sequence: u64) -> &[u8] {
+        &self.0[sequence as usize & (self.0.len() - 1)]
+    }
+
+    #[inline]
+    pub fn before_mut(&mut self, sequence: u64) -> &mut Vec<u8> {
+        &mut self.0[sequence as usize & (self.0.len() - 1)]
+    }
+}
+
 /// The current or a preallocated segment.
 pub(super) struct OpenSegment<K> {
     pub segment: SegmentId,
@@ -172,8 +196,8 @@ pub(super) struct State<K> {
     pub closed: bool,
     pub latency: [Latency; STORES_MAX],
     pub assembler: Assembler,
+    pub headers: Headers,
     /// Reusable allocations.
-    pub header: Vec<u8>,
     pub batches: Vec<Vec<Queued>>,
 }
 

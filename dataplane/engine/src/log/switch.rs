@@ -34,6 +34,8 @@ pub(super) struct Switch<'a, E, C: Chunks> {
     pub record: &'a LaneRecord,
     /// The position after the last acknowledged record.
     pub tail_start: Position,
+    /// The encoded header of that record, or nothing if a checkpoint covers it.
+    pub previous_header: &'a [u8],
     /// The operations of the tail.
     pub tail: &'a [Op],
     /// The number of replicas that the new run must have.
@@ -57,6 +59,8 @@ pub(super) struct NewRun<K> {
     pub record: LaneRecord,
     /// The position after the marker.
     pub end: Position,
+    /// The encoded header of the marker.
+    pub last_header: Vec<u8>,
     /// The minimum of replicas that applied when its stores were chosen.
     pub min_replicas: usize,
     /// For each operation of the tail: the sequence number of its record, and the offset of its payload in bytes.
@@ -152,7 +156,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
     fn encode(&self, open: OpenSegment<C::Chunk>) -> (NewRun<C::Chunk>, Vec<(u32, RecordBuffers)>) {
         let segments = self.segments;
         let align = segments.align_bytes();
-        let batches = self.batches();
+        let mut batches = self.batches();
         let mut record = self.record.ending_at(segments.next_version(), self.tail_start);
         // The tail of a takeover may have been acknowledged by the previous owner, and is now in this run only.
         let end = RunEnd::Open { floor: self.tail_start.sequence + batches.len() as u64, limit: None };
@@ -164,16 +168,23 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
         });
         let marker = record.encode();
         let end = Position { segment: open.segment, offset: 0, ..self.tail_start };
-        let mut run = NewRun { open, record, end, min_replicas: self.min_replicas, places: Vec::new() };
+
+        let last_header = self.previous_header.to_vec();
+        let mut run =
+            NewRun { open, record, end, last_header, min_replicas: self.min_replicas, places: Vec::new() };
 
         let mut assembler = Assembler::new(self.env, segments.cipher().clone(), align as usize, usize::MAX);
         let mut records = Vec::new();
-        for (ops, size) in batches.into_iter().chain([(&[][..], Size::of_marker(&marker))]) {
+        batches.push((&[], Size::of_marker(&marker)));
+        let has_copies = self.has_room_for_copies(batches.iter().map(|(_, size)| *size));
+        for (ops, size) in batches {
+            let size = if has_copies { size.after(run.last_header.len()) } else { size };
             let Position { segment, offset, sequence, previous } = run.end;
             let header = Header {
                 epoch: segments.epoch(),
                 sequence,
                 previous,
+                copy_bytes: size.copy as u16,
                 in_flight: records.len() as u16,
                 payload_bytes: size.payload as u32,
                 align_shift: align.trailing_zeros() as u8,
@@ -187,8 +198,10 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
                 key,
                 &mut encoded,
             );
-            records.push((offset, assembler.assemble(segment, offset, &encoded, ops.iter())));
-            let mut payload_at = offset + size.header.next_multiple_of(align as usize) as u32;
+            let copy = &run.last_header[..size.copy];
+            records.push((offset, assembler.assemble(segment, offset, &encoded, copy, ops.iter())));
+            run.last_header = encoded;
+            let mut payload_at = offset + size.payload_at(align) as u32;
             for op in ops {
                 run.places.push((sequence, payload_at));
                 payload_at += Size::EMPTY.plus(op).payload as u32;
@@ -197,6 +210,16 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
             run.end = Position { segment, offset: run.open.end, sequence: sequence + 1, previous: link };
         }
         (run, records)
+    }
+
+    /// Returns true if a segment takes the records of these `sizes` with their copies of headers, and a *next* record. A
+    /// tail is only certain to fit without the copies.
+    fn has_room_for_copies(&self, sizes: impl Iterator<Item = Size>) -> bool {
+        let mut copy_bytes = self.previous_header.len();
+        let total = |size: Size| {
+            size.after(std::mem::replace(&mut copy_bytes, size.header)).total(self.segments.align_bytes())
+        };
+        sizes.chain([Size::NEXT]).map(total).sum::<usize>() <= self.segments.segment_bytes() as usize
     }
 
     /// Divides the tail into as few records as possible. The run counts only with all of them, so operations that were

@@ -19,7 +19,7 @@ use super::config::LogConfig;
 use super::coordinator::Coordinator;
 use super::op::{LogError, Op, Sink};
 use super::recover::Recovered;
-use super::state::{Item, OpenSegment, Proof, Queued, Spare, State};
+use super::state::{Headers, Item, OpenSegment, Proof, Queued, Spare, State};
 use crate::format::applied::Position;
 use crate::format::lane_record::{LaneRecord, Root, Run, RunEnd};
 
@@ -45,7 +45,7 @@ pub(super) struct Shared<E: Env, C: Chunks, S: Sink> {
     pub config: LogConfig,
     pub align: u32,
     /// End of the space for ordinary records in a segment, in bytes. The rest is reserved for the empty record of an
-    /// idle log, and for the *next* record.
+    /// idle log, and for the *next* record. See also [`Size::claim`](super::send::Size::claim).
     pub limit: u32,
     pub sink: S,
     pub state: RefCell<State<C::Chunk>>,
@@ -124,7 +124,14 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         };
         let record = LaneRecord { version: segments.next_version(), root: None, runs: vec![run] };
         sink.segment_opened(segment);
-        let new = Recovered { position, record, abandoned: Vec::new(), has_tail: false, may_sweep: true };
+        let new = Recovered {
+            position,
+            previous_header: Vec::new(),
+            record,
+            abandoned: Vec::new(),
+            has_tail: false,
+            may_sweep: true,
+        };
         Ok(Self::resume(env, segments, coordinator, epoch, config, sink, new))
     }
 
@@ -143,7 +150,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         sink: S,
         recovered: Recovered,
     ) -> Self {
-        let Recovered { position, record, abandoned, has_tail, .. } = recovered;
+        let Recovered { position, previous_header, record, abandoned, has_tail, .. } = recovered;
         let segment = position.segment;
         let open = OpenSegment { segment, replicas: segments.replicas(segment), end: position.offset };
         assert!((1..=1024).contains(&config.window), "invalid window of {} records", config.window);
@@ -185,7 +192,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
                 align as usize,
                 config.zero_copy_bytes_min,
             ),
-            header: Vec::new(),
+            headers: Headers::new(config.window, position.sequence, previous_header),
             batches: Vec::new(),
         };
         let shared = Rc::new(Shared {

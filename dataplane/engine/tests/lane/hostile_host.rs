@@ -118,6 +118,7 @@ impl Knowledge {
                 epoch: self.epoch,
                 sequence,
                 previous: 0,
+                copy_bytes: 0,
                 in_flight: 0,
                 payload_bytes: 0,
                 align_shift: 9,

@@ -286,28 +286,66 @@ fn misdirected_record_is_not_replayed() {
     });
 }
 
+/// Writes 5 records, and damages the headers of the `damaged` ones. Returns the number of operations that recovery finds.
+async fn damage_headers(env: SimEnv, damaged: &[usize]) -> Result<usize, RecoverError> {
+    let media = media(1, 8);
+    let coordinator = LocalCoordinator::default();
+    let segments = segments(&env, &media, &coordinator, 1).await;
+    let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+    let start = log.position();
+    for n in 0..5 {
+        log.append(control(&format!("record {n}"))).await.unwrap();
+    }
+    drop(log);
+    let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
+    let starts = records(segments.secret(SegmentId(1)).unwrap(), &media[0].chunk(id).unwrap().0);
+    damaged.iter().for_each(|nth| media[0].corrupt(id, starts[*nth] as u32 + 30, 1));
+    let (segments, seen) = (self::segments(&env, &media, &coordinator, 2).await, Seen::default());
+    recover(&env, &segments, &coordinator, start, &LogConfig::default(), &seen).await?;
+    Ok(seen.0.take().len())
+}
+
 #[test]
 fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
     run(|env| async move {
-        let media = media(1, 8);
-        let coordinator = LocalCoordinator::default();
-        let segments = segments(&env, &media, &coordinator, 1).await;
-        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
-        let start = log.position();
-        for n in 0..5 {
-            log.append(control(&format!("record {n}"))).await.unwrap();
-        }
-        drop(log);
-        let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
-        let (bytes, _) = media[0].chunk(id).unwrap();
-        let at = records(segments.secret(SegmentId(1)).unwrap(), &bytes)[2] as u32;
-        media[0].corrupt(id, at + 30, 1);
-        let segments = self::segments(&env, &media, &coordinator, 2).await;
-        let config = LogConfig::default();
-        let found = recover(&env, &segments, &coordinator, start, &config, &Seen::default()).await;
-        let corrupt = RecoverError::Corrupt { segment: SegmentId(1), at, length: at };
-        assert_eq!(found.err(), Some(corrupt));
+        assert_eq!(damage_headers(env.clone(), &[0, 2]).await, Ok(5));
+        let corrupt = RecoverError::Corrupt { segment: SegmentId(1), at: 2048, length: 2048 };
+        assert_eq!(damage_headers(env, &[2, 3]).await, Err(corrupt), "the copy is lost too");
     });
+}
+
+#[test]
+fn large_header_at_the_end_of_a_segment_leaves_room_for_its_copy() {
+    for (free_sectors, is_idle) in (4..16).flat_map(|free| [(free, false), (free, true)]) {
+        run(move |env| async move {
+            let (media, coordinator) = (media(1, 8), LocalCoordinator::default());
+            let segments = segments(&env, &media, &coordinator, 1).await;
+            let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+            log.append(control(&"a".repeat((1 << 20) - free_sectors * 512))).await.unwrap();
+            let unmaps: Vec<_> =
+                (0..100).map(|first| log.append(Op::Unmap { volume: 1, first, count: 1 })).collect();
+            for unmap in unmaps {
+                unmap.await.unwrap();
+            }
+            if is_idle {
+                env.sleep_until(env.now().plus(2 * LogConfig::default().idle_delay)).await;
+            }
+            log.roll().await.unwrap();
+            assert_eq!(log.record().runs.len(), 1, "an append has failed");
+
+            let mut previous = Vec::new();
+            for segment in (1..log.position().segment.0).map(SegmentId) {
+                let secret = segments.secret(segment).unwrap();
+                let (bytes, _) = media[0].chunk(segments.chunk_id(segment, SegmentKind::Log, 0)).unwrap();
+                for at in records(secret, &bytes).windows(2).map(|pair| pair[0]) {
+                    let record = decode_header(&bytes[at..], secret.at(at as u32)).unwrap();
+                    let copy = &bytes[at + record.encoded().len()..][..record.header.copy_bytes.into()];
+                    assert!(copy == previous, "the copy at byte {at} of {segment:?}");
+                    previous = record.encoded().to_vec();
+                }
+            }
+        });
+    }
 }
 
 /// Damages a *next* record whose segment has lost its seal, after an acknowledgement in the next segment. Returns the
@@ -342,8 +380,7 @@ async fn damage_next_record(env: SimEnv, planted: Planted) -> Result<Vec<String>
 #[test]
 fn damaged_next_record_is_not_mistaken_for_the_log_end() {
     run(|env| async move {
-        let found = damage_next_record(env.clone(), Planted::default()).await;
-        assert!(matches!(found, Err(RecoverError::Corrupt { .. })), "{found:?}");
+        assert_eq!(damage_next_record(env.clone(), Planted::default()).await.unwrap(), ["before", "after"]);
         let planted = Planted { ignore_next_segment: true, ..Planted::default() };
         assert_eq!(damage_next_record(env, planted).await.unwrap(), ["before"]);
     });
@@ -409,8 +446,9 @@ fn idle_log_proves_its_last_record_even_in_a_full_segment_of_a_full_store() {
             media[0].corrupt(id, at + 30, 1);
             media[0].set_slots(4);
             let segments = self::segments(&env, &media, &coordinator, 2).await;
-            let found = recover(&env, &segments, &coordinator, start, &config, &Seen::default()).await;
-            assert_eq!(found.err(), Some(RecoverError::Corrupt { segment: SegmentId(1), at, length: at }));
+            let seen = Seen::default();
+            recover(&env, &segments, &coordinator, start, &config, &seen).await.unwrap();
+            assert_eq!(seen.0.take().len(), count as usize, "the damaged record passes for a torn one");
         }
     });
 }

@@ -37,9 +37,9 @@ pub fn all() {
         super::structure("segment_format", name, (kind as u8 - 1, 4), bytes);
     };
     save("log-data", SegmentKind::Log, &data());
-    save("log-controls", SegmentKind::Log, &record(0, 2, 6, &controls()));
+    save("log-controls", SegmentKind::Log, &record(0, 2, 6, &[], &controls()));
     let marker = lane_record().encode();
-    save("log-marker", SegmentKind::Log, &record(0, 2, 6, &[(Extent::Marker(&marker), Vec::new())]));
+    save("log-marker", SegmentKind::Log, &record(0, 2, 6, &[], &[(Extent::Marker(&marker), Vec::new())]));
     super::save("segment_format", "lane-record", &[&[0], &marker[..]].concat());
     save("pages", SegmentKind::Map, &pages());
     let (blocks, moved) = items([1, 2, 3].map(|granules| (ItemKind::Block, stored(granules))).into());
@@ -65,8 +65,14 @@ fn entry(position: u32) -> Entry {
     Entry::new(Address { segment: SegmentId(2), position }, 64, 0x5EED, Birth(1))
 }
 
-/// Encodes a record for byte `offset` from `extents`, each with its part of the payload.
-fn record(offset: usize, sequence: u64, previous: u32, extents: &[(Extent<'_>, Vec<u8>)]) -> Vec<u8> {
+/// Encodes a record for byte `offset` from `extents`, each with its part of the payload. `copy` is the preceding header.
+fn record(
+    offset: usize,
+    sequence: u64,
+    previous: u32,
+    copy: &[u8],
+    extents: &[(Extent<'_>, Vec<u8>)],
+) -> Vec<u8> {
     let mut payload = Vec::new();
     for (_, bytes) in extents {
         payload.extend_from_slice(bytes);
@@ -76,12 +82,14 @@ fn record(offset: usize, sequence: u64, previous: u32, extents: &[(Extent<'_>, V
         epoch: Epoch(5),
         sequence,
         previous,
+        copy_bytes: copy.len() as u16,
         in_flight: 1,
         payload_bytes: payload.len() as u32,
         align_shift: ALIGN.ilog2() as u8,
     };
     let mut out = Vec::new();
     encode_header(&header, extents.iter().map(|(extent, _)| *extent), SECRET.at(offset as u32), &mut out);
+    out.extend_from_slice(copy);
     [padded(out), padded(payload)].concat()
 }
 
@@ -98,9 +106,9 @@ fn data() -> Vec<u8> {
         (Extent::Unmap { volume: VOLUME, first: 11, count: 1 << 20 }, Vec::new()),
     ];
     let next = [(Extent::Next(SegmentId(SEGMENT.0 + 1)), Vec::new())];
-    let first = record(0, 2, 6, &extents);
-    let previous = decode_header(&first, KEY).expect("a valid record").link;
-    let second = record(first.len(), 3, previous, &next);
+    let first = record(0, 2, 6, &[], &extents);
+    let previous = decode_header(&first, KEY).expect("a valid record");
+    let second = record(first.len(), 3, previous.link, previous.encoded(), &next);
     [first, second].concat()
 }
 

@@ -1,11 +1,16 @@
 //! Pure functions that encode and decode log records. `FORMATS.md` specifies the fields.
 //!
-//! A record is a header with extents followed by a payload, each zero-padded to the store's alignment. The
-//! header contains the alignment (512 to 4096 bytes), so a record can be parsed without knowing the store.
-//! The payload holds the data of the extents, in extent order.
+//! A record is a header with extents, a copy of the preceding record's header, and a payload. The payload starts and ends
+//! at a multiple of the store's alignment. The header contains the alignment (512 to 4096 bytes), so a record can be parsed
+//! without knowing the store. The payload holds the data of the extents, in extent order.
 //!
 //! Every byte of a record is verified: the header by its [tag](crate::ids::TagKey), which also binds the record to its
-//! segment and offset, the payload by the checksums in the header, and the padding by being zero. At 1M records/s, the sequence number overflows after 580,000 years.
+//! segment and offset, the copy and the payload by checksums in the header, and the padding by being zero. At 1M
+//! records/s, the sequence number overflows after 580,000 years.
+
+use std::ops::Range;
+
+use ashlar_codec::data_checksum;
 
 use super::lane_record::LaneRecord;
 use crate::ids::{
@@ -16,7 +21,7 @@ use crate::ids::{
 pub const MAGIC: [u8; 8] = [0x89, b'A', b'L', b'R', 0x0D, 0x0A, 0x1A, 0x0A];
 
 /// The version of the format.
-pub const VERSION: u16 = 3;
+pub const VERSION: u16 = 4;
 
 /// Bytes of a header without extents.
 pub const FIXED_BYTES: usize = 64;
@@ -29,6 +34,9 @@ pub const CHECKSUM_BYTES: usize = 8;
 
 /// Maximum size of a header with its extents, in bytes: about 1000 small writes.
 pub const HEADER_BYTES_MAX: usize = 32 << 10;
+
+/// Maximum size of all that precedes the payload, in bytes: a header, and the copy of another.
+pub const HEADERS_BYTES_MAX: usize = 2 * HEADER_BYTES_MAX;
 
 /// Maximum payload size in bytes, equal to the largest transfer.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 20;
@@ -52,7 +60,7 @@ const TAG_END: usize = TAG_AT + TAG_BYTES;
 
 // The largest data extent fits in a header, and any header fits in a 1 MiB read.
 const _: () = assert!(FIXED_BYTES + EXTENT_BYTES + DATA_BLOCKS_MAX * CHECKSUM_BYTES <= HEADER_BYTES_MAX);
-const _: () = assert!(HEADER_BYTES_MAX < 1 << 20);
+const _: () = assert!(HEADERS_BYTES_MAX < 1 << 20 && HEADER_BYTES_MAX <= u16::MAX as usize);
 
 /// The checksum and stored size of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +98,8 @@ pub struct Header {
     pub sequence: u64,
     /// The [link](Record::link) of the preceding record; 0 for a lane's first record.
     pub previous: u32,
+    /// The length of the copy of that record's header, which follows this header, in bytes. 0 if there is none.
+    pub copy_bytes: u16,
     /// The number of immediately preceding records that were in flight when this one was sent.
     pub in_flight: u16,
     /// The payload's length in bytes.
@@ -207,6 +217,9 @@ pub enum RecordError {
     /// The payload length does not match the extents.
     #[error("the payload length of {0} bytes does not match the extents")]
     PayloadBytes(u32),
+    /// The copy of the preceding record's header does not match its link.
+    #[error("checksum mismatch in the copy of the preceding header")]
+    Copy,
     /// A checksum of the payload does not match.
     #[error("payload checksum mismatch at byte {0}")]
     Payload(usize),
@@ -222,7 +235,8 @@ pub fn control_checksum(key: TagKey, bytes: &[u8]) -> u32 {
     u32_at(&key.tag(TagPurpose::Control, bytes), 0)
 }
 
-/// Appends a header with `extents` to `out`, for the place of `key`. Returns its [link](Record::link).
+/// Appends a header with `extents` to `out`, for the place of `key`. Returns its [link](Record::link). The copy of the
+/// preceding header is not part of it.
 ///
 /// # Panics
 /// If the header with its extents exceeds [`HEADER_BYTES_MAX`].
@@ -252,9 +266,15 @@ pub fn encode_header<'a>(
     bytes[52..56].copy_from_slice(&header.payload_bytes.to_le_bytes());
     bytes[56..60].copy_from_slice(&count.to_le_bytes());
     bytes[60..62].copy_from_slice(&header.in_flight.to_le_bytes());
+    bytes[62..64].copy_from_slice(&header.copy_bytes.to_le_bytes());
     let tag = header_tag(key, bytes);
     bytes[TAG_AT..TAG_END].copy_from_slice(&tag);
-    u32_at(&tag, 0)
+    link_of(bytes)
+}
+
+/// Returns the [link](Record::link) of the `encoded` header. It needs no seed: a host cannot predict the header's tag.
+fn link_of(encoded: &[u8]) -> u32 {
+    data_checksum(0, encoded)
 }
 
 fn encode_extent(extent: &Extent<'_>, out: &mut Vec<u8>) {
@@ -304,10 +324,13 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 pub struct Record<'a> {
     /// The fixed part.
     pub header: Header,
-    /// The first 4 bytes of the header's tag: the next record's `previous`.
+    /// The checksum of the whole header: the next record's `previous`.
     pub link: u32,
     key: TagKey,
+    encoded: &'a [u8],
     extents: &'a [u8],
+    /// The unverified copy of the preceding header; empty if the decoded bytes end within it.
+    copy: &'a [u8],
 }
 
 /// Decodes and validates the header at the start of `bytes`, which were read from the place of `key`.
@@ -329,25 +352,29 @@ pub fn decode_header(bytes: &[u8], key: TagKey) -> Result<Record<'_>, RecordErro
     if (length as usize) < FIXED_BYTES || length as usize > HEADER_BYTES_MAX {
         return Err(RecordError::HeaderBytes(length));
     }
-    let Some(bytes) = bytes.get(..length as usize) else {
+    let Some((bytes, rest)) = bytes.split_at_checked(length as usize) else {
         return Err(RecordError::Short { need: length as usize });
     };
     if bytes[TAG_AT..TAG_END] != header_tag(key, bytes) {
         return Err(RecordError::Tag);
     }
-    if let Some(at) = [27, 62, 63].into_iter().find(|at| bytes[*at] != 0) {
-        return Err(RecordError::Reserved(at));
+    if bytes[27] != 0 {
+        return Err(RecordError::Reserved(27));
     }
     let header = Header {
         epoch: Epoch(u64_at(bytes, 32)),
         sequence: u64_at(bytes, 40),
         previous: u32_at(bytes, 48),
+        copy_bytes: u16_at(bytes, 62),
         in_flight: u16_at(bytes, 60),
         payload_bytes: u32_at(bytes, 52),
         align_shift: bytes[26],
     };
     if !(9..=12).contains(&header.align_shift) {
         return Err(RecordError::Align(header.align_shift));
+    }
+    if usize::from(header.copy_bytes) > HEADER_BYTES_MAX {
+        return Err(RecordError::HeaderBytes(header.copy_bytes.into()));
     }
     if header.payload_bytes as usize > PAYLOAD_BYTES_MAX {
         return Err(RecordError::PayloadBytes(header.payload_bytes));
@@ -357,7 +384,8 @@ pub fn decode_header(bytes: &[u8], key: TagKey) -> Result<Record<'_>, RecordErro
     if payload != header.payload_bytes as usize {
         return Err(RecordError::PayloadBytes(header.payload_bytes));
     }
-    Ok(Record { header, link: u32_at(bytes, TAG_AT), key, extents })
+    let copy = rest.get(..header.copy_bytes.into()).unwrap_or_default();
+    Ok(Record { header, link: link_of(bytes), key, encoded: bytes, extents, copy })
 }
 
 /// Checks that `bytes` holds exactly `count` valid extents. Returns their payload length in bytes.
@@ -431,7 +459,7 @@ impl<'a> Record<'a> {
     /// Returns the offset of the payload in the record, in bytes.
     #[must_use]
     pub fn payload_at(&self) -> usize {
-        (FIXED_BYTES + self.extents.len()).next_multiple_of(self.align_bytes())
+        self.copy_range().end.next_multiple_of(self.align_bytes())
     }
 
     /// Returns the length of the whole record including padding, in bytes.
@@ -446,9 +474,27 @@ impl<'a> Record<'a> {
         self.header.sequence.saturating_sub(self.header.in_flight.into())
     }
 
-    /// Returns the size of the extent descriptors, which follow the fixed part of the header, in bytes.
-    pub(crate) const fn extents_bytes(&self) -> usize {
-        self.extents.len()
+    /// Returns the bytes of the header, with its extents.
+    #[must_use]
+    pub const fn encoded(&self) -> &'a [u8] {
+        self.encoded
+    }
+
+    /// Returns the header of the preceding record from its copy, if that is intact and belongs at the place of `key`. The
+    /// copy has the tag of the original, so a host can forge neither.
+    #[must_use]
+    pub fn previous_header(&self, key: TagKey) -> Option<Self> {
+        decode_header(self.copy, key).ok()
+    }
+
+    /// Returns the bytes of the record that have the copy of the preceding header.
+    pub(crate) fn copy_range(&self) -> Range<usize> {
+        self.encoded.len()..self.encoded.len() + usize::from(self.header.copy_bytes)
+    }
+
+    /// Returns true if `bytes` are the header of the preceding record.
+    pub(crate) fn follows(&self, bytes: &[u8]) -> bool {
+        link_of(bytes) == self.header.previous
     }
 
     /// Returns the key of the record's place.
@@ -521,10 +567,10 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Verifies the payload and all padding of `record`. `bytes` must start at the record's header.
+/// Verifies all that follows the header of `record`. `bytes` must start at the record's header.
 ///
 /// # Errors
-/// [`RecordError::Short`] if `bytes` ends within the record; [`RecordError::Payload`] or
+/// [`RecordError::Short`] if `bytes` ends within the record; [`RecordError::Copy`], [`RecordError::Payload`] or
 /// [`RecordError::Padding`] on corruption.
 pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordError> {
     let total = record.total_bytes();
@@ -533,7 +579,12 @@ pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordErr
         true => Err(RecordError::Padding(to)),
         false => Ok(()),
     };
-    zero(FIXED_BYTES + record.extents.len(), record.payload_at())?;
+    let copy = record.copy_range();
+    // A repair leaves zeros in place of a copy that no replica has. No host's data is lost with it.
+    if !record.follows(&bytes[copy.clone()]) && zero(copy.start, copy.end).is_err() {
+        return Err(RecordError::Copy);
+    }
+    zero(copy.end, record.payload_at())?;
     let (mut at, mut payload_offset) = (0, record.payload_at());
     while at < record.extents.len() {
         let extent = &record.extents[at..at + EXTENT_BYTES];

@@ -36,6 +36,7 @@ fn header() -> impl Strategy<Value = Header> {
             epoch: Epoch(epoch),
             sequence,
             previous,
+            copy_bytes: 0,
             payload_bytes: 0,
             align_shift,
         },
@@ -96,6 +97,7 @@ const HEADER: Header = Header {
     epoch: Epoch(2),
     sequence: 9,
     previous: 0x1234_5678,
+    copy_bytes: 0,
     in_flight: 3,
     payload_bytes: 0,
     align_shift: 9,
@@ -119,6 +121,33 @@ fn marker() -> Vec<u8> {
     with_extents(&[Extent::Marker(&lane_record(2).encode())])
 }
 
+/// Encodes an empty record that follows one at byte 0.
+fn with_copy() -> Vec<u8> {
+    let (mut copy, mut out) = (Vec::new(), Vec::new());
+    let previous = encode_header(&HEADER, [Extent::Next(SegmentId(3))].into_iter(), SECRET.at(0), &mut copy);
+    encode_header(
+        &Header { previous, copy_bytes: copy.len() as u16, ..HEADER },
+        [].into_iter(),
+        KEY,
+        &mut out,
+    );
+    out.extend(copy);
+    out.resize(1 << HEADER.align_shift, 0);
+    out
+}
+
+#[test]
+fn the_copy_of_a_header_is_valid_only_for_the_place_of_its_original() {
+    let mut bytes = with_copy();
+    let restore = |bytes: &[u8], key| decode_header(bytes, KEY).unwrap().previous_header(key)?.next();
+    assert_eq!(restore(&bytes, SECRET.at(0)), Some(SegmentId(3)));
+    for key in [KEY, SegmentSecret([8; TAG_BYTES]).at(0)] {
+        assert_eq!(restore(&bytes, key), None);
+    }
+    bytes[FIXED_BYTES..].fill(0);
+    assert_eq!((check(&bytes), restore(&bytes, SECRET.at(0))), (Ok(()), None), "a repair has lost the copy");
+}
+
 /// Returns the defect of the record `bytes` once it has `byte` at offset `at`, and a matching tag.
 fn defect_with(mut bytes: Vec<u8>, at: usize, byte: u8) -> RecordError {
     bytes[at] = byte;
@@ -129,7 +158,7 @@ fn defect_with(mut bytes: Vec<u8>, at: usize, byte: u8) -> RecordError {
 
 #[test]
 fn every_bit_flip_and_truncation_is_detected() {
-    for good in [sample(), marker()] {
+    for good in [sample(), marker(), with_copy()] {
         assert_eq!(check(&good), Ok(()));
         for at in 0..good.len() {
             for bit in 0..8 {
@@ -152,10 +181,10 @@ fn a_record_belongs_at_one_offset_of_one_segment() {
 #[test]
 fn invalid_fields_are_rejected_despite_a_valid_checksum() {
     let with = |at, byte| defect_with(sample(), at, byte);
-    assert_eq!(with(24, 4), RecordError::Version(4));
+    assert_eq!(with(24, 5), RecordError::Version(5));
     assert_eq!(with(26, 13), RecordError::Align(13));
     assert_eq!(with(27, 1), RecordError::Reserved(27));
-    assert_eq!(with(63, 1), RecordError::Reserved(63));
+    assert_eq!(with(63, 0x81), RecordError::HeaderBytes(0x8100));
     assert!(matches!(with(52, 1), RecordError::PayloadBytes(_)));
     assert_eq!(with(56, 2), RecordError::Extents);
     assert_eq!(with(56, 4), RecordError::Extents);

@@ -213,9 +213,17 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         let mut bytes = self.segment_reader.assemble(segment, kind, len, false, Vec::new()).await;
         // Replacing one damaged replica by another would gain nothing.
         let must_move = !segments.placed_replicas(segment).contains(replica_index);
-        if bytes.is_none() && must_move && kind != SegmentKind::Checkpoint {
-            bytes = Box::pin(self.segment_reader.assemble_damaged(segment, kind, len)).await;
-            bytes.iter().for_each(|_| self.findings.count_unrepaired());
+        // A header of the log has a copy, so its damage in all replicas can be repaired.
+        if bytes.is_none()
+            && (kind == SegmentKind::Log || (must_move && kind != SegmentKind::Checkpoint))
+            && let Some((merged, is_intact)) =
+                Box::pin(self.segment_reader.assemble_damaged(segment, kind, len)).await
+            && (is_intact || must_move)
+        {
+            if !is_intact {
+                self.findings.count_unrepaired();
+            }
+            bytes = Some(merged);
         }
         let Some(bytes) = bytes else {
             if segments.all().iter().any(|replica_index| segments.is_unresponsive(segment, replica_index)) {

@@ -8,8 +8,7 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::{BufPool, Env};
 
 use crate::chunks::Chunks;
-use crate::format::merge::{merge_batch, merge_record};
-use crate::format::record::decode_header;
+use crate::format::merge::{find_header, merge_batch, merge_record};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
 use crate::log::Inventory;
@@ -19,18 +18,20 @@ use crate::salvage::read_skipping_bad_sectors;
 pub(crate) const READS: usize = 3;
 
 impl<E: Env, C: Chunks> SegmentReader<E, C> {
-    /// Assembles a sealed segment of `len` bytes despite damage. Returns `None` if a replica that may lack the damage is
-    /// unreachable, or if nothing can be read, or if a leaving device may have returned other data than it stores.
+    /// Assembles a sealed segment of `len` bytes despite damage. Also returns true if the result is intact. Returns `None`
+    /// if a replica that may lack the damage is unreachable, if nothing can be read, or if a replica that must move may
+    /// have returned other data than it stores.
     pub(crate) async fn assemble_damaged(
         &self,
         segment: SegmentId,
         kind: SegmentKind,
         len: u32,
-    ) -> Option<Vec<u8>> {
+    ) -> Option<(Vec<u8>, bool)> {
         let secret = self.base.segments.secret(segment)?;
         let copies = self.read_replicas(segment, len).await?;
         let align_bytes = self.base.align_bytes;
-        let (mut bytes, mut has_valid_header) = (Vec::with_capacity(len as usize), false);
+        let (mut bytes, mut has_valid_header, mut is_intact) =
+            (Vec::with_capacity(len as usize), false, true);
         while bytes.len() < len as usize {
             let at = bytes.len();
             let rests: Vec<_> = copies.iter().map(|copy| &copy[at..len as usize]).collect();
@@ -43,23 +44,23 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                 let key = secret.at(at as u32);
                 rests.iter().find_map(|rest| match kind {
                     SegmentKind::Log => {
-                        let record =
-                            decode_header(rest, key).ok().filter(|it| it.total_bytes() <= rest.len())?;
-                        merge_record(&record, rest, &rests)
+                        merge_record(&find_header(rest, secret, at as u32, align_bytes)?, &rests)
                     }
                     _ => merge_batch(rest, &rests, key, align_bytes),
                 })
             });
             has_valid_header |= unit.is_some();
-            bytes.extend(unit.unwrap_or_else(|| most_plausible(&rests, align_bytes).to_vec()));
+            let unit = unit.unwrap_or_else(|| most_plausible(&rests, align_bytes).to_vec());
+            is_intact &= matches!(self.check_unit(secret, kind, at as u32..len, &unit), Unit::Intact(_));
+            bytes.extend(unit);
             yield_now().await;
         }
-        // Misdirected reads return zeros, or other bytes each time. A drain would delete the intact data behind them.
+        // Misdirected reads return zeros, or other bytes each time. A move would delete the intact data behind them.
         let segments = &self.base.segments;
         let is_implausible = !has_valid_header
-            && !segments.leaving_replicas(segment).is_empty()
+            && !segments.leaving_replicas(segment).with(segments.draining_replicas(segment)).is_empty()
             && (copies.len() > segments.chunks_found(segment) || bytes.iter().all(|byte| *byte == 0));
-        (!is_implausible).then_some(bytes)
+        (!is_implausible).then_some((bytes, is_intact))
     }
 
     /// Returns the distinct results of reading the replicas of `segment`, with zeros in place of unreadable sectors.

@@ -5,7 +5,8 @@ use ashlar_env::Env;
 use crate::chunks::{Chunks, StoreError};
 use crate::format::batch::{self, Item, ItemKind};
 use crate::format::control::Control;
-use crate::format::record::{Extent, decode_header};
+use crate::format::merge::find_header;
+use crate::format::record::Extent;
 use crate::format::translation::granules;
 use crate::ids::{Birth, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::LaneError;
@@ -41,11 +42,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         bytes: &[u8],
     ) -> (Vec<Item>, usize) {
         let (mut items, mut checksums, mut at) = (Vec::new(), Vec::new(), 0);
-        while let Ok(record) = decode_header(&bytes[at..], secret.at(at as u32)) {
-            let total = record.total_bytes();
-            if total > bytes.len() - at {
-                break;
-            }
+        while let Some(record) = find_header(&bytes[at..], secret, at as u32, self.base.align_bytes) {
             record.for_each(&mut checksums, |extent, offset| match extent {
                 Extent::Data { volume, first, checksums } => {
                     let mut position = granules(at + offset);
@@ -73,7 +70,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                 }
                 _ => {}
             });
-            at += total;
+            at += record.total_bytes();
         }
         (items, at)
     }

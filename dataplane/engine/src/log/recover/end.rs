@@ -1,4 +1,4 @@
-//! Tells the end of an open run from damage to its acknowledged records.
+//! Tells the end of an open run from damage to its acknowledged records, and finds the copy of a damaged header.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use super::RecoverError;
 use super::scan::{Chain, Scan};
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::format::lane_record::Run;
-use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, Record, decode_header};
+use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, HEADERS_BYTES_MAX, Record, decode_header};
 use crate::ids::SegmentKind;
 use crate::salvage::read_skipping_bad_sectors;
 use crate::segment::{Replica, Segments};
@@ -43,19 +43,51 @@ pub(super) async fn check_end<C: Chunks>(
     if !scan.is_end_proven(end).await || (!has_all && has_written_beyond(segments, end).await) {
         return Err(if segments.is_replicated() { RecoverError::Interrupted { segment } } else { corrupt });
     }
-    // If the missing record is a *next* record, the proof is in a segment that nothing else names.
-    let may_continue = |_, stat: &ChunkStat| {
-        let is_later = stat.id.segment > segment && !end.planted.ignore_next_segment();
-        stat.id.kind == SegmentKind::Log
-            && (stat.id.segment == segment || is_later)
-            && stat.epoch >= run.epoch
-    };
-    for chunks in segments.list(may_continue).await.chunks(CONCURRENT_SEARCHES) {
+    for chunks in list_from(segments, run, end).await.chunks(CONCURRENT_SEARCHES) {
         if join(chunks.iter().map(|chunk| proves_loss(segments, chunk, end))).await.contains(&true) {
             return Err(corrupt);
         }
     }
     Ok(())
+}
+
+/// Returns the chunks that may have records after the missing one at `end` of `run`. If that is a *next* record, they are in
+/// a segment that nothing else names.
+async fn list_from<C: Chunks>(segments: &Segments<C>, run: &Run, end: &Chain) -> Vec<(u8, ChunkStat)> {
+    let may_continue = |_, stat: &ChunkStat| {
+        let is_later = stat.id.segment > end.segment && !end.planted.ignore_next_segment();
+        stat.id.kind == SegmentKind::Log
+            && (stat.id.segment == end.segment || is_later)
+            && stat.epoch >= run.epoch
+    };
+    segments.list(may_continue).await
+}
+
+/// Returns the header of the missing record at `end` of `run`, from its copy in the next record. That record is later in the
+/// same segment, or the first of another. Returns `None` if the missing record may be torn: unless it `is_complete`, a
+/// later record must show that it was acknowledged.
+pub(super) async fn find_header_copy<C: Chunks>(
+    segments: &Segments<C>,
+    run: &Run,
+    end: &Chain,
+    mut is_complete: bool,
+) -> Option<Vec<u8>> {
+    let key = segments.secret(end.segment)?.at(end.offset);
+    let mut header = None;
+    for chunk in list_from(segments, run, end).await {
+        let is_same = chunk.1.id.segment == end.segment;
+        let range = if is_same { end.offset..end.limit } else { 0..HEADERS_BYTES_MAX as u32 };
+        let mut each = |_, record: &Record<'_>| {
+            is_complete |= record.acknowledged_below() > end.sequence;
+            header = header.take().or_else(|| Some(record.previous_header(key)?.encoded().to_vec()));
+        };
+        // Another replica may be readable.
+        let _ = search_headers(segments, &chunk, range, &mut each).await;
+        if is_complete && header.is_some() {
+            return header;
+        }
+    }
+    None
 }
 
 /// Returns true if the store of a replica remembers that it has written beyond `end`. The record there then looks torn,
@@ -106,7 +138,7 @@ pub(super) async fn search_headers<C: Chunks>(
         read_skipping_bad_sectors(&chunk, cipher, &pool, (at, length), align, &mut bytes).await?;
         // A header may end in the next read.
         let searched =
-            bytes.len().saturating_sub(if at + length < end { HEADER_BYTES_MAX } else { FIXED_BYTES });
+            bytes.len().saturating_sub(if at + length < end { HEADERS_BYTES_MAX } else { FIXED_BYTES });
         for from in (0..searched).step_by(align as usize) {
             // Hosts have written most of these bytes, in this segment or in an earlier use of its slot. Only the tag
             // tells a record from their imitation of one.

@@ -36,6 +36,8 @@ pub(crate) use walk::{ReadLog, read_log, salvage_log};
 pub struct Recovered {
     /// The position after the last acknowledged record.
     pub position: Position,
+    /// The encoded header of that record, or nothing if a checkpoint covers it.
+    pub(super) previous_header: Vec<u8>,
     pub(super) record: LaneRecord,
     /// The segments after `position` that `record` still lists, because the switch is postponed.
     pub(super) abandoned: Vec<SegmentId>,

@@ -58,6 +58,7 @@ impl<C: Chunks> ReadLog<C> {
             each(Event::Opened(run.open.segment));
             run.report(&self.tail, |op| each(Event::Applied(op)));
             position = run.end;
+            self.tail_start_header = run.last_header;
             self.segments.delete_all(abandoned.drain(..), self.segments.epoch()).await?;
         }
         for walked in &self.walked {
@@ -67,7 +68,14 @@ impl<C: Chunks> ReadLog<C> {
                 each(Event::Sealed(walked.segment, walked.length));
             }
         }
-        Ok(Recovered { position, record: self.record, abandoned, has_tail: !self.tail.is_empty(), may_sweep })
+        Ok(Recovered {
+            position,
+            previous_header: self.tail_start_header,
+            record: self.record,
+            abandoned,
+            has_tail: !self.tail.is_empty(),
+            may_sweep,
+        })
     }
 
     /// Starts a run with the tail. Returns `None` if stores or space are lacking: the lane then serves reads, and
@@ -126,8 +134,15 @@ impl<C: Chunks> ReadLog<C> {
     async fn start_run(&self, env: &impl Env) -> Result<NewRun<C::Chunk>, RecoverError> {
         let segments = &self.segments;
         let min_replicas = if self.lacks_stores() { 1 } else { segments.min_replicas() };
-        let (record, tail_start, tail) = (&self.record, self.tail_start, &self.tail);
-        let switch = Switch { env, segments, record, tail_start, tail, min_replicas };
+        let switch = Switch {
+            env,
+            segments,
+            record: &self.record,
+            tail_start: self.tail_start,
+            previous_header: &self.tail_start_header,
+            min_replicas,
+            tail: &self.tail,
+        };
         Ok(switch.start_run(segments.visible(), IfFull::Fail).await?)
     }
 

@@ -243,6 +243,8 @@ pub(super) struct Scan<K> {
     complete_bytes: Option<u32>,
     /// The last record that had them.
     damaged: Vec<u8>,
+    /// The header of the record at which the scan has stopped, if that record is known to be complete.
+    restored: Option<Vec<u8>>,
     pool: BufPool,
 }
 
@@ -266,6 +268,7 @@ impl<K: Chunk> Scan<K> {
             is_unreplicated,
             complete_bytes: None,
             damaged: Vec::new(),
+            restored: None,
             pool: BufPool::on_heap(PLAN),
         }
     }
@@ -291,6 +294,16 @@ impl<K: Chunk> Scan<K> {
         self.complete_bytes = Some(complete_bytes);
     }
 
+    /// Returns true if the scan [accepts damage](Self::accept_damage) where it has stopped.
+    pub fn may_merge(&self) -> bool {
+        self.complete_bytes.is_some() && !self.has_failed_replica()
+    }
+
+    /// Supplies the `header` of the record at which the scan has stopped. That record must have been written completely.
+    pub fn restore(&mut self, header: Vec<u8>) {
+        self.restored = Some(header);
+    }
+
     /// Returns true if the scan has accepted a damaged record.
     pub fn has_damage(&self) -> bool {
         !self.damaged.is_empty()
@@ -299,23 +312,26 @@ impl<K: Chunk> Scan<K> {
     /// Returns the next record of `chain` with its key, although no replica has it intact, if that
     /// [is accepted](Self::accept_damage).
     async fn merge_damaged(&mut self, chain: &Chain) -> Option<(Vec<u8>, TagKey)> {
-        let complete_bytes = self.complete_bytes.filter(|_| !self.has_failed_replica())?;
-        let mut source = None;
+        let mut header = self.restored.take();
+        let is_complete = header.is_some();
+        let complete_bytes = self.complete_bytes.filter(|_| self.may_merge())?;
         for reader in &mut self.readers {
-            let key = reader.key(chain);
             let found =
                 reader.find(&self.pool, chain).await.filter(|(record, _)| chain.accepts_header(record));
-            source = source.or(found.map(|(record, bytes)| (bytes[..record.total_bytes()].to_vec(), key)));
+            header = header.or(found.map(|(record, _)| record.encoded().to_vec()));
         }
-        let (source, key) = source?;
-        let (record, mut after) = (decode_header(&source, key).ok()?, *chain);
+        let (header, key, mut after) = (header?, self.readers.first()?.key(chain), *chain);
+        let record = decode_header(&header, key).ok().filter(|record| chain.accepts_header(record))?;
         for reader in &mut self.readers {
-            (reader.fill(&self.pool, chain, source.len()).await || !reader.has_failed).then_some(())?;
+            (reader.fill(&self.pool, chain, record.total_bytes()).await || !reader.has_failed)
+                .then_some(())?;
         }
         let copies: Vec<_> = self.readers.iter().map(|reader| reader.at(chain.offset)).collect();
-        let merged = merge_record(&record, &source, &copies)?;
+        let merged = merge_record(&record, &copies)?;
         after.advance(&record);
-        (after.offset <= complete_bytes || self.shows_acknowledged(after, record.header.sequence).await)
+        (is_complete
+            || after.offset <= complete_bytes
+            || self.shows_acknowledged(after, record.header.sequence).await)
             .then_some((merged, key))
     }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use ashlar_env::Buf;
 
 use super::RecoverError;
-use super::end::check_end;
+use super::end::{check_end, find_header_copy};
 use super::scan::{Chain, Scan, replay};
 use crate::chunks::{Chunk, Chunks};
 use crate::format::applied::{Event, Position};
@@ -25,6 +25,9 @@ pub(crate) struct ReadLog<C: Chunks> {
     pub(super) acknowledged: Position,
     /// The position at which the switch ends the log. No operation lies between it and `acknowledged`.
     pub(super) tail_start: Position,
+    /// The encoded headers of the records before these two positions, or nothing if the checkpoint covers that record.
+    acknowledged_header: Vec<u8>,
+    pub(super) tail_start_header: Vec<u8>,
     /// The operations after `tail_start`, which have not been reported.
     pub(super) tail: Vec<Op>,
     /// The position after the last record that was found.
@@ -51,10 +54,16 @@ impl<C: Chunks> ReadLog<C> {
         let count = records.iter().rposition(|it| it.decode().has_operations()).map_or(0, |last| last + 1);
         for record in records.iter().take(count) {
             walk.replay(record.at, &record.decode(), &record.bytes);
-            walk.log.tail_start = walk.log.acknowledged;
+            walk.log.start_tail();
         }
         walk.log.tail.clear();
         walk.log
+    }
+
+    /// Lets the tail start after the records that have been replayed so far.
+    fn start_tail(&mut self) {
+        self.tail_start = self.acknowledged;
+        self.tail_start_header.clone_from(&self.acknowledged_header);
     }
 }
 
@@ -155,6 +164,8 @@ impl<'a, C: Chunks> Walk<'a, C> {
             walked: Vec::new(),
             acknowledged: from,
             tail_start: from,
+            acknowledged_header: Vec::new(),
+            tail_start_header: Vec::new(),
             tail: Vec::new(),
             end: from,
             seen: ReplicaSet::EMPTY,
@@ -178,7 +189,7 @@ impl<'a, C: Chunks> Walk<'a, C> {
             while self.read_segment(run).await? {}
             // The switch drops the last runs if they have no acknowledged operation. Each crash would otherwise cost a slot.
             if nth == 0 || self.log.reported > reported || self.log.planted.keep_empty_runs() {
-                self.log.tail_start = self.log.acknowledged;
+                self.log.start_tail();
             }
         }
         Ok(())
@@ -222,10 +233,22 @@ impl<'a, C: Chunks> Walk<'a, C> {
         {
             scan.accept_damage(acknowledged_bytes);
         }
+        let mut restored_at = None;
         while !is_at_end(&chain) {
-            let Some((record, bytes)) = scan.next(&chain).await else { break };
+            let Some((record, bytes)) = scan.next(&chain).await else {
+                let Err(error) = self.check_stop(run, &scan, &chain, sealed, has_all).await else { break };
+                if !scan.may_merge() || restored_at.replace(chain.offset) == Some(chain.offset) {
+                    return Err(error);
+                }
+                let is_complete = chain.offset < acknowledged_bytes
+                    || matches!(run.end, RunEnd::Open { floor, .. } if chain.sequence < floor);
+                scan.restore(
+                    Box::pin(find_header_copy(segments, run, &chain, is_complete)).await.ok_or(error)?,
+                );
+                continue;
+            };
             let may_be_torn = chain.offset >= acknowledged_bytes;
-            // The scan accepts a damaged record only if a later one shows that it was acknowledged.
+            // The scan accepts a damaged record only if a later one or the floor shows that it was written completely.
             let is_damaged = may_be_torn && verify_payload(&record, bytes).is_err();
             let next = record.next();
             if next.is_some_and(|next| next <= segment) {
@@ -241,10 +264,20 @@ impl<'a, C: Chunks> Walk<'a, C> {
                 return Ok(true);
             }
         }
-        if is_at_end(&chain) {
-            return Ok(false);
-        }
+        Ok(false)
+    }
 
+    /// Fails unless `run` may end at `chain`, where `scan` has found no record. `sealed` is the longest seal of that segment,
+    /// and `has_all` is true if the scan has all replicas of the run.
+    async fn check_stop(
+        &self,
+        run: &Run,
+        scan: &Scan<C::Chunk>,
+        chain: &Chain,
+        sealed: Option<u32>,
+        has_all: bool,
+    ) -> Result<(), RecoverError> {
+        let Chain { segment, planted, .. } = *chain;
         let length = match run.end {
             RunEnd::Ended { segment: last, length } if last == segment => length,
             _ => sealed.unwrap_or(chain.offset),
@@ -260,7 +293,7 @@ impl<'a, C: Chunks> Walk<'a, C> {
             // Only a switch seals a segment that has no *next* record.
             Err(RecoverError::Unlisted { segment })
         } else {
-            check_end(segments, run, &scan, &chain, has_all).await.map(|()| false)
+            check_end(&self.log.segments, run, scan, chain, has_all).await
         }
     }
 
@@ -304,6 +337,7 @@ impl<'a, C: Chunks> Walk<'a, C> {
         walked.length = at.limit;
         walked.witness = Some(at);
         self.log.acknowledged = position_after(at, record);
+        record.encoded().clone_into(&mut self.log.acknowledged_header);
     }
 
     fn walked(&mut self, segment: SegmentId) -> &mut WalkedSegment {

@@ -180,6 +180,7 @@ fn volumes_can_be_read_using_only_the_document() {
         "LZ4",
         "control",
         "delta",
+        "copy of a header",
         "ended run",
         "relocated",
         "page",

@@ -328,7 +328,14 @@ impl<'a> Reader<'a> {
                 return;
             };
             self.cover("record");
-            let mut place = at + (record.get("header length") as usize).next_multiple_of(self.align);
+            let (length, copy_length) =
+                (record.get("header length") as usize, record.get("copy length") as usize);
+            if copy_length > 0 {
+                self.cover("copy of a header");
+                assert_eq!(u64::from(data_checksum(0, &data[at + length..][..copy_length])), previous);
+            }
+            let link = data_checksum(0, &data[at..at + length]);
+            let mut place = at + (length + copy_length).next_multiple_of(self.align);
             let mut follows = None;
             for extent in record.list("extents") {
                 match extent.get("kind") {
@@ -346,7 +353,7 @@ impl<'a> Reader<'a> {
                 }
             }
             at += end;
-            (sequence, previous) = (sequence + 1, u64::from(record.wide("tag") as u32));
+            (sequence, previous) = (sequence + 1, link.into());
             if let Some(next) = follows {
                 (segment, at) = (next, 0);
             }
@@ -359,7 +366,7 @@ impl<'a> Reader<'a> {
         let bytes = &data[at..];
         let record = self.document.read("record", &mut &*bytes)?;
         let length = record.get("header length") as usize;
-        let payload = length.next_multiple_of(self.align);
+        let payload = (length + record.get("copy length") as usize).next_multiple_of(self.align);
         let end = payload + (record.get("payload length") as usize).next_multiple_of(self.align);
         let mut place = payload;
         let is_intact = |extent: &Values| {

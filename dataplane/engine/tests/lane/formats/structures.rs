@@ -159,6 +159,7 @@ fn a_record_with_all_kinds_of_extents() {
         epoch: Epoch(5),
         sequence: 6,
         previous: 7,
+        copy_bytes: 9,
         in_flight: 8,
         payload_bytes: 4096 + 64,
         align_shift: 9,
@@ -173,7 +174,7 @@ fn a_record_with_all_kinds_of_extents() {
     ];
     let mut bytes = Vec::new();
     let sum = encode_header(&header, extents.into_iter(), SECRET.at(OFFSET as u32), &mut bytes);
-    assert_eq!(sum, tag_of(1, &[&bytes[24..]]) as u32);
+    assert_eq!(sum, ashlar_codec::data_checksum(0, &bytes));
     let extent = |nth: usize, numbers: [u128; 5]| {
         let names = ["kind", "volume", "first", "count", "checksum"];
         let named = names.into_iter().zip(numbers);
@@ -190,6 +191,7 @@ fn a_record_with_all_kinds_of_extents() {
         ("payload length", 4096 + 64),
         ("extent count", 5),
         ("in flight", 8),
+        ("copy length", 9),
     ];
     let mut expected: Vec<_> = head.map(|(name, number)| (name.to_owned(), number)).into();
     expected.extend(extent(0, [1, 31, 32, 2, 0]));
@@ -218,8 +220,15 @@ fn a_marker_and_its_lane_record() {
     ];
     let record = LaneRecord { version: Version { epoch: Epoch(1), revision: 2 }, root: Some(root), runs };
     let encoded = record.encode();
-    let header =
-        Header { epoch: Epoch(1), sequence: 1, previous: 0, in_flight: 0, payload_bytes: 0, align_shift: 9 };
+    let header = Header {
+        epoch: Epoch(1),
+        sequence: 1,
+        previous: 0,
+        copy_bytes: 0,
+        in_flight: 0,
+        payload_bytes: 0,
+        align_shift: 9,
+    };
     let mut bytes = Vec::new();
     encode_header(&header, [Extent::Marker(&encoded)].into_iter(), SECRET.at(OFFSET as u32), &mut bytes);
     let marker = read("record", &bytes);

@@ -148,7 +148,7 @@ fn timed_checkpoint_reveals_the_loss_of_the_whole_end_of_the_log() {
 }
 
 #[test]
-fn salvage_ends_the_log_before_a_header_that_no_replica_has() {
+fn salvage_ends_the_log_before_a_header_that_is_lost_with_its_copy() {
     // These blocks cover each position in a sealed segment, and one in the open segment.
     for (replicas, first_lost) in
         [1, 2].into_iter().flat_map(|it| (4..20).chain([21]).map(move |at| (it, at)))
@@ -157,7 +157,10 @@ fn salvage_ends_the_log_before_a_header_that_no_replica_has() {
             world.replicas = replicas;
             // Too few blocks for a checkpoint.
             let volume = prepare_blocks(&mut world, 24, false).await;
-            disks_with(&world, first_lost).iter().for_each(|disk| break_block(&world, *disk, first_lost, -1));
+            for disk in disks_with(&world, first_lost) {
+                break_block(&world, disk, first_lost, -1);
+                break_block(&world, disk, first_lost, 4096);
+            }
             let opened = open_without(&world, &[2], Inventory::Complete).await;
             assert!(opened.is_none(), "{replicas} replicas without the header of block {first_lost}");
             world.commits.set_doubt(LANE, Doubt::Salvaged(ReplicaSet::first(replicas)));

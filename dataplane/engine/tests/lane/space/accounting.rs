@@ -89,10 +89,10 @@ fn overwrites_succeed_at_80_percent_utilization() {
 }
 
 /// With this many slots, compaction does not examine every segment in each round. Slots this small lose much space to
-/// metadata: the device must have about 154 % of the volume's size.
+/// metadata: the device must have about 160 % of the volume's size.
 #[test]
 fn overwrites_succeed_on_a_device_with_many_slots() {
-    overwrite(64 << 10, 155);
+    overwrite(64 << 10, 161);
 }
 
 /// Overwrites a volume on a device whose size is `percent` % of the volume size.
