@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, OnceCell, Ref, RefCell, RefMut};
 use std::future::{Future, poll_fn};
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
@@ -21,9 +22,9 @@ use crate::lane::activity::ActivityCounters;
 use crate::lane::config::LaneConfig;
 use crate::lane::error::disk_error;
 use crate::lane::shared::Shared;
-use crate::lane::state::LaneState;
 use crate::lane::state::segment_table::{Segment, Table};
-use crate::log::Log;
+use crate::lane::state::{LaneState, VolumeNumber};
+use crate::log::{Log, LogError};
 use crate::map::drain_trees;
 use crate::segment::Segments;
 use crate::slices;
@@ -108,6 +109,25 @@ impl<E: Env, C: Chunks> Base<E, C> {
     /// Returns the log. Recovery must not call this before it has resumed the log.
     pub(super) fn log(&self) -> &Log<E, C, Rc<Shared>> {
         self.log.get().expect("an open lane has a log")
+    }
+
+    /// Returns true if a later takeover may lack the write that has given one of the `blocks` of `volume` its contents.
+    #[inline]
+    pub(super) fn is_provisional(&self, volume: VolumeNumber, blocks: &Range<u64>) -> bool {
+        self.log.get().is_some_and(|log| log.is_provisional(volume, blocks))
+    }
+
+    /// Ensures that none of the `blocks` of `volume` [is provisional](Self::is_provisional). This must precede every answer
+    /// that depends on the current map, unless an operation is logged first.
+    pub(super) async fn bind(&self, volume: VolumeNumber, blocks: Range<u64>) -> Result<(), LaneError> {
+        if !self.is_provisional(volume, &blocks) {
+            return Ok(());
+        }
+        Box::pin(self.log().bind_tail()).await.map_err(|error| match error {
+            LogError::Fenced { .. } => error.into(),
+            // A path error: the host retries, and either a commit or the return of a replica helps.
+            _ => LogError::TooFewReplicas.into(),
+        })
     }
 
     /// Borrows the in-memory state. The borrow must end before the next await.

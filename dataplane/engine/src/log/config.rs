@@ -106,6 +106,8 @@ ashlar_env::planted_bugs! {
         no_limit,
         /// A takeover accepts an open run that ends below its floor.
         no_floor,
+        /// Hosts read the tail of a postponed switch before a floor includes it.
+        read_provisional_tail,
         /// A takeover seeks the proof of an acknowledgement only in the segment in which its walk has ended.
         ignore_next_segment,
         /// A root is committed without a marker.

@@ -45,6 +45,7 @@ mod idle;
 mod invariants;
 mod latency;
 mod op;
+mod postponed;
 mod preallocate;
 mod reconfigure;
 pub mod recover;

@@ -105,8 +105,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 break;
             }
             let was_lacking = self.segments.lacks_stores();
-            let tail: Vec<_> =
-                self.state.borrow().in_doubt.iter().filter_map(|it| it.op().cloned()).collect();
+            let mut tail = self.state.borrow().postponed.ops.clone();
+            tail.extend(self.state.borrow().in_doubt.iter().filter_map(|it| it.op().cloned()));
             self.state.borrow_mut().is_switching = true;
             let started = self.try_stores(prepared.take(), &tail, min_replicas).await;
             self.state.borrow_mut().is_switching = false;
@@ -249,7 +249,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         state.sequence = run.end.sequence;
         state.previous = run.end.previous;
         *state.headers.before_mut(run.end.sequence) = run.last_header;
-        state.unsealed += 1;
+        let emptied = std::mem::take(&mut state.postponed).segments;
+        state.unsealed += 1 + emptied.len();
         // The marker of a checkpoint is sent again, because it must name the new run.
         let mut acknowledged =
             state.in_doubt.extract_if(.., |it| !matches!(it.item, Item::Marker(_))).collect();
@@ -259,6 +260,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
         self.complete_all(&mut acknowledged, &Ok(()));
         self.seal_in_background(ended.segment, ended.offset);
+        emptied.into_iter().for_each(|segment| self.seal_in_background(segment, 0));
         abandoned.into_iter().for_each(|segment| self.discard(segment));
         self.preallocate();
     }

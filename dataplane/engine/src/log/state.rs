@@ -13,6 +13,7 @@ use crate::segment::{ReplicaError, Replicas};
 use super::assemble::Assembler;
 use super::latency::Latency;
 use super::op::{LogError, Op};
+use super::postponed::PostponedTail;
 use crate::format::applied::Position;
 use crate::format::lane_record::{LaneRecord, Root};
 
@@ -158,6 +159,7 @@ pub(super) struct State<K> {
     pub record: LaneRecord,
     /// The segments that only the tail has entered. A recovery may read them until the next switch is committed.
     pub abandoned: Vec<SegmentId>,
+    pub postponed: PostponedTail,
     /// The minimum of replicas that applied when the log last chose its stores.
     pub min_replicas: usize,
     pub current: OpenSegment<K>,

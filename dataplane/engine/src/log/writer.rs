@@ -18,6 +18,7 @@ use super::assemble::{Assembler, RecordBuffers};
 use super::config::LogConfig;
 use super::coordinator::Coordinator;
 use super::op::{LogError, Op, Sink};
+use super::postponed::PostponedTail;
 use super::recover::Recovered;
 use super::state::{Headers, Item, OpenSegment, Proof, Queued, Spare, State};
 use crate::format::applied::Position;
@@ -129,6 +130,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             previous_header: Vec::new(),
             record,
             abandoned: Vec::new(),
+            postponed: PostponedTail::default(),
             has_tail: false,
             may_sweep: true,
         };
@@ -150,7 +152,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         sink: S,
         recovered: Recovered,
     ) -> Self {
-        let Recovered { position, previous_header, record, abandoned, has_tail, .. } = recovered;
+        let Recovered { position, previous_header, record, abandoned, postponed, has_tail, .. } = recovered;
         let segment = position.segment;
         let open = OpenSegment { segment, replicas: segments.replicas(segment), end: position.offset };
         assert!((1..=1024).contains(&config.window), "invalid window of {} records", config.window);
@@ -165,6 +167,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             must_switch: record.last_run().epoch != epoch || !segments.follow_log(open.replica_set()),
             record,
             abandoned,
+            postponed,
             min_replicas: segments.min_replicas(),
             current: open,
             spare: Spare::Missing,

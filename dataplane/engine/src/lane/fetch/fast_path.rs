@@ -80,6 +80,9 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         let skip_checksums = self.base.config.planted.skip_checksums();
         let first = start >> BLOCK_SHIFT;
         let blocks = out.as_chunks_mut::<BLOCK_BYTES>().0;
+        if self.base.is_provisional(volume, &(first..first + blocks.len() as u64)) {
+            return None;
+        }
         // The last segment that was found not to be relocated. Its further blocks need no translation.
         let mut in_place = None;
         let mut look_up = |at: usize| {

@@ -158,6 +158,8 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         end: u64,
         how: Clear,
     ) -> Result<(), LaneError> {
+        // A range that is unmapped already is not logged.
+        self.base.bind(volume, first..end).await?;
         loop {
             let count = end.saturating_sub(first).min(CLEAR_BLOCKS_MAX) as u32;
             self.maps.load_inner_pages(volume, first..first + u64::from(count)).await?;

@@ -92,7 +92,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
                 state.volumes().get(&volume).ok_or(LaneError::NoVolume)?.tree.extent(block)
             };
             match found {
-                Ok(found) => return Ok(found),
+                Ok((entry, end)) => return self.base.bind(volume, block..end).await.map(|()| (entry, end)),
                 Err(missing) => self.load_page(volume, missing).await?,
             }
         }
@@ -105,6 +105,7 @@ impl<E: Env, C: Chunks> Maps<E, C> {
         first: u64,
         count: usize,
     ) -> Result<PooledVec<Entry>, LaneError> {
+        self.base.bind(volume, first..first.saturating_add(count as u64)).await?;
         let mut entries = self.entries.take();
         while entries.len() < count {
             let block = first + entries.len() as u64;

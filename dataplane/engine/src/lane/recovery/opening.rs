@@ -202,7 +202,7 @@ impl<E: Env, C: Chunks> Replayed<E, C> {
         let replay_start = lane.replay_start;
         lane.components.committer.note_committed(replay_start);
         recoverer.replay_all(&events).await?;
-        recoverer.seal_dropped_segments(replay_start, log.position.segment).await?;
+        recoverer.seal_dropped_segments(replay_start, &log).await?;
         lane.recovery.replayed += count_operations(&events);
         Ok(Settled { lane, log })
     }

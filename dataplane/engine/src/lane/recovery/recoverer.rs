@@ -21,6 +21,7 @@ use crate::lane::loading::TableLoader;
 use crate::lane::maps::Maps;
 use crate::lane::state::VolumeNumber;
 use crate::lane::state::segment_table::Segment;
+use crate::log::Recovered;
 
 /// The number of events whose map pages are loaded together.
 const REPLAYED_PER_STEP: usize = 128;
@@ -147,10 +148,10 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     pub(super) async fn seal_dropped_segments(
         &self,
         replay_start: SegmentId,
-        current: SegmentId,
+        log: &Recovered,
     ) -> Result<(), LaneError> {
         let is_dropped = |(id, segment): &(SegmentId, &Segment)| {
-            segment.kind == SegmentKind::Log && segment.sealed.is_none() && *id != current
+            segment.kind == SegmentKind::Log && segment.sealed.is_none() && !log.will_seal(*id)
         };
         let seal = |(id, _): (SegmentId, &Segment)| DeltaEvent::Sealed(id, 0);
         let seals: Vec<_> =

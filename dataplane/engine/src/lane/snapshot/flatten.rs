@@ -254,7 +254,8 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
             }
             before = tree;
         }
-        Ok(true)
+        // A provisional write may have replaced the last inherited block.
+        self.base.bind(volume, 0..u64::MAX).await.map(|()| true)
     }
 
     fn begin_pass(&self, volume: VolumeNumber) -> Result<Pass, LaneError> {

@@ -222,6 +222,9 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         start: u64,
         ranges_max: usize,
     ) -> Result<(Vec<(u64, u64)>, Option<u64>), LaneError> {
+        if to.is_none() {
+            self.base.bind(volume, start..u64::MAX).await?;
+        }
         let (from, to) = (self.version(volume, Some(from))?, self.version(volume, to)?);
         // Walk in both directions, because each walk skips subtrees that only the other version has.
         let (mut ranges, one) = self.maps.changes(volume, &from, &to, start, ranges_max).await?;

@@ -21,6 +21,7 @@ use ashlar_env::{DiskError, Env};
 
 use super::config::LogConfig;
 use super::coordinator::Coordinator;
+use super::postponed::PostponedTail;
 use crate::chunks::{Chunks, StoreError};
 use crate::format::applied::{Event, Position};
 use crate::format::lane_record::LaneRecord;
@@ -41,10 +42,18 @@ pub struct Recovered {
     pub(super) record: LaneRecord,
     /// The segments after `position` that `record` still lists, because the switch is postponed.
     pub(super) abandoned: Vec<SegmentId>,
+    pub(super) postponed: PostponedTail,
     /// True if the last records have operations, and nothing in the log shows yet that they are acknowledged.
     pub(super) has_tail: bool,
     /// False until the postponed switch, if a recovery from the disks could choose another checkpoint than the root.
     pub may_sweep: bool,
+}
+
+impl Recovered {
+    /// Returns true if the log has reported `segment` as opened, and will report its seal.
+    pub(crate) fn will_seal(&self, segment: SegmentId) -> bool {
+        segment == self.position.segment || self.postponed.segments.contains(&segment)
+    }
 }
 
 /// The reason recovery of a log failed.

@@ -9,6 +9,7 @@ use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::format::applied::Event;
 use crate::format::lane_record::{LaneRecord, RunEnd};
 use crate::ids::{ChunkId, ReplicaSet, SegmentKind};
+use crate::log::postponed::PostponedTail;
 use crate::log::switch::{IfFull, NewRun, Switch};
 use crate::log::{Coordinator, Op};
 use crate::protocol::GONE;
@@ -42,16 +43,22 @@ impl<C: Chunks> ReadLog<C> {
         self.commit_cut(coordinator).await?;
         let run = self.switch(env, coordinator, is_unlisted).await?;
         let may_sweep = run.is_some() || self.may_sweep || self.planted.sweep_before_switch();
+        let mut postponed = PostponedTail::default();
         if run.is_none() && self.planted.end_by_successor() {
             self.commit(coordinator, self.record.ending_at(self.segments.next_version(), self.tail_start))
                 .await?;
         } else if run.is_none() {
-            // Hosts will read the tail, so a replica that lacks it must no longer open the lane. One that has it still can.
-            self = self.accept_tail(each);
+            // The switch can move the tail only if no checkpoint has its addresses, and if it may be applied twice.
+            let is_binding = may_sweep || self.tail_controls().next().is_some();
+            let floor;
+            (self, floor) = self.apply_tail(is_binding, each);
             self.commit_limit(coordinator).await?;
+            postponed.ops = std::mem::take(&mut self.tail);
+            postponed.binding = Some(self.limited_record(floor)).filter(|it| it.runs != self.record.runs);
         }
         let kept = self.walked.partition_point(|walked| walked.segment <= self.tail_start.segment);
         let mut abandoned: Vec<_> = self.walked.drain(kept..).map(|walked| walked.segment).collect();
+        postponed.segments = abandoned.drain(..self.reported.saturating_sub(kept)).collect();
         let mut position = self.tail_start;
         if let Some(run) = run {
             self.commit(coordinator, run.record.clone()).await?;
@@ -73,6 +80,7 @@ impl<C: Chunks> ReadLog<C> {
             previous_header: self.tail_start_header,
             record: self.record,
             abandoned,
+            postponed,
             has_tail: !self.tail.is_empty(),
             may_sweep,
         })
@@ -148,12 +156,17 @@ impl<C: Chunks> ReadLog<C> {
 
     /// Commits that no later takeover replays more than this one has found, or less than it knows to be acknowledged.
     async fn commit_limit(&mut self, coordinator: &dyn Coordinator) -> Result<(), RecoverError> {
+        self.commit(coordinator, self.limited_record(self.acknowledged.sequence)).await
+    }
+
+    /// Returns a new lane record with a limit after the last record that was found, and a floor of at least `floor_min`.
+    fn limited_record(&self, floor_min: u64) -> LaneRecord {
         let mut record = LaneRecord { version: self.segments.next_version(), ..self.record.clone() };
         if let Some(RunEnd::Open { floor, limit }) = record.runs.last_mut().map(|run| &mut run.end) {
-            *floor = self.acknowledged.sequence.max(*floor);
+            *floor = floor_min.max(*floor);
             *limit = (!self.planted.no_limit()).then_some(self.end.sequence);
         }
-        self.commit(coordinator, record).await
+        record
     }
 
     async fn commit(

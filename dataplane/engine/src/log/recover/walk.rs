@@ -41,23 +41,28 @@ pub(crate) struct ReadLog<C: Chunks> {
     /// The records after `acknowledged`.
     tail_records: VecDeque<TailRecord>,
     /// The number of walked segments that have been reported.
-    reported: usize,
+    pub(super) reported: usize,
 }
 
 impl<C: Chunks> ReadLog<C> {
-    /// Calls `each` with the events of the tail at its present addresses, and treats it as acknowledged from now on. The
-    /// caller must commit a floor that includes the tail.
-    pub(super) fn accept_tail(self, each: &mut dyn FnMut(Event<'_>)) -> Self {
+    /// Calls `each` with the events of the tail at its present addresses, and returns the floor that includes its operations.
+    /// If `is_binding`, treats the tail as acknowledged from now on, and the caller must commit that floor.
+    pub(super) fn apply_tail(self, is_binding: bool, each: &mut dyn FnMut(Event<'_>)) -> (Self, u64) {
         let mut walk = Walk { log: self, each, is_salvage: false, checksums: Vec::new() };
-        let records = std::mem::take(&mut walk.log.tail_records);
+        let mut records = std::mem::take(&mut walk.log.tail_records);
         // An absent replica may have every write, and lack only a final empty record.
-        let count = records.iter().rposition(|it| it.decode().has_operations()).map_or(0, |last| last + 1);
-        for record in records.iter().take(count) {
-            walk.replay(record.at, &record.decode(), &record.bytes);
-            walk.log.start_tail();
+        while records.pop_back_if(|last| !last.decode().has_operations()).is_some() {}
+        let floor = walk.log.acknowledged.sequence + records.len() as u64;
+        for record in &records {
+            if is_binding {
+                walk.replay(record.at, &record.decode(), &record.bytes);
+                walk.log.start_tail();
+                walk.log.tail.clear();
+            } else {
+                walk.report(record.at, &record.decode(), &record.bytes);
+            }
         }
-        walk.log.tail.clear();
-        walk.log
+        (walk.log, floor)
     }
 
     /// Lets the tail start after the records that have been replayed so far.
@@ -325,14 +330,19 @@ impl<'a, C: Chunks> Walk<'a, C> {
         }
     }
 
-    /// Reports the operations of the acknowledged `record`, which fills the chain `at`.
-    fn replay(&mut self, at: Chain, record: &Record<'_>, bytes: &[u8]) {
+    /// Reports the operations of `record`, which fills the chain `at`.
+    fn report(&mut self, at: Chain, record: &Record<'_>, bytes: &[u8]) {
         if record.has_operations() {
             self.report_segments_to(at.segment);
             replay(record, bytes, at.segment, at.offset, &mut self.checksums, |op| {
                 (self.each)(Event::Applied(op))
             });
         }
+    }
+
+    /// Reports `record`, which fills the chain `at`, and counts it as acknowledged.
+    fn replay(&mut self, at: Chain, record: &Record<'_>, bytes: &[u8]) {
+        self.report(at, record, bytes);
         let walked = self.walked(at.segment);
         walked.length = at.limit;
         walked.witness = Some(at);

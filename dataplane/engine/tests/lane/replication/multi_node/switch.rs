@@ -7,6 +7,7 @@ use std::task::Poll;
 
 use ashlar_engine::log::{Coordinator, LaneRecord};
 use ashlar_env::join::join;
+use ashlar_env::units::ByteRange;
 
 use super::takeover::{read, write};
 use super::*;
@@ -141,6 +142,27 @@ impl Cluster {
         assert_eq!(join([0, 1, 2].map(|block| read(&lane, block))).await, [Ok(1), Ok(2), Ok(TRACED)]);
     }
 
+    /// Returns a lane on A alone, whose tail is a traced write to block 1 that B lacks. Block 1 had 2 before. `fillers`
+    /// earlier writes move the tail through the log's segment.
+    async fn open_with_a_tail_that_b_lacks(&mut self, fillers: u64) -> SimLane {
+        let old = self.create_pair().await;
+        for _ in 0..=fillers {
+            write(&old, 1, 2).await.unwrap();
+        }
+        self.crash_during_write(old, 1, A).await;
+        let lane = self.open_alone(A).await;
+        assert!(!self.has_switched(&lane));
+        lane
+    }
+
+    /// Loses A, and opens the lane on B alone.
+    async fn lose_a(&mut self) -> Result<SimLane, LaneError> {
+        self.crash(A);
+        self.restart(B);
+        self.set_owner(B);
+        self.open_on(2, Some(A)).await
+    }
+
     /// Returns a lane on A alone, whose tail is an acknowledged, traced write to block 1.
     async fn open_without_switch(&mut self) -> SimLane {
         let old = self.create_pair().await;
@@ -196,14 +218,100 @@ fn replica_that_lacks_a_tail_which_was_read_does_not_open_the_lane() {
         cluster.crash_during_write(old, 1, A).await;
         assert_eq!(read(&cluster.open_alone(A).await, 1).await, Ok(TRACED));
 
-        cluster.crash(A);
-        cluster.restart(B);
-        cluster.set_owner(B);
-        let opened = cluster.open_on(2, Some(A)).await;
+        let opened = cluster.lose_a().await;
         if !matches!(opened, Err(LaneError::Unavailable(_))) {
             cluster.expect_blocks(opened, [1, TRACED]).await;
         }
     });
+}
+
+/// Enough writes to fill a log segment, so that one of the tails begins with a *next* record.
+const FILLERS_MAX: u64 = 12;
+
+#[test]
+fn replica_that_lacks_a_tail_which_was_not_read_opens_the_lane() {
+    for fillers in 0..FILLERS_MAX {
+        script(SEED, without_checkpoints, |mut cluster| async move {
+            let lane = cluster.open_with_a_tail_that_b_lacks(fillers).await;
+            assert_eq!((read(&lane, 0).await, read(&lane, 2).await), (Ok(1), Ok(0)));
+            cluster.sleep(FAULT_DURATION_MAX).await;
+            let opened = cluster.lose_a().await;
+            cluster.expect_blocks(opened, [1, 2]).await;
+
+            // The write stays undone when A returns.
+            cluster.crash(B);
+            let lane = cluster.open_alone(A).await;
+            cluster.expect_blocks(Ok(lane), [1, 2]).await;
+        });
+    }
+}
+
+#[test]
+fn every_reader_of_the_tail_makes_it_binding() {
+    for reader in ["read", "partial read", "allocation", "diff"] {
+        let planted = Planted { read_provisional_tail: true, ..Planted::default() };
+        assert_detects(planted, "B opens the lane", |mut cluster| async move {
+            let old = cluster.create_pair().await;
+            let snapshot = old.snapshot().await.unwrap();
+            write(&old, 1, 2).await.unwrap();
+            cluster.crash_during_write(old, 1, A).await;
+            let lane = cluster.open_alone(A).await;
+            let (disk, range) = (lane.disk(2, 512), ByteRange { start: 4096, len: 4096 });
+            match reader {
+                "partial read" => drop(disk.read(4096, pool().alloc(512).await).await.unwrap()),
+                "allocation" => drop(disk.allocation(range).await.unwrap()),
+                "diff" => drop(lane.diff(2, snapshot, None, 0, 9).await.unwrap()),
+                _ => assert_eq!(read(&lane, 1).await, Ok(TRACED)),
+            }
+            assert!(cluster.lose_a().await.is_err(), "B opens the lane after a {reader}");
+        });
+    }
+}
+
+#[test]
+fn tail_is_not_read_while_its_floor_cannot_be_committed() {
+    script(SEED, without_checkpoints, |mut cluster| async move {
+        let lane = cluster.open_with_a_tail_that_b_lacks(0).await;
+        cluster.control_state.cut_off.borrow_mut().insert(A);
+        assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Err(DiskError::Gone)));
+        cluster.control_state.cut_off.take();
+        assert_eq!(read(&lane, 1).await, Ok(TRACED));
+    });
+}
+
+#[test]
+fn postponed_switch_takes_the_tail_along() {
+    for fillers in 0..FILLERS_MAX {
+        script(SEED, without_checkpoints, |mut cluster| async move {
+            let lane = cluster.open_with_a_tail_that_b_lacks(fillers).await;
+            if fillers % 3 == 0 {
+                assert_eq!(read(&lane, 1).await, Ok(TRACED));
+            }
+            cluster.restart(B);
+            cluster.wait_for("the lane has switched", || cluster.has_switched(&lane)).await;
+            assert_eq!(cluster.lane_record().last_run().replicas.len(), 2);
+            cluster.crash(B);
+            let opened = cluster.lose_a().await;
+            cluster.expect_blocks(opened, [1, TRACED]).await;
+        });
+    }
+}
+
+#[test]
+fn lane_is_consistent_after_its_postponed_switch_has_moved_the_tail() {
+    for fillers in 0..FILLERS_MAX {
+        script(SEED, without_checkpoints, |mut cluster| async move {
+            let lane = cluster.open_with_a_tail_that_b_lacks(fillers).await;
+            cluster.restart(B);
+            cluster.wait_for("the lane has switched", || cluster.has_switched(&lane)).await;
+            cluster.rebuild_all(&lane).await;
+            cluster.expect_blocks(Ok(lane.clone()), [1, TRACED]).await;
+            assert!(lane.check().await.unwrap().is_valid());
+            assert_eq!(lane.maps().await.unwrap().miscounted, []);
+            lane.abandon().await;
+            cluster.expect_blocks(cluster.open_on(2, None).await, [1, TRACED]).await;
+        });
+    }
 }
 
 #[test]

@@ -1,0 +1,72 @@
+//! The tail of a takeover that has postponed its switch.
+//!
+//! Suppose that a write has reached node A but not node B, and that the takeover sees only A. The write may have been
+//! acknowledged, so the lane applies it where it is. But the write is *provisional*: the committed floor is before it, and
+//! B can still open the lane if A is lost. Either of two commits makes the tail *binding*:
+//!
+//! * a floor after the tail, which must precede any answer that depends on the tail;
+//! * the switch, which writes the tail to the new run, and applies it again at the new addresses.
+//!
+//! A tail is provisional only if applying it twice changes nothing, so it has no control operation.
+
+use std::ops::Range;
+
+use ashlar_env::Env;
+
+use super::op::{LogError, Op, Sink};
+use super::writer::Log;
+use crate::chunks::Chunks;
+use crate::format::lane_record::LaneRecord;
+use crate::ids::SegmentId;
+
+/// Operations that the sink has seen, although they lie beyond the position of the log. Empty once the log has switched.
+#[derive(Default)]
+pub(super) struct PostponedTail {
+    pub ops: Vec<Op>,
+    /// The segments after that of the position which the sink has seen opened.
+    pub segments: Vec<SegmentId>,
+    /// The lane record whose floor includes `ops`, until it is committed. Its version is lower than that of any switch, so
+    /// that its commit can never replace one.
+    pub binding: Option<LaneRecord>,
+}
+
+impl PostponedTail {
+    fn changes(&self, volume: u32, blocks: &Range<u64>) -> bool {
+        self.ops.iter().any(|op| {
+            let (of, first, count) = match *op {
+                Op::Data { volume, first, ref checksums, .. } => (volume, first, checksums.len() as u64),
+                Op::Zero { volume, first, count } | Op::Unmap { volume, first, count } => {
+                    (volume, first, count.into())
+                }
+                Op::Control(_) => return true,
+            };
+            of == volume && first < blocks.end && blocks.start < first + count
+        })
+    }
+}
+
+impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
+    /// Returns true if the contents of one of the `blocks` of `volume` come from a tail that a later takeover may lack.
+    #[inline]
+    pub fn is_provisional(&self, volume: u32, blocks: &Range<u64>) -> bool {
+        let shared = self.shared();
+        let tail = &shared.state.borrow().postponed;
+        tail.binding.is_some()
+            && tail.changes(volume, blocks)
+            && !shared.config.planted.read_provisional_tail()
+    }
+
+    /// Ensures that no block [is provisional](Self::is_provisional) any more.
+    ///
+    /// # Errors
+    /// [`LogError::Commit`] and [`LogError::Fenced`]. The log does not fail, and the call may be repeated.
+    pub async fn bind_tail(&self) -> Result<(), LogError> {
+        let shared = self.shared();
+        let binding = shared.state.borrow().postponed.binding.clone();
+        if let Some(record) = binding {
+            shared.commit(record).await?;
+            shared.state.borrow_mut().postponed.binding = None;
+        }
+        Ok(())
+    }
+}
