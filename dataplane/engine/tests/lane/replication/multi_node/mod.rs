@@ -12,6 +12,7 @@ mod faults;
 mod from_disks;
 mod holders;
 mod latency;
+mod left_behind;
 mod lists;
 mod min_replicas;
 mod process;
