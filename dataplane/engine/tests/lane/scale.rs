@@ -3,7 +3,9 @@
 use std::future::Future;
 
 use ashlar_engine::chunks::{Chunks, Inventory};
+use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::lane::{LaneConfig, ReplicationStatus};
+use ashlar_engine::log::{Coordinator, Doubt};
 use ashlar_engine::map::Shape;
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::stripe::Code;
@@ -13,7 +15,7 @@ use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 use crate::body::{Body, boxed};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{filled, id, read, write};
-use crate::harness::world::{SimLane, World, tiny};
+use crate::harness::world::{LANE, SimLane, World, tiny};
 use crate::replication::device_loss::{fail, rebuild_all};
 use crate::seeds::reproducible;
 
@@ -262,6 +264,33 @@ fn neither_an_interrupted_takeover_nor_a_missing_device_makes_the_next_takeover_
             let entries = aged.lane.activity().entries_loaded;
             assert!(entries <= 150, "{entries} entries without {missing:?}");
         }
+        aged.verify(0..BLOCKS).await;
+    });
+}
+
+#[test]
+fn a_takeover_after_a_recovery_of_the_control_state_reads_only_the_end_of_the_log() {
+    run(None, async |aged: Aged| {
+        let mut aged = aged.take_over_in_parts().await;
+        let mut reads = Vec::new();
+        for is_in_doubt in [false, true] {
+            if is_in_doubt {
+                aged.world
+                    .commits
+                    .set_doubt(LANE, Doubt::Outdated { min_replicas: 2, lost: ReplicaSet::EMPTY });
+            }
+            aged.world.restart(Crash::Power);
+            aged.pool = aged.world.open_pool().await;
+            let count_reads = || aged.world.disk_states.iter().map(|disk| disk.reads.get()).sum::<u64>();
+            let before = count_reads();
+            aged.lane = aged.world.open_on(&aged.pool).await.unwrap().0;
+            reads.push(count_reads() - before);
+            let entries = aged.lane.activity().entries_loaded;
+            assert!(!aged.lane.is_loaded() && entries <= 150, "{entries} entries");
+        }
+        assert_eq!(aged.world.commits.doubt(LANE), None);
+        // The search for markers reads the replicas of the last few of about 500 segments.
+        assert!((reads[0] + 1..=reads[0] + 16).contains(&reads[1]), "{reads:?}");
         aged.verify(0..BLOCKS).await;
     });
 }

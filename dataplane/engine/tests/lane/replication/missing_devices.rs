@@ -13,7 +13,7 @@ use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_engine::log::Inventory;
-use ashlar_env::disk::{Disk, Durability};
+use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
 
@@ -478,4 +478,58 @@ fn a_device_that_is_removed_from_an_idle_lane_is_not_reported_as_corrupt() {
             assert_eq!((lane.scrub_progress().corruptions, lane.failure()), (0, None));
         });
     }
+}
+
+#[test]
+fn a_checkpoint_waits_for_an_unreachable_map_page_and_writes_get_path_errors_meanwhile() {
+    device_loss::run(4, |mut world, _| async move {
+        // The map has a root and 8 leaves.
+        const BLOCKS: u64 = 64;
+        world.config.free_share_min = 0;
+        drop(world.format().await);
+        let start_without = async |world: &World, absent: &[usize]| {
+            world.restart(Crash::Power);
+            *world.absent.borrow_mut() = absent.iter().copied().collect();
+            let pool = world.open_pool().await;
+            let (lane, _) = world.open_on(&pool).await.unwrap();
+            lane.loaded().await.unwrap();
+            (pool, lane)
+        };
+        world.absent.borrow_mut().extend([2, 3]);
+        let lane = world.create(&world.stores().await).await;
+        let volume = lane.create_volume(id(1), BLOCKS * 4096).await.unwrap();
+        for block in 0..BLOCKS {
+            write(&lane, volume, block * 4096, 4096, 1).await;
+        }
+        lane.close().await.unwrap();
+        // The checkpoint, the log, the root and the first leaf get a replica on device 2 or 3.
+        let (_, lane) = start_without(&world, &[1]).await;
+        write(&lane, volume, 0, 4096, 2).await;
+        lane.close().await.unwrap();
+
+        let (devices, lane) = start_without(&world, &[0, 1]).await;
+        lane.update_status().await;
+        assert!(lane.unreachable_segments() > 0 && lane.lost_segments() == 0);
+        let (disk, last) = (lane.disk(volume, 4096), (BLOCKS - 1) * 4096);
+        assert_eq!(disk.read(last, pool().alloc(4096).await).await.err(), Some(DiskError::Gone));
+        let mut written = 2;
+        while let Ok(()) = disk.write(last, filled(4096, written + 1), Durability::Fua).await {
+            written = written.checked_add(1).filter(|count| *count < u8::MAX).expect("the log has a limit");
+        }
+        assert!(written > 2);
+        assert_eq!(disk.write(last, filled(4096, 0xFF), Durability::Fua).await, Err(DiskError::Gone));
+        assert_eq!((lane.activity().checkpoints, lane.failure()), (0, None));
+        assert!(read(&lane, volume, last, 4096).await == filled(4096, written)[..]);
+
+        for device in [0, 1] {
+            world.rejoin(&devices, device).await;
+        }
+        lane.update_status().await;
+        assert_eq!(lane.unreachable_segments(), 0);
+        write(&lane, volume, last, 4096, 1).await;
+        assert!(lane.check().await.unwrap().is_valid());
+        for block in 1..BLOCKS {
+            assert!(read(&lane, volume, block * 4096, 4096).await == filled(4096, 1)[..], "block {block}");
+        }
+    });
 }
