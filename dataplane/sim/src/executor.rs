@@ -399,6 +399,12 @@ impl Control {
         self.world.disks.borrow().image(disk)
     }
 
+    /// Returns `len` bytes of [`Self::image`] from `start`, without the cost of a whole image.
+    #[must_use]
+    pub fn read_durable(&self, disk: DiskId, start: u64, len: usize) -> Vec<u8> {
+        self.world.disks.borrow_mut().media(disk).read_durable(start, len)
+    }
+
     /// Overrides the fault rates of `disk`. `None` restores those of the profile.
     pub fn set_disk_faults(&self, disk: DiskId, faults: Option<DiskFaults>) {
         self.world.disks.borrow_mut().media(disk).faults = faults;

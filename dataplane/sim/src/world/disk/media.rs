@@ -9,7 +9,7 @@ use ashlar_env::disk::{DiskError, DiskInfo};
 use crate::faults::DiskFaults;
 use crate::marks::Marks;
 use crate::rng::{Prng, Rate};
-use crate::world::disk::{Damage, DiskGeometry, DiskImage, FileSystem};
+use crate::world::disk::{Damage, DiskGeometry, DiskImage, FileSystem, read_sectors};
 use crate::world::node::{Crash, NodeId};
 
 /// A sector's content; `None` is all zeros.
@@ -417,6 +417,10 @@ impl Media {
             sector_bytes: self.geometry.sector_bytes,
             sectors: self.durable.clone(),
         }
+    }
+
+    pub fn read_durable(&self, start: u64, len: usize) -> Vec<u8> {
+        read_sectors(&self.durable, self.geometry.sector_bytes, start, len)
     }
 
     pub fn load(&mut self, image: &DiskImage) {

@@ -124,17 +124,22 @@ impl DiskImage {
     /// `len` bytes from `start`; beyond the end, zeros.
     #[must_use]
     pub fn read(&self, start: u64, len: usize) -> Vec<u8> {
-        let sector = u64::from(self.sector_bytes);
-        let end = start + len as u64;
-        let mut read = vec![0; len];
-        for (&number, bytes) in self.sectors.range(start / sector..end.div_ceil(sector)) {
-            let at = number * sector;
-            let (from, to) = (start.max(at), end.min(at + sector));
-            let part = &bytes[(from - at) as usize..(to - at) as usize];
-            read[(from - start) as usize..(to - start) as usize].copy_from_slice(part);
-        }
-        read
+        read_sectors(&self.sectors, self.sector_bytes, start, len)
     }
+}
+
+/// Returns `len` bytes from `start`. Missing sectors read as zeros.
+fn read_sectors(sectors: &BTreeMap<u64, Rc<[u8]>>, sector_bytes: u32, start: u64, len: usize) -> Vec<u8> {
+    let sector = u64::from(sector_bytes);
+    let end = start + len as u64;
+    let mut read = vec![0; len];
+    for (&number, bytes) in sectors.range(start / sector..end.div_ceil(sector)) {
+        let at = number * sector;
+        let (from, to) = (start.max(at), end.min(at + sector));
+        let part = &bytes[(from - at) as usize..(to - at) as usize];
+        read[(from - start) as usize..(to - start) as usize].copy_from_slice(part);
+    }
+    read
 }
 
 /// All disks.
