@@ -110,6 +110,12 @@ ashlar_env::planted_bugs! {
         read_provisional_tail,
         /// A takeover seeks the proof of an acknowledgement only in the segment in which its walk has ended.
         ignore_next_segment,
+        /// A takeover ends the open run at a segment of which a store that responds has no chunk.
+        absent_chunk_is_end,
+        /// A takeover that sees one replica commits no cut, so that the other replicas are never compared with that one.
+        forget_unseen,
+        /// The writer switches only to those stores of its old run that have not failed.
+        switch_within_old_run,
         /// A root is committed without a marker.
         checkpoint_without_marker,
         /// A marker may not take the log's slots, and its root is committed even if the marker finds no room.

@@ -22,6 +22,9 @@ impl<C: Chunks> ReadLog<C> {
         if !matches!(run.end, RunEnd::Open { limit: None, .. }) || self.seen.len() > 1 || unseen.is_empty() {
             return Ok(());
         }
+        if self.planted.forget_unseen() {
+            return Ok(());
+        }
         let end = self.end;
         let cut = Cut {
             epoch: self.segments.epoch(),

@@ -229,6 +229,9 @@ impl<'a, C: Chunks> Walk<'a, C> {
         if present.is_empty() && !(offset == 0 && is_at_end(&chain)) {
             return Err(RecoverError::Missing { segment });
         }
+        if planted.absent_chunk_is_end() && is_open && present != run.replicas.and(segments.visible()) {
+            return Ok(false);
+        }
         // A writer seals only what it has acknowledged.
         let sealed = segments.replica_set(segment).iter().filter_map(sealed_on).max();
         let acknowledged_bytes = if is_open { sealed.unwrap_or(0) } else { u32::MAX };

@@ -133,12 +133,17 @@ pub struct Slot {
 
 /// Returns the slots of a disk that hold an open or a sealed chunk. A blank disk has none.
 pub fn slots(image: &DiskImage) -> Vec<Slot> {
+    read_slots(&|start, len| image.read(start, len))
+}
+
+/// Returns the [`slots`] of the disk whose bytes `read` returns, given an offset and a length.
+pub fn read_slots(read: &dyn Fn(u64, usize) -> Vec<u8>) -> Vec<Slot> {
     let superblock: [u8; SUPERBLOCK_BYTES] =
-        image.read(0, SUPERBLOCK_BYTES).try_into().expect("it has this length");
+        read(0, SUPERBLOCK_BYTES).try_into().expect("it has this length");
     let Ok(Superblock { geometry, .. }) = Superblock::decode(&superblock) else { return Vec::new() };
     let used = |slot| {
         let copies = [0, u64::from(PAGE_BYTES)].into_iter().filter_map(|at| {
-            let bytes = image.read(geometry.slot_start(slot) + at, HEADER_BYTES);
+            let bytes = read(geometry.slot_start(slot) + at, HEADER_BYTES);
             SlotHeader::decode(&bytes.try_into().expect("it has this length")).ok()
         });
         let (label, seal) = match copies.max_by_key(|header| header.sequence)?.content {

@@ -41,6 +41,9 @@ impl Tolerance {
     }
 }
 
+/// Takes the volume, the byte offset and the data of a write that is about to start. Returns a check for its acknowledgement.
+pub type WatchWrite = fn(u32, u64, &[u8]) -> Box<dyn FnOnce()>;
+
 /// A volume and the model of its contents.
 #[derive(Clone)]
 pub struct Host {
@@ -65,6 +68,8 @@ pub struct Host {
     pub origin: u32,
     /// True once the volume has been deleted.
     pub is_deleted: Rc<Cell<bool>>,
+    /// Sees every write of data.
+    pub watch_write: Option<WatchWrite>,
 }
 
 /// Maximum number of writers per host.
@@ -89,6 +94,7 @@ impl Host {
             first_writer: Rc::default(),
             origin: number,
             is_deleted: Rc::default(),
+            watch_write: None,
         }
     }
 
@@ -193,7 +199,11 @@ impl Host {
         let writer = self.first_writer.get() + writer;
         let ticket = self.ledger.borrow_mut().begin_sparse_write(writer, first, &mut data, holes, true);
         let disk = lane.disk(self.number, self.block);
+        let check = self.watch_write.map(|watch| watch(self.number, range.start, &data));
         let result = self.maybe_cancelled(disk.write(range.start, data.freeze(), Durability::Fua)).await;
+        if let (Some(check), Some(Ok(()))) = (check, &result) {
+            check();
+        }
         self.end(ticket, result);
     }
 

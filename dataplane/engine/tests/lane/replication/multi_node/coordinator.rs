@@ -10,8 +10,7 @@ use std::time::Duration;
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
 use ashlar_engine::log::{Commit, CommitError, Coordinator, Doubt, LaneRecord, LocalCoordinator};
-
-use ashlar_engine::segment::Sites;
+use ashlar_engine::segment::{Cut, Sites};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
 
@@ -37,19 +36,23 @@ pub struct ControlState {
     pub loses_responses: Cell<bool>,
     /// While true, a lane that lacks stores may continue on one replica.
     pub permits_one_replica: Cell<bool>,
-    /// After a recovery of the control state, the outdated record that it has. A takeover ends that doubt.
-    pub outdated: RefCell<Option<LaneRecord>>,
+    /// Set by a recovery of the control state, until a takeover ends it.
+    doubt: Cell<Option<Doubt>>,
+    /// The record that the control state has during that doubt.
+    outdated: RefCell<Option<LaneRecord>>,
     /// The segment numbers reserved for each epoch.
     pub reserved: RefCell<Vec<(Epoch, Range<u64>)>>,
     pub sites: Cell<Option<Sites>>,
+    /// The last cut, and the stores that must be compared with it.
+    pub cut: Cell<Option<(Cut, ReplicaSet)>>,
     /// The duplicates of commits that are still on their way. They outlive their senders.
     duplicates: RefCell<Vec<(LaneId, LaneRecord)>>,
 }
 
 impl ControlState {
-    pub fn new(auditor: Auditor) -> Self {
+    pub fn new(auditor: Rc<Auditor>) -> Self {
         Self {
-            auditor: Rc::new(auditor),
+            auditor,
             commits: LocalCoordinator::default(),
             owner: Cell::new(0),
             cut_off: RefCell::default(),
@@ -57,11 +60,25 @@ impl ControlState {
             refuses_checkpoints: Cell::new(false),
             loses_responses: Cell::new(false),
             permits_one_replica: Cell::new(false),
+            doubt: Cell::new(None),
             outdated: RefCell::default(),
             reserved: RefCell::default(),
             sites: Cell::new(None),
+            cut: Cell::new(None),
             duplicates: RefCell::default(),
         }
+    }
+
+    /// Ends the faults of requests, and loses the duplicates that are on their way.
+    pub fn end_faults(&self) {
+        self.is_faulty.set(false);
+        self.duplicates.take();
+    }
+
+    /// Recovers the control state from a copy that has `record`, and a policy with `min_replicas`.
+    pub fn recover(&self, record: Option<LaneRecord>, min_replicas: usize) {
+        self.doubt.set(Some(Doubt::Outdated { min_replicas, lost: ReplicaSet::EMPTY }));
+        self.outdated.replace(record);
     }
 
     fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit<()> {
@@ -73,7 +90,7 @@ impl ControlState {
         let loses_response = self.loses_responses.get();
         Box::pin(async move {
             commits.commit(lane, record).await?;
-            auditor.check_commit(commits.record(lane).and_then(|known| known.root));
+            auditor.check_commit(commits.record(lane).expect("it was committed"));
             if loses_response { refuse("the response was lost").await } else { Ok(()) }
         })
     }
@@ -158,22 +175,26 @@ impl Coordinator for Client {
     }
 
     fn record(&self, lane: LaneId) -> Option<LaneRecord> {
-        self.state.outdated.borrow().clone().or_else(|| self.state.commits.record(lane))
+        match self.state.doubt.get() {
+            Some(_) => self.state.outdated.borrow().clone(),
+            None => self.state.commits.record(lane),
+        }
     }
 
     fn doubt(&self, _: LaneId) -> Option<Doubt> {
-        self.state
-            .outdated
-            .borrow()
-            .as_ref()
-            .map(|_| Doubt::Outdated { min_replicas: 2, lost: ReplicaSet::EMPTY })
+        self.state.doubt.get()
     }
 
     fn end_doubt(&self, lane: LaneId, epoch: Epoch) -> Commit<()> {
         self.request(move |state| {
-            state.outdated.take();
+            state.doubt.set(None);
             state.commits.end_doubt(lane, epoch)
         })
+    }
+
+    fn commit_cut(&self, _: LaneId, cut: Cut, unseen: ReplicaSet, _: ReplicaSet) -> Commit<()> {
+        self.state.cut.set(Some((cut, unseen)));
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn sites(&self, _: LaneId) -> Option<Sites> {

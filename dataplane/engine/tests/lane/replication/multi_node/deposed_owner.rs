@@ -159,6 +159,7 @@ impl Cluster {
             self.rebuild_all(&lane).await;
         }
         self.check_segment_numbers();
+        self.end_seed(lane, &Members::first(3)).await;
     }
 
     /// Lets the owner fill several segments while the fences of its successor are in transit. No store

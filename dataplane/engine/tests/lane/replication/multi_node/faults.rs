@@ -153,6 +153,7 @@ impl Transport for Faulty {
             }),
             (PoolRequest::Delete { id, .. }, _) => {
                 let auditor = Rc::clone(&self.auditor);
+                auditor.before_deletion(id);
                 self.alter(request, completion, move |reply| {
                     if reply.error.is_none() {
                         auditor.check_deletion(id);

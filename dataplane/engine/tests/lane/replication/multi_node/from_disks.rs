@@ -39,7 +39,7 @@ impl Cluster {
         // The periodic sweep must wait too.
         self.sleep(Duration::from_secs(120)).await;
         self.crash(A);
-        self.control_state.outdated.replace(Some(copy));
+        self.control_state.recover(Some(copy), 2);
         self.restart(A);
         self.expect_blocks(self.open_on(2, Some(B)).await, [1, 2]).await;
     }
@@ -98,7 +98,7 @@ fn older_marker_does_not_win_if_that_of_the_newest_run_is_damaged() {
         }
         cluster.restart(B);
         cluster.set_owner(B);
-        cluster.control_state.outdated.replace(Some(copy));
+        cluster.control_state.recover(Some(copy), 2);
         // A refusal is correct.
         if let Ok(lane) = cluster.open(Some(A)).await {
             cluster.expect_blocks(Ok(lane), [1, 3]).await;

@@ -54,6 +54,7 @@ impl Cluster {
     /// Opens the lane with the nodes that the owner can reach now.
     async fn open_spans(&self, layout: &[Holders]) -> Result<SimLane, LaneError> {
         let (stores, coordinator) = (self.spans(layout), self.coordinator(self.owner));
+        self.note_replica_count(layout.len());
         let opened = Lane::open_with(self.world.env(), stores, LANE, coordinator, self.world.config).await;
         opened.map(|(lane, _)| lane)
     }
@@ -80,6 +81,7 @@ impl Cluster {
     async fn release(&self, lane: SimLane, layout: &mut [Holders], index: usize) {
         lane.abandon().await;
         for node in std::mem::take(&mut layout[index].draining) {
+            self.control_state.auditor.check_release(node);
             self.replace_node(node).await;
         }
     }
@@ -228,6 +230,9 @@ impl Cluster {
         self.audit(&lane).await;
         self.check_no_orphans(&lane, &layout).await;
         self.check_segment_numbers();
+        let nodes = layout.iter().flat_map(Holders::all).collect();
+        let members = Members { nodes, replicas, stores: Box::new(|cluster| cluster.spans(&layout)) };
+        self.end_seed(lane, &members).await;
     }
 }
 
@@ -298,6 +303,27 @@ fn a_lost_holder_delays_nothing_and_is_healed_under_continuous_writes() {
             assert_eq!((read(&lane, 0).await, read(&lane, 39).await), (Ok(9), Ok(79)));
         });
     }
+}
+
+#[test]
+fn releasing_a_holder_before_its_chunks_are_unlisted_is_detected() {
+    let run = |release_early| {
+        let configure = |config: &mut LaneConfig| {
+            as_on_a_node(config);
+            config.planted.release_early = release_early;
+        };
+        let body = async |mut cluster: Cluster| {
+            let lane = cluster.create_spans(&plain(2)).await;
+            cluster.wait_idle(&cluster.work(&lane)).await;
+            lane.abandon().await;
+            let mut layout = [Holders::new(&[0], &[]), Holders::new(&[2], &[1])];
+            let lane = cluster.reopen(&layout).await;
+            cluster.finish_move(lane, &mut layout, 1).await;
+        };
+        simulate(1, Profile::fault_free(), &mut Marks::default(), configure, body)
+    };
+    run(false).unwrap_or_else(|failure| panic!("{failure}"));
+    assert_violates(&run(true).unwrap_err(), 5, "is released while");
 }
 
 #[test]

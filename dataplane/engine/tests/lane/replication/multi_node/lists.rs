@@ -22,11 +22,6 @@ fn failure_with<F: Future<Output = ()> + 'static>(planted: Planted, body: impl F
     run(planted).expect_err("the planted bug was not detected")
 }
 
-#[track_caller]
-fn assert_audit_finds(failure: &Failure, what: &str) {
-    assert!(failure.check == auditor::CHECK && failure.message.contains(what), "{failure}");
-}
-
 impl Cluster {
     /// Creates a lane on `count` nodes whose block 0 is in a sealed segment that the committed checkpoint lists.
     async fn create_with_listed_block(&self, count: usize) -> SimLane {
@@ -63,19 +58,19 @@ async fn repair_without_commits(cluster: Cluster) {
 #[test]
 fn the_old_chunk_outlives_the_copy_until_the_commit() {
     let planted = Planted { sweep_before_commit: true, ..Planted::default() };
-    assert_audit_finds(&failure_with(planted, repair_without_commits), "is deleted while");
+    assert_violates(&failure_with(planted, repair_without_commits), 5, "is deleted while");
 }
 
 #[test]
 fn a_checkpoint_that_is_durable_but_not_committed_frees_no_chunk() {
     let planted = Planted { lists_without_commit: true, ..Planted::default() };
-    assert_audit_finds(&failure_with(planted, repair_without_commits), "is deleted while");
+    assert_violates(&failure_with(planted, repair_without_commits), 5, "is deleted while");
 }
 
 #[test]
 fn a_copy_is_listed_only_when_it_is_complete() {
     let planted = Planted { list_before_copy: true, ..Planted::default() };
-    assert_audit_finds(&failure_with(planted, repair_without_commits), "is listed before");
+    assert_violates(&failure_with(planted, repair_without_commits), 1, "is listed before");
 }
 
 #[test]

@@ -103,14 +103,27 @@ fn failure_with(planted: Planted, body: impl AsyncFnOnce(Cluster) + 'static) -> 
 }
 
 #[test]
-fn continuing_on_too_few_replicas_trips_an_assertion() {
+fn continuing_on_too_few_replicas_is_detected() {
     let planted = Planted { continue_below_minimum: true, ..Planted::default() };
-    let failure = failure_with(planted, async |cluster| {
+    let body = async |cluster: Cluster| {
         let lane = cluster.create_on(2).await;
         cluster.crash(1);
         let _ = write(&lane, 0, 1).await;
+    };
+    assert_trips(&failure_with(planted, body), "below the minimum");
+    let failure = failure_with(Planted { skip_assertions: true, ..planted }, body);
+    assert_violates(&failure, 4, "is acknowledged on 1 nodes");
+}
+
+#[test]
+fn acknowledging_before_the_second_node_is_detected() {
+    let planted = Planted { acknowledge_first: true, skip_assertions: true, ..Planted::default() };
+    let failure = failure_with(planted, async |cluster| {
+        let lane = cluster.create_on(2).await;
+        cluster.world.control.set_disk_hung(cluster.world.disks[1], true);
+        let _ = write(&lane, 0, 1).await;
     });
-    assert_trips(&failure, "below the minimum");
+    assert_violates(&failure, 4, "is acknowledged on 1 nodes");
 }
 
 #[test]
@@ -146,10 +159,10 @@ fn minimum_changes_on_an_open_lane_and_applies_to_recovery() {
                 return write(&lane, 0, 1).await.unwrap();
             }
             cluster.sleep(SHORT).await;
-            lane.set_min_replicas(1);
+            cluster.set_min_replicas(&lane, 1);
         });
         join(steps).await;
-        lane.set_min_replicas(2);
+        cluster.set_min_replicas(&lane, 2);
         assert_eq!(write(&lane, 0, 2).await, Err(DiskError::Gone));
         lane.abandon().await;
 
@@ -253,6 +266,7 @@ impl Cluster {
             self.audit(&lane).await;
             self.rebuild_all(&lane).await;
         }
+        self.end_seed(lane, &Members::first(3)).await;
     }
 }
 

@@ -8,6 +8,7 @@
 mod auditor;
 mod coordinator;
 mod deposed_owner;
+mod endings;
 mod faults;
 mod from_disks;
 mod holders;
@@ -40,8 +41,9 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, NodeId, Prng, Profile, Rate, Sim, SimEnv};
 use uuid::Uuid;
 
-use self::auditor::Auditor;
+use self::auditor::{Auditor, assert_violates, watch_write};
 use self::coordinator::{Client, ControlState};
+use self::endings::Members;
 use self::faults::Wire;
 use self::process::Process;
 use crate::body::{Body, boxed};
@@ -186,8 +188,22 @@ impl Cluster {
     /// Opens the lane with the stores of the first `count` nodes.
     async fn open_on(&self, count: usize, offline: Option<usize>) -> Result<SimLane, LaneError> {
         let stores = self.stores(offline).await[..count].to_vec();
+        self.note_replica_count(count);
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
         Lane::open_with(env, stores, LANE, coordinator, self.world.config).await.map(|(lane, _)| lane)
+    }
+
+    /// Tells the auditor the minimum of a lane that is opened with `count` replicas.
+    fn note_replica_count(&self, count: usize) {
+        let state = &self.control_state;
+        let minimum = if state.permits_one_replica.get() { 1 } else { self.world.config.log.min_replicas };
+        state.auditor.minimum.set(count.min(minimum.into()));
+    }
+
+    /// Changes the minimum of the open `lane`, which has 3 replicas.
+    fn set_min_replicas(&self, lane: &SimLane, minimum: u8) {
+        self.control_state.auditor.minimum.set(minimum.into());
+        lane.set_min_replicas(minimum);
     }
 
     fn coordinator(&self, node: usize) -> Rc<Client> {
@@ -211,6 +227,7 @@ impl Cluster {
         (0..self.nodes.len()).for_each(|at| self.start(at));
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
         let stores = arrange(&self.stores(None).await);
+        self.note_replica_count(stores.len());
         let created = Lane::create_with(env, stores, LANE, coordinator, self.world.config).await;
         let lane = created.expect("there is space");
         for host in &self.hosts {
@@ -369,9 +386,12 @@ impl Cluster {
     }
 
     /// Tells the ledgers that each operation in flight has either taken effect by now or never will.
+    ///
+    /// A lane has no volatile cache, so its history must stay linearizable across a power failure too. The ledgers thus also
+    /// notice that a write which was read, but not acknowledged, is undone.
     fn reset_ledgers(&self) {
         for host in &self.hosts {
-            host.ledger.borrow_mut().power_failed();
+            host.ledger.borrow_mut().process_died();
             host.active.set(0);
         }
     }
@@ -495,6 +515,7 @@ impl Cluster {
             self.rebuild_all(&lane).await;
         }
         self.check_segment_numbers();
+        self.end_seed(lane, &Members::first(3)).await;
     }
 }
 
@@ -598,18 +619,20 @@ fn simulate_boxed(
     let mut world = World::with_disks(&control, config, &vec![geometry; size.nodes * size.devices]);
     world.encrypt_some_seeds(seed);
     world.slot_bytes = size.slot_bytes;
-    let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
-    for host in &hosts {
+    let mut hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
+    for host in &mut hosts {
+        host.watch_write = Some(watch_write);
         host.first_writer.set(u32::from(host.number == 2) * 16);
         host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
     }
     let others = ["second", "third"].into_iter().chain(std::iter::repeat("further")).take(size.nodes - 1);
     let nodes = [world.node].into_iter().chain(others.map(|name| control.node(name, 1))).collect();
     let chaos = control.node("chaos", 1);
-    let control_state = Rc::new(ControlState::new(Auditor::new(&world)));
+    let auditor = Auditor::start(&world, size.nodes);
+    let control_state = Rc::new(ControlState::new(Rc::clone(&auditor)));
     let (wire, info) = (Rc::default(), Cell::new(None));
     control.goal_on(chaos, 0, |env| {
-        body(Cluster {
+        let body = body(Cluster {
             env,
             world,
             nodes,
@@ -619,7 +642,11 @@ fn simulate_boxed(
             wire,
             control_state,
             info,
-        })
+        });
+        async move {
+            body.await;
+            auditor.check_all();
+        }
     });
     sim.run()?;
     marks.merge(control.marks());
@@ -653,6 +680,6 @@ fn three_nodes_lose_nothing() {
 #[test]
 fn acknowledging_after_one_node_is_detected() {
     let planted = Planted { acknowledge_first: true, skip_assertions: true, ..Planted::default() };
-    let found = (25..50).find(|seed| run(*seed, planted, &mut Marks::default()).is_err());
-    assert!(found.is_some(), "the planted bug was not detected");
+    let found = (25..50).find_map(|seed| run(seed, planted, &mut Marks::default()).err());
+    println!("{}", found.expect("the planted bug is detected"));
 }

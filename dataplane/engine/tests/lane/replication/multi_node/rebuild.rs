@@ -43,6 +43,7 @@ impl Cluster {
         let mut sector = pool().alloc(512).await;
         sector.copy_from_slice(&data[..512]);
         sector[9] ^= 1;
+        self.control_state.auditor.note_damage(at, start);
         env.open_disk(disk).write(start, sector.freeze(), Durability::Fua).await.unwrap();
     }
 
@@ -204,7 +205,7 @@ fn segments_with_the_fewest_replicas_come_first() {
     script(3, as_on_a_node, |cluster| async move {
         let lane = cluster.create().await;
         let volume = lane.create_volume(VolumeId(Uuid::from_u128(9)), 1 << 20).await.unwrap();
-        lane.set_min_replicas(1);
+        cluster.set_min_replicas(&lane, 1);
         // Only the last segments lack 2 replicas.
         for (node, blocks) in [(2, 0..140), (1, 140..150)] {
             cluster.crash(node);

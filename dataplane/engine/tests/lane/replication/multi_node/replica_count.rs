@@ -7,9 +7,11 @@ use crate::lane::recovery::corrupt_checkpoints::{DISK_BYTES, flip_bits, newest};
 impl Cluster {
     /// Gives node `at` an empty store.
     pub async fn replace_node(&self, at: usize) {
-        self.crash(at);
+        if self.world.control.is_up(self.nodes[at]) {
+            self.crash(at);
+        }
+        self.control_state.auditor.note_replacement(at);
         for index in self.disks_of(at) {
-            self.control_state.auditor.note_replacement(index);
             self.world.control.replace_disk(self.world.disks[index]);
         }
         self.world.control.restart(self.nodes[at]);
@@ -54,6 +56,7 @@ impl Cluster {
             };
             self.audit(&lane).await;
         }
+        self.end_seed(lane, &Members::first(count)).await;
     }
 
     /// Crashes the owner while it opens and rebuilds the lane.

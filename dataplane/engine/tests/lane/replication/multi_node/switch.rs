@@ -8,6 +8,7 @@ use std::task::Poll;
 use ashlar_engine::log::{Coordinator, LaneRecord};
 use ashlar_env::join::join;
 use ashlar_env::units::ByteRange;
+use ashlar_sim::DiskImage;
 
 use super::takeover::{read, write};
 use super::*;
@@ -31,18 +32,29 @@ pub fn without_checkpoints(config: &mut LaneConfig) {
     config.free_share_min = 0;
 }
 
-/// Asserts that `body` passes, and that it fails with `message` if the lane has the `planted` bug.
+/// Returns the failure of `body` on a lane that has the `planted` bug.
+fn failure_with<F: Future<Output = ()> + 'static>(
+    planted: Planted,
+    body: impl FnOnce(Cluster) -> F,
+) -> Failure {
+    let configure = |config: &mut LaneConfig| {
+        without_checkpoints(config);
+        config.log.planted = planted;
+    };
+    simulate(SEED, Profile::fault_free(), &mut Marks::default(), configure, body).unwrap_err()
+}
+
+/// Asserts that `body` passes, and that its own checks fail with `message` if the lane has the `planted` bug.
 pub fn assert_detects<F: Future<Output = ()> + 'static>(
     planted: Planted,
     message: &str,
     body: impl Fn(Cluster) -> F,
 ) {
     script(SEED, without_checkpoints, &body);
-    let configure = |config: &mut LaneConfig| {
-        without_checkpoints(config);
-        config.log.planted = planted;
-    };
-    let failure = simulate(SEED, Profile::fault_free(), &mut Marks::default(), configure, body).unwrap_err();
+    let failure = failure_with(planted, |cluster| {
+        cluster.control_state.auditor.is_muted.set(true);
+        body(cluster)
+    });
     assert!(failure.message.contains(message), "{failure}");
 }
 
@@ -73,6 +85,20 @@ impl Cluster {
     fn find_traced(&self, at: usize) -> Option<u64> {
         let image = self.world.control.image(self.world.disks[at]);
         (0..image.size_bytes).step_by(512).find(|start| image.read(*start, 512) == [TRACED; 512])
+    }
+
+    /// Restarts the crashed node `at`, with the `earlier` contents in the slot that has the traced block.
+    async fn restart_rolled_back(&self, at: usize, earlier: &DiskImage) {
+        let slot_bytes = THREE_NODES.slot_bytes as usize;
+        let traced_at = self.find_traced(at).unwrap();
+        let start = traced_at - traced_at % slot_bytes as u64;
+        let mut slot = pool().alloc(slot_bytes).await;
+        slot.copy_from_slice(&earlier.read(start, slot_bytes));
+        self.control_state.auditor.note_damage(at, traced_at);
+        self.world.control.restart(self.nodes[at]);
+        let disk = self.world.control.env(self.nodes[at], 0).open_disk(self.world.disks[at]);
+        disk.write(start, slot.freeze(), Durability::Fua).await.unwrap();
+        self.start(at);
     }
 
     /// Creates a lane on A and B that may continue on one of them, and fills block 0 with 1.
@@ -185,14 +211,10 @@ fn tail_survives_the_loss_of_its_source_right_after_the_commit() {
 
 #[test]
 fn keeping_the_tail_in_place_is_detected() {
-    let configure = |config: &mut LaneConfig| {
-        without_checkpoints(config);
-        config.log.planted =
-            Planted { keep_tail_in_place: true, skip_assertions: true, ..Planted::default() };
-    };
+    let planted = Planted { keep_tail_in_place: true, skip_assertions: true, ..Planted::default() };
     let body = |cluster: Cluster| cluster.lose_the_source_of_the_tail(2);
-    let failure = simulate(SEED, Profile::fault_free(), &mut Marks::default(), configure, body).unwrap_err();
-    assert!(failure.to_string().contains("B and C do not suffice"), "{failure}");
+    assert_detects(planted, "B and C do not suffice", body);
+    assert_violates(&failure_with(planted, body), 1, "differs from");
 }
 
 #[test]
@@ -317,7 +339,7 @@ fn lane_is_consistent_after_its_postponed_switch_has_moved_the_tail() {
 #[test]
 fn run_is_retained_if_the_response_to_its_commit_is_lost() {
     let planted = Planted { lost_reply_is_refusal: true, ..Planted::default() };
-    assert_detects(planted, WRONG_BLOCKS, |cluster| async move {
+    let body = |cluster: Cluster| async move {
         let lane = cluster.create().await;
         write(&lane, 0, 1).await.unwrap();
         cluster.control_state.loses_responses.set(true);
@@ -328,7 +350,9 @@ fn run_is_retained_if_the_response_to_its_commit_is_lost() {
 
         cluster.control_state.loses_responses.set(false);
         cluster.expect_blocks(cluster.open(Some(C)).await, [1, 2]).await;
-    });
+    };
+    assert_detects(planted, WRONG_BLOCKS, body);
+    assert_violates(&failure_with(planted, body), 5, "is deleted while");
 }
 
 #[test]
@@ -405,16 +429,7 @@ fn replica_that_has_lost_flushed_writes_is_degraded_and_rebuilt() {
             cluster.crash(A);
             cluster.crash(B);
 
-            // Rolls back the slot of the log segment.
-            let slot_bytes = THREE_NODES.slot_bytes as usize;
-            let traced_at = cluster.find_traced(B).unwrap();
-            let start = traced_at - traced_at % slot_bytes as u64;
-            let mut slot = pool().alloc(slot_bytes).await;
-            slot.copy_from_slice(&earlier.read(start, slot_bytes));
-            control.restart(cluster.nodes[B]);
-            let env = control.env(cluster.nodes[B], 0);
-            env.open_disk(disk).write(start, slot.freeze(), Durability::Fua).await.unwrap();
-            cluster.start(B);
+            cluster.restart_rolled_back(B, &earlier).await;
             cluster.restart(A);
 
             let lane = cluster.open_on(2, None).await.unwrap();
@@ -426,6 +441,27 @@ fn replica_that_has_lost_flushed_writes_is_degraded_and_rebuilt() {
             assert_eq!(join([0, 1, 2].map(|block| read(&lane, block))).await, [Ok(1), Ok(TRACED), Ok(3)]);
         });
     }
+}
+
+/// The node compares B with the cut when B returns, which the cluster simulator tests.
+#[test]
+fn takeover_from_a_rolled_back_replica_leaves_a_cut_for_the_other() {
+    let planted = Planted { forget_unseen: true, ..Planted::default() };
+    assert_detects(planted, "nothing will reveal the loss", |cluster| async move {
+        let old = cluster.create_pair().await;
+        let earlier = cluster.world.control.image(cluster.world.disks[A]);
+        write(&old, 1, TRACED).await.unwrap();
+        write(&old, 2, 3).await.unwrap();
+        cluster.crash(A);
+        cluster.crash(B);
+        cluster.restart_rolled_back(A, &earlier).await;
+
+        let lane = cluster.open_on(2, Some(B)).await.unwrap();
+        assert_eq!(read(&lane, 1).await, Ok(0), "A alone cannot show that it was rolled back");
+        if !cluster.control_state.cut.get().is_some_and(|(_, unseen)| unseen.contains(B as u8)) {
+            cluster.fail("nothing will reveal the loss of an acknowledged write");
+        }
+    });
 }
 
 #[test]

@@ -10,7 +10,9 @@ use super::*;
 use crate::harness::helpers::pool;
 
 pub async fn write(lane: &SimLane, block: u64, with: u8) -> Result<(), DiskError> {
-    lane.disk(2, 4096).write(block * 4096, filled(4096, with), Durability::Fua).await
+    let data = filled(4096, with);
+    let check = watch_write(2, block * 4096, &data);
+    lane.disk(2, 4096).write(block * 4096, data, Durability::Fua).await.inspect(|()| check())
 }
 
 /// Returns the first byte of `block`.
