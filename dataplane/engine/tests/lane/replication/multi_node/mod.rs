@@ -683,3 +683,18 @@ fn acknowledging_after_one_node_is_detected() {
     let found = (25..50).find_map(|seed| run(seed, planted, &mut Marks::default()).err());
     println!("{}", found.expect("the planted bug is detected"));
 }
+
+#[test]
+fn ledger_rejects_that_a_crash_undoes_a_write_which_was_read() {
+    script(1, as_on_a_node, |cluster| async move {
+        let (ledger, mut data) = (&cluster.hosts[1].ledger, [0; 4096]);
+        let read = |data: &[u8]| {
+            let ticket = ledger.borrow_mut().begin_read(0, 1);
+            ledger.borrow_mut().end_read(ticket, data)
+        };
+        let _unanswered = ledger.borrow_mut().begin_write(0, 0, &mut data, true);
+        read(&data).unwrap();
+        cluster.reset_ledgers();
+        assert!(read(&[0; 4096]).is_err());
+    });
+}
