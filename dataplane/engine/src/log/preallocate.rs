@@ -8,7 +8,7 @@ use ashlar_env::Env;
 
 use super::op::Sink;
 use super::send::MARKER_SHARE_DIVISOR;
-use super::state::{OpenSegment, Spare};
+use super::state::{OpenSegment, Preallocated};
 use super::writer::{Log, Shared};
 use crate::chunks::{Chunks, Reserve, StoreError};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
@@ -122,12 +122,13 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Like [`Self::preallocate`], using the part `reserve` of the stores' reserve if necessary.
     pub fn preallocate_from(self: &Rc<Self>, reserve: Reserve) {
         let mut state = self.state.borrow_mut();
-        if state.failed.is_some() || state.must_switch || !matches!(state.spare, Spare::Missing) {
+        if state.failed.is_some() || state.must_switch || !matches!(state.preallocated, Preallocated::Missing)
+        {
             return;
         }
         state.preallocations += 1;
         let number = state.preallocations;
-        state.spare = Spare::Creating(number);
+        state.preallocated = Preallocated::Creating(number);
         let replica_set = state.healthy();
         let may_be_pinned = replica_set.len() > 1 && state.is_rolling();
         drop(state);
@@ -153,7 +154,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     async fn is_wanted_after_roll(&self, number: u64) -> bool {
         poll_fn(|cx| {
             let mut state = self.state.borrow_mut();
-            let is_awaited = matches!(state.spare, Spare::Creating(wanted) if wanted == number);
+            let is_awaited = matches!(state.preallocated, Preallocated::Creating(wanted) if wanted == number);
             let is_wanted = is_awaited && state.failed.is_none() && !state.closed;
             if is_wanted && state.is_rolling() {
                 // Hold back data: the rest of the current segment may be needed for operations that free
@@ -168,9 +169,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     /// Replaces the preallocated segment. The log has not written to it, so nothing is lost.
-    pub fn replace_spare(self: &Rc<Self>) {
-        let spare = std::mem::replace(&mut self.state.borrow_mut().spare, Spare::Missing);
-        spare.ready().inspect(|unused| self.discard(unused.segment));
+    pub fn replace_preallocated(self: &Rc<Self>) {
+        let next = std::mem::replace(&mut self.state.borrow_mut().preallocated, Preallocated::Missing);
+        next.ready().inspect(|unused| self.discard(unused.segment));
         self.preallocate();
     }
 
@@ -201,15 +202,15 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         created: Result<(SegmentId, Replicas<C::Chunk>), ReplicaError>,
     ) -> Option<SegmentId> {
         let mut state = self.state.borrow_mut();
-        if state.closed || !matches!(state.spare, Spare::Creating(wanted) if wanted == number) {
+        if state.closed || !matches!(state.preallocated, Preallocated::Creating(wanted) if wanted == number) {
             return created.ok().map(|(segment, _)| segment);
         }
-        state.spare = Spare::Missing;
+        state.preallocated = Preallocated::Missing;
         let reserved = reserve != Reserve::None;
         let mut fatal = None;
         match created {
             Ok((segment, replicas)) => {
-                state.spare = Spare::Ready(OpenSegment { segment, replicas, end: 0 });
+                state.preallocated = Preallocated::Ready(OpenSegment { segment, replicas, end: 0 });
                 state.full = reserved;
                 state.from_reserve.extend(reserved.then_some(segment));
             }
@@ -226,7 +227,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             }
             Err(failed) => state.mark_broken(failed),
         }
-        let again = matches!(state.spare, Spare::Missing) && !state.full && !state.must_reconfigure();
+        let again =
+            matches!(state.preallocated, Preallocated::Missing) && !state.full && !state.must_reconfigure();
         drop(state);
         if again && fatal.is_none() {
             self.preallocate();

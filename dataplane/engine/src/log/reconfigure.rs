@@ -9,7 +9,7 @@ use ashlar_env::{DiskError, Env};
 
 use super::coordinator::SpareAnswer;
 use super::op::{LogError, Op, Sink};
-use super::state::{Item, OpenSegment, Proof, Spare};
+use super::state::{Item, OpenSegment, Preallocated, Proof};
 use super::switch::{IfFull, NewRun, Switch, is_fatal, is_full};
 use super::writer::Shared;
 use crate::chunks::{Chunks, timeout_error};
@@ -62,10 +62,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let current = state.current.segment;
         let wider = state.wider.take();
         // Do not wait for a segment that is being created: the broken replica may never respond.
-        let spare = std::mem::replace(&mut state.spare, Spare::Missing).ready();
+        let next = std::mem::replace(&mut state.preallocated, Preallocated::Missing).ready();
         drop(state);
         let mut prepared = None;
-        for mut open in wider.into_iter().chain(spare) {
+        for mut open in wider.into_iter().chain(next) {
             open.replicas.retain(|replica| !broken.contains(replica.replica_index));
             let suffices = self.segments.suffices(open.replica_set())
                 || (self.config.planted.continue_below_minimum() && !open.replicas.is_empty());

@@ -13,7 +13,7 @@ use crate::ids::ReplicaSet;
 
 use super::assemble::RecordBuffers;
 use super::op::{LogError, Op, Sink, runs};
-use super::state::{InFlight, Item, Proof, Queued, Spare, State};
+use super::state::{InFlight, Item, Preallocated, Proof, Queued, State};
 use super::writer::{Completion, ReplicaAppend, Shared};
 use crate::format::lane_record::Root;
 use crate::format::record::{
@@ -45,7 +45,7 @@ enum Step {
     /// Create a segment from the reserve, for a marker or a queued operation that consumes no space.
     Reserved(Reserve),
     /// The preallocated segment is on a failed device that the current segment does not use.
-    ReplaceSpare,
+    ReplacePreallocated,
     /// Nothing can be sent now.
     Wait,
 }
@@ -134,8 +134,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                     self.preallocate_from(reserve);
                     return progressed;
                 }
-                Step::ReplaceSpare => {
-                    self.replace_spare();
+                Step::ReplacePreallocated => {
+                    self.replace_preallocated();
                     return progressed;
                 }
                 Step::Reject(mut rejected) => {
@@ -197,7 +197,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Item::Op(op) if op.takes_space() && state.full => {
                 // Wait for the allocation in flight, or a caller that has just freed space would keep
                 // failing.
-                let is_allocating = matches!(state.spare, Spare::Creating(_));
+                let is_allocating = matches!(state.preallocated, Preallocated::Creating(_));
                 return if is_allocating { Step::Wait } else { reject(&mut state) };
             }
             Item::Op(op) => {
@@ -211,14 +211,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 }
             }
         }
-        if let Spare::Ready(spare) = &state.spare {
-            if !spare.failing().without(state.current.failing()).is_empty() {
-                return Step::ReplaceSpare;
+        if let Preallocated::Ready(next) = &state.preallocated {
+            if !next.failing().without(state.current.failing()).is_empty() {
+                return Step::ReplacePreallocated;
             }
             let roll_request = state.queue.pop_front_if(|queued| matches!(queued.item, Item::Roll));
             return Step::Next(roll_request);
         }
-        if matches!(state.spare, Spare::Creating(_)) || !state.full {
+        if matches!(state.preallocated, Preallocated::Creating(_)) || !state.full {
             return Step::Wait;
         }
         // Operations that consume no space continue in a segment from the reserve, until that is exhausted. They
@@ -329,8 +329,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         slots: &mut Slots<F>,
         attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
     ) -> SmallVec<[SlotId; 4]> {
-        let spare = std::mem::replace(&mut self.state.borrow_mut().spare, Spare::Missing);
-        let next = spare.ready().expect("rolling requires a preallocated segment");
+        let next = std::mem::replace(&mut self.state.borrow_mut().preallocated, Preallocated::Missing);
+        let next = next.ready().expect("rolling requires a preallocated segment");
         let mut request = self.state.borrow_mut().batch();
         request.extend(roll_request);
         let ids = self.send_record(request, Some(Extent::Next(next.segment)), slots, attempt);

@@ -116,7 +116,7 @@ impl<K: Chunk> OpenSegment<K> {
 }
 
 /// The state of the preallocated segment.
-pub(super) enum Spare<K> {
+pub(super) enum Preallocated<K> {
     /// No segment exists or is being created: the last attempt failed.
     Missing,
     /// A segment is being created; holds the attempt number.
@@ -124,7 +124,7 @@ pub(super) enum Spare<K> {
     Ready(OpenSegment<K>),
 }
 
-impl<K> Spare<K> {
+impl<K> Preallocated<K> {
     /// Returns the segment, if it exists.
     pub fn ready(self) -> Option<OpenSegment<K>> {
         match self {
@@ -163,7 +163,7 @@ pub(super) struct State<K> {
     /// The minimum of replicas that applied when the log last chose its stores.
     pub min_replicas: usize,
     pub current: OpenSegment<K>,
-    pub spare: Spare<K>,
+    pub preallocated: Preallocated<K>,
     /// A segment on more stores than the current one, which the log is to switch to.
     pub wider: Option<OpenSegment<K>>,
     /// True if no record may be sent in the last run: its replicas do not suffice, or another owner has written it.

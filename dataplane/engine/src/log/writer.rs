@@ -20,7 +20,7 @@ use super::coordinator::Coordinator;
 use super::op::{LogError, Op, Sink};
 use super::postponed::PostponedTail;
 use super::recover::Recovered;
-use super::state::{Headers, Item, OpenSegment, Proof, Queued, Spare, State};
+use super::state::{Headers, Item, OpenSegment, Preallocated, Proof, Queued, State};
 use crate::format::applied::Position;
 use crate::format::lane_record::{LaneRecord, Root, Run, RunEnd};
 
@@ -170,7 +170,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             postponed,
             min_replicas: segments.min_replicas(),
             current: open,
-            spare: Spare::Missing,
+            preallocated: Preallocated::Missing,
             wider: None,
             is_reconfiguring: false,
             preallocations: 0,

@@ -9,8 +9,11 @@ use std::time::Duration;
 
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
-use ashlar_engine::log::{Commit, CommitError, Coordinator, Doubt, LaneRecord, LocalCoordinator};
-use ashlar_engine::segment::{Cut, Sites};
+use ashlar_engine::log::{
+    Commit, CommitError, Coordinator, Doubt, LaneRecord, LocalCoordinator, SpareAnswer,
+};
+use ashlar_engine::protocol::BoxedFuture;
+use ashlar_engine::segment::{Cut, Sites, Spare};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
 
@@ -43,6 +46,9 @@ pub struct ControlState {
     /// The segment numbers reserved for each epoch.
     pub reserved: RefCell<Vec<(Epoch, Range<u64>)>>,
     pub sites: Cell<Option<Sites>>,
+    /// The committed spares, and those that a lane can get, in this order.
+    pub spares: RefCell<Vec<Spare>>,
+    pub possible_spares: RefCell<Vec<Spare>>,
     /// The last cut, and the stores that must be compared with it.
     pub cut: Cell<Option<(Cut, ReplicaSet)>>,
     /// The duplicates of commits that are still on their way. They outlive their senders.
@@ -64,6 +70,8 @@ impl ControlState {
             outdated: RefCell::default(),
             reserved: RefCell::default(),
             sites: Cell::new(None),
+            spares: RefCell::default(),
+            possible_spares: RefCell::default(),
             cut: Cell::new(None),
             duplicates: RefCell::default(),
         }
@@ -199,6 +207,30 @@ impl Coordinator for Client {
 
     fn sites(&self, _: LaneId) -> Option<Sites> {
         self.state.sites.get()
+    }
+
+    fn spares(&self, _: LaneId) -> Commit<Vec<Spare>> {
+        Box::pin(std::future::ready(Ok(self.state.spares.borrow().clone())))
+    }
+
+    fn request_spare(
+        &self,
+        _: LaneId,
+        working: ReplicaSet,
+        failed: ReplicaSet,
+        _: Duration,
+    ) -> BoxedFuture<SpareAnswer> {
+        let is_unused = |spare: &&Spare| !working.with(failed).contains(spare.replica_index);
+        let Some(spare) = self.state.possible_spares.borrow().iter().find(is_unused).cloned() else {
+            return Box::pin(std::future::ready(SpareAnswer::Unavailable));
+        };
+        let committed = self.request(move |state| {
+            if !state.spares.borrow().contains(&spare) {
+                state.spares.borrow_mut().push(spare);
+            }
+            Box::pin(std::future::ready(Ok(())))
+        });
+        Box::pin(async move { committed.await.map_or(SpareAnswer::Later, |()| SpareAnswer::Granted) })
     }
 
     fn permits_one_replica(&self, _: LaneId) -> bool {

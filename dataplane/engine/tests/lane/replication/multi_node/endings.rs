@@ -120,7 +120,7 @@ impl Cluster {
     }
 
     async fn open_members(&self, members: &Members<'_>) -> Result<SimLane, LaneError> {
-        let (stores, coordinator) = ((members.stores)(self), self.coordinator(self.owner));
+        let (stores, coordinator) = (self.with_spares((members.stores)(self)), self.coordinator(self.owner));
         let opened = Lane::open_with(self.world.env(), stores, LANE, coordinator, self.world.config).await;
         opened.map(|(lane, _)| lane)
     }

@@ -20,6 +20,7 @@ mod process;
 mod rebuild;
 mod replica_count;
 mod sites;
+mod spares;
 mod switch;
 mod takeover;
 mod uncommitted;
@@ -190,7 +191,9 @@ impl Cluster {
         let stores = self.stores(offline).await[..count].to_vec();
         self.note_replica_count(count);
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
-        Lane::open_with(env, stores, LANE, coordinator, self.world.config).await.map(|(lane, _)| lane)
+        Lane::open_with(env, self.with_spares(stores), LANE, coordinator, self.world.config)
+            .await
+            .map(|(lane, _)| lane)
     }
 
     /// Tells the auditor the minimum of a lane that is opened with `count` replicas.
@@ -228,7 +231,8 @@ impl Cluster {
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
         let stores = arrange(&self.stores(None).await);
         self.note_replica_count(stores.len());
-        let created = Lane::create_with(env, stores, LANE, coordinator, self.world.config).await;
+        let created =
+            Lane::create_with(env, self.with_spares(stores), LANE, coordinator, self.world.config).await;
         let lane = created.expect("there is space");
         for host in &self.hosts {
             let id = VolumeId(Uuid::from_u128(host.number.into()));

@@ -1,0 +1,153 @@
+//! A lane with homes on two of four nodes, which continues on spares while one of those is faulty.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+
+use ashlar_engine::ids::ReplicaSet;
+use ashlar_engine::lane::Stores;
+use ashlar_engine::segment::Spare;
+use ashlar_env::join::join;
+use ashlar_env::timeout::within;
+
+use super::*;
+
+const FOUR_NODES: Size = Size { nodes: 4, ..THREE_NODES };
+
+/// Returns the spare that node `at` can be. The nodes 0 and 1 also have the homes with those indexes.
+fn spare_on(at: usize) -> Spare {
+    let same_domain = if at < 2 { ReplicaSet::single(at as u8) } else { ReplicaSet::EMPTY };
+    Spare { replica_index: (REPLICAS_MAX + at) as u8, nodes: vec![at as u64], same_domain }
+}
+
+impl Cluster {
+    /// Returns `homes` together with the way to the spares that the coordinator may grant.
+    pub(super) fn with_spares(&self, homes: Vec<Store>) -> Stores<Store> {
+        let state = &self.control_state;
+        let spares = [state.spares.borrow().clone(), state.possible_spares.borrow().clone()].concat();
+        let store_of =
+            |it: &Spare| (it.replica_index, self.store(it.nodes[0] as usize, it.replica_index.into()));
+        let stores: BTreeMap<_, _> = spares.iter().map(store_of).collect();
+        let connect = move |spare: Spare| Box::pin(ready(stores.get(&spare.replica_index).cloned())) as _;
+        Stores { connect_spare: Some(Rc::new(connect)), ..homes.into() }
+    }
+
+    async fn open_with_spares(&self, offline: Option<usize>) -> Option<SimLane> {
+        self.open_on(2, offline)
+            .await
+            .map_err(|error| self.fail(format!("without {offline:?}: {error}")))
+            .ok()
+    }
+
+    /// Returns true if the committed log continues on a spare.
+    fn is_on_spare(&self) -> bool {
+        let record = self.control_state.commits.record(LANE).expect("the lane exists");
+        !record.last_run().replicas.and(ReplicaSet::SPARES).is_empty()
+    }
+
+    /// Rebuilds until the homes have everything, and checks that the spares are then emptied.
+    async fn return_from_spares(&self, lane: &SimLane) {
+        self.rebuild_all(lane).await;
+        let is_empty =
+            |at| self.chunks_on(at).iter().all(|it| usize::from(it.id.replica_index) < REPLICAS_MAX);
+        for _ in 0..150 {
+            if lane.replication_status().is_complete_without_spares && (0..self.nodes.len()).all(is_empty) {
+                return;
+            }
+            let _ = lane.rebuild(|_, _| {}).await;
+            self.sleep(SHORT).await;
+        }
+        self.fail(format!("the spares are still in use: {:?}", lane.replication_status()));
+    }
+
+    /// Stops the other home under load, and then loses the owner. The former continues with the spare.
+    async fn lose_both_homes_in_turn(&mut self, lane: SimLane) -> Option<SimLane> {
+        let (first, second) = (1 - self.owner, self.owner);
+        let busy = self.work(&lane);
+        self.pause(Duration::from_millis(20)).await;
+        self.crash(first);
+        match self.env.random_below(3) {
+            0 => self.wait_idle(&busy).await,
+            1 => self.pause(SHORT).await,
+            _ => drop(within(&self.env, FAULT_DURATION_MAX, self.wait_for_spare(&busy)).await),
+        }
+        if self.is_on_spare() {
+            self.mark("the owner was lost while the log was on a spare");
+        }
+        drop(lane);
+        self.crash(second);
+        self.restart(first);
+        self.set_owner(first);
+        self.reset_ledgers();
+        let lane = self.open_with_spares(Some(second)).await?;
+        for host in &self.hosts {
+            host.read_all(&lane).await;
+        }
+        self.wait_idle(&self.work(&lane)).await;
+        self.restart(second);
+        Some(lane)
+    }
+
+    async fn wait_for_spare(&self, busy: &Cell<u32>) {
+        while !self.is_on_spare() && busy.get() > 0 {
+            self.sleep(Duration::from_micros(200)).await;
+        }
+    }
+
+    async fn live_with_spares(mut self) {
+        let state = Rc::clone(&self.control_state);
+        state.possible_spares.replace([2, 3].map(spare_on).into());
+        if self.env.random_below(2) == 0 {
+            // The lane must not take one of these for a second replica beside the home on the same node.
+            state.spares.replace([0, 1].map(spare_on).into());
+        }
+        let mut lane = self.create_on(2).await;
+        for _ in 0..ROUNDS {
+            if self.env.random_below(2) == 0 {
+                let Some(next) = self.lose_both_homes_in_turn(lane).await else { return };
+                lane = next;
+            } else {
+                let busy = self.work(&lane);
+                self.pause(Duration::from_millis(20)).await;
+                let nodes = [1 - self.owner, 2].into_iter().take(1 + self.env.random_below(2) as usize);
+                join(nodes.map(|at| self.inject_fault(at))).await;
+                self.wait_idle(&busy).await;
+            }
+            if state.spares.borrow().contains(&spare_on(3)) {
+                self.mark("a spare was replaced by another");
+            }
+            self.return_from_spares(&lane).await;
+            self.audit(&lane).await;
+            if self.env.random_below(3) == 0 {
+                if lane.close_complete_on(2).await.is_ok() {
+                    self.mark("the spares were released");
+                    state.spares.take();
+                }
+                let Some(next) = self.open_with_spares(None).await else { return };
+                lane = next;
+                self.return_from_spares(&lane).await;
+            }
+        }
+        // The endings find data on a spare.
+        self.crash(1 - self.owner);
+        self.wait_idle(&self.work(&lane)).await;
+        self.restart(1 - self.owner);
+        self.notice_crashes().await;
+        self.end_seed(lane, &Members { nodes: (0..4).collect(), ..Members::first(2) }).await;
+    }
+}
+
+#[test]
+fn spares_lose_nothing() {
+    let configure = |config: &mut LaneConfig| {
+        as_on_a_node(config);
+        config.log.needed_store_timeout = Some(Duration::from_secs(2));
+    };
+    let seeds = seeds();
+    let (_, marks) = scenario::all(seeds.clone(), |seed, marks| {
+        simulate_on(FOUR_NODES, seed, Profile::swarm(seed), marks, configure, Cluster::live_with_spares)
+    });
+    if seeds.end - seeds.start >= 12 {
+        let required = ["the owner was lost while the log was on a spare", "the spares were released"];
+        assert_eq!(marks.missing(&required), [""; 0], "never reached");
+    }
+}
