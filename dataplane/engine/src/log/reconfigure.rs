@@ -187,9 +187,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
         let mut tried = self.state.borrow().healthy();
         let mut outcome = switch.start_run(tried, IfFull::Fail).await;
-        let unbroken = segments.all().without(self.state.borrow().broken);
-        for stores in
-            [unbroken, segments.all()].into_iter().filter(|_| !self.config.planted.switch_within_old_run())
+        let unbroken = self.segments.all().without(self.state.borrow().broken);
+        for stores in [unbroken, self.segments.all()]
+            .into_iter()
+            .filter(|_| !self.config.planted.switch_within_old_run())
         {
             if outcome.as_ref().is_err_and(|it| !is_fatal(it) && !is_full(it)) && stores != tried {
                 (outcome, tried) = (switch.start_run(stores, IfFull::Skip).await, stores);

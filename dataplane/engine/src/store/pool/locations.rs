@@ -179,7 +179,7 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
     /// Returns true if `device` has a chunk of `lane` with a replica index in the bit mask `indexes`, even a pending one.
     pub fn has_chunk_on(&self, lane: LaneId, indexes: u32, device: Uuid) -> bool {
         let mut counts = self.counts_on(device).filter_map(|counts| counts.0.get(&lane));
-        counts.any(|counts| (0..REPLICAS_MAX).any(|index| indexes >> index & 1 == 1 && counts[index] > 0))
+        counts.any(|counts| (0..STORES_MAX).any(|index| indexes >> index & 1 == 1 && counts[index] > 0))
     }
 
     fn counts_on(&self, device: Uuid) -> impl Iterator<Item = &Counts> {

@@ -477,3 +477,25 @@ fn a_reservation_is_divided_among_the_holders() {
         assert_eq!([1, 2, 3].map(reserved), [10, reserved(0) - 10, 0]);
     });
 }
+
+#[test]
+fn a_move_does_not_replace_the_only_replica_by_what_misdirected_reads_return() {
+    script(1, as_on_a_node, |cluster| async move {
+        let lane = cluster.create_spans(&[Holders::new(&[1], &[])]).await;
+        write(&lane, 0, 7).await.unwrap();
+        lane.close().await.unwrap();
+        let layout = [Holders::new(&[2], &[1])];
+        let lane = cluster.reopen(&layout).await;
+        assert_eq!(read(&lane, 0).await, Ok(7));
+        // The open segments and the checkpoint leave the draining holder first.
+        lane.roll().await.unwrap();
+
+        let (control, disk) = (&cluster.world.control, cluster.world.disks[1]);
+        let faults = DiskFaults { misdirected_read: Rate::ALWAYS, ..Profile::fault_free().disk };
+        control.set_disk_faults(disk, Some(faults));
+        let _ = lane.rebuild(|_, _| {}).await;
+        control.set_disk_faults(disk, None);
+        cluster.rebuild_for_release(&lane, 0).await;
+        assert_eq!(read(&lane, 0).await, Ok(7));
+    });
+}

@@ -5,6 +5,7 @@ use std::future::ready;
 
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::lane::Stores;
+use ashlar_engine::log::Coordinator;
 use ashlar_engine::segment::Spare;
 use ashlar_env::join::join;
 use ashlar_env::timeout::within;
