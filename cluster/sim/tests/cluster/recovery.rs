@@ -2,6 +2,7 @@
 
 use ashlar_cluster_sim::cluster::recovery::rollback::{self, Return};
 use ashlar_cluster_sim::cluster::recovery::{self, found_groups, scripts};
+use ashlar_cluster_sim::nodes::Planted;
 
 use crate::cluster::assert_race_detects;
 
@@ -27,8 +28,18 @@ fn planted_collection_on_a_recovered_state_is_found() {
 #[test]
 fn a_rolled_back_replica_discards_no_write() {
     crate::run_seeds(4, &["recovery: a group diverged"], |seed| {
-        scripts::rolled_back_replica("a_rolled_back_replica_discards", seed)
+        scripts::rolled_back_replica("a_rolled_back_replica_discards", seed, Planted::default())
     });
+}
+
+#[test]
+fn planted_neglect_of_an_unseen_replica_is_found() {
+    let mut planted = Planted::default();
+    planted.log.forget_unseen = true;
+    let failure =
+        (0..4).find_map(|seed| scripts::rolled_back_replica("planted_neglect", seed, planted).err());
+    let failure = failure.expect("the planted bug is detected");
+    assert_eq!(failure.check, "register", "{failure}");
 }
 
 #[test]

@@ -181,11 +181,11 @@ pub fn outdated_backup(test: &str, seed: u64, planted: Planted) -> Result<Report
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn rolled_back_replica(test: &str, seed: u64) -> Result<Report, Failure> {
+pub fn rolled_back_replica(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
     let adjust = |_: &mut [NodePlan], group: &mut GroupPlan| {
         (group.replicas, group.min_replicas) = (2, 1 + (seed / 2 % 2) as u8)
     };
-    let measured = run_adjusted(test, seed, 3, Planted::default(), adjust, async move |script| {
+    let measured = run_adjusted(test, seed, 3, planted, adjust, async move |script| {
         let (bed, mut pair) = (&script.bed, [script.owner(), script.replicas().remove(0)]);
         pair.rotate_left((seed % 2) as usize);
         let ([victim, intact], third) = (&pair, script.all_but(&pair).remove(0));

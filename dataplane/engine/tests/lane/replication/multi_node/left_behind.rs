@@ -76,6 +76,7 @@ impl Cluster {
         for &at in damaged {
             let disk = self.world.control.env(self.nodes[at], 0).open_disk(self.world.disks[at]);
             let start = self.chunk_bytes(at, segment).0;
+            self.control_state.auditor.note_damage(at, start);
             disk.write(start, filled(shared_sectors * 512, 0xEE), Durability::Fua).await.unwrap();
         }
         self.start(A);
