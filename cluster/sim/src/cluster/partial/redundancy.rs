@@ -144,7 +144,11 @@ pub fn spare_for_a_lost_node(test: &str, seed: u64) -> Measured {
             probes.progress().await;
             script.ensure_on_spare(&others[0]).await;
             script
-                .ensure("spare", seed % 2 == 0 || script.group().epoch == epoch, "the group was reopened")
+                .ensure(
+                    "spare",
+                    seed.is_multiple_of(2) || script.group().epoch == epoch,
+                    "the group was reopened",
+                )
                 .await;
         };
         let outage = async {

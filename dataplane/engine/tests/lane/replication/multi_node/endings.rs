@@ -25,6 +25,8 @@ pub enum Ending {
     ReplaceNodes,
 }
 
+type ReachStores<'a> = dyn Fn(&Cluster) -> Vec<Store> + 'a;
+
 /// The stores of a lane.
 pub struct Members<'a> {
     /// The nodes that have a store.
@@ -32,7 +34,7 @@ pub struct Members<'a> {
     /// The number of replicas.
     pub replicas: usize,
     /// Returns the stores as the current owner reaches them.
-    pub stores: Box<dyn Fn(&Cluster) -> Vec<Store> + 'a>,
+    pub stores: Box<ReachStores<'a>>,
 }
 
 impl Members<'_> {
