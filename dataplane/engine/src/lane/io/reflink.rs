@@ -83,6 +83,11 @@ impl<E: Env, C: Chunks> Writer<E, C> {
 
     /// Copies `blocks` whole blocks.
     async fn copy_blocks(&self, piece: Piece, blocks: u64) -> Result<(), LaneError> {
+        if self.base.log().is_switch_postponed() {
+            // Any operation makes that switch, which gives the blocks of the tail new addresses and cuts the old ones off.
+            // The addresses must therefore be looked up after it.
+            self.appender.log_control(Control::Noop).await?;
+        }
         let (source, target) = (piece.start >> BLOCK_SHIFT, piece.at >> BLOCK_SHIFT);
         let ranges = [
             LockRange { volume: piece.from, first: source, end: source + blocks, mode: LockMode::Exclusive },

@@ -320,6 +320,27 @@ fn postponed_switch_takes_the_tail_along() {
 }
 
 #[test]
+fn copy_of_the_tail_survives_the_postponed_switch() {
+    for is_read in [false, true] {
+        script(SEED, without_checkpoints, |mut cluster| async move {
+            let lane = cluster.open_with_a_tail_that_b_lacks(0).await;
+            if is_read {
+                assert_eq!(read(&lane, 1).await, Ok(TRACED));
+            }
+            lane.copy(2, &[ByteRange { start: 4096, len: 4096 }], 2, 0).await.unwrap();
+            assert_eq!(lane.activity().reflinks, 1);
+            assert!(lane.check().await.unwrap().is_valid());
+            cluster.restart(B);
+            cluster.rebuild_all(&lane).await;
+            lane.abandon().await;
+            cluster.crash(B);
+            let opened = cluster.lose_a().await;
+            cluster.expect_blocks(opened, [TRACED, TRACED]).await;
+        });
+    }
+}
+
+#[test]
 fn lane_is_consistent_after_its_postponed_switch_has_moved_the_tail() {
     for fillers in 0..FILLERS_MAX {
         script(SEED, without_checkpoints, |mut cluster| async move {
