@@ -17,6 +17,19 @@ use crate::format::lane_record::LaneRecord;
 use crate::ids::{Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SnapshotNumber};
 use crate::segment::{Cut, FenceBug, Fencing, Sites, Spare, Unseen, UnseenHolder};
 
+/// What a lane knows about its stores when it asks for a spare.
+#[derive(Clone, Copy, Debug)]
+pub struct SpareRequest {
+    /// The stores that work. The spare must be in another failure domain than each of them.
+    pub working: ReplicaSet,
+    /// The stores that do not respond, or return errors.
+    pub failed: ReplicaSet,
+    /// The spares that respond, but have no space.
+    pub full: ReplicaSet,
+    /// For how long the lane has waited for the `failed` stores.
+    pub waited: Duration,
+}
+
 /// The answer of the coordinator to a lane that asks for a spare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpareAnswer {
@@ -181,16 +194,13 @@ pub trait Coordinator: 'static {
         Box::pin(ready(Ok(Vec::new())))
     }
 
-    /// Asks for a spare in another failure domain than the `working` stores. The lane has `waited` for its `failed`
-    /// stores already. If the future is dropped, the spare may be committed nevertheless.
+    /// Asks for a spare. If the future is dropped, the spare may be committed nevertheless.
     fn request_spare(
         &self,
         lane: LaneId,
-        working: ReplicaSet,
-        failed: ReplicaSet,
-        waited: Duration,
+        request: SpareRequest,
     ) -> Pin<Box<dyn Future<Output = SpareAnswer>>> {
-        let _ = (lane, working, failed, waited);
+        let _ = (lane, request);
         Box::pin(ready(SpareAnswer::Unavailable))
     }
 

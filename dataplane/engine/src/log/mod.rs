@@ -63,7 +63,8 @@ pub use crate::format::lane_record::{LaneRecord, Root, Run, RunEnd, Version};
 pub use crate::format::record::BlockChecksum;
 pub use config::{LogConfig, Planted};
 pub use coordinator::{
-    Commit, CommitError, Conversion, Coordinator, Doubt, LocalCoordinator, Objects, SpareAnswer, fencing,
+    Commit, CommitError, Conversion, Coordinator, Doubt, LocalCoordinator, Objects, SpareAnswer,
+    SpareRequest, fencing,
 };
 pub use op::{LogError, Op, Sink};
 pub use recover::{RecoverError, Recovered, recover};

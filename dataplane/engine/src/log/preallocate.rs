@@ -9,6 +9,7 @@ use ashlar_env::Env;
 use super::op::Sink;
 use super::send::MARKER_SHARE_DIVISOR;
 use super::state::{OpenSegment, Preallocated};
+use super::switch::is_full;
 use super::writer::{Log, Shared};
 use crate::chunks::{Chunks, Reserve, StoreError};
 use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
@@ -214,7 +215,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 state.full = reserved;
                 state.from_reserve.extend(reserved.then_some(segment));
             }
-            Err(ReplicaError { error: StoreError::Full, .. }) => {
+            Err(failed) if failed.error == StoreError::Full && is_full(&failed) => {
                 state.full = true;
                 state.exhausted = reserved.then_some(reserve);
             }

@@ -1,6 +1,7 @@
 //! The writer's side of a [switch](super::switch): it withdraws the records in flight, chooses the stores, and waits
 //! while there are too few. No record is sent or acknowledged meanwhile.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use super::writer::Shared;
 use crate::chunks::{Chunks, timeout_error};
 use crate::format::applied::Position;
 use crate::format::lane_record::LaneRecord;
+use crate::ids::ReplicaSet;
 use crate::segment::ReplicaError;
 
 /// The time between two attempts on full stores while no operation waits, in retry intervals. Each attempt writes to the
@@ -99,8 +101,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         // For how long operations have waited for the broken stores. It is counted, and not measured, because a pause of
         // this node says nothing about the others.
         let mut waited = std::mem::take(&mut self.state.borrow_mut().timed_out_after);
+        let failed_stores = Cell::default();
         while self.state.borrow().failed.is_none() {
-            let min_replicas = self.find_stores(&mut waited).await;
+            let min_replicas = self.find_stores(self.suspects(failed_stores.get()), &mut waited).await;
             if self.state.borrow().failed.is_some() {
                 break;
             }
@@ -108,7 +111,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let mut tail = self.state.borrow().postponed.ops.clone();
             tail.extend(self.state.borrow().in_doubt.iter().filter_map(|it| it.op().cloned()));
             self.state.borrow_mut().is_switching = true;
-            let started = self.try_stores(prepared.take(), &tail, min_replicas).await;
+            let started = self.try_stores(prepared.take(), &tail, min_replicas, &failed_stores).await;
             self.state.borrow_mut().is_switching = false;
             let failed = match started {
                 Ok(run) => return Some((run, tail)),
@@ -142,16 +145,23 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         None
     }
 
-    /// Gets a spare if an operation waits for one. Returns the number of replicas that the next run must have.
+    /// Returns the stores that a switch tries last: the broken replicas of the old run, and the other stores among
+    /// `failed_stores`, on which this switch has failed. Such a store may accept a fence at once, and then hang again.
+    fn suspects(&self, failed_stores: ReplicaSet) -> ReplicaSet {
+        let state = self.state.borrow();
+        state.broken.with(failed_stores.without(state.healthy()))
+    }
+
+    /// Gets a spare in place of the `suspects` if an operation waits for one. Returns the number of replicas that the next run must have.
     ///
     /// While no operation waits, the log does not switch to fewer replicas than its minimum, nor to a spare. Suppose that
     /// the log is on nodes A and B, and B stops. B stays current, and can open the lane if A is then lost.
-    async fn find_stores(self: &Rc<Self>, waited: &mut Duration) -> usize {
+    async fn find_stores(self: &Rc<Self>, suspects: ReplicaSet, waited: &mut Duration) -> usize {
         if !self.state.borrow().has_waiting_operation() || self.state.borrow().closed {
             *waited = Duration::ZERO;
             return self.segments.min_replicas();
         }
-        let answer = self.seek_spare(*waited).await;
+        let answer = self.seek_spare(suspects, *waited).await;
         *waited += self.config.create_retry_interval;
         match answer {
             Some(SpareAnswer::Unavailable) if self.coordinator.permits_one_replica(self.segments.lane()) => 1,
@@ -166,6 +176,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         prepared: Option<OpenSegment<C::Chunk>>,
         tail: &[Op],
         min_replicas: usize,
+        failed_stores: &Cell<ReplicaSet>,
     ) -> Result<NewRun<C::Chunk>, ReplicaError> {
         let record = self.state.borrow().record.clone();
         let tail_start = self.state.borrow().applied;
@@ -178,6 +189,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             previous_header,
             tail,
             min_replicas,
+            failed_stores,
         };
         if let Some(open) = prepared {
             match switch.write(open).await {
@@ -187,7 +199,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
         let mut tried = self.state.borrow().healthy();
         let mut outcome = switch.start_run(tried, IfFull::Fail).await;
-        let unbroken = self.segments.all().without(self.state.borrow().broken);
+        let unbroken = self.segments.all().without(self.suspects(failed_stores.get()));
         for stores in [unbroken, self.segments.all()]
             .into_iter()
             .filter(|_| !self.config.planted.switch_within_old_run())

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
 
-use super::coordinator::{CommitError, Coordinator, SpareAnswer};
+use super::coordinator::{CommitError, Coordinator, SpareAnswer, SpareRequest};
 use super::op::Sink;
 use super::writer::{Log, Shared};
 use crate::chunks::{Chunks, timeout_error};
@@ -28,16 +28,20 @@ pub(crate) async fn add_known_spares<C: Chunks>(
 }
 
 /// Asks for a spare to join the `working` stores, and adds it to `segments`. The lane has `waited` for its other stores.
+/// The `suspects` have failed, even if they seem to be present.
 pub(crate) async fn request_spare<C: Chunks>(
     segments: &Segments<C>,
     coordinator: &dyn Coordinator,
     working: ReplicaSet,
+    suspects: ReplicaSet,
     waited: Duration,
 ) -> SpareAnswer {
     // A spare that only shares a failure domain with a working store has not failed.
-    let is_idle = |at: &u8| !segments.absent().contains(*at) && segments.store(*at).can_hold(0);
-    let failed = segments.all().without(working).without(segments.spares().iter().filter(is_idle).collect());
-    match coordinator.request_spare(segments.lane(), working, failed, waited).await {
+    let present = segments.spares().without(segments.absent()).without(suspects);
+    let idle = present.iter().filter(|at| segments.store(*at).can_hold(0)).collect();
+    let full = segments.full_spares();
+    let failed = segments.all().without(working).without(idle).without(full);
+    match coordinator.request_spare(segments.lane(), SpareRequest { working, failed, full, waited }).await {
         SpareAnswer::Granted => match add_known_spares(segments, coordinator).await {
             Ok(added) if !added.is_empty() => SpareAnswer::Granted,
             _ => SpareAnswer::Later,
@@ -47,18 +51,17 @@ pub(crate) async fn request_spare<C: Chunks>(
 }
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    /// Gets a spare if the stores that work are fewer than the configured minimum, and fences it. Returns `None` if they
-    /// are enough, or if none works: a spare is no help to an owner that reaches nothing else.
-    pub async fn seek_spare(self: &Rc<Self>, waited: Duration) -> Option<SpareAnswer> {
+    /// Gets a spare if the stores that work, without the `suspects`, are fewer than the configured minimum, and fences it.
+    /// Returns `None` if they are enough, or if none works: a spare is no help to an owner that reaches nothing else.
+    pub async fn seek_spare(self: &Rc<Self>, suspects: ReplicaSet, waited: Duration) -> Option<SpareAnswer> {
         let (segments, before) = (&self.segments, self.segments.all());
-        let unbroken = before.without(self.state.borrow().broken);
-        let working = segments.placeable_among(unbroken, ReplicaSet::EMPTY);
+        let working = segments.placeable_among(before.without(suspects), ReplicaSet::EMPTY);
         if !(1..segments.configured_minimum()).contains(&working.len()) {
             return None;
         }
         let sleep = |time| pause_tolerant_sleep(self.env.clone(), time);
         // Without a quorum the request takes long, and the operations must fail in time.
-        let request = request_spare(segments, &*self.coordinator, working, waited);
+        let request = request_spare(segments, &*self.coordinator, working, suspects, waited);
         let answer = with_deadline(sleep(self.config.response_timeout), request).await;
         let added = segments.all().without(before);
         if !added.is_empty() {
@@ -81,16 +84,17 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     pub(crate) async fn widen_to_spare(&self) {
         let segments = &self.shared().segments;
         if segments.min_replicas() < segments.configured_minimum() {
-            self.shared().seek_spare(Duration::MAX).await;
+            let broken = self.shared().state.borrow().broken;
+            self.shared().seek_spare(broken, Duration::MAX).await;
             self.add_replicas().await;
         }
     }
 
-    /// Marks the replicas on absent stores as failed. An idle log does not notice by itself that they have left.
+    /// Marks the replicas on absent stores and on full spares as failed. An idle log does not notice by itself that they have left.
     pub(crate) fn leave_absent_stores(&self) {
         let shared = self.shared();
         let mut state = shared.state.borrow_mut();
-        for replica_index in state.healthy().and(shared.segments.absent()).iter() {
+        for replica_index in state.healthy().and(shared.segments.unusable()).iter() {
             state.mark_broken(ReplicaError { replica_index, error: timeout_error() });
             shared.wake();
         }

@@ -11,6 +11,8 @@
 //! No replica of the old run is excluded or repaired. A crash before step 4 leaves only a segment that nothing lists.
 //! `docs/design/log.md` has the safety argument, and `tests/models/log.pml` the model.
 
+use std::cell::Cell;
+
 use ashlar_env::join::join;
 use ashlar_env::{DiskError, Env};
 
@@ -40,6 +42,8 @@ pub(super) struct Switch<'a, E, C: Chunks> {
     pub tail: &'a [Op],
     /// The number of replicas that the new run must have.
     pub min_replicas: usize,
+    /// Collects the stores on which an attempt has failed.
+    pub failed_stores: &'a Cell<ReplicaSet>,
 }
 
 /// What [`Switch::start_run`] does about a store without a free slot.
@@ -82,9 +86,11 @@ pub(super) const fn is_fatal(failed: &ReplicaError) -> bool {
     matches!(failed.error, StoreError::Fenced { .. } | StoreError::NoSegmentNumber)
 }
 
-/// Returns true if a store has no free slot, or the storage below its device has no space.
+/// Returns true if a home has no free slot, or the storage below its device has no space. A spare that is full has simply
+/// failed, and is replaced.
 pub(super) const fn is_full(failed: &ReplicaError) -> bool {
     matches!(failed.error, StoreError::Full | StoreError::Disk(DiskError::NoSpace))
+        && !ReplicaSet::SPARES.contains(failed.replica_index)
 }
 
 impl<E: Env, C: Chunks> Switch<'_, E, C> {
@@ -122,6 +128,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
                 return Err(failed);
             }
             candidates = candidates.without(ReplicaSet::single(failed.replica_index));
+            self.failed_stores.update(|others| others.with(ReplicaSet::single(failed.replica_index)));
         }
     }
 
@@ -144,7 +151,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
         let results = self.segments.join_stores(self.segments.timer(), appends).await.into_iter();
         let failures = results
             .filter_map(|(replica_index, result)| Some(ReplicaError { replica_index, error: result.err()? }));
-        let Some(failed) = failures.max_by_key(is_fatal) else { return Ok(run) };
+        let Some(failed) = failures.max_by_key(|it| (is_fatal(it), is_full(it))) else { return Ok(run) };
         let segments = self.segments.clone();
         let segment = run.open.segment;
         // If the deletion fails, the sweep finds the segment.

@@ -391,7 +391,8 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the stores for a new segment: the homes that have a device, and as many spares as it then takes to reach
-    /// the [configured minimum](Self::configured_minimum). Prefers those in `first`. Ignores free space.
+    /// the [configured minimum](Self::configured_minimum). Prefers those in `first`. Ignores the free space of
+    /// homes.
     #[must_use]
     pub fn placeable(&self, first: ReplicaSet) -> ReplicaSet {
         self.placeable_among(self.all(), first)
@@ -400,7 +401,7 @@ impl<C: Chunks> Segments<C> {
     /// Returns what [`Self::placeable`] would if the lane had only `stores`. One of them may then get the device that
     /// another index of its pool would have taken.
     pub(crate) fn placeable_among(&self, stores: ReplicaSet, first: ReplicaSet) -> ReplicaSet {
-        let (stores, mut found) = (stores.without(self.absent()), ReplicaSet::EMPTY);
+        let (stores, mut found) = (stores.without(self.unusable()), ReplicaSet::EMPTY);
         let in_order = |stores: ReplicaSet| stores.and(first).iter().chain(stores.without(first).iter());
         for replica_index in in_order(stores.and(self.homes())).chain(in_order(stores.and(self.spares()))) {
             let is_wanted = self.homes().contains(replica_index)

@@ -45,12 +45,13 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the stores on which a missing, failed or draining replica of `segment` could be rebuilt. A spare takes a
-    /// copy only if a checkpoint waits for that copy.
+    /// copy only if a checkpoint waits for that copy, or in place of a spare's replica that has failed or must move.
     pub(crate) fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
         let healthy = self.healthy_replicas(segment);
         let placed = healthy.without(self.draining_replicas(segment));
-        let wanted =
-            if self.inner.below_minimum.borrow().contains(&segment) { self.all() } else { self.homes() };
+        let needs_spare = self.inner.below_minimum.borrow().contains(&segment)
+            || !self.spares_of(segment).without(placed).is_empty();
+        let wanted = if needs_spare { self.all() } else { self.homes() };
         if wanted.without(placed).without(self.absent()).is_empty() || !self.has_complete_chunk(segment) {
             return ReplicaSet::EMPTY;
         }

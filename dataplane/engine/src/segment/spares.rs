@@ -14,6 +14,10 @@ use crate::ids::{REPLICAS_MAX, ReplicaSet, STORES_MAX, SegmentId, SegmentKind};
 use crate::protocol::BoxedFuture;
 use crate::uncommitted::ListChange;
 
+/// A spare is full once no more than one of this many slots is free. The rest of its space is left to the groups that have
+/// their homes on its node.
+const FULL_SLOTS_DIVISOR: u32 = 128;
+
 /// A spare, as the coordinator has recorded it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spare {
@@ -79,6 +83,21 @@ impl<C: Chunks> Segments<C> {
         self.all().and(ReplicaSet::SPARES)
     }
 
+    /// Returns the spares that respond, but are too full for new segments. The lane leaves them like stores that have
+    /// failed, because another node may have space.
+    pub(crate) fn full_spares(&self) -> ReplicaSet {
+        let is_full = |at: &u8| {
+            let info = self.store(*at).info();
+            self.store(*at).can_hold(0) && info.free <= info.slots / FULL_SLOTS_DIVISOR
+        };
+        self.spares().iter().filter(is_full).collect()
+    }
+
+    /// Returns the stores on which no new segment is created: the absent ones, and the full spares.
+    pub(crate) fn unusable(&self) -> ReplicaSet {
+        self.absent().with(self.full_spares())
+    }
+
     /// Returns true if the spare `replica_index` is in another failure domain than each of `others`.
     pub(super) fn is_apart(&self, replica_index: u8, others: ReplicaSet) -> bool {
         let same_domain = |at| self.inner.spares.get(at).map_or(ReplicaSet::EMPTY, |(_, stores)| *stores);
@@ -98,7 +117,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns true if the `remaining` ones of the `current` stores suffice, if need be with a spare that is not in use.
     pub(crate) fn can_continue_on(&self, remaining: ReplicaSet, current: ReplicaSet) -> bool {
-        let unused = self.spares().without(self.absent()).without(current);
+        let unused = self.spares().without(self.unusable()).without(current);
         !remaining.is_empty() && self.suffices(remaining.with(unused))
     }
 

@@ -12,7 +12,7 @@ use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::lane_set::UnseenReader;
 use ashlar_engine::log::{
-    CommitError, Conversion, Coordinator, Doubt, Inventory, LaneRecord, Objects, SpareAnswer,
+    CommitError, Conversion, Coordinator, Doubt, Inventory, LaneRecord, Objects, SpareAnswer, SpareRequest,
 };
 use ashlar_engine::segment::{Cut, Sites, Spare, UnseenHolder};
 use ashlar_env::Env;
@@ -225,14 +225,8 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         Box::pin(self.clone().recorded_spares(lane))
     }
 
-    fn request_spare(
-        &self,
-        lane: LaneId,
-        working: ReplicaSet,
-        failed: ReplicaSet,
-        waited: Duration,
-    ) -> LocalBoxFuture<'static, SpareAnswer> {
-        Box::pin(self.clone().commit_spare(lane, working, failed, waited))
+    fn request_spare(&self, lane: LaneId, request: SpareRequest) -> LocalBoxFuture<'static, SpareAnswer> {
+        Box::pin(self.clone().commit_spare(lane, request))
     }
 
     fn permits_one_replica(&self, lane: LaneId) -> bool {

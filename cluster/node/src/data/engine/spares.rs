@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_api::Phase;
 use ashlar_engine::ids::{LaneId, REPLICAS_MAX, ReplicaSet, STORES_MAX};
-use ashlar_engine::log::{CommitError, SpareAnswer};
+use ashlar_engine::log::{CommitError, SpareAnswer, SpareRequest};
 use ashlar_engine::segment::Spare;
 use ashlar_env::Env;
 use ashlar_state::{GroupId, LaneUpdate, SPARE_INDEXES};
@@ -42,13 +42,8 @@ impl<E: Env> ControlCoordinator<E> {
     }
 
     /// Implements [`Coordinator::request_spare`](ashlar_engine::log::Coordinator::request_spare).
-    pub(super) async fn commit_spare(
-        self,
-        lane: LaneId,
-        working: ReplicaSet,
-        failed: ReplicaSet,
-        waited: Duration,
-    ) -> SpareAnswer {
+    pub(super) async fn commit_spare(self, lane: LaneId, request: SpareRequest) -> SpareAnswer {
+        let SpareRequest { working, failed, full, waited } = request;
         let state = self.control.state();
         let found = state.catalog().group_of_lane(GroupId(lane.key.0));
         // Under a later epoch, the lane is about to be closed.
@@ -61,7 +56,7 @@ impl<E: Env> ControlCoordinator<E> {
         if !unresponsive.is_empty() && waited < RECONNECT_TIME {
             return SpareAnswer::Later;
         }
-        let Some(node) = placer.find_spare(group, working.0, failed.0) else {
+        let Some(node) = placer.find_spare(group, working.0, failed.with(full).0) else {
             // An owner that reaches neither of two nodes may be cut off itself, and must not keep the only copy of a write.
             let may_go_alone =
                 unresponsive.len() < 2 && (waited >= DELETION_TIME || !placer.is_deleting_replica_of(group));

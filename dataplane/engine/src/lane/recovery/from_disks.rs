@@ -55,7 +55,8 @@ pub(super) async fn check_answers<C: Chunks>(
         answers +=
             usize::from(inventory.is_ok_and(|it| it != Inventory::Partial) && !store.has_unlisted_holders());
     }
-    let all = segments.all().len();
+    // A spare that has been abandoned is no store of the lane any more, but may have had the newest writes.
+    let all = segments.all().with(lost.and(ReplicaSet::SPARES)).len();
     let needed = (all + 1).saturating_sub(min_replicas);
     if answers >= needed {
         return Ok(());

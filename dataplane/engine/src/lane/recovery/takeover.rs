@@ -10,7 +10,7 @@ use ashlar_env::Env;
 use super::Stores;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::encryption::LaneCipher;
-use crate::ids::{ChecksumSeed, Epoch, LaneId, SecretGenerator};
+use crate::ids::{ChecksumSeed, Epoch, LaneId, ReplicaSet, SecretGenerator};
 use crate::lane::committer::committed_checkpoint;
 use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::{LaneConfig, LaneError};
@@ -171,7 +171,7 @@ async fn fence_enough<E: Env, C: Chunks>(
         }
         let count = segments.redundancy(reachable);
         let answer = match (1..needed).contains(&count) {
-            true => Some(request_spare(segments, coordinator, reachable, waited).await),
+            true => Some(request_spare(segments, coordinator, reachable, ReplicaSet::EMPTY, waited).await),
             false => None,
         };
 

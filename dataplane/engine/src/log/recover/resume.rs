@@ -1,5 +1,7 @@
 //! The end of a takeover: the switch to a new run, and the seals of the old segments.
 
+use std::cell::Cell;
+
 use ashlar_env::Env;
 
 use super::scan::{Chain, Scan};
@@ -98,7 +100,8 @@ impl<C: Chunks> ReadLog<C> {
         let committed = coordinator.record(self.segments.lane()).map(|record| record.last_run().first);
         let may_commit_limit = self.tail.is_empty() || committed == Some(self.record.last_run().first);
         // After a switch to node A alone, the absent node B could no longer open the lane.
-        if may_commit_limit && self.lacks_stores() {
+        let with_space = self.segments.visible().without(self.segments.full_spares());
+        if may_commit_limit && self.segments.redundancy(with_space) < self.segments.configured_minimum() {
             return Ok(None);
         }
         match self.start_run(env).await {
@@ -150,6 +153,7 @@ impl<C: Chunks> ReadLog<C> {
             previous_header: &self.tail_start_header,
             min_replicas,
             tail: &self.tail,
+            failed_stores: &Cell::default(),
         };
         Ok(switch.start_run(segments.visible(), IfFull::Fail).await?)
     }

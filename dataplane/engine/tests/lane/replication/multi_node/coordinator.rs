@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
 use ashlar_engine::log::{
-    Commit, CommitError, Coordinator, Doubt, LaneRecord, LocalCoordinator, SpareAnswer,
+    Commit, CommitError, Coordinator, Doubt, LaneRecord, LocalCoordinator, SpareAnswer, SpareRequest,
 };
 use ashlar_engine::protocol::BoxedFuture;
 use ashlar_engine::segment::{Cut, Sites, Spare};
@@ -87,6 +87,15 @@ impl ControlState {
     pub fn recover(&self, record: Option<LaneRecord>, min_replicas: usize) {
         self.doubt.set(Some(Doubt::Outdated { min_replicas, lost: ReplicaSet::EMPTY }));
         self.outdated.replace(record);
+    }
+
+    /// Removes the spares for good, as the forced removal of their nodes does after a [recovery](Self::recover).
+    pub fn abandon_spares(&self) {
+        let Some(Doubt::Outdated { min_replicas, .. }) = self.doubt.get() else {
+            panic!("there is no doubt")
+        };
+        let lost = self.spares.take().iter().map(|spare| spare.replica_index).collect();
+        self.doubt.set(Some(Doubt::Outdated { min_replicas, lost }));
     }
 
     fn commit(&self, lane: LaneId, record: LaneRecord) -> Commit<()> {
@@ -213,14 +222,9 @@ impl Coordinator for Client {
         Box::pin(std::future::ready(Ok(self.state.spares.borrow().clone())))
     }
 
-    fn request_spare(
-        &self,
-        _: LaneId,
-        working: ReplicaSet,
-        failed: ReplicaSet,
-        _: Duration,
-    ) -> BoxedFuture<SpareAnswer> {
-        let is_unused = |spare: &&Spare| !working.with(failed).contains(spare.replica_index);
+    fn request_spare(&self, _: LaneId, request: SpareRequest) -> BoxedFuture<SpareAnswer> {
+        let used = request.working.with(request.failed).with(request.full);
+        let is_unused = |spare: &&Spare| !used.contains(spare.replica_index);
         let Some(spare) = self.state.possible_spares.borrow().iter().find(is_unused).cloned() else {
             return Box::pin(std::future::ready(SpareAnswer::Unavailable));
         };

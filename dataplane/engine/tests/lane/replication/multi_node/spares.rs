@@ -10,7 +10,12 @@ use ashlar_engine::segment::Spare;
 use ashlar_env::join::join;
 use ashlar_env::timeout::within;
 
+use super::switch::{A, B, C, SEED, without_checkpoints};
+use super::takeover::write;
 use super::*;
+use crate::harness::world::take_all_slots;
+
+const D: usize = 3;
 
 const FOUR_NODES: Size = Size { nodes: 4, ..THREE_NODES };
 
@@ -88,6 +93,20 @@ impl Cluster {
         Some(lane)
     }
 
+    /// Creates a lane on A and B that can get spares on the `nodes`, and fills block 0 with 1.
+    async fn create_with_spares_on(&self, nodes: &[usize]) -> SimLane {
+        self.control_state.possible_spares.replace(nodes.iter().copied().map(spare_on).collect());
+        let lane = self.create_on(2).await;
+        write(&lane, 0, 1).await.unwrap();
+        lane
+    }
+
+    /// Asserts that the committed log continues on A and on the spares of the `nodes`.
+    fn assert_log_is_on_a_and(&self, nodes: &[usize]) {
+        let expected = nodes.iter().map(|at| spare_on(*at).replica_index).chain([A as u8]).collect();
+        assert_eq!(self.lane_record().last_run().replicas, expected);
+    }
+
     async fn wait_for_spare(&self, busy: &Cell<u32>) {
         while !self.is_on_spare() && busy.get() > 0 {
             self.sleep(Duration::from_micros(200)).await;
@@ -151,4 +170,84 @@ fn spares_lose_nothing() {
         let required = ["the owner was lost while the log was on a spare", "the spares were released"];
         assert_eq!(marks.missing(&required), [""; 0], "never reached");
     }
+}
+
+#[test]
+fn log_passes_over_a_spare_that_accepts_fences_but_no_chunks() {
+    script_on(FOUR_NODES, SEED, without_checkpoints, |cluster| async move {
+        cluster.control_state.spares.replace(vec![spare_on(C)]);
+        let lane = cluster.create_with_spares_on(&[C, D]).await;
+        cluster.wire.hung.borrow_mut().insert(cluster.nodes[C]);
+        cluster.crash(B);
+        let (written, time) = cluster.timed(write(&lane, 1, 2)).await;
+        assert!(written.is_ok() && time < 2 * FAULT_DURATION_MAX, "{written:?} after {time:?}");
+        cluster.assert_log_is_on_a_and(&[D]);
+    });
+}
+
+#[test]
+fn log_leaves_a_spare_that_is_or_becomes_full() {
+    for (is_full_at_first, others) in [(true, &[D][..]), (true, &[]), (false, &[D]), (false, &[])] {
+        script_on(FOUR_NODES, SEED, without_checkpoints, |cluster| async move {
+            cluster.control_state.permits_one_replica.set(others.is_empty());
+            let lane = cluster.create_with_spares_on(&[&[C], others].concat()).await;
+            cluster.crash(B);
+            if !is_full_at_first {
+                write(&lane, 1, 3).await.unwrap();
+                cluster.assert_log_is_on_a_and(&[C]);
+            }
+            take_all_slots(&cluster.process(C).pool).await;
+            // These take several segments.
+            for _ in 0..40 {
+                write(&lane, 1, 2).await.unwrap();
+            }
+            assert!(lane.check().await.unwrap().is_valid());
+            cluster.assert_log_is_on_a_and(others);
+            cluster.expect_blocks(Ok(lane), [1, 2]).await;
+        });
+    }
+}
+
+#[test]
+fn leaving_device_of_a_spare_is_emptied_while_a_home_is_absent() {
+    script_on(Size { devices: 2, ..FOUR_NODES }, SEED, without_checkpoints, |cluster| async move {
+        let lane = cluster.create_with_spares_on(&[C]).await;
+        cluster.crash(B);
+        for block in 1..40 {
+            write(&lane, block, 2).await.unwrap();
+        }
+        let process = cluster.process(C);
+        let devices = cluster.disks_of(C).map(|index| Uuid::from_u128(1 + index as u128));
+        let device = devices.max_by_key(|device| process.pool.chunks_on(*device)).unwrap();
+        process.pool.set_leaving(device, true).unwrap();
+        for _ in 0..10 {
+            lane.refresh_replicas().await;
+            lane.rebuild(|_, _| {}).await.unwrap();
+            cluster.sleep(SHORT).await;
+        }
+        assert_eq!(process.pool.chunks_on(device), 0);
+        cluster.expect_blocks(Ok(lane), [1, 2]).await;
+    });
+}
+
+#[test]
+fn recovery_does_not_overlook_the_writes_of_an_abandoned_spare() {
+    script_on(FOUR_NODES, SEED, without_checkpoints, |mut cluster| async move {
+        let lane = cluster.create_with_spares_on(&[C]).await;
+        let copy = cluster.lane_record();
+        cluster.crash(B);
+        write(&lane, 1, 2).await.unwrap();
+        cluster.crash(A);
+        cluster.crash(C);
+        cluster.control_state.recover(Some(copy), 2);
+        cluster.control_state.abandon_spares();
+        cluster.control_state.possible_spares.take();
+        cluster.control_state.permits_one_replica.set(true);
+        [B, C].into_iter().for_each(|at| cluster.restart(at));
+        cluster.set_owner(B);
+        let refusal = cluster.open_on(2, Some(A)).await.err();
+        assert!(matches!(refusal, Some(LaneError::Incomplete(_))), "B opens the lane alone: {refusal:?}");
+        cluster.restart(A);
+        cluster.expect_blocks(cluster.open_on(2, None).await, [1, 2]).await;
+    });
 }
