@@ -20,12 +20,18 @@ const ERASURE_CODES = [[2, 1], [2, 2], [3, 2], [4, 2], [6, 2], [8, 3]];
 export async function openDialog({ title, body, confirm, submit, wide, danger }) {
   const content = h("fieldset.stack", {}, empty("Loading\u2026"));
   const outcome = h("div", { role: "status" });
-  const close = h("button", { type: "button", onclick: () => dialog.close() }, submit ? "Cancel" : "Close");
+  const close = h("button", { type: "button", onclick: dismiss }, submit ? "Cancel" : "Close");
   const button = h(danger ? "button.primary.danger" : "button.primary", { disabled: true }, confirm);
   const heading = h("h2", {}, title);
   const form = h("form.stack", { onsubmit }, heading, content, outcome, actions(close, submit && button));
   const dialog = h(wide ? "dialog.wide" : "dialog", { "aria-label": title }, form);
   const focusField = () => (content.querySelector("input, select") ?? close).focus({ preventScroll: true });
+
+  // The browser sends the event `close` only with its next frame, and a hidden tab draws none.
+  function dismiss() {
+    dialog.close();
+    dialog.remove();
+  }
 
   async function onsubmit(event) {
     event.preventDefault();
@@ -39,7 +45,7 @@ export async function openDialog({ title, body, confirm, submit, wide, danger })
       patch(outcome, h("div.device", {}, state, note("This continues if you close the dialog.")));
     try {
       toast(await submit(values, show));
-      dialog.close();
+      dismiss();
     } catch (error) {
       if (!dialog.open && error.isCancelled) toast(error.message);
       else if (!dialog.open && role()) openDialog({ title, body: () => errorNotice(error) });
