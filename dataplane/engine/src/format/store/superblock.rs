@@ -291,8 +291,8 @@ mod tests {
 
     #[test]
     fn each_defect_has_its_own_error() {
-        assert_eq!(with(|b| b[12] = 6), Err(DecodeError::Older(6)));
-        assert_eq!(with(|b| b[12] = 8), Err(DecodeError::Newer(8)));
+        assert_eq!(with(|b| b[12] = 7), Err(DecodeError::Older(7)));
+        assert_eq!(with(|b| b[12] = 9), Err(DecodeError::Newer(9)));
         assert_eq!(with(|b| b[107] = 1), Err(DecodeError::Field("size of the state area")));
         assert_eq!(with(|b| b[16] = 4), Err(DecodeError::Features(4)));
         assert_eq!(with(|b| b[200] = 1), Err(DecodeError::Field("reserved range")));
