@@ -9,8 +9,13 @@ use crate::map::Tree;
 /// A number of blocks, the granules that they occupy, and how many of them are deduplicated.
 pub type Usage = (i64, i64, i64);
 
-/// The existing volumes and snapshots.
-pub(crate) type Versions = (Vec<VolumeNumber>, Vec<SnapshotNumber>);
+/// Differs from an earlier value if a volume or a snapshot has been created or deleted since, even if both have happened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Versions {
+    count: usize,
+    next_volume: VolumeNumber,
+    next_snapshot: SnapshotNumber,
+}
 
 impl LaneState {
     /// Returns the map of `volume`, or of its version in `snapshot`, unless that has been deleted and released.
@@ -58,6 +63,11 @@ impl LaneState {
     pub fn steady_versions(&self) -> Option<Versions> {
         let is_steady =
             !self.has_pending_deletions() && self.table.reflinks.len() == 0 && !self.has_branches();
-        is_steady.then(|| (self.volumes.keys().copied().collect(), self.snapshots.keys().copied().collect()))
+        let count = self.volumes.len() + self.snapshots.len();
+        is_steady.then_some(Versions {
+            count,
+            next_volume: self.next_volume,
+            next_snapshot: self.next_snapshot,
+        })
     }
 }

@@ -4,6 +4,9 @@
 //! nothing in it was released in between, and the references found must match the count. This does not hold
 //! if versions are created or deleted during the traversal, because a block may pass from an unvisited
 //! version to a visited one, nor if blocks are reflinked. No count is checked in those cases.
+//!
+//! A segment with relocated blocks is an exception: its count rises when one of them is readdressed. Such segments are checked
+//! only if the lane has readdressed nothing during the traversal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +15,7 @@ use rustc_hash::FxHashMap;
 
 use super::{Pass, Reference};
 use crate::chunks::Chunks;
-use crate::ids::SegmentId;
+use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::integrity::verify::Verifier;
 use crate::lane::requests::Request;
@@ -21,6 +24,7 @@ use crate::map::Entry;
 use crate::slices::pace;
 
 /// The live counts at the start of a verification, and the references found since.
+#[derive(Default)]
 pub(super) struct CountCheck {
     /// The live granules of each sealed segment, and the versions that existed; `None` if counts cannot be
     /// checked.
@@ -28,6 +32,8 @@ pub(super) struct CountCheck {
     found: FxHashMap<SegmentId, i64>,
     /// Segments whose expected count is uncertain.
     uncertain: BTreeSet<SegmentId>,
+    /// The number of blocks that the lane had readdressed at the start.
+    readdressed: u64,
 }
 
 impl<E: Env, C: Chunks> Verifier<E, C> {
@@ -36,16 +42,14 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
         let complete = self.base.select_segments(|_, id, segment| segment.sealed.map(|_| id)).await;
         // The checkpoint merges the maps, which accounts for overwrites of blocks in these segments.
         self.requests.execute(Request::Checkpoint).await?;
-        let Some(versions) = self.base.state().steady_versions() else {
-            return Ok(CountCheck { before: None, found: FxHashMap::default(), uncertain: BTreeSet::new() });
-        };
+        let Some(versions) = self.base.state().steady_versions() else { return Ok(CountCheck::default()) };
+        let readdressed = self.base.activity.get().readdressed;
         let mut counts = BTreeMap::new();
         for (at, id) in complete.into_iter().enumerate() {
             counts.extend(self.base.state().table().get(id).map(|segment| (id, segment.live)));
             pace(at, self.base.segments.slice_items()).await;
         }
-        let before = Some((counts, versions));
-        Ok(CountCheck { before, found: FxHashMap::default(), uncertain: BTreeSet::new() })
+        Ok(CountCheck { before: Some((counts, versions)), readdressed, ..CountCheck::default() })
     }
 }
 
@@ -86,8 +90,11 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             return;
         }
         let mut report = self.report.borrow_mut();
+        let has_readdressed = self.verifier.base.activity.get().readdressed != self.counted.readdressed;
         for (id, counted) in before {
-            let now = state.table().get(id).map(|segment| segment.live);
+            let segment =
+                state.table().get(id).filter(|it| !has_readdressed || it.kind != SegmentKind::Relocated);
+            let now = segment.map(|segment| segment.live);
             if now != Some(counted) || self.counted.uncertain.contains(&id) {
                 continue;
             }
