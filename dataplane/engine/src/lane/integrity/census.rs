@@ -234,26 +234,30 @@ impl<E: Env, C: Chunks> Census<E, C> {
         let unreleasable = segments.homes().iter().filter(|at| self.rebuilder.lacks_active_replica(id, *at));
         summary.unreleasable = summary.unreleasable.with(unreleasable.collect());
         summary.needs_spares |= is_on_spare && !self.rebuilder.is_dead_or_lost(id);
-        // Checkpoint segments are not in the segment table.
         let state = self.base.state();
         let table = state.table();
-        let Some(segment) = table.get(id) else { return };
-        let (len, is_stored) = (u64::from(segment.sealed.unwrap_or(0)), segments.chunks_found(id) > 0);
+        let segment = table.get(id);
+        // Checkpoint segments are never in the segment table. Dead ones leave it before their checkpoint is committed.
+        if segment.is_none() && !state.awaits_deletion(id) {
+            return;
+        }
+        let len = u64::from(segment.and_then(|it| it.sealed).unwrap_or(0));
+        let is_stored = segments.chunks_found(id) > 0;
         if !lacking.is_empty() {
             summary.degraded_segments += 1;
             summary.degraded_bytes += len;
             summary.incomplete = summary.incomplete.with(lacking);
         }
         // A lane opens without any replica of a dead segment.
-        if is_stored || !table.is_empty(id) {
+        if is_stored || (segment.is_some() && !table.is_empty(id)) {
             summary.lacking_max =
                 summary.lacking_max.max(segments.homes().len().saturating_sub(segments.redundancy(healthy)));
         }
         // The last checkpoint may still need a segment that compaction has emptied, but it is never rebuilt.
-        if !segment.has_chunks() {
+        let Some(segment) = segment.filter(|it| it.has_chunks()) else {
             summary.has_degraded_victim = true;
             return;
-        }
+        };
         summary.has_unstored_segment |= !is_stored;
         summary.moving_bytes += len * moving as u64;
         summary.rebuild_bytes += len * (lacking.len() + moving) as u64;

@@ -353,8 +353,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         let segments = &self.base.segments;
         let is_obsolete = |id| match self.base.state().table().get(id).map(Segment::has_chunks) {
             Some(true) => segments.chunks_found(id) == 0 && !self.has_dropped_obsolete.get(),
-            Some(false) => segments.placed_replicas(id) != segments.homes(),
-            None => false,
+            None if !self.base.state().awaits_deletion(id) => false,
+            Some(false) | None => segments.placed_replicas(id) != segments.homes(),
         };
         segments.any(is_obsolete).await
     }

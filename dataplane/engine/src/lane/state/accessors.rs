@@ -110,7 +110,7 @@ impl LaneState {
 
     /// Returns the number of segments whose chunks await deletion.
     #[must_use]
-    pub const fn dead_segment_count(&self) -> usize {
+    pub fn dead_segment_count(&self) -> usize {
         self.dead.len() + self.dropped.len()
     }
 }

@@ -19,7 +19,7 @@ pub(super) mod thick;
 mod translations;
 pub(super) mod versions;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ashlar_env::units::VolumeId;
 
@@ -173,9 +173,9 @@ pub struct LaneState {
     /// follows it.
     counted: Vec<(Generation, Tree)>,
     /// Segments whose chunks await deletion.
-    dead: Vec<SegmentId>,
+    dead: BTreeSet<SegmentId>,
     /// Segments that have left the table, and whose chunks the last durable full checkpoint may still need.
-    dropped: Vec<SegmentId>,
+    dropped: BTreeSet<SegmentId>,
     /// Map leaves cached in memory, oldest first.
     leaves: VecDeque<(VolumeNumber, u64)>,
     /// True if the last eviction pass left more leaves cached than the limit allows.
@@ -330,8 +330,8 @@ impl LaneState {
             scrub: ScrubCursor::default(),
             volatile_from: None,
             counted: Vec::new(),
-            dead: Vec::new(),
-            dropped: Vec::new(),
+            dead: BTreeSet::new(),
+            dropped: BTreeSet::new(),
             leaves: VecDeque::new(),
             is_leaf_cache_over_limit: false,
         }

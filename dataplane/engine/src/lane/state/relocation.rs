@@ -21,7 +21,7 @@ impl LaneState {
             self.table.relocate(source, victim, moves.remove(&source).unwrap_or_default());
         }
         assert!(moves.is_empty(), "segment {} is freed without recording all of its relocations", victim.0);
-        self.dead.push(victim);
+        self.dead.insert(victim);
     }
 
     /// Queues the chunks of up to [`FREED_MAX`] sealed segments without live data for deletion, but leaves the
@@ -45,14 +45,23 @@ impl LaneState {
         }
     }
 
+    /// Returns true if only the committed checkpoint or its log may still need the chunks of segment `id`.
+    pub fn awaits_deletion(&self, id: SegmentId) -> bool {
+        self.dead.contains(&id) || self.dropped.contains(&id)
+    }
+
     /// Takes the segments whose chunks await deletion; none while snapshot reclamation may still read their pages.
     pub fn take_dead_segments(&mut self) -> Vec<SegmentId> {
-        if self.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut self.dead) }
+        if self.is_reclaiming_snapshots() {
+            Vec::new()
+        } else {
+            std::mem::take(&mut self.dead).into_iter().collect()
+        }
     }
 
     /// Removes segment `id` from the deletion queue, for a planted bug that deletes its chunks early.
     pub fn forget_dead_segment(&mut self, id: SegmentId) {
-        self.dead.retain(|segment| *segment != id);
+        self.dead.remove(&id);
     }
 }
 

@@ -5,6 +5,7 @@
 
 use ashlar_engine::log::Coordinator;
 
+use super::switch::{C, SEED, without_checkpoints};
 use super::takeover::{read, write};
 use super::*;
 
@@ -30,6 +31,36 @@ fn clones_and_restores_wait_for_the_commit_of_their_snapshot() {
         cluster.set_owner(1);
         let lane = cluster.open(None).await.unwrap();
         assert_eq!((lane.number_of(clone), read(&lane, 0).await), (Some(number), Ok(2)));
+    });
+}
+
+/// A checkpoint takes an emptied segment out of the table. Until its commit, a takeover still replays that segment.
+#[test]
+fn lane_is_degraded_while_its_committed_run_lacks_a_replica() {
+    script(SEED, without_checkpoints, |cluster| async move {
+        let lane = cluster.create().await;
+        let is_on_all = || cluster.lane_record().last_run().replicas.len() == 3;
+        cluster.wire.hung.borrow_mut().insert(cluster.nodes[C]);
+        write(&lane, 0, 1).await.unwrap();
+        assert!(!is_on_all());
+        cluster.control_state.refuses_checkpoints.set(true);
+        cluster.wire.hung.take();
+        for _ in 0..10 {
+            lane.refresh_replicas().await;
+            write(&lane, 0, 2).await.unwrap();
+            cluster.sleep(SHORT).await;
+        }
+        assert!(is_on_all());
+        lane.check().await.unwrap();
+        let status = lane.replication_status();
+        assert!(
+            status.absent.is_empty() && status.degraded_segments > 0 && status.rebuildable_segments > 0,
+            "{status:?}"
+        );
+
+        cluster.control_state.refuses_checkpoints.set(false);
+        cluster.rebuild_all(&lane).await;
+        assert!(cluster.lane_record().runs.iter().all(|run| run.replicas.len() == 3));
     });
 }
 
