@@ -180,8 +180,16 @@ impl<E: Env, C: Chunks> Components<E, C> {
         let readdresser =
             Rc::new(Readdresser::new(&base, &budget, &range_locks, &fetcher, &maps, &relocations));
         let reclaimer = Rc::new(Reclaimer::new(&base, &maps, &checkpointer));
-        let repair =
-            Rc::new(Repair::new(&base, &pools, &requests, &findings, &committer, &segment_reader, &shards));
+        let repair = Rc::new(Repair::new(
+            &base,
+            &pools,
+            &requests,
+            &findings,
+            &committer,
+            &checkpointer,
+            &segment_reader,
+            &shards,
+        ));
         let stores = Rc::new(StoreWatcher::new(&base, &reservation, &shards, &repair));
 
         let rebuilder = Rc::new(Rebuilder::new(

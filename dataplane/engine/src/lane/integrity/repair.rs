@@ -22,6 +22,7 @@ use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
 use crate::ids::{ChunkId, ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
+use crate::lane::checkpoint::Checkpointer;
 use crate::lane::committer::Committer;
 use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::findings::Findings;
@@ -65,6 +66,7 @@ pub(crate) struct Repair<E: Env, C: Chunks> {
     requests: Rc<Requests<E, C>>,
     findings: Rc<Findings<E, C>>,
     committer: Rc<Committer<E, C>>,
+    checkpointer: Rc<Checkpointer<E, C>>,
     segment_reader: Rc<SegmentReader<E, C>>,
     shards: Rc<ShardRepair<E, C>>,
 
@@ -73,12 +75,14 @@ pub(crate) struct Repair<E: Env, C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Repair<E, C> {
+    #[expect(clippy::too_many_arguments, reason = "one for each component that it uses")]
     pub(crate) fn new(
         base: &Rc<Base<E, C>>,
         pools: &Rc<Pools>,
         requests: &Rc<Requests<E, C>>,
         findings: &Rc<Findings<E, C>>,
         committer: &Rc<Committer<E, C>>,
+        checkpointer: &Rc<Checkpointer<E, C>>,
         segment_reader: &Rc<SegmentReader<E, C>>,
         shards: &Rc<ShardRepair<E, C>>,
     ) -> Self {
@@ -88,6 +92,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             requests: Rc::clone(requests),
             findings: Rc::clone(findings),
             committer: Rc::clone(committer),
+            checkpointer: Rc::clone(checkpointer),
             segment_reader: Rc::clone(segment_reader),
             shards: Rc::clone(shards),
             claimed: RefCell::default(),
@@ -197,13 +202,36 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         if !segments.contains(segment) {
             return self.shards.repair_encoded(segment).await;
         }
-        let Some((kind, len)) = self.base.sealed_at(segment) else { return false };
         let healthy = segments.healthy_replicas(segment);
         let has_device =
             healthy.contains(replica_index) || segments.placeable(healthy).contains(replica_index);
-        segments.is_replicated()
-            && has_device
-            && self.repair(MissingReplica { segment, kind, len, replica_index }).await
+        if !segments.is_replicated() || !has_device {
+            return false;
+        }
+        self.close(segment).await;
+        let Some((kind, len)) = self.base.sealed_at(segment) else { return false };
+        self.repair(MissingReplica { segment, kind, len, replica_index }).await
+    }
+
+    /// Continues in a new segment if `segment` is still being written, and waits for its seal. After an error it stays open.
+    async fn close(&self, segment: SegmentId) {
+        let open = self.base.state().table().get(segment).filter(|it| it.sealed.is_none()).map(|it| it.kind);
+        let request = match open {
+            None => return,
+            Some(_) if self.base.segments.lacks_stores() => return,
+            Some(SegmentKind::Log) => {
+                if self.base.log().segment() == segment && self.base.log().roll().await.is_err() {
+                    return;
+                }
+                // A checkpoint waits for the seals of the log.
+                Request::Log
+            }
+            Some(_) => {
+                self.checkpointer.request_roll();
+                Request::Checkpoint
+            }
+        };
+        let _ = self.requests.execute_optional(request).await;
     }
 
     /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.

@@ -1,5 +1,6 @@
 //! Damage in the same place on all replicas costs only its blocks, and blocks neither an opening, a rebuild nor a drain.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use ashlar_engine::ids::ReplicaSet;
@@ -81,6 +82,35 @@ fn replay_loses_only_the_blocks_that_no_replica_has() {
         assert!(open_without(&world, &[1, 2], Inventory::Partial).await.is_none(), "device 1 may be intact");
         let lane = open_without(&world, &[2], Inventory::Complete).await.unwrap();
         assert_eq!(lost_blocks(&world, &lane, volume).await, [97]);
+    });
+}
+
+#[test]
+fn one_verification_repairs_the_segments_that_are_still_open() {
+    run(2, |world, _| async move {
+        let lane = world.create(&world.format().await).await;
+        let volume = lane.create_volume(id(1), 4096).await.unwrap();
+        // Opens a map segment.
+        write(&lane, volume, 0, 4096, 0x11).await;
+        lane.check().await.unwrap();
+        let earlier = world.control.image(world.disks[0]);
+        write(&lane, volume, 0, 4096, 0xA7).await;
+        lane.check().await.unwrap();
+        // The first disk loses the block, and the page that maps it.
+        let (now, disk) = (world.control.image(world.disks[0]), world.env().open_disk(world.disks[0]));
+        for start in (0..now.size_bytes).step_by(512) {
+            if now.read(start, 512) != earlier.read(start, 512) {
+                disk.write(start, filled(512, 0), Durability::Fua).await.unwrap();
+            }
+        }
+        for expected in [&[(false, true), (true, true)][..], &[]] {
+            let report = RefCell::default();
+            lane.verify(u64::MAX, &report).await.unwrap();
+            let mut found: Vec<_> =
+                report.take().corruptions.iter().map(|it| (it.is_page, it.repaired)).collect();
+            found.sort_unstable();
+            assert_eq!(found, expected);
+        }
     });
 }
 
