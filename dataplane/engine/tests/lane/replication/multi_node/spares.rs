@@ -93,6 +93,31 @@ impl Cluster {
         Some(lane)
     }
 
+    /// Injects a fault into the other home under load, and often one into the node of a spare at the same time. The homes
+    /// had all data when the lane record number `first_record` of the history was current.
+    ///
+    /// Hosts may get no error, with one exception. A log that finds the owner's own disk slow continues on the other home and
+    /// on a spare. If both these nodes then fail, no replica of that run is left to read.
+    async fn disturb_other_nodes(&self, lane: &SimLane, first_record: usize) {
+        let errors = || self.hosts.iter().map(|host| host.errors.get()).sum::<u64>();
+        let nodes = &[1 - self.owner, C][..1 + self.env.random_below(2) as usize];
+        let (errors_before, busy) = (errors(), self.work(lane));
+        self.pause(Duration::from_millis(20)).await;
+        let usual = self.hosts[0].tolerance.get();
+        self.hosts.iter().for_each(|host| host.tolerance.set(Tolerance { outage: true, ..usual }));
+        join(nodes.iter().map(|at| self.inject_fault(*at))).await;
+        self.wait_idle(&busy).await;
+        self.hosts.iter().for_each(|host| host.tolerance.set(usual));
+
+        let faulty: ReplicaSet =
+            nodes.iter().flat_map(|at| [*at as u8, spare_on(*at).replica_index]).collect();
+        let history = self.control_state.auditor.history.borrow();
+        let mut runs = history[first_record..].iter().map(|record| record.last_run());
+        if errors() > errors_before && runs.all(|run| !run.replicas.without(faulty).is_empty()) {
+            self.fail("a host got an error, although every run had a working replica");
+        }
+    }
+
     /// Creates a lane on A and B that can get spares on the `nodes`, and fills block 0 with 1.
     async fn create_with_spares_on(&self, nodes: &[usize]) -> SimLane {
         self.control_state.possible_spares.replace(nodes.iter().copied().map(spare_on).collect());
@@ -121,21 +146,19 @@ impl Cluster {
             state.spares.replace([0, 1].map(spare_on).into());
         }
         let mut lane = self.create_on(2).await;
+        let mut first_record = 0;
         for _ in 0..ROUNDS {
             if self.env.random_below(2) == 0 {
                 let Some(next) = self.lose_both_homes_in_turn(lane).await else { return };
                 lane = next;
             } else {
-                let busy = self.work(&lane);
-                self.pause(Duration::from_millis(20)).await;
-                let nodes = [1 - self.owner, 2].into_iter().take(1 + self.env.random_below(2) as usize);
-                join(nodes.map(|at| self.inject_fault(at))).await;
-                self.wait_idle(&busy).await;
+                self.disturb_other_nodes(&lane, first_record).await;
             }
             if state.spares.borrow().contains(&spare_on(3)) {
                 self.mark("a spare was replaced by another");
             }
             self.return_from_spares(&lane).await;
+            first_record = state.auditor.history.borrow().len() - 1;
             self.audit(&lane).await;
             if self.env.random_below(3) == 0 {
                 if lane.close_complete_on(2).await.is_ok() {
@@ -202,6 +225,27 @@ fn log_leaves_a_spare_that_is_or_becomes_full() {
                 write(&lane, 1, 2).await.unwrap();
             }
             assert!(lane.check().await.unwrap().is_valid());
+            cluster.assert_log_is_on_a_and(others);
+            cluster.expect_blocks(Ok(lane), [1, 2]).await;
+        });
+    }
+}
+
+#[test]
+fn takeover_passes_over_a_full_spare() {
+    for others in [&[D][..], &[]] {
+        script_on(FOUR_NODES, SEED, without_checkpoints, |cluster| async move {
+            cluster.control_state.permits_one_replica.set(others.is_empty());
+            let lane = cluster.create_with_spares_on(&[&[C], others].concat()).await;
+            cluster.crash(B);
+            write(&lane, 1, 3).await.unwrap();
+            cluster.assert_log_is_on_a_and(&[C]);
+            drop(lane);
+            cluster.crash(A);
+            take_all_slots(&cluster.process(C).pool).await;
+            cluster.restart(A);
+            let lane = cluster.open_on(2, Some(B)).await.unwrap();
+            write(&lane, 1, 2).await.unwrap();
             cluster.assert_log_is_on_a_and(others);
             cluster.expect_blocks(Ok(lane), [1, 2]).await;
         });
