@@ -99,10 +99,11 @@ fn new_volume(script: &Script, name: &str) -> NewVolume {
 
 /// Follows the advice to add a disk to the small node.
 async fn add_disk(script: &Script) {
-    let bed = &script.bed;
-    let remedy = bed.await_remedy(&bed.machines[0], &codes::space::POOL_TOO_SMALL, 1).await;
+    // Another node may be down.
+    let (bed, owner) = (&script.bed, script.owner());
+    let remedy = bed.await_remedy(&owner, &codes::space::POOL_TOO_SMALL, 1).await;
     small_node(script).bays.plug("/dev/new", bed.control.disk("new", bed.machines[0].plan.disk));
-    bed.follow(&bed.machines[0], remedy, &[("NEW_DISK", "/dev/new")]).await;
+    bed.follow(&owner, remedy, &[("NEW_DISK", "/dev/new")]).await;
 }
 
 /// Fills the small pool with the garbage of another node's group, which must count as free, and then with an import.
