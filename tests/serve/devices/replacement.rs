@@ -61,10 +61,10 @@ fn assert_stale_prompt_is_refused(node: &Node, line: &str, promise: &str, meanwh
 }
 
 /// Sets the capacity of `disk`, whose file is `backing`, to `size_bytes`.
-fn shrink(node: &Node, disk: &LoopDevice, backing: &Path, size_bytes: u64) {
+fn resize(node: &Node, disk: &LoopDevice, backing: &Path, size_bytes: u64) {
     let size_path = format!("/sys/block/{}/size", disk.0.file_name().unwrap().display());
     // A write between the two steps extends the file again.
-    node.wait_until("the disk has shrunk", || {
+    node.wait_until("the disk has its new size", || {
         fs::File::options().write(true).open(backing).unwrap().set_len(size_bytes).unwrap();
         assert!(Command::new("losetup").arg("--set-capacity").arg(&disk.0).status().unwrap().success());
         fs::read_to_string(&size_path).unwrap().trim() == (size_bytes / 512).to_string()
@@ -258,7 +258,7 @@ fn a_disk_without_capacity_is_dead_and_not_full() {
     assert_rejected(&node, &["device", "remove", text(&disk.0), "--force"], "will be drained");
     // The node must not see a disk that has merely shrunk.
     node.signal("STOP");
-    shrink(&node, &disk, &backing, 0);
+    resize(&node, &disk, &backing, 0);
     node.signal("CONT");
     assert_eq!(node.connect("t").write(1, 1, &[9; 4096]), Status::SUCCESS);
     let remedy = node.await_remedy(&codes::devices::DEVICE_MISSING, 2);
@@ -266,6 +266,27 @@ fn a_disk_without_capacity_is_dead_and_not_full() {
     await_health(&node);
     assert_filled(&node, 1);
     assert_eq!(node.connect("t").read(1, 1, 4096), [9; 4096]);
+}
+
+/// The node has seen the disk blank, before it formatted the disk. It must not go by that memory.
+#[test]
+fn a_new_disk_that_vanishes_and_returns_is_used_again() {
+    let dir = NodeDir::new();
+    let (backing, saved) = (dir.image("backing", GIB), dir.path("saved"));
+    let Some(disk) = LoopDevice::over(&dir, &backing) else { return };
+    configure(&dir, &[&dir.path("other"), &disk.0]);
+    let node = dir.start();
+    create_mirror(&node);
+    node.signal("STOP");
+    copy(&backing, &saved);
+    resize(&node, &disk, &backing, 0);
+    node.signal("CONT");
+    assert_eq!(node.connect("t").write(1, 1, &[9; 4096]), Status::SUCCESS);
+    node.await_finding(&codes::devices::DEVICE_MISSING);
+    copy(&saved, &backing);
+    resize(&node, &disk, &backing, GIB);
+    await_health(&node);
+    assert_filled(&node, 1);
 }
 
 #[test]
@@ -278,7 +299,7 @@ fn a_disk_that_shrinks_has_failed_and_is_not_full() {
     cli_ok(&node, &["device", "add", text(&disk.0)]);
     create_mirror(&node);
     let mut host = node.connect("t");
-    shrink(&node, &disk, &backing, 64 << 10);
+    resize(&node, &disk, &backing, 64 << 10);
     assert_eq!(host.write(1, 1, &[9; 4096]), Status::SUCCESS);
     node.await_finding(&codes::devices::DEVICE_FAILED);
     let diagnosis = node.diagnosis();

@@ -279,6 +279,8 @@ pub(super) struct Locator<P: Platform> {
     platform: Rc<P>,
     prober: Rc<Prober<P>>,
     configured: RefCell<Vec<String>>,
+    /// The devices that have been searched for.
+    searched: RefCell<BTreeSet<Uuid>>,
 }
 
 impl<P: Platform> Locator<P> {
@@ -288,6 +290,7 @@ impl<P: Platform> Locator<P> {
             prober: Prober::new(platform.env().clone(), Rc::clone(&platform)),
             platform,
             configured: configured.into(),
+            searched: RefCell::default(),
         }
     }
 
@@ -314,6 +317,12 @@ impl<P: Platform> Locator<P> {
     pub async fn locate(&self, state: &State, wanted: &[RecordedDisk<'_>]) -> Vec<Location> {
         if wanted.is_empty() {
             return Vec::new();
+        }
+        for disk in wanted {
+            // The cache may have the disk of this device as it was before the node has formatted it.
+            if matches!(disk, RecordedDisk::Device(device) if self.searched.borrow_mut().insert(device.id)) {
+                self.prober.forget_contents();
+            }
         }
         let read_from_bytes =
             |disk: &RecordedDisk<'_>| if matches!(disk, RecordedDisk::Device(_)) { 0 } else { NEVER_READ };

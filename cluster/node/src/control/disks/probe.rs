@@ -169,6 +169,11 @@ impl<A: DiskAccess + 'static> Prober<A> {
         progress.results.take()
     }
 
+    /// Has the next scans read the disks again that were not pool devices.
+    pub fn forget_contents(&self) {
+        self.foreign.take();
+    }
+
     async fn run_worker(self: Rc<Self>, progress: Rc<ScanProgress>) {
         let next = || progress.queue.borrow_mut().pop_first();
         while let Some((path, read_from_bytes)) = next() {
