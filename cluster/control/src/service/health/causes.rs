@@ -171,11 +171,7 @@ impl<'a> Faults<'a> {
             finding = finding.at_least(Severity::Degraded).impact(groups_are(&degraded, "degraded"));
         }
         let mut single = degraded;
-        single.retain(|_, it| {
-            it.spans_nodes()
-                && it.policy.min_replicas == 1
-                && state.placer().working_replicas(it).count_ones() == 1
-        });
+        single.retain(|_, group| writes_single_copy(state, group));
         finding.impact.extend((!single.is_empty()).then(|| groups_are(&single, "writing a single copy")));
         self.findings.push(finding);
     }
@@ -400,4 +396,16 @@ impl<'a> Faults<'a> {
     fn group_of(&self, volume: &Volume) -> GroupId {
         self.state.catalog().groups()[&volume.group()].id
     }
+}
+
+/// Returns true if only one replica node of `group` works, and its writes do not go to a spare as well.
+fn writes_single_copy(state: &State, group: &Group) -> bool {
+    let working = state.placer().working_replicas(group);
+    let mut last_runs = group.lanes().filter_map(|lane| state.lanes().record(lane, 0)?.runs.last());
+    group.spans_nodes()
+        && group.policy.min_replicas == 1
+        && working.count_ones() == 1
+        && (last_runs.any(|run| run.replicas.count_ones() == 1)
+            || !group.policy.avoids_single_copy
+            || state.placer().find_spare(group, working, 0).is_none())
 }

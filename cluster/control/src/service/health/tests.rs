@@ -241,6 +241,18 @@ fn single_copy_is_named() {
 }
 
 #[test]
+fn single_copy_is_not_claimed_while_the_log_can_use_a_spare() {
+    let mut state = storage_cluster_of(3);
+    create(&mut state, N1, replicated("db", 2));
+    let lost = state.catalog().groups()[&name("db")].nodes().find(|node| *node != N1).unwrap();
+    state.end_incarnation(lost);
+    assert!(!status_text(&state, &Live::default()).contains("single copy"));
+    // As if the third node were full.
+    leave_others_behind(&mut state);
+    assert!(status_text(&state, &Live::default()).contains("Group db is writing a single copy."));
+}
+
+#[test]
 fn no_rebuild_is_promised_without_a_spare_node() {
     for (nodes, outlook) in [(3, "no other node can take"), (4, "are then rebuilt")] {
         let mut state = storage_cluster_of(nodes);
