@@ -142,6 +142,19 @@ impl Catalog {
         Ok(vec![Event::GroupPreferenceChanged { group: name.clone() }])
     }
 
+    /// Ends the pins to `node`, which owns no group, and the following of its hosts.
+    pub(crate) fn forget_preferences(&mut self, node: NodeId) {
+        let prefers = |group: &Group| [group.pinned, group.follows].contains(&Some(node));
+        for name in
+            self.displaced_groups().filter(|name| prefers(&self.groups[*name])).cloned().collect::<Vec<_>>()
+        {
+            self.update_group(&name, |group| {
+                group.pinned.take_if(|it| *it == node);
+                group.follows.take_if(|it| *it == node);
+            });
+        }
+    }
+
     /// Gives the groups and replicas of node `from` to node `to`.
     pub(crate) fn reassign(&mut self, devices: &Devices, from: NodeId, to: NodeId) {
         let one = |node: NodeId| if node == from { to } else { node };

@@ -55,7 +55,9 @@ impl State {
         }
         let (mut after, node) = (self.clone(), new.node_id);
         let former = self.membership.find_node(&new.name).ok().map(|it| it.node_id);
-        let mut events = former.map_or_else(Vec::new, |former| after.vacate(former, time_ms));
+        let mut events = former.map_or_else(Vec::new, |former| {
+            after.vacate(former, &format!("node {} was reinstalled", new.name), time_ms)
+        });
         after.seat(Node::joined(new.clone(), 0, time_ms), former)?;
         after.membership.use_join_token(token, new);
         events.push(Event::NodeJoined { node });
@@ -155,7 +157,8 @@ impl State {
         }
         let mut events = self.end_incarnation(node);
         let remove = |state: &mut State| {
-            let mut events = state.vacate(node, time_ms);
+            let cause = format!("node {} was removed from the cluster", state.membership.node_name(node));
+            let mut events = state.vacate(node, &cause, time_ms);
             // A join token tells its holder to trust the nodes that it names. A reusable one would also
             // readmit the removed node as soon as it started with an empty data directory.
             state.membership.drop_join_tokens();
@@ -170,17 +173,15 @@ impl State {
         events
     }
 
-    /// Marks `node` as removed, and ends everything that waits for it.
-    pub(super) fn vacate(&mut self, node: NodeId, time_ms: u64) -> Vec<Event> {
+    /// Marks `node` as removed, and fails everything that waits for it with `cause`.
+    pub(super) fn vacate(&mut self, node: NodeId, cause: &str, time_ms: u64) -> Vec<Event> {
         let local = self.local_node();
         self.set_local_node(node);
         self.membership.set_incarnation(node, None);
-        let cause = format!("node {} was removed from the cluster", self.membership.node_name(node));
-        let mut events = self.fail_intents(&Reason::new(ApiErrorKind::Unavailable, &cause));
+        let mut events = self.fail_intents(&Reason::new(ApiErrorKind::Unavailable, cause));
         let bound = self.local_operations().filter(|operation| !operation.kind.is_portable());
         for id in bound.map(|operation| operation.id).collect::<Vec<_>>() {
-            events
-                .extend(self.finish_operation(id, Some(&cause), time_ms).expect("the operation is running"));
+            events.extend(self.finish_operation(id, Some(cause), time_ms).expect("the operation is running"));
         }
         if let Some(token) = self.tokens.of_node(node).map(|token| token.name.clone()) {
             events.extend(self.tokens.revoke(&token).expect("the token exists"));
@@ -199,6 +200,7 @@ impl State {
 
     /// Deletes a node that has no groups from all domains, with the records of its devices.
     pub(super) fn delete_node(&mut self, node: NodeId) {
+        self.catalog.forget_preferences(node);
         self.devices.remove_all_of(node);
         self.rerank(node);
         self.membership.delete_record(node);

@@ -124,7 +124,7 @@ impl State {
         let nodes: Vec<_> = self.membership.nodes().values().map(|node| (node.node_id, node.slot)).collect();
         let former_id = |slot: u16| NodeId(FORMER_ID_MIN + u64::from(slot));
         for &(node, _) in &nodes {
-            self.vacate(node, time_ms);
+            self.vacate(node, "the control state was recovered", time_ms);
         }
         self.discard_pending_work();
         self.membership.drop_join_tokens();

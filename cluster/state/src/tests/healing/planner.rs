@@ -375,6 +375,17 @@ fn group_moves_to_its_preferred_node_unless_that_has_just_handed_over() {
 }
 
 #[test]
+fn pin_ends_with_its_node() {
+    let (mut world, node) = (World::of(&[100; 4]), NodeId(4));
+    world.create(N1, "db", THREE, GIB);
+    world.run(Action::PinGroup { group: name("db"), node: Some(node) });
+    world.run(Action::DrainNode { node, draining: true });
+    world.state.remove_node(node, TIME_MS);
+    assert!(!world.state.membership().nodes().contains_key(&node));
+    assert_eq!(world.group("db").pinned, None);
+}
+
+#[test]
 fn move_to_a_node_without_a_replica_ends_the_following() {
     let (mut world, to) = (World::of(&[100; 4]), NodeId(4));
     world.create(N1, "db", THREE, GIB);

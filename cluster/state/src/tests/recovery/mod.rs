@@ -192,6 +192,19 @@ fn reinstalled_node_takes_its_place_once_that_has_no_lease() {
 }
 
 #[test]
+fn operation_that_a_recovery_or_a_reinstallation_ends_does_not_blame_a_removal() {
+    let mut state = cluster_with_db();
+    perform(&mut state, N1, Action::CheckGroups { group: None });
+    let mut reinstalled_first = state.clone();
+    reinstalled_first.end_incarnation(N1);
+    join(&mut reinstalled_first, N2, reinstalled(N1, NEW[1])).unwrap();
+    for (state, cause) in [(begin(state), "was recovered"), (reinstalled_first, "was reinstalled")] {
+        let operations = format!("{:?}", state.operations().all());
+        assert!(operations.contains(cause), "{operations}");
+    }
+}
+
+#[test]
 fn recovery_without_a_state_does_not_replace_that_of_a_joiner() {
     let survivor =
         NewNode { former_cluster: cluster_with_db().history().cluster(), ..reinstalled(N2, NEW[1]) };
