@@ -313,7 +313,12 @@ fn a_salvage_keeps_the_clones_of_older_snapshots_and_names_what_it_loses() {
     d.wait_until("it can be salvaged", || {
         d.cli(&["group", "salvage", "db", "--dry-run"]).1.contains("too: new, old")
     });
-    run_eventually(&d, "group salvage db --yes");
+    // The command waits only 5 s for the group to open. A salvage that is committed cannot be repeated.
+    d.wait_until("the salvage is committed", || {
+        let (code, output) = d.cli(&["group", "salvage", "db", "--yes"]);
+        code == 0 || output.contains("effect: partial")
+    });
+    d.wait_until("the group is open", || run(&d, "events").contains("db@late was deleted"));
     assert_holds(&d, "old", 0xa1);
     let events = run(&d, "events");
     assert!(events.contains("db@late was deleted") && events.contains("db/second"), "{events}");

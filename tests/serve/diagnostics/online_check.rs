@@ -205,9 +205,6 @@ fn check_repairs_from_another_replica() {
     assert_eq!(code, 0, "{output}");
     node.target("vm", &["safe"]);
     write(&mut node.connect("vm"), 0, 0xD7);
-    // Restart to seal the open segment, because a replica of an open segment cannot be rebuilt.
-    node.stop();
-    let node = dir.start();
     flip(&disks[1], find(&disks[1], 0xD7));
     let (code, output) = node.cli(&["debug", "check", "safe"]);
     assert!(code == 0 && output.contains("repaired: volume safe, block 0 of 4 KiB: "), "{code} {output}");
@@ -215,11 +212,15 @@ fn check_repairs_from_another_replica() {
     let (code, output) = node.cli(&["debug", "check", "safe"]);
     assert!(code == 0 && !output.contains("repaired"), "{code} {output}");
 
-    // Corruption in the open segment remains until the next check.
+    // A replica is not rebuilt while another block of its segment is damaged in all replicas.
     write(&mut node.connect("vm"), MIB, 0xD8);
-    flip(&disks[1], find(&disks[1], 0xD8));
+    write(&mut node.connect("vm"), 2 * MIB, 0xD9);
+    let on_first_disk = find(&disks[0], 0xD9);
+    flip(&disks[0], on_first_disk);
+    [0xD8, 0xD9].into_iter().for_each(|with| flip(&disks[1], find(&disks[1], with)));
     let (code, output) = node.cli(&["debug", "check", "safe"]);
     assert!(code == 1 && output.contains("No data is lost"), "{code} {output}");
+    flip(&disks[0], on_first_disk);
     node.await_remedy(&codes::integrity::REPLICA_CORRUPT, 1).follow(&node, &[]);
     assert_eq!(
         node.connect("vm").read(1, MIB / BLOCK_BYTES, BLOCK_BYTES as u32),
