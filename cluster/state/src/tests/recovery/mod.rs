@@ -194,7 +194,9 @@ fn reinstalled_node_takes_its_place_once_that_has_no_lease() {
 #[test]
 fn operation_that_a_recovery_or_a_reinstallation_ends_does_not_blame_a_removal() {
     let mut state = cluster_with_db();
-    perform(&mut state, N1, Action::CheckGroups { group: None });
+    let device = device_on(N1, "/other");
+    perform(&mut state, N1, Action::AddDevice(device.clone()));
+    perform(&mut state, N1, Action::DrainDevice { device: device.id });
     let mut reinstalled_first = state.clone();
     reinstalled_first.end_incarnation(N1);
     join(&mut reinstalled_first, N2, reinstalled(N1, NEW[1])).unwrap();
