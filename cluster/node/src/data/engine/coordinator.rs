@@ -17,7 +17,9 @@ use ashlar_engine::log::{
 use ashlar_engine::segment::{Cut, Sites, Spare, UnseenHolder};
 use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
-use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneDoubt, LaneUpdate, NodeReport, State};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Group, GroupId, LaneDoubt, LaneUpdate, Name, NodeReport, State,
+};
 use futures_lite::future::or;
 
 use super::lane_record::{engine_lane_record, state_lane_record};
@@ -66,6 +68,11 @@ impl<E: Env> ControlCoordinator<E> {
         Self { env, control, group_epoch, reader }
     }
 
+    /// Returns the group of `lane`, unless the group was deleted or has left the epoch of this opening.
+    pub(super) fn current_group<'s>(&self, state: &'s State, lane: LaneId) -> Option<(&'s Name, &'s Group)> {
+        state.catalog().group_of_lane(GroupId(lane.key.0)).filter(|(_, it)| it.epoch == self.group_epoch)
+    }
+
     pub(super) fn submit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
         self.retry(lane, async move |control, group_epoch| {
             let action = Action::Report(NodeReport::UpdateLane {
@@ -84,23 +91,17 @@ impl<E: Env> ControlCoordinator<E> {
         lane: LaneId,
         attempt: impl AsyncFn(&ControlHandle, u64) -> Result<T, ApiError> + 'static,
     ) -> Commit<T> {
-        let (env, control, group_epoch) = (self.env.clone(), self.control.clone(), self.group_epoch);
-        let deadline = env.now().plus(COMMIT_TIMEOUT);
-        let is_superseded = move |state: &State| {
-            state
-                .catalog()
-                .group_of_lane(GroupId(lane.key.0))
-                .is_none_or(|(_, group)| group.epoch != group_epoch)
-        };
+        let (this, deadline) = (self.clone(), self.env.now().plus(COMMIT_TIMEOUT));
         Box::pin(async move {
+            let Self { env, control, group_epoch, .. } = &this;
             // The lane must close promptly, so that the group can be opened under its next epoch.
             let superseded = async {
-                control.wait_for_state(|state| is_superseded(state).then_some(())).await;
+                control.wait_for_state(|state| this.current_group(state, lane).is_none().then_some(())).await;
                 Err(CommitError("the group was reassigned or deleted".to_owned()))
             };
             let attempts = async {
                 loop {
-                    let error = match attempt(&control, group_epoch).await {
+                    let error = match attempt(control, *group_epoch).await {
                         Ok(output) => return Ok(output),
                         Err(error) => error,
                     };
@@ -230,11 +231,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     }
 
     fn permits_one_replica(&self, lane: LaneId) -> bool {
-        self.control
-            .state()
-            .catalog()
-            .group_of_lane(GroupId(lane.key.0))
-            .is_some_and(|(_, it)| it.policy.min_replicas == 1)
+        self.current_group(&self.control.state(), lane).is_some_and(|(_, it)| it.policy.min_replicas == 1)
     }
 
     fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {

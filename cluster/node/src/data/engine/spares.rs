@@ -45,11 +45,8 @@ impl<E: Env> ControlCoordinator<E> {
     pub(super) async fn commit_spare(self, lane: LaneId, request: SpareRequest) -> SpareAnswer {
         let SpareRequest { working, failed, full, waited } = request;
         let state = self.control.state();
-        let found = state.catalog().group_of_lane(GroupId(lane.key.0));
-        // Under a later epoch, the lane is about to be closed.
-        let Some((name, group)) = found.filter(|(_, it)| it.epoch == self.group_epoch) else {
-            return SpareAnswer::Later;
-        };
+        // A takeover under a superseded epoch must fail at once, because the takeover under the next epoch waits for it.
+        let Some((name, group)) = self.current_group(&state, lane) else { return SpareAnswer::Unavailable };
         let placer = state.placer();
         let unresponsive =
             failed.and(ReplicaSet(placer.working_replicas(group) | placer.working_spares(group)));

@@ -415,6 +415,34 @@ pub fn spare_for_an_extended_replica(test: &str, seed: u64) -> Measured {
     })
 }
 
+/// Starts two epochs of a group in quick succession, while the disks of its other replica node hang. The takeover under
+/// the first epoch needs a spare, which it can no longer get. Measures the time from the second epoch until a write has
+/// succeeded.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn superseded_takeover(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 5, Planted::default(), two_replicas, async move |script| {
+        let (bed, [owner, replica, _]) = (&script.bed, script.roles());
+        script.fill(&owner, 5).await;
+        let others = script.all_but(&[Rc::clone(&owner), Rc::clone(&replica)]);
+        let index = script.group().replica_index(script.id_of(&owner)).expect("it has a replica") as u8;
+        let start_epoch = async |extension: &Machine| {
+            let (group, node) = (script.tenant.name().clone(), script.id_of(extension));
+            script.submit(Action::ExtendReplica { group, index, node }).await;
+        };
+        script.tolerate_errors();
+        let _disruption = bed.disrupt();
+        replica.bays.disks().into_iter().for_each(|disk| bed.control.set_disk_hung(disk, true));
+        start_epoch(&others[0]).await;
+        bed.sleep(Duration::from_millis(200)).await;
+        start_epoch(&others[1]).await;
+        let began = bed.now();
+        bed.in_time("writing", script.write_eventually(&owner)).await;
+        bed.now().since(began)
+    })
+}
+
 /// Loses one of two storage nodes. Writes must continue on one replica, status must say so, and after the node's
 /// return they must need both replicas again.
 ///

@@ -67,6 +67,13 @@ fn a_spare_replaces_an_extended_replica() {
 }
 
 #[test]
+fn a_superseded_takeover_does_not_wait_for_a_spare() {
+    assert_pair_within(Duration::from_secs(2), |seed| {
+        scripts::superseded_takeover("superseded_takeover", seed)
+    });
+}
+
+#[test]
 fn a_group_survives_three_failures_of_which_the_last_is_final() {
     run_seeds(2, &[], |seed| Ok(scripts::three_failures("survives_three_failures", seed)?.0));
 }
