@@ -450,7 +450,7 @@ impl World {
         created.inspect(|lane| self.set_code(lane)).expect("there is space")
     }
 
-    fn set_code(&self, lane: &SimLane) {
+    pub fn set_code(&self, lane: &SimLane) {
         if !self.codes.is_empty() {
             lane.set_erasure_code(self.code.get());
         }

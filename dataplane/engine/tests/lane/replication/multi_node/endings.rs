@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use ashlar_env::timeout::with_deadline;
 
+use super::auditor::NodesOfList;
 use super::*;
 
 /// The time within which writes must resume. It covers a timeout of the lost nodes, the retry of their successors, and a takeover.
@@ -17,11 +18,11 @@ const FAULT_INTERVAL_MAX: Duration = Duration::from_millis(25);
 
 #[derive(Clone, Copy, Debug)]
 pub enum Ending {
-    /// Invariant 6: all nodes lose power, and fewer nodes than the shortest list has are destroyed.
+    /// Invariant 6: all nodes lose power, and as many nodes are destroyed as the weakest list can lose.
     LoseNodes,
     /// Invariant 7: all nodes lose power, and the coordinator loses the lane record or gets an older one.
     LoseRecord,
-    /// Invariant 8: blank nodes replace as many as possible, while each list retains one.
+    /// Invariant 8: blank nodes replace as many as possible, while each segment retains one, and each stripe k.
     ReplaceNodes,
 }
 
@@ -76,11 +77,9 @@ impl Cluster {
     }
 
     /// Returns `lists` without the nodes that are no `members`. A lowered replica count leaves chunks on such nodes.
-    fn restrict(lists: Vec<BTreeSet<usize>>, members: &Members<'_>) -> Vec<BTreeSet<usize>> {
+    fn restrict(mut lists: Vec<NodesOfList>, members: &Members<'_>) -> Vec<NodesOfList> {
+        lists.iter_mut().for_each(|list| list.nodes.retain(|at| members.nodes.contains(at)));
         lists
-            .into_iter()
-            .map(|list| list.into_iter().filter(|at| members.nodes.contains(at)).collect())
-            .collect()
     }
 
     /// Cuts the power of all nodes during writes, and often during a switch, a checkpoint or a commit.
@@ -122,17 +121,15 @@ impl Cluster {
     }
 
     async fn open_members(&self, members: &Members<'_>) -> Result<SimLane, LaneError> {
-        let (stores, coordinator) = (self.with_spares((members.stores)(self)), self.coordinator(self.owner));
-        let opened = Lane::open_with(self.world.env(), stores, LANE, coordinator, self.world.config).await;
-        opened.map(|(lane, _)| lane)
+        self.open_from((members.stores)(self)).await
     }
 
     async fn lose_nodes(&mut self, lane: SimLane, members: &Members<'_>) {
         self.cut_power(lane).await;
         let lists = Self::restrict(self.auditor().nodes_of_lists(), members);
-        let shortest = lists.iter().map(BTreeSet::len).min().expect("the root is in a list");
-        let Some(count) = shortest.checked_sub(1) else {
-            return self.auditor().fail(6, "a list has no intact chunk");
+        let can_lose = lists.iter().map(|list| list.nodes.len().checked_sub(list.needed));
+        let Some(count) = can_lose.min().expect("the root is in a list") else {
+            return self.auditor().fail(6, "a list has too few intact chunks");
         };
         let lost = &self.shuffled(&members.nodes)[..count];
         self.mark(&format!("ending: {count} nodes were destroyed"));
@@ -187,13 +184,13 @@ impl Cluster {
         self.tolerate(true);
         let busy = self.work(&lane);
         self.pause(FAULT_INTERVAL_MAX).await;
-        // A commit may be in flight, so its lists must retain a node too.
+        // A commit may be in flight, so its lists must retain their nodes too.
         let lists = [self.auditor().nodes_of_lists(), self.auditor().nodes_of_new_segments()].concat();
         let lists = Self::restrict(lists, members);
         let mut lost = BTreeSet::new();
         for at in self.shuffled(&members.nodes) {
             lost.insert(at);
-            if lists.iter().any(|list| list.is_subset(&lost)) {
+            if lists.iter().any(|list| list.nodes.difference(&lost).count() < list.needed) {
                 lost.remove(&at);
             }
         }

@@ -21,6 +21,7 @@ mod rebuild;
 mod replica_count;
 mod sites;
 mod spares;
+mod stripes;
 mod switch;
 mod takeover;
 mod uncommitted;
@@ -190,10 +191,16 @@ impl Cluster {
     async fn open_on(&self, count: usize, offline: Option<usize>) -> Result<SimLane, LaneError> {
         let stores = self.stores(offline).await[..count].to_vec();
         self.note_replica_count(count);
+        self.open_from(stores).await
+    }
+
+    /// Opens the lane with the stores `replicas`, and with its spares and its erasure code.
+    async fn open_from(&self, replicas: Vec<Store>) -> Result<SimLane, LaneError> {
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
-        Lane::open_with(env, self.with_spares(stores), LANE, coordinator, self.world.config)
-            .await
-            .map(|(lane, _)| lane)
+        let (lane, _) =
+            Lane::open_with(env, self.with_spares(replicas), LANE, coordinator, self.world.config).await?;
+        self.world.set_code(&lane);
+        Ok(lane)
     }
 
     /// Tells the auditor the minimum of a lane that is opened with `count` replicas.
@@ -234,6 +241,7 @@ impl Cluster {
         let created =
             Lane::create_with(env, self.with_spares(stores), LANE, coordinator, self.world.config).await;
         let lane = created.expect("there is space");
+        self.world.set_code(&lane);
         for host in &self.hosts {
             let id = VolumeId(Uuid::from_u128(host.number.into()));
             assert_eq!(lane.create_volume(id, host.size_bytes()).await, Ok(host.number));
@@ -350,12 +358,12 @@ impl Cluster {
         }
     }
 
-    /// Rebuilds all missing replicas. All nodes must be up.
+    /// Rebuilds all missing replicas and shards. All nodes must be up.
     async fn rebuild_all(&self, lane: &SimLane) {
         // A store is retried after up to 3.2 s, and the first attempt may only discover a stale connection.
         for _ in 0..150 {
             let status = lane.replication_status();
-            if status.degraded_segments + status.rebuildable_segments == 0 {
+            if status.degraded_segments + status.rebuildable_segments + status.shards.degraded_stripes == 0 {
                 return;
             }
             if lane.rebuild(|_, _| {}).await.is_ok_and(|created| created > 0) {
@@ -516,10 +524,11 @@ impl Cluster {
             };
             let Some(found) = found else { return };
             lane = found;
+            self.note_stripes(&lane);
             self.rebuild_all(&lane).await;
         }
         self.check_segment_numbers();
-        self.end_seed(lane, &Members::first(3)).await;
+        self.end_seed(lane, &Members { nodes: (0..self.nodes.len()).collect(), ..Members::first(3) }).await;
     }
 }
 

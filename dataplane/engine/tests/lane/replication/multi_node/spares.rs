@@ -26,7 +26,7 @@ fn spare_on(at: usize) -> Spare {
 }
 
 impl Cluster {
-    /// Returns `homes` together with the way to the spares that the coordinator may grant.
+    /// Returns `homes` together with the stores for shards, and the way to the spares that the coordinator may grant.
     pub(super) fn with_spares(&self, homes: Vec<Store>) -> Stores<Store> {
         let state = &self.control_state;
         let spares = [state.spares.borrow().clone(), state.possible_spares.borrow().clone()].concat();
@@ -34,7 +34,7 @@ impl Cluster {
             |it: &Spare| (it.replica_index, self.store(it.nodes[0] as usize, it.replica_index.into()));
         let stores: BTreeMap<_, _> = spares.iter().map(store_of).collect();
         let connect = move |spare: Spare| Box::pin(ready(stores.get(&spare.replica_index).cloned())) as _;
-        Stores { connect_spare: Some(Rc::new(connect)), ..homes.into() }
+        Stores { replicas: homes, shards: self.shard_stores(), connect_spare: Some(Rc::new(connect)) }
     }
 
     async fn open_with_spares(&self, offline: Option<usize>) -> Option<SimLane> {

@@ -76,11 +76,16 @@ impl Scan<'_> {
         self.chunks[first..].iter().take_while(move |chunk| chunk.id() == id)
     }
 
-    /// Returns the plaintext of `chunk` from byte `offset`, in whole sectors.
-    pub fn read(&self, chunk: &Stored, offset: u32, length_bytes: usize) -> Vec<u8> {
+    /// Returns the bytes of `chunk` from byte `offset` as the disk has them, in whole sectors.
+    pub fn read_stored(&self, chunk: &Stored, offset: u32, length_bytes: usize) -> Vec<u8> {
         let (start, len) =
             (chunk.slot.start + u64::from(offset), length_bytes.next_multiple_of(SECTOR_BYTES));
-        let mut bytes = self.disks.control.read_durable(chunk.disk, start, len);
+        self.disks.control.read_durable(chunk.disk, start, len)
+    }
+
+    /// Returns the plaintext of `chunk` from byte `offset`, in whole sectors.
+    pub fn read(&self, chunk: &Stored, offset: u32, length_bytes: usize) -> Vec<u8> {
+        let mut bytes = self.read_stored(chunk, offset, length_bytes);
         self.disks.cipher.decrypt(chunk.id().segment, offset, &mut bytes);
         bytes
     }

@@ -1,18 +1,22 @@
 //! Derives the chunk lists of a lane record from the disks, and compares the listed chunks with each other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use ashlar_codec::data_checksum;
 use ashlar_engine::format::applied::Position;
 use ashlar_engine::format::checkpoint::{Checkpoint, CheckpointAddress, SegmentRecord};
 use ashlar_engine::format::lane_record::{LaneRecord, Root, Run, RunEnd};
 use ashlar_engine::format::record::Record;
+use ashlar_engine::format::stripe::StripeRecord;
 use ashlar_engine::ids::{ChunkId, CreationNumber, SegmentId, SegmentKind};
 
 use super::disks::{Scan, Stored};
 use crate::harness::world::LANE;
 
-/// A segment that a lane record lists.
+/// A segment or a stripe that a lane record lists.
 pub struct List {
+    /// The number of the segment or the stripe.
     pub segment: SegmentId,
     pub chunks: Vec<ChunkId>,
     /// The number of bytes that each chunk must have.
@@ -22,18 +26,29 @@ pub struct List {
     postponed_tail: Option<u32>,
     /// True if the run continues beyond `length`, although no chunk has a record there.
     is_cut_off: bool,
+    /// The stripe, if the chunks are shards.
+    stripe: Option<Arc<StripeRecord>>,
 }
 
 impl List {
     const fn new(segment: SegmentId, chunks: Vec<ChunkId>, length: u32) -> Self {
-        Self { segment, chunks, length, postponed_tail: None, is_cut_off: false }
+        Self { segment, chunks, length, postponed_tail: None, is_cut_off: false, stripe: None }
     }
 
     fn of_entry(entry: &SegmentRecord) -> Self {
-        assert!(entry.stripe.is_none(), "these simulations have no erasure code");
+        if let Some(stripe) = entry.stripe.as_ref().map(|source| &source.stripe) {
+            let id = |(index, creation)| ChunkId::shard(LANE.shards(), stripe.number, index, creation);
+            let shards = Self::new(stripe.number, entry.chunks.iter().map(id).collect(), stripe.length);
+            return Self { stripe: Some(Arc::clone(stripe)), ..shards };
+        }
         let id =
             |(index, creation)| ChunkId { creation, ..ChunkId::original(LANE, entry.id, entry.kind, index) };
         Self::new(entry.id, entry.chunks.iter().map(id).collect(), entry.sealed.unwrap_or(0))
+    }
+
+    /// Returns the number of chunks from which all data can be read.
+    pub fn chunks_needed(&self) -> usize {
+        self.stripe.as_ref().map_or(1, |stripe| stripe.code.data())
     }
 
     /// Checks invariant 1 for the chunks that are not `damaged`. Reads their data unless all have been `verified` to this length.
@@ -46,10 +61,9 @@ impl List {
         let length = self.length;
         let mut chunks = Vec::new();
         for &id in self.chunks.iter().filter(|id| !damaged.contains(id)) {
-            // Only an original may lack its seal.
-            let is_whole = |chunk: &&Stored| {
-                chunk.slot.seal.map_or(id.creation == CreationNumber::ORIGINAL, |seal| seal.length >= length)
-            };
+            let may_be_open = id.creation == CreationNumber::ORIGINAL && self.stripe.is_none();
+            let is_whole =
+                |chunk: &&Stored| chunk.slot.seal.map_or(may_be_open, |seal| seal.length >= length);
             let chunk = scan.with_id(id).find(is_whole);
             chunks.push(chunk.ok_or_else(|| format!("{id:?} is listed before it is durable and complete"))?);
         }
@@ -57,6 +71,16 @@ impl List {
             return Err(format!("no listed chunk of {:?} has the record at byte {length}", self.segment));
         }
         if chunks.iter().all(|chunk| verified.get(&chunk.id()).is_some_and(|done| *done >= length)) {
+            return Ok(());
+        }
+        if let Some(stripe) = &self.stripe {
+            for shard in chunks {
+                let (id, bytes) = (shard.id(), scan.read_stored(shard, 0, length as usize));
+                if data_checksum(0, &bytes) != stripe.checksums[usize::from(id.replica_index)] {
+                    return Err(format!("{id:?} does not have the checksum that its stripe records"));
+                }
+                verified.insert(id, length);
+            }
             return Ok(());
         }
         let contents: Vec<_> = chunks.iter().map(|it| (it, scan.read(it, 0, length as usize))).collect();

@@ -5,7 +5,7 @@
 //!
 //! | Invariant | When | Check |
 //! |---|---|---|
-//! | 1 | at each commit, and at the end | All listed chunks have the same, valid bytes up to the recorded length. |
+//! | 1 | at each commit, and at the end | All listed chunks have the same, valid bytes up to the recorded length. Shards have the recorded checksums. |
 //! | 4 | at each acknowledgement | The log records of the write have been durable on at least the minimum of nodes. |
 //! | 5 | at each deletion, commit and release of a node | No listed chunk has been deleted. |
 //!
@@ -52,6 +52,14 @@ pub fn watch_write(volume: u32, start: u64, data: &[u8]) -> Box<dyn FnOnce()> {
             auditor.fail(4, format!("{write} is acknowledged on {nodes} nodes, with a minimum of {minimum}"));
         }
     })
+}
+
+/// The nodes that have a chunk of one segment or stripe.
+#[derive(Clone, Default)]
+pub struct NodesOfList {
+    pub nodes: BTreeSet<usize>,
+    /// How many of them a read needs: 1 for a segment, and k for a stripe.
+    pub needed: usize,
 }
 
 /// The auditor of one lane.
@@ -210,25 +218,31 @@ impl Auditor {
     }
 
     /// Returns, for each committed list, the nodes that have one of its chunks intact.
-    pub fn nodes_of_lists(&self) -> Vec<BTreeSet<usize>> {
+    pub fn nodes_of_lists(&self) -> Vec<NodesOfList> {
         let scan = self.disks.scan();
         self.read_runs(&scan);
-        let (mut nodes, damaged) = (Vec::new(), self.damaged.borrow());
+        let (mut all, damaged) = (Vec::new(), self.damaged.borrow());
         self.for_each_list(|list| {
             let intact = list.chunks.iter().filter(|id| !damaged.contains(id));
-            nodes.push(intact.flat_map(|id| scan.with_id(*id)).map(|it| it.node).collect());
+            let nodes = intact.flat_map(|id| scan.with_id(*id)).map(|it| it.node).collect();
+            all.push(NodesOfList { nodes, needed: list.chunks_needed() });
         });
-        nodes
+        all
     }
 
-    /// Returns the nodes of each segment that the owner has created, and that its next commit may list.
-    pub fn nodes_of_new_segments(&self) -> Vec<BTreeSet<usize>> {
+    /// Returns the nodes of each segment and stripe that the owner has created, and that its next commit may list.
+    pub fn nodes_of_new_segments(&self) -> Vec<NodesOfList> {
         let epoch = self.history.borrow().last().map(|record| record.version.epoch);
-        let mut nodes = BTreeMap::<_, BTreeSet<_>>::new();
+        let data_shards = self.world.code.get().map_or(1, |code| code.data());
+        let mut all = BTreeMap::<_, NodesOfList>::new();
         for chunk in self.disks.scan().chunks.iter().filter(|it| Some(it.slot.label.epoch) >= epoch) {
-            nodes.entry(chunk.id().segment).or_default().insert(chunk.node);
+            let list = all.entry(chunk.id().segment).or_default();
+            list.nodes.insert(chunk.node);
+            // A stripe that is only partly created has fewer shards than it will need.
+            list.needed =
+                if chunk.id().kind == SegmentKind::Shard { data_shards.min(list.nodes.len()) } else { 1 };
         }
-        self.for_each_list(|list| drop(nodes.remove(&list.segment)));
-        nodes.into_values().collect()
+        self.for_each_list(|list| drop(all.remove(&list.segment)));
+        all.into_values().collect()
     }
 }

@@ -1,0 +1,101 @@
+//! The faults of [`Cluster::live`] on four nodes, with the erasure code 2+2. Node i is the home of shard i. The first three
+//! nodes also have the replicas of the log.
+
+use ashlar_engine::chunks::Indexes;
+use ashlar_engine::remote::RemoteStore;
+use ashlar_engine::stripe::{Code, ShardStore};
+
+use super::endings::Ending;
+use super::*;
+
+const FOUR_NODES: Size = Size { nodes: 4, ..THREE_NODES };
+
+impl Cluster {
+    fn with_erasure_code(mut self) -> Self {
+        self.world.codes = Code::new(2, 2).into_iter().collect();
+        self.world.code.set(Some(self.world.codes[0]));
+        self
+    }
+
+    /// Returns the stores for shards as the owner reaches them. There are none without an erasure code.
+    pub(super) fn shard_stores(&self) -> Vec<ShardStore<Store>> {
+        let on_node = |at: usize| {
+            let chunk_bytes = self.info.get().expect("they are formatted").chunk_bytes;
+            let indexes = Indexes { active: 1 << at, draining: 0 };
+            let store = RemoteStore::new(&self.link(at), LANE.shards(), 0, indexes, Some(chunk_bytes));
+            ShardStore { store: store.into(), indexes, has_replica: at < 3 }
+        };
+        (0..self.world.code.get().map_or(0, |code| code.shards())).map(on_node).collect()
+    }
+
+    /// Marks which kinds of stripes a takeover has found.
+    pub(super) fn note_stripes(&self, lane: &SimLane) {
+        let status = lane.replication_status().shards;
+        if status.stripes > 0 {
+            self.mark("a takeover found stripes");
+        }
+        if status.degraded_stripes > 0 {
+            self.mark("a takeover found degraded stripes");
+        }
+    }
+
+    /// Creates the lane, and writes until it has committed a stripe.
+    async fn create_with_stripes(&self) -> SimLane {
+        let lane = self.create().await;
+        while self.control_state.auditor.nodes_of_lists().iter().all(|list| list.needed == 1) {
+            self.wait_idle(&self.work(&lane)).await;
+            lane.encode_all().await.expect("all nodes are up");
+        }
+        lane
+    }
+}
+
+/// Runs `body` on a cluster with an erasure code.
+fn simulate_encoded<F: Future<Output = ()> + 'static>(
+    seed: u64,
+    profile: Profile,
+    marks: &mut Marks,
+    configure: impl FnOnce(&mut LaneConfig),
+    body: impl FnOnce(Cluster) -> F,
+) -> Result<u64, Failure> {
+    let configure = |config: &mut LaneConfig| {
+        // The hosts overwrite their few blocks so often that no segment stays nearly full.
+        config.encode_live_percent_min = 1;
+        configure(config);
+    };
+    simulate_on(FOUR_NODES, seed, profile, marks, configure, |cluster| body(cluster.with_erasure_code()))
+}
+
+#[test]
+fn stripes_lose_nothing() {
+    let seeds = crate::seeds::seeds(0..3);
+    let (_, marks) = scenario::all(seeds.clone(), |seed, marks| {
+        simulate_encoded(seed, Profile::swarm(seed), marks, |_| {}, Cluster::live)
+    });
+    if seeds.end - seeds.start >= 12 {
+        assert_eq!(
+            marks.missing(&["a takeover found stripes", "a takeover found degraded stripes"]),
+            [""; 0]
+        );
+    }
+}
+
+#[test]
+fn stripes_survive_each_ending() {
+    for (seed, ending) in (0..).zip([Ending::LoseNodes, Ending::LoseRecord, Ending::ReplaceNodes]) {
+        let body = move |mut cluster: Cluster| async move {
+            let lane = cluster.create_with_stripes().await;
+            cluster.end_with(ending, lane, &Members { nodes: (0..4).collect(), ..Members::first(3) }).await;
+        };
+        let result = simulate_encoded(seed, Profile::fault_free(), &mut Marks::default(), as_on_a_node, body);
+        result.unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+#[test]
+fn listing_an_unsealed_parity_shard_is_detected() {
+    let plant = |config: &mut LaneConfig| config.planted.free_before_parity = true;
+    let body = |cluster: Cluster| async move { drop(cluster.create_with_stripes().await) };
+    let result = simulate_encoded(0, Profile::fault_free(), &mut Marks::default(), plant, body);
+    assert_violates(&result.expect_err("the planted bug is detected"), 1, "before it is durable");
+}
