@@ -3,6 +3,7 @@
 //! The node then counts as down: other nodes take over its groups, leave its stores behind, and stop waiting for it in
 //! commands. It still votes. Time is counted in ticks of the control reactor, so a pause of the whole node does not count.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -140,9 +141,9 @@ impl<P: Platform> Groups<P> {
             let is_hung = pings.iter().any(|(_, silence)| silence.consecutive_ticks >= HUNG_TICKS);
             let state = control.state();
             // Operations that never arrive, and replies that never leave, do not look stuck to their owner.
-            let is_cut_off = holds_for_most_peers(&state, |peer| routes.has_no_path(peer));
+            let is_cut_off = self.is_on_weaker_side(&state, |peer| routes.has_no_path(peer)).await;
             cut_ticks = if is_cut_off { cut_ticks.saturating_add(1) } else { 0 };
-            let are_links_slow = holds_for_most_peers(&state, |peer| routes.is_slow(peer));
+            let are_links_slow = self.is_on_weaker_side(&state, |peer| routes.is_slow(peer)).await;
             slow_ticks = match are_links_slow && !standing.has_resigned {
                 true => (slow_ticks + u32::from(self.has_stalled_io.get())).min(SLOW_TIMEOUT_TICKS),
                 false => slow_ticks.saturating_sub(1),
@@ -151,10 +152,14 @@ impl<P: Platform> Groups<P> {
             let problem = if silent_ticks >= HUNG_TICKS {
                 Some((&codes::node::REACTOR_HUNG, format!("Reactor {reactor} of node {node} hangs.")))
             } else if cut_ticks >= CUT_TICKS {
-                let cause = format!("Most other nodes do not answer the full-size probes of node {node}.");
+                let cause = format!(
+                    "At least half of the live nodes do not answer the full-size probes of node {node}."
+                );
                 Some((&codes::node::NODE_CUT_OFF, cause))
             } else if slow_ticks >= SLOW_TICKS {
-                let cause = format!("The links from node {node} to most others are so slow that I/O stalls.");
+                let cause = format!(
+                    "The links from node {node} to at least half of the live nodes are so slow that I/O stalls."
+                );
                 Some((&codes::node::NODE_CUT_OFF, cause))
             } else {
                 None
@@ -189,6 +194,23 @@ impl<P: Platform> Groups<P> {
         }
     }
 
+    /// Returns true if the live nodes to which the path `is_bad` outrank this node together with the remaining live nodes.
+    ///
+    /// The side with more nodes ranks higher. See [`rank_of_half`] for two sides of the same size.
+    async fn is_on_weaker_side(&self, state: &State, is_bad: impl Fn(ashlar_peer::NodeId) -> bool) -> bool {
+        let (far, mut near): (BTreeSet<_>, BTreeSet<_>) =
+            live_peers(state).into_iter().partition(|node| is_bad(ashlar_peer::NodeId(node.0)));
+        near.insert(state.local_node());
+        if far.len() != near.len() {
+            return far.len() > near.len();
+        }
+        let Some(Ok(status)) = within(&self.host.env, TICK, self.host.control.cluster_status()).await else {
+            return false;
+        };
+        let voters = status.members.iter().filter(|(_, it)| it.is_voter).map(|(node, _)| *node).collect();
+        rank_of_half(&far, &voters) > rank_of_half(&near, &voters)
+    }
+
     /// Returns true if the cluster is better off without this node, judging by the nodes that are fit. A node that does
     /// not answer may be overloaded like this one, unless the fault `may_be_links` of this node.
     async fn are_others_better_placed(&self, cooldown: &mut u32, may_be_links: bool) -> bool {
@@ -198,12 +220,10 @@ impl<P: Platform> Groups<P> {
         let answers = join(peers.iter().map(|node| within(env, PROBE_TIMEOUT, control.is_fit(*node)))).await;
         let fit = peers.iter().zip(answers).filter(|(_, is_fit)| is_fit.flatten().unwrap_or(may_be_links));
         let (fit, state): (BTreeSet<_>, _) = (fit.map(|(node, _)| *node).collect(), control.state());
+        // No replica counts as failed here, because the other nodes that are not fit will resign too.
         let has_spare = |(_, group): (&Name, &Group)| {
-            let present = present(group, &fit);
-            state
-                .placer()
-                .find_spare(group, present, !present & state.membership().live_replicas(group))
-                .is_some()
+            fit.iter().any(|node| group.replica_index(*node).is_none())
+                && state.placer().find_spare(group, present(group, &fit), 0).is_some()
         };
         state.log_groups().any(|(_, group)| suffice(&state, group, &fit))
             || !is_needed(&state, &fit)
@@ -211,10 +231,12 @@ impl<P: Platform> Groups<P> {
     }
 }
 
-/// Returns true if the other live nodes for which `condition` holds are a majority of all live nodes.
-fn holds_for_most_peers(state: &State, condition: impl Fn(ashlar_peer::NodeId) -> bool) -> bool {
-    let peers = live_peers(state);
-    2 * peers.iter().filter(|node| condition(ashlar_peer::NodeId(node.0))).count() > peers.len() + 1
+/// Returns the rank of one `half` of a split cluster. Both halves compute the same ranks, and these are never equal.
+///
+/// The half with more `voters` ranks higher, because only that half can commit the takeovers. If both have the same number,
+/// the half with the lowest node ID ranks higher.
+fn rank_of_half(half: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> (usize, Reverse<Option<NodeId>>) {
+    (half.intersection(voters).count(), Reverse(half.first().copied()))
 }
 
 /// Returns the other nodes that have an incarnation.
@@ -279,6 +301,17 @@ mod tests {
             (0..100).map(after).max().unwrap()
         };
         assert_eq!([2, 3, 9].map(worst), [2, TIMEOUT_TICKS, TIMEOUT_TICKS]);
+    }
+
+    #[test]
+    fn halves_rank_by_their_voters_and_then_by_their_lowest_node() {
+        let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        let does_first_win = |voters: &[u64]| {
+            rank_of_half(&nodes(&[1, 4]), &nodes(voters)) > rank_of_half(&nodes(&[2, 3]), &nodes(voters))
+        };
+        assert!(does_first_win(&[1, 2, 4]) && !does_first_win(&[1, 2, 3]));
+        // Voter 5 is down.
+        assert!(does_first_win(&[2, 4, 5]));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use ashlar_state::{Action, DiskIdentity, Name, NewDevice, NodeChange, NodeId, No
 use futures_lite::future::zip;
 
 use crate::cluster::directed::{Measured, Script, Victim, run, run_adjusted};
-use crate::host::{Answer, Host, Link, Multipath, Request};
+use crate::host::{Answer, Host, Link, Multipath, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
@@ -433,6 +433,62 @@ pub fn owner_drops_large_packets(test: &str, seed: u64, drops: Drops, planted: P
         // A node that cannot receive the leader's larger entries reports that it has no quorum instead.
         set_fault(None);
         bed.in_time("the return of the group", bed.wait_until(|| script.group().owner == node)).await;
+        bed.await_health().await;
+        drop(disruption);
+        script.audit().await;
+        took
+    })
+}
+
+/// Splits 4 nodes into halves that lose their large packets to each other. The half with 1 of the 3 voters must resign, and
+/// the other half must keep its leases. Measures the time until a write through that other half succeeds.
+///
+/// The owner may move the log to its own half before it resigns. The other half then lacks the log, and cannot serve the
+/// group until the links are repaired. The time then ends with the resignations.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn halves_drop_large_packets(test: &str, seed: u64) -> Measured {
+    run(test, seed, 4, Planted::default(), async move |script| {
+        let (bed, voters) = (&script.bed, script.bed.voters().await.expect("the cluster is healthy"));
+        let mut losers = script.all_but(&voters);
+        losers.push(Rc::clone(&voters[(seed % 3) as usize]));
+        let winners = script.all_but(&losers);
+        let has_replica = |machine: &&Rc<Machine>| script.group().replica_index(node_id(machine)).is_some();
+        script.move_to(losers.iter().find(has_replica).expect("only one node has no replica")).await;
+        script.fill(&winners[0], 10).await;
+        let leases = |half: &[Rc<Machine>]| {
+            let state = winners[0].state().expect("the node is up");
+            half.iter().map(|it| state.membership().incarnation_of(node_id(it))).collect::<Vec<_>>()
+        };
+
+        let (disruption, began, winners_leases) = (bed.disrupt(), bed.now(), leases(&winners));
+        script.volume.tolerance.set(Tolerance { path_errors: true, resent_writes: true, stale_reads: false });
+        for (winner, loser) in winners.iter().flat_map(|winner| losers.iter().map(move |it| (winner, it))) {
+            for (from, to) in [(winner.id, loser.id), (loser.id, winner.id)] {
+                bed.control.set_link_fault(from, to, Some(LinkFault::DropsAbove { bytes: 600 }));
+            }
+        }
+        let has_resigned =
+            within(&bed.env, RESUMPTION_MAX, bed.wait_until(|| leases(&losers) == [None; 2])).await;
+        script.ensure("liveness", has_resigned.is_some(), "the weaker half keeps its leases").await;
+        let (state, group) = (winners[0].state().expect("the node is up"), script.group());
+        let lost = losers.iter().fold(0, |mask, it| mask | state.placer().same_domain(&group, node_id(it)));
+        let mut records = group.lanes().filter_map(|lane| state.lanes().record(lane, 0));
+        let winners_have_log = records.all(|record| record.runs.iter().all(|run| run.replicas & !lost != 0));
+        if winners_have_log {
+            bed.in_time("writing", script.write_eventually(&winners[0])).await;
+        }
+        let took = bed.now().since(began);
+        for _ in 0..10 {
+            if winners_have_log {
+                script.fill(&winners[1], 1).await;
+            }
+            let is_stable = leases(&losers) == [None; 2] && leases(&winners) == winners_leases;
+            script.ensure("liveness", is_stable, "a lease has changed").await;
+            bed.sleep(Duration::from_secs(1)).await;
+        }
+        bed.control.heal_network();
         bed.await_health().await;
         drop(disruption);
         script.audit().await;

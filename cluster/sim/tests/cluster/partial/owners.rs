@@ -89,6 +89,17 @@ fn an_owner_without_large_packets_loses_its_group() {
 }
 
 #[test]
+fn a_split_into_halves_makes_one_half_resign() {
+    assert_within(RESUMPTION_MAX, 2, |seed| owners::halves_drop_large_packets("a_split_into_halves", seed));
+}
+
+#[test]
+fn the_half_with_two_of_three_replicas_resigns_if_the_other_has_a_spare() {
+    // With this seed, the group has a replica on both nodes of the weaker half.
+    owners::halves_drop_large_packets("the_half_with_two", 100).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn a_leader_without_large_packets_loses_its_office() {
     assert_within(RESUMPTION_MAX, 2, |seed| {
         owners::leader_drops_large_packets("a_leader_without_large_packets", seed)
