@@ -225,7 +225,8 @@ pub struct Namespace {
     pub(super) gone: bool,
     /// The reason the namespace is unusable, if Identify succeeded but its data was rejected.
     pub(super) unusable: Option<IdentifyError>,
-    /// Number of writes acknowledged from the volatile cache.
+    /// Number of writes acknowledged from the volatile cache. It starts at 1, which stands for the writes that an earlier
+    /// driver may have left there.
     pub(super) cached: u64,
     /// Number of those writes that a flush has made durable.
     pub(super) flushed: u64,
@@ -233,7 +234,7 @@ pub struct Namespace {
 
 impl Namespace {
     pub(super) const fn new(nsid: u32, info: NamespaceInfo) -> Self {
-        Self { nsid, info, gone: false, unusable: None, cached: 0, flushed: 0 }
+        Self { nsid, info, gone: false, unusable: None, cached: 1, flushed: 0 }
     }
 
     pub(super) const fn dirty(&self) -> bool {

@@ -56,22 +56,35 @@ impl Fixture {
     }
 }
 
+/// Completes `operations` on a controller with a volatile cache, which then fails. Returns why the driver has ended, or
+/// `None` if it has reset the controller.
+fn end_after(operations: &[Operation]) -> Option<EndReason> {
+    let mut fixtures = (0..20).map(|seed| Fixture::ready(seed, Faults::default()));
+    let mut fixture = fixtures.find(|it| it.driver.volatile_cache()).expect("most seeds have a cache");
+    for operation in operations {
+        fixture.submit(7, *operation).unwrap();
+        assert_eq!(fixture.outcome().result, Ok(()));
+    }
+    fixture.model.fail();
+    fixture.poll_until(|fixture| {
+        let driver = &fixture.driver;
+        (driver.ended().is_some() || driver.counters().resets == 1 && driver.is_ready()).then_some(())
+    });
+    fixture.driver.ended().cloned()
+}
+
 /// Callers do not flush after a deallocation, so it must not count as a write lost with the volatile cache.
 #[test]
 fn a_deallocation_does_not_count_as_unflushed_data() {
-    let with_cache = (0..20).map(|seed| Fixture::ready(seed, Faults::default()));
-    let mut with_cache = with_cache.filter(|fixture| fixture.driver.volatile_cache());
-    for (operation, ended) in [(Operation::Deallocate, None), (ZEROES, Some(EndReason::LostCache))] {
-        let mut fixture = with_cache.next().expect("most seeds have a cache");
-        fixture.submit(7, operation).unwrap();
-        assert_eq!(fixture.outcome().result, Ok(()));
-        fixture.model.fail();
-        fixture.poll_until(|fixture| {
-            let driver = &fixture.driver;
-            (driver.ended().is_some() || driver.counters().resets == 1 && driver.is_ready()).then_some(())
-        });
-        assert_eq!(fixture.driver.ended(), ended.as_ref());
-    }
+    assert_eq!(end_after(&[Operation::Flush, Operation::Deallocate]), None);
+    assert_eq!(end_after(&[Operation::Flush, ZEROES]), Some(EndReason::LostCache));
+}
+
+/// The cache may still have the writes of an earlier driver. A host can read those, and expects a flush to cover them.
+#[test]
+fn the_cache_counts_as_unflushed_until_the_first_flush() {
+    assert_eq!(end_after(&[]), Some(EndReason::LostCache));
+    assert_eq!(end_after(&[Operation::Flush]), None);
 }
 
 #[test]
