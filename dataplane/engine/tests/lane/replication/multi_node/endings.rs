@@ -214,6 +214,9 @@ impl Cluster {
         else {
             return self.auditor().fail(8, format!("writes do not resume after the replacement of {lost:?}"));
         };
+        // That write may have fitted into the open segment. The next segment can need a blank node, to which the owner
+        // connects only after its old connection has timed out.
+        self.notice_crashes().await;
         self.tolerate(false);
         self.wait_idle(&self.work(&lane)).await;
         self.audit(&lane).await;

@@ -5,7 +5,7 @@ use std::future::ready;
 
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::lane::Stores;
-use ashlar_engine::log::Coordinator;
+use ashlar_engine::log::{Coordinator, LaneRecord};
 use ashlar_engine::segment::Spare;
 use ashlar_env::join::join;
 use ashlar_env::timeout::within;
@@ -97,11 +97,12 @@ impl Cluster {
     /// had all data when the lane record number `first_record` of the history was current.
     ///
     /// Hosts may get no error, with one exception. A log that finds the owner's own disk slow continues on the other home and
-    /// on a spare. If both these nodes then fail, no replica of that run is left to read.
-    async fn disturb_other_nodes(&self, lane: &SimLane, first_record: usize) {
+    /// on a spare. If both these nodes then fail, no replica of that run is left to read. A checkpoint that needs the run
+    /// then fails the lane. This function opens such a lane again, as a node does.
+    async fn disturb_other_nodes(&self, lane: SimLane, first_record: usize) -> Option<SimLane> {
         let errors = || self.hosts.iter().map(|host| host.errors.get()).sum::<u64>();
         let nodes = &[1 - self.owner, C][..1 + self.env.random_below(2) as usize];
-        let (errors_before, busy) = (errors(), self.work(lane));
+        let (errors_before, busy) = (errors(), self.work(&lane));
         self.pause(Duration::from_millis(20)).await;
         let usual = self.hosts[0].tolerance.get();
         self.hosts.iter().for_each(|host| host.tolerance.set(Tolerance { outage: true, ..usual }));
@@ -111,11 +112,18 @@ impl Cluster {
 
         let faulty: ReplicaSet =
             nodes.iter().flat_map(|at| [*at as u8, spare_on(*at).replica_index]).collect();
-        let history = self.control_state.auditor.history.borrow();
-        let mut runs = history[first_record..].iter().map(|record| record.last_run());
-        if errors() > errors_before && runs.all(|run| !run.replicas.without(faulty).is_empty()) {
+        let has_working_replica =
+            |record: &LaneRecord| !record.last_run().replicas.without(faulty).is_empty();
+        let was_readable =
+            self.control_state.auditor.history.borrow()[first_record..].iter().all(has_working_replica);
+        if was_readable && (errors() > errors_before || lane.failure().is_some()) {
             self.fail("a host got an error, although every run had a working replica");
         }
+        if lane.failure().is_none() {
+            return Some(lane);
+        }
+        lane.abandon().await;
+        self.open_with_spares(None).await
     }
 
     /// Creates a lane on A and B that can get spares on the `nodes`, and fills block 0 with 1.
@@ -148,12 +156,12 @@ impl Cluster {
         let mut lane = self.create_on(2).await;
         let mut first_record = 0;
         for _ in 0..ROUNDS {
-            if self.env.random_below(2) == 0 {
-                let Some(next) = self.lose_both_homes_in_turn(lane).await else { return };
-                lane = next;
-            } else {
-                self.disturb_other_nodes(&lane, first_record).await;
-            }
+            let next = match self.env.random_below(2) {
+                0 => self.lose_both_homes_in_turn(lane).await,
+                _ => self.disturb_other_nodes(lane, first_record).await,
+            };
+            let Some(next) = next else { return };
+            lane = next;
             if state.spares.borrow().contains(&spare_on(3)) {
                 self.mark("a spare was replaced by another");
             }
