@@ -91,6 +91,8 @@ struct Cluster {
     wire: Rc<Wire>,
     control_state: Rc<ControlState>,
     info: Cell<Option<StoreInfo>>,
+    /// True if the profile makes some operations of every disk slow.
+    has_slow_disks: bool,
 }
 
 impl Cluster {
@@ -359,19 +361,37 @@ impl Cluster {
     }
 
     /// Rebuilds all missing replicas and shards. All nodes must be up.
+    ///
+    /// Some profiles make every disk so slow, so often, that the lane keeps leaving its stores behind. The rebuild then
+    /// gets a second period, in which no operation is slow.
     async fn rebuild_all(&self, lane: &SimLane) {
+        let set_faults = |faults| {
+            self.world.disks.iter().for_each(|disk| self.world.control.set_disk_faults(*disk, faults))
+        };
+        if self.try_rebuild_all(lane).await {
+            return;
+        }
+        set_faults(Some(Profile::fault_free().disk));
+        if !self.has_slow_disks || !self.try_rebuild_all(lane).await {
+            self.fail(format!("some replicas were not rebuilt: {:?}", lane.replication_status()));
+        }
+        set_faults(None);
+    }
+
+    /// Rebuilds for about 15 s at most. Returns true if nothing is missing then.
+    async fn try_rebuild_all(&self, lane: &SimLane) -> bool {
         // A store is retried after up to 3.2 s, and the first attempt may only discover a stale connection.
         for _ in 0..150 {
             let status = lane.replication_status();
             if status.degraded_segments + status.rebuildable_segments + status.shards.degraded_stripes == 0 {
-                return;
+                return true;
             }
             if lane.rebuild(|_, _| {}).await.is_ok_and(|created| created > 0) {
                 self.mark("replicas were rebuilt");
             }
             self.pause(Duration::from_millis(200)).await;
         }
-        self.fail(format!("some replicas were not rebuilt: {:?}", lane.replication_status()));
+        false
     }
 
     /// Returns a random node other than `but`.
@@ -616,6 +636,7 @@ fn simulate_boxed(
     // Network faults are also injected one at a time.
     profile.net = Profile::fault_free().net;
     profile.net.delay_mean = Duration::from_micros(rng.below(1000));
+    let has_slow_disks = profile.disk.slow > Rate::NEVER;
     let sim = reproducible(Sim::new(seed, profile));
     let control = sim.control();
     let geometry = DiskGeometry {
@@ -655,6 +676,7 @@ fn simulate_boxed(
             wire,
             control_state,
             info,
+            has_slow_disks,
         });
         async move {
             body.await;
