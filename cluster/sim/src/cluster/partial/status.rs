@@ -14,7 +14,7 @@ use futures_lite::future::{or, zip};
 
 use crate::cluster::directed::{Measured, Script, Victim, group_plan, run, run_adjusted};
 use crate::cluster::testbed::Cut;
-use crate::host::{Answer, Multipath, Request, Tolerance};
+use crate::host::{Answer, Multipath, Protocol, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
@@ -303,7 +303,8 @@ pub fn removed_pass_through_disk(test: &str, seed: u64) -> Measured {
         machine.bays.plug(PATH, disk);
         let mut tenant = bed.tenant("raw", group_plan(1, 1, 1), Tolerance::default());
         let volume = bed.in_time("creating the volume", tenant.set_up_pass_through(PATH, 4096)).await;
-        let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), &volume).await;
+        // An NVMe host of the simulator sometimes leaves the write cache disabled, and no write could then be lost.
+        let host = tenant.new_host_on(bed.env.clone(), Protocol::Iscsi, &volume).await;
         let host = host.with(Multipath::default());
         let send = async |request: Request| script.link(&host, machine).await.send(&request).await;
         send(Request::Write(2, vec![1; 4096])).await;
