@@ -111,6 +111,7 @@ impl<'a> Pass<'a> {
 
     fn apply_all_rules(&mut self) {
         self.follow_keys();
+        self.give_up_empty_extensions();
         self.heal();
         self.heal_shards();
         self.swap_back();

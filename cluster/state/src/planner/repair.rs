@@ -50,6 +50,29 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Gives up the empty extensions that do not work, in groups without redundancy.
+    ///
+    /// A replica takes no writes, and frees no space, while one of its extensions is down. Healing waits for a few
+    /// seconds because it copies data. An empty extension has none to copy, so nothing is gained by that wait.
+    pub fn give_up_empty_extensions(&mut self) {
+        let state = self.state;
+        for node in self.nodes_where(|_, view| !view.is_working && view.stored > 0) {
+            for (name, group) in self.movable_groups(node) {
+                let Some(index) = group.writable_index(node) else { continue };
+                let primary = group.replica_nodes[index];
+                let request = self.request(group, node, MoveCause::Heal, HEAL_PERCENT);
+                if self.node(primary).is_working
+                    && request.bytes == 0
+                    && state.placer().complete_replicas(group) <= 1
+                    && self.may_change(name)
+                    && self.is_permitted(request, primary)
+                {
+                    self.replace_part(name, request, primary, self.loss_reason(node));
+                }
+            }
+        }
+    }
+
     /// Describes why `node` is not working.
     pub fn loss_reason(&self, node: NodeId) -> String {
         match self.state.membership().incarnation_of(node) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_api::codes;
 use ashlar_sim::{Crash, DiskGeometry, Failure, Report};
-use ashlar_state::ErasureCode;
+use ashlar_state::{Action, ErasureCode};
 
 use crate::cluster::directed::{Measured, run_adjusted};
 use crate::cluster::healing::checks::{await_exact_chunks, await_repair};
@@ -69,6 +69,8 @@ pub enum Outage {
     OneIsReplaced,
     /// One replica node and one other of the 5 nodes of a 3+2 group. They return.
     TwoReturn,
+    /// Like [`Self::TwoReturn`], but a surviving replica has just been extended to the second of those nodes.
+    TwoReturnWithExtension,
 }
 
 /// Overwrites more of a group than fits as replicas while m nodes are down, and then follows the advice of the
@@ -77,7 +79,10 @@ pub enum Outage {
 /// # Errors
 /// Returns the first checker failure.
 pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
-    let code = code(if outage == Outage::TwoReturn { "3+2" } else { "2+1" });
+    let code = code(match outage {
+        Outage::OneReturns | Outage::OneIsReplaced => "2+1",
+        Outage::TwoReturn | Outage::TwoReturnWithExtension => "3+2",
+    });
     let (width, data_bytes) = (usize::from(code.shards()), SHARD_BYTES * u64::from(code.data()));
     let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
         (group.erasure_code, group.is_thin, group.lanes) = (Some(code), true, 1);
@@ -95,6 +100,13 @@ pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
         let homes: Vec<_> = script.group().shard_nodes.iter().filter_map(|it| bed.machine_of(*it)).collect();
         let mut down = vec![Rc::clone(&homes[(seed % 3) as usize])];
         down.extend(homes.get(3).cloned());
+        if outage == Outage::TwoReturnWithExtension {
+            let (group, node) = (script.tenant.name().clone(), script.id_of(&down[1]));
+            // The planner may have chosen the same node for a full replica.
+            if script.group().replica_index(node).is_none() {
+                script.submit(Action::ExtendReplica { group, index: ((seed + 1) % 3) as u8, node }).await;
+            }
+        }
         down.iter().for_each(|machine| machine.crash(Crash::Power));
         bed.sleep(Duration::from_secs(3)).await;
 

@@ -34,3 +34,8 @@ fn overwrites_continue_until_a_node_is_replaced() {
 fn overwrites_continue_with_two_nodes_down() {
     assert_overwrites("overwrites_continue_with_two_nodes_down", Outage::TwoReturn);
 }
+
+#[test]
+fn overwrites_continue_with_an_extension_down() {
+    assert_overwrites("overwrites_continue_with_an_extension_down", Outage::TwoReturnWithExtension);
+}

@@ -334,6 +334,23 @@ fn replica_larger_than_any_node_is_extended_and_healed() {
 }
 
 #[test]
+fn empty_extension_that_is_down_is_given_up_at_once_if_no_redundancy_is_left() {
+    let extension = NodeId(4);
+    for (extension_bytes, writable) in [(0, vec![N1]), (GIB, vec![N1, extension])] {
+        let mut world = World::of(&[100; 4]);
+        world.create(N1, "db", THREE, 10 * GIB);
+        world.run(Action::ExtendReplica { group: name("db"), index: 0, node: extension });
+        let extension_bytes = [(extension, extension_bytes)].into();
+        world.report("db", GroupUsage { bytes: 10 * GIB, extension_bytes, ..GroupUsage::default() });
+        world.stop(extension, 0);
+        assert_eq!(world.plan(), []);
+        world.stop(N2, 0);
+        world.step();
+        assert_eq!(Vec::from_iter(world.group("db").writable_nodes(0)), writable);
+    }
+}
+
+#[test]
 fn node_that_lost_devices_is_relieved_and_one_without_any_is_healed() {
     let mut world = World::of(&[100; 5]);
     world.fill(THREE, [5 * GIB; 15]);
