@@ -123,9 +123,14 @@ impl<C: Chunks> Segments<C> {
     /// Returns the state of the stores whose free space limits the lane. The space of an absent or failed
     /// store does not matter, unless there is no other.
     pub(crate) fn infos(&self) -> impl Iterator<Item = StoreInfo> {
+        self.infos_among(self.all())
+    }
+
+    /// Returns the part of [`Self::infos`] that describes one of `stores`.
+    pub(crate) fn infos_among(&self, stores: ReplicaSet) -> impl Iterator<Item = StoreInfo> {
         let working = self.placeable(ReplicaSet::EMPTY);
         let counted = if working.is_empty() { self.homes() } else { working };
-        counted.iter().map(|replica_index| self.store(replica_index).info())
+        counted.and(stores).iter().map(|replica_index| self.store(replica_index).info())
     }
 
     /// Returns the number of slots of the smallest store.

@@ -8,7 +8,7 @@ use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
 use crate::format::batch::ITEM_BYTES;
-use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, ReplicaSet, SegmentId, SegmentKind};
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::Encoder;
@@ -170,6 +170,15 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         let share_min =
             if choice == Victims::Due { self.space.garbage_share_min() } else { Some(GARBAGE_SHARE_MIN) };
         let Some(share_min) = share_min else { return };
+        let placeable = self.base.segments.placeable(ReplicaSet::EMPTY);
+        // Only a segment that awaits a rebuild has a threshold of its own.
+        let share_min_of = |id, live| {
+            let stores = self.base.segments.replica_set(id);
+            match choice == Victims::Due && live > 0 && !placeable.without(stores).is_empty() {
+                true => self.space.garbage_share_min_on(stores),
+                false => Some(share_min),
+            }
+        };
         let state = self.base.state();
         let position = self.base.log().position().segment;
         let pages = self.checkpointer.page_stream().map(|stream| stream.segment);
@@ -180,11 +189,16 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
             if segment.sealed.is_none() || !state.table().has_chunks(id) || replayed || pages == Some(id) {
                 continue;
             }
-            let live = match self.base.segments.stripes().of(id) {
-                Some((stripe, _)) => self.live_per_victim(&state, &stripe),
-                None => (!self.findings.is_excluded(id)).then(|| state.table().live_in(id).max(0)),
+            let candidate = match self.base.segments.stripes().of(id) {
+                Some((stripe, _)) => self.live_per_victim(&state, &stripe).zip(Some(share_min)),
+                None if self.findings.is_excluded(id) => None,
+                None => {
+                    let live = state.table().live_in(id).max(0);
+                    Some(live).zip(share_min_of(id, live))
+                }
             };
-            let Some(live) = live.and_then(|live| self.size_as_victim(live, Some(share_min))) else {
+            let Some(live) = candidate.and_then(|(live, share)| self.size_as_victim(live, Some(share)))
+            else {
                 continue;
             };
             let age = self.base.segments.next_number() - id.0;

@@ -17,6 +17,7 @@ use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreInfo};
+use crate::ids::ReplicaSet;
 use crate::lane::base::Base;
 use crate::lane::requests::Requests;
 
@@ -131,7 +132,16 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// Returns the share of garbage that makes a segment worth compacting now, or `None` if all stores are
     /// above the high watermark.
     pub(crate) fn garbage_share_min(&self) -> Option<u32> {
-        self.garbage_share_for(self.base.segments.infos().chain(self.base.segments.stripes().infos()))
+        self.garbage_share_min_on(self.base.segments.all())
+    }
+
+    /// Returns [`Self::garbage_share_min`] for a segment that has replicas only on `stores`.
+    ///
+    /// The other replicas' stores do not count, because compacting that segment would make them fuller. Let the segment be
+    /// on A and B, and let the new replica on C be short of space. C would get the live data, and has no chunk to delete.
+    pub(crate) fn garbage_share_min_on(&self, stores: ReplicaSet) -> Option<u32> {
+        let segments = &self.base.segments;
+        self.garbage_share_for(segments.infos_among(stores).chain(segments.stripes().infos()))
     }
 
     fn garbage_share_for(&self, infos: impl Iterator<Item = StoreInfo>) -> Option<u32> {

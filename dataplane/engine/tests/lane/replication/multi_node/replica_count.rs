@@ -1,7 +1,11 @@
 //! Changing the number of stores, or replacing one, between closing a lane and opening it again.
 
+use ashlar_engine::ids::Epoch;
+
+use super::switch::{A, B, SEED};
 use super::takeover::{read, write};
 use super::*;
+use crate::harness::world::take_all_slots;
 use crate::lane::recovery::corrupt_checkpoints::{DISK_BYTES, flip_bits, newest};
 
 impl Cluster {
@@ -176,5 +180,41 @@ fn lowering_is_refused_until_the_remaining_stores_are_complete() {
         cluster.rebuild_all(&lane).await;
         lane.close_complete_on(1).await.unwrap();
         assert_eq!(read(&cluster.open_on(1, None).await.unwrap(), 0).await, Ok(1));
+    });
+}
+
+/// A new replica on B is short of space. Compacting the segments that only A has would fill B, and free nothing there.
+#[test]
+fn store_that_is_short_of_space_gets_no_data_by_compaction() {
+    const COLD_BLOCKS: u64 = 8;
+    async fn fill_a_segment_with_garbage(lane: &SimLane) {
+        for _ in 0..16 {
+            write(lane, COLD_BLOCKS, 2).await.unwrap();
+        }
+    }
+    script(SEED, as_on_a_node, |cluster| async move {
+        let local = cluster.create_on(1).await;
+        for block in 0..COLD_BLOCKS {
+            write(&local, block, 1).await.unwrap();
+            fill_a_segment_with_garbage(&local).await;
+        }
+        local.abandon().await;
+        let lane = cluster.open_on(2, None).await.unwrap();
+        lane.roll().await.unwrap();
+
+        // The low watermark is at 30 free slots.
+        let process = cluster.process(B);
+        for id in take_all_slots(&process.pool).await.into_iter().take(24) {
+            process.pool.delete(id, Epoch(1)).await.unwrap();
+        }
+        let victims = |lane: &SimLane| lane.activity().victims + lane.activity().empty_victims;
+        let before = victims(&lane);
+        for block in 0..COLD_BLOCKS {
+            write(&lane, COLD_BLOCKS + 1 + block, 3).await.unwrap();
+            fill_a_segment_with_garbage(&lane).await;
+        }
+        assert!(victims(&lane) > before, "the lane has not compacted the segments that B has");
+        let only_on_a = &cluster.segments_on(A).await - &cluster.segments_on(B).await;
+        assert!(only_on_a.len() as u64 >= COLD_BLOCKS, "only {only_on_a:?} are left to the rebuild");
     });
 }
