@@ -17,6 +17,11 @@ use ashlar_sim::{Prng, Rate};
 use crate::checker::{Checker, History, Verdict, ensure};
 
 pub const MS: u64 = 1_000_000;
+
+/// The first byte of a message of Raft.
+const RAFT_MESSAGE: u8 = 0;
+/// The second byte of such a message, if it answers a pre-vote.
+const PRE_VOTE_RESPONSE: u8 = 5;
 pub const CLUSTER: ClusterId = ClusterId(0xA5);
 
 pub fn id(number: u64) -> NodeId {
@@ -501,9 +506,10 @@ impl World {
         self.check(&mut process)?;
         let status = process.node.status();
         while let Some(transmit) = process.node.poll_transmit() {
-            // A sole voter leads before its term is durable, but must not send anything in that term. Raft's
-            // messages have type 0.
-            if status.leader == Some(id) && transmit.frame[MESSAGE_OFFSET] == 0 {
+            // A sole voter leads before its term is durable, but must not act as the leader towards other nodes. It may
+            // answer the pre-vote of a former voter: any follower would send the same answer, which promises nothing.
+            let message = &transmit.frame[MESSAGE_OFFSET..];
+            if status.leader == Some(id) && message[0] == RAFT_MESSAGE && message[1] != PRE_VOTE_RESPONSE {
                 self.checker.leader(status.term, (id, process.number))?;
             }
             self.send(id, transmit.to, transmit.frame);
