@@ -111,6 +111,11 @@ impl<E: Env, C: Chunks> Base<E, C> {
         self.log.get().expect("an open lane has a log")
     }
 
+    /// Returns true until the recovery has resumed the log. No host reads from the lane before that.
+    pub(super) fn is_opening(&self) -> bool {
+        self.log.get().is_none()
+    }
+
     /// Returns true if a later takeover may lack the write that has given one of the `blocks` of `volume` its contents.
     #[inline]
     pub(super) fn is_provisional(&self, volume: VolumeNumber, blocks: &Range<u64>) -> bool {

@@ -149,17 +149,18 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// Returns true if a node that is unreachable may have `entries` intact. A failed read is then an outage, which
     /// hosts retry, and not a loss. Callers ask after every attempt, because the node may return during the last one.
     pub(super) fn may_be_intact_elsewhere(&self, entries: &[Entry]) -> bool {
-        if !self.base.is_loaded() {
-            // The chunks of the segment may not have been listed yet.
-            return true;
-        }
         let state = self.base.state();
         let (table, segments) = (state.table(), &self.base.segments);
+        // While the table is loading, the chunks of a device that has returned are not listed yet. The opening can rely on
+        // the listings that it has just made. It must, or a damaged map page would pass for an outage in every attempt.
+        let may_be_unlisted =
+            |segment| !self.base.is_loaded() && (!self.base.is_opening() || table.get(segment).is_none());
+        let is_unreachable = |segment| may_be_unlisted(segment) || segments.has_unreachable_source(segment);
         entries.iter().filter(|entry| entry.is_local()).any(|entry| match table.resolve(entry.address()) {
-            Some(location) => segments.has_unreachable_source(location.segment),
+            Some(location) => is_unreachable(location.segment),
             None => {
-                let mut targets = table.uncached_targets(entry.address().segment);
-                targets.any(|target| segments.has_unreachable_source(target.segment))
+                let source = entry.address().segment;
+                may_be_unlisted(source) || table.uncached_targets(source).any(|it| is_unreachable(it.segment))
             }
         })
     }

@@ -146,7 +146,9 @@ fn run(seed: u64, replicas: usize, marks: &mut Marks) -> Result<u64, Failure> {
 /// * 813: recovery read an unacknowledged record that only the faulty disk had. A second read of it failed,
 ///   and recovery did not retry without the record.
 /// * 5: likewise, but recovery took that record for damaged in all replicas, and kept its torn blocks.
-const REGRESSION_SEEDS: [u64; 7] = [110, 243, 147, 1_000_006, 722, 813, 5];
+/// * 99031376976988: the replay needed an unreadable map page before the segment table was loaded, and the
+///   opening blamed a missing device.
+const REGRESSION_SEEDS: [u64; 8] = [110, 243, 147, 1_000_006, 722, 813, 5, 99_031_376_976_988];
 
 fn all(replicas: usize) -> u64 {
     scenario::all(REGRESSION_SEEDS.into_iter().chain(seeds()), |seed, marks| run(seed, replicas, marks)).0
