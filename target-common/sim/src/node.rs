@@ -362,6 +362,8 @@ impl Instance {
     /// Lists the resources that the node holds, but would not if it were idle.
     pub(crate) fn held(&self, control: &Control) -> Vec<(&'static str, usize)> {
         let Reactor { env, nvme, iscsi, .. } = &self.reactors[0];
+        // A throttle starts its task on first use, which even a volume without limits can cause by pausing writes.
+        let timer_tasks = self.reactors.iter().filter(|it| it.throttle.has_timer_task()).count();
         let counts = [
             ("sockets", control.connection_count(env.node())),
             ("connections", self.connections()),
@@ -369,7 +371,7 @@ impl Instance {
             ("sessions", iscsi.sessions().len()),
             ("buffers", self.buffers_held()),
             ("calls to other reactors", self.reactors.iter().map(|it| it.exchange.pending_calls()).sum()),
-            ("tasks", control.task_count(env.node()).saturating_sub(self.idle_tasks_max)),
+            ("tasks", control.task_count(env.node()).saturating_sub(self.idle_tasks_max + timer_tasks)),
         ];
         counts.into_iter().filter(|(_, count)| *count > 0).collect()
     }

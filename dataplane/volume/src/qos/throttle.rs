@@ -69,6 +69,12 @@ impl<E: Env> Throttle<E> {
         self.inner.queues.borrow().waiting()
     }
 
+    /// Returns true once an operation has had to wait. The throttle has one task from then on, until it is dropped.
+    #[must_use]
+    pub fn has_timer_task(&self) -> bool {
+        self.inner.spawned.get()
+    }
+
     /// Returns the volumes for which an operation is queued.
     #[must_use]
     pub fn delayed_volumes(&self) -> BTreeSet<VolumeId> {
