@@ -71,7 +71,11 @@ impl Scenario {
             lane = match self.workload.world.open().await {
                 Ok((lane, _)) => lane,
                 Err(error) => {
-                    if !matches!(error, LaneError::Corrupt(_) | LaneError::Store(_)) {
+                    // The medium can destroy both duplicates of the committed checkpoint, which makes the lane incomplete.
+                    if !matches!(
+                        error,
+                        LaneError::Corrupt(_) | LaneError::Incomplete(_) | LaneError::Store(_)
+                    ) {
                         return self.workload.fail(format!("open: {error}"));
                     }
                     self.mark("a lane failed to open");
