@@ -149,6 +149,12 @@ impl<P: Platform> Node<P> {
         self.storage.scrub(key).await;
     }
 
+    /// Returns the recorded length of a sealed segment in bytes, if its lane is open on this node.
+    #[cfg(feature = "testing")]
+    pub async fn sealed_bytes(&self, chunk: ashlar_engine::ids::ChunkId) -> Option<u32> {
+        self.storage.sealed_bytes(chunk.lane.key, chunk.segment).await
+    }
+
     /// Returns the objects in the data plane, or `None` if the node is stopping.
     #[cfg(feature = "testing")]
     pub async fn objects(&self) -> Option<crate::objects::Objects> {

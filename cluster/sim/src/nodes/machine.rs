@@ -13,7 +13,7 @@ use ashlar_control::service::{
     ControlHandle, ControlMetrics, ControlPlane, HealingConfig, JoinToken, NodeConfig, Seeds, Startup,
 };
 use ashlar_control::store::Store;
-use ashlar_engine::ids::LaneKey;
+use ashlar_engine::ids::{ChunkId, LaneKey};
 use ashlar_env::Spawn;
 use ashlar_member::StorageErrorKind;
 use ashlar_member::testing::{Fault, MemoryDisk};
@@ -420,6 +420,12 @@ impl Machine {
             }
         })
         .await;
+    }
+
+    /// Returns the recorded length of the sealed segment of `chunk` in bytes, if the node has its lane open.
+    pub async fn sealed_bytes(&self, chunk: ChunkId) -> Option<u32> {
+        let node = self.node.borrow().clone();
+        self.call(async move |_| node.upgrade()?.sealed_bytes(chunk).await).await?
     }
 
     /// Returns the number of buffers that forwarded reads and reads of bases hold, unless the node is down.

@@ -365,6 +365,13 @@ impl<P: Platform> NodeStorage<P> {
         let _ = scrubbed.await;
     }
 
+    #[cfg(feature = "testing")]
+    pub async fn sealed_bytes(&self, key: LaneKey, segment: ashlar_engine::ids::SegmentId) -> Option<u32> {
+        let lengths =
+            self.dispatcher.on_all(async move |engine| engine.lanes().lane(key)?.sealed_bytes(segment));
+        lengths.await.ok()?.into_iter().flatten().next()
+    }
+
     /// Returns the objects of the engine, or `None` if the node is stopping.
     #[cfg(feature = "testing")]
     pub async fn objects(&self) -> Option<crate::objects::Objects> {

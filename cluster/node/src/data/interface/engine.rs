@@ -185,6 +185,8 @@ interface! {
         async fn verify_shard_release(&self, indexes: u32) -> LaneResult;
         #[cfg(feature = "testing")]
         async fn scrub(&self, bytes_per_second: u64);
+        #[cfg(feature = "testing")]
+        fn sealed_bytes(&self, segment: ashlar_engine::ids::SegmentId) -> Option<u32>;
 
         fn report(&self) -> LaneReport;
         fn snapshot_bytes(&self) -> u64;

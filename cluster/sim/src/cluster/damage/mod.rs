@@ -2,7 +2,8 @@
 //!
 //! A segment or stripe is damaged only while all its chunks are complete and valid, and only in one of them. The
 //! [`Ledger`] keeps the damage until that chunk is gone from its disk. Both facts come from the disks, and not from
-//! what the nodes report. Call [`prepare_loss`] before destroying a disk or a node.
+//! what the nodes report. Only the recorded length of a map or relocation segment comes from its owner.
+//! Call [`prepare_loss`] before destroying a disk or a node.
 
 pub mod scripts;
 pub(super) mod survey;
@@ -12,7 +13,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use ashlar_engine::ids::SegmentKind;
+use ashlar_engine::ids::{ChunkId, LaneKey, SegmentKind};
 use ashlar_env::Rng;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::join_all;
@@ -22,6 +23,7 @@ use ashlar_state::{Group, GroupId};
 use super::Scenario;
 use super::testbed::{SERVICE_TIMEOUT, Testbed};
 use crate::nodes::disks::DiskEvent;
+use crate::nodes::machine::Machine;
 use crate::nodes::tenant::Tenant;
 use survey::{SECTOR_BYTES, Stored, Survey, compare_replicas, redundancy, survey};
 
@@ -71,6 +73,8 @@ struct Entry {
     write: Option<u64>,
     /// The number of further chunks that the segment or stripe can lose.
     spare: u8,
+    /// True if a takeover has ended the segment before `bytes`, although the previous owner had sealed the chunk after them.
+    is_beyond_end: bool,
 }
 
 impl Entry {
@@ -137,7 +141,14 @@ fn place(
             (hit.start - chunk.start()..hit.end - chunk.start(), bed.control.last_write(chunk.disk, sector));
         tracing::info!("damage: {damage:?} at byte {byte} of a sector in {bytes:?} of {chunk:?}");
         ashlar_sim::sometimes!(bed.env.marks(), chunk.seal.is_none(), "damage: in an open chunk");
-        entries.push(Entry { fault, chunk: chunk.clone(), bytes, write, spare: redundancy - 1 });
+        entries.push(Entry {
+            fault,
+            chunk: chunk.clone(),
+            bytes,
+            write,
+            spare: redundancy - 1,
+            is_beyond_end: false,
+        });
         return Some((chunk.clone(), sector));
     }
 }
@@ -172,8 +183,8 @@ fn review(bed: &Testbed) -> Survey {
         let in_same_slot = chunks.iter().find(|it| (it.disk, it.slot) == (chunk.disk, chunk.slot));
         // A switch seals the log before its tail, which moves to a new segment. Nothing reads beyond a seal, so
         // nothing repairs damage there. If the takeover had dropped an acknowledged write, the hosts' audit would fail.
-        let is_beyond_seal =
-            in_same_slot.is_some_and(|it| it.seal.is_some() && it.length <= entry.bytes.start);
+        let is_beyond_seal = entry.is_beyond_end
+            || in_same_slot.is_some_and(|it| it.seal.is_some() && it.length <= entry.bytes.start);
         if bed.control.last_write(chunk.disk, bytes.start) == entry.write
             && in_same_slot.is_some()
             && !is_beyond_seal
@@ -224,7 +235,23 @@ async fn repair(bed: &Testbed, is_due: fn(&Entry) -> bool) -> Suspension<'_> {
                 .and_then(|state| bed.machine_of(state.catalog().group_of_lane(GroupId(lane.0))?.1.owner));
             if let Some(owner) = owner {
                 owner.scrub(lane).await;
+                note_recorded_ends(bed, &owner, lane).await;
             }
+        }
+    }
+}
+
+/// Finds the damage in `lane` that lies beyond the recorded end of a map or relocation segment. The hosts' audit and the
+/// integrity check would fail if the lane needed those bytes.
+async fn note_recorded_ends(bed: &Testbed, owner: &Machine, lane: LaneKey) {
+    let has_batches =
+        |id: &ChunkId| id.lane.key == lane && matches!(id.kind, SegmentKind::Map | SegmentKind::Relocated);
+    let chunks: Vec<_> =
+        bed.damage.entries.borrow().iter().map(|it| it.chunk.id).filter(has_batches).collect();
+    for chunk in chunks {
+        let Some(end) = owner.sealed_bytes(chunk).await else { continue };
+        for entry in bed.damage.entries.borrow_mut().iter_mut().filter(|it| it.chunk.id == chunk) {
+            entry.is_beyond_end = u64::from(end) <= entry.bytes.start;
         }
     }
 }

@@ -189,6 +189,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.scrubber.totals()
     }
 
+    /// Returns the recorded length of `segment` in bytes, or `None` if the segment is open or not in the table.
+    ///
+    /// The chunks of the segment can be longer. If an owner seals a map or relocation segment and crashes before its next
+    /// checkpoint, the takeover ends the segment at the length in the committed checkpoint. Nothing reads the rest.
+    #[must_use]
+    pub fn sealed_bytes(&self, segment: crate::ids::SegmentId) -> Option<u32> {
+        self.0.base.state().table().get(segment)?.sealed
+    }
+
     /// Plants a bug: adds `granules` to the live count of a sealed segment. Returns that segment, or `None`
     /// if no segment is sealed.
     #[cfg(feature = "testing")]
