@@ -4,7 +4,7 @@
 //!   the same node.
 //! * [`Owner`] executes forwarded operations, and orders them with those of its own hosts ([`Local`]).
 //! * [`LateWriteFilter`] takes the place of the owner for a volume that no other gateway can reach.
-//! * [`watch_notices`] receives the reservation notices that other nodes' hosts have caused.
+//! * An owner sends the reservation notices of its volumes to all [`Gateways`].
 //! * The targets implement [`Hosts`].
 //!
 //! Each part of a striped volume is forwarded and ordered like a volume of its own.
@@ -38,7 +38,7 @@ use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 pub use filter::{LateWriteFilter, Suspect, WriteHistory};
 pub use gateway::Forwarded;
 pub use limits::Limits;
-pub use notices::{NoticeBatch, watch_notices};
+pub use notices::{Gateways, NoticeBatch};
 pub use owner::{Local, Owner, Source};
 pub use route::{Link, Route, Way};
 #[doc(hidden)]

@@ -22,7 +22,7 @@ use futures_lite::future::{or, zip};
 
 use crate::history::earliest_start;
 use crate::limits::{Limits, OPERATION_BYTES_MIN};
-use crate::notices::{NoticeBatch, NoticeLog, deliver, reset_notice};
+use crate::notices::{Gateways, NoticeBatch, NoticeLog, ReceivedNotices, deliver, reset_notice};
 use crate::order::{Evidence, Order, Place, SessionKey};
 use crate::wire::{Reply, Request, Target, Verdict, decode, encode};
 use crate::{
@@ -81,7 +81,8 @@ struct Shared<E, V> {
     /// The memory that forwarded operations occupy, by rank.
     in_flight_bytes: [Cell<usize>; Rank::COUNT],
     in_flight_bytes_max: usize,
-    notices: NoticeLog,
+    notices: Rc<NoticeLog<E>>,
+    received_notices: ReceivedNotices,
     /// Replaces `notices`, if another reactor has the node's log.
     notice_sink: OnceCell<NoticeSink>,
     local_futures: PooledDetacher,
@@ -158,7 +159,8 @@ impl<E: Env, V: Volume> Owner<E, V> {
             next_ticket: Cell::new(env.random_u64()),
             in_flight_bytes: Default::default(),
             in_flight_bytes_max: limits.owner_bytes,
-            notices: NoticeLog::new(env.random_u64()),
+            notices: NoticeLog::new(env.clone()),
+            received_notices: ReceivedNotices::default(),
             local_futures: PooledDetacher::default(),
             env,
         }))
@@ -256,8 +258,13 @@ impl<E: Env, V: Volume> Owner<E, V> {
         }
     }
 
-    /// Passes notices to `sink` instead of logging them, so that gateways need to watch only one reactor of the
-    /// node. The sink must await [`Self::publish_notices`] there. Later calls have no effect.
+    /// Sets the nodes to which this owner sends its notices. Later calls have no effect.
+    pub fn set_gateways(&self, gateways: impl Gateways<E>) {
+        self.0.notices.set_gateways(gateways);
+    }
+
+    /// Passes notices to `sink` instead of sending them, so that only one reactor of the node connects to all
+    /// gateways. The sink must await [`Self::publish_notices`] there. Later calls have no effect.
     pub fn divert_notices<F: Future<Output = ()> + 'static>(
         &self,
         sink: impl Fn(NoticeBatch) -> F + 'static,
@@ -266,9 +273,9 @@ impl<E: Env, V: Volume> Owner<E, V> {
         self.0.notice_sink.get_or_init(|| sink);
     }
 
-    /// Adds the notices of another reactor to the log, and waits up to 1 s until the gateways have delivered them.
+    /// Sends the notices of another reactor, and waits up to 1 s until the gateways have delivered them.
     pub async fn publish_notices(&self, batch: NoticeBatch) {
-        self.0.notices.publish(&self.0.env, batch).await;
+        self.0.publish(batch).await;
     }
 
     /// Answers the requests that reach `endpoint`, which must offer [`services`](crate::services). Never
@@ -380,13 +387,9 @@ impl<E: Env, V: Volume> Shared<E, V> {
                     served.volume.abort_queued(localize(node, boot, issuer));
                 }
             }
-            Some(Request::Watch { boot, cursor }) => {
-                self.notices.acknowledge(node, cursor);
-                let this = Rc::clone(self);
-                self.env.spawn(async move {
-                    or(this.notices.wait(cursor), call.cancelled()).await;
-                    respond(call, &this.notices.read(this.env.now(), Some((node, boot)), cursor));
-                });
+            Some(Request::Notify { cursor, notices }) => {
+                self.received_notices.deliver_once(&*self.hosts, node, cursor, &notices);
+                respond(call, &Reply::Done { outcome: Outcome::Done });
             }
         }
     }
@@ -577,8 +580,12 @@ impl<E: Env, V: Volume> Shared<E, V> {
         }
         match self.notice_sink.get() {
             Some(sink) => sink(batch).await,
-            None => self.notices.publish(&self.env, batch).await,
+            None => self.publish(batch).await,
         }
+    }
+
+    async fn publish(&self, batch: NoticeBatch) {
+        self.notices.publish(batch, |gateway| !self.suspended.borrow().contains(&gateway)).await;
     }
 }
 

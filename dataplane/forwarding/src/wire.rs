@@ -34,7 +34,7 @@ pub(crate) struct Target {
 }
 
 /// A position in an owner's notices.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Cursor {
     /// Identifies the owner's log, which does not survive a restart.
     pub log: u64,
@@ -59,10 +59,10 @@ pub(crate) enum Request {
         boot: BootId,
         issuer: Issuer,
     },
-    /// Waits for notices that other processes than the sender have caused.
-    Watch {
-        boot: BootId,
+    /// From an owner to a gateway: delivers `notices` to the hosts. `cursor` is the position after the last of them.
+    Notify {
         cursor: Cursor,
+        notices: Box<[Notice]>,
     },
 }
 
@@ -79,10 +79,6 @@ pub(crate) enum Reply {
     /// The operation waits for [`Request::Decide`].
     Confirm {
         ticket: u64,
-    },
-    Notices {
-        cursor: Cursor,
-        notices: Box<[Notice]>,
     },
     /// The operation was not executed, because another reactor of the node serves the volume.
     Moved {
@@ -385,14 +381,13 @@ wire_enums! {
         1 Execute { target, boot, issuer, operation },
         2 Decide { ticket, verdict },
         3 AbortQueued { target, boot, issuer },
-        4 Watch { boot, cursor },
+        4 Notify { cursor, notices },
     }
     Reply {
         1 Done { outcome },
         2 Failed { error },
         3 Rejected,
         4 Confirm { ticket },
-        5 Notices { cursor, notices },
         6 Moved { reactor },
         7 Busy,
         8 MayBeLate,
@@ -517,13 +512,17 @@ mod tests {
             abort: true,
         };
         let extents = Outcome::Extents([Extent { range, allocated: true }].into());
+        let notice = Notice { volume: VOLUME, host: HostId([1; 16]), kind: NoticeKind::ReservationReleased };
         let inputs = [
             ("compare_and_write", input(&swap(512))),
             ("copy_from", input(&execute(Operation::CopyFrom { volume: VOLUME, source: range, to: Lba(8) }))),
             ("unmap", input(&execute(Operation::Unmap { ranges: [range; 5].into() }))),
             ("move", input(&execute(Operation::ReserveNexus(Box::new(action))))),
             ("preempt", input(&execute(Operation::Reserve(preempt)))),
-            ("watch", input(&Request::Watch { boot: BootId(1), cursor: Cursor { log: 2, next: 3 } })),
+            (
+                "notify",
+                input(&Request::Notify { cursor: Cursor { log: 2, next: 3 }, notices: [notice].into() }),
+            ),
             ("decide", input(&Request::Decide { ticket: 1, verdict: Verdict::Unprovable { age_ns: 2 } })),
             ("report", input(&report(1))),
             ("moved", input(&Reply::Moved { reactor: 3 })),

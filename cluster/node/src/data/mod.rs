@@ -253,7 +253,7 @@ impl<P: Platform> Reactor<P> {
             planted,
         };
         let volumes = VolumeTable::new(env, mesh, setup);
-        // Other nodes watch the notices of one reactor only.
+        // Only one reactor sends notices, so that they stay in order and need one connection to each gateway.
         volumes.routing().owner().divert_notices(move |batch| {
             let published = reactors.call_typed(MANAGER_REACTOR, move |reactor: Rc<Self>| async move {
                 reactor.volumes.routing().owner().publish_notices(batch).await;

@@ -12,17 +12,16 @@ use ashlar_control::service::ControlHandle;
 use ashlar_env::stripes::{PartKey, STRIPE_BYTES, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
-use ashlar_env::{BufPool, Clock, ReactorId, Spawn};
+use ashlar_env::{BufPool, Clock, Env, ReactorId, Spawn};
 use ashlar_forwarding::{
-    BootId, Forwarded, Hosts, LateWriteFilter, Limits, Link, Owner, Route, Way, watch_notices,
+    BootId, Forwarded, Gateways, Hosts, LateWriteFilter, Limits, Link, Owner, Route, Way,
 };
 use ashlar_iscsi::scsi::Shared;
-use ashlar_peer::Destination;
+use ashlar_peer::{Client, Destination};
 use ashlar_state::{self as state, Backing, NodeId, State};
 use ashlar_volume::qos::Throttle;
 use ashlar_volume::striped::{self, Components, info_of};
 use ashlar_volume::{Gate, Lease, LeaseGuard, Observer, Progress, Striped, Symptom, Watcher, volume_info};
-use futures_lite::future::or;
 
 use super::gateway_volume::{Forwarder, Routed};
 use super::histories::Histories;
@@ -119,8 +118,6 @@ pub(super) struct Routing<P: Platform> {
     serving: RefCell<BTreeMap<PartKey, Serving<P>>>,
     paths: RefCell<BTreeMap<VolumeId, Path<P>>>,
     links: RefCell<BTreeMap<NodeId, Weak<Link<P::Env>>>>,
-    /// The nodes whose reservation notices this reactor receives.
-    watched: RefCell<BTreeSet<NodeId>>,
     /// The latest live incarnation of each node.
     incarnations: RefCell<BTreeMap<NodeId, u64>>,
     /// True once the node has had peers. The updates of its volumes are ordered from then on.
@@ -138,19 +135,21 @@ impl<P: Platform> Routing<P> {
     /// Starts to answer the operations that other nodes forward to this reactor.
     pub fn start(context: Context<P>) -> Self {
         let owner = Owner::new(context.env.clone(), Rc::clone(&context.hosts), context.limits);
+        owner.set_gateways(OtherGateways {
+            control: context.control.clone(),
+            peers: Rc::clone(&context.peers),
+        });
         if let Some(endpoint) = context.peers.endpoint().cloned() {
             let owner = owner.clone();
             context.env.spawn(async move { owner.run(&endpoint).await });
         }
-        let (serving, paths, links, watched, incarnations, has_had_peers, is_isolated, applied) =
-            Default::default();
+        let (serving, paths, links, incarnations, has_had_peers, is_isolated, applied) = Default::default();
         Self {
             context,
             owner,
             serving,
             paths,
             links,
-            watched,
             incarnations,
             has_had_peers,
             is_isolated,
@@ -557,24 +556,28 @@ impl<P: Platform> Routing<P> {
         if let Some(link) = self.links.borrow().get(&node).and_then(Weak::upgrade) {
             return link;
         }
-        if self.context.reactor == MANAGER_REACTOR && self.watched.borrow_mut().insert(node) {
-            self.watch_notices(node);
-        }
         let peers = Rc::clone(&self.context.peers);
         let link = Link::new(move |reactor| peers.connect(node, Destination::Reactor(reactor)));
         self.links.borrow_mut().insert(node, Rc::downgrade(&link));
         link
     }
+}
 
-    /// Receives the reservation notices of `node` until it is removed. A new watch would repeat recent ones.
-    fn watch_notices(&self, node: NodeId) {
-        let Context { env, boot, hosts, peers, control, .. } = &self.context;
-        let Some(client) = peers.connect(node, Destination::Reactor(MANAGER_REACTOR.0)) else { return };
-        let (clock, boot, hosts, control) = (env.clone(), *boot, Rc::clone(hosts), control.clone());
-        env.spawn(async move {
-            let removed = control.wait_for(|| control.state().membership().is_removed(node).then_some(()));
-            or(removed, watch_notices(&clock, &client, boot, &*hosts)).await;
-        });
+/// The recipients of this node's reservation notices.
+struct OtherGateways<E> {
+    control: ControlHandle,
+    peers: Rc<Peers<E>>,
+}
+
+impl<E: Env> Gateways<E> for OtherGateways<E> {
+    fn nodes(&self) -> BTreeSet<ashlar_peer::NodeId> {
+        let state = self.control.state();
+        let others = state.membership().gateways().filter(|node| node.node_id != state.local_node());
+        others.map(|node| ashlar_peer::NodeId(node.node_id.0)).collect()
+    }
+
+    fn connect(&self, node: ashlar_peer::NodeId) -> Option<Rc<Client<E>>> {
+        self.peers.connect(NodeId(node.0), Destination::Reactor(MANAGER_REACTOR.0))
     }
 }
 

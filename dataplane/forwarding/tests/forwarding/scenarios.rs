@@ -1,6 +1,7 @@
 //! Scripted cases, with a real volume on the owner.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::rc::Rc;
 
@@ -11,15 +12,16 @@ use ashlar_env::reservation::{NexusAction, NoticeKind, ReservationAction, Reserv
 use ashlar_env::sync::WaitList;
 use ashlar_env::units::{BlockRange, BlockSize, Lba};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
-use ashlar_env::{Buf, Clock, Spawn, Volume, VolumeError};
-use ashlar_forwarding::{Route, Way, watch_notices};
+use ashlar_env::{Buf, Clock, Volume, VolumeError};
+use ashlar_forwarding::{Gateways, Route, Way};
+use ashlar_peer::{Client, NodeId};
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::script::NoAllocDisk;
 use ashlar_sim::{Control, Crash, Profile, Sim, SimEnv};
 use ashlar_volume::{BlockVolume, NoStore, Reservations, Settings, scratch_pool};
 use futures_lite::future::zip;
 
-use crate::cluster::{BOOT, NODES, Node, VOLUME, WHOLE, block, data, info, issuer, ms, number, start, write};
+use crate::cluster::{NODES, Node, VOLUME, WHOLE, block, data, info, issuer, ms, number, start, write};
 
 pub type Real = BlockVolume<SimEnv, NoAllocDisk>;
 
@@ -242,7 +244,7 @@ fn the_unit_reservation_of_a_dead_gateway_is_released() {
         let reserve = Operation::ReserveNexus(NexusAction::ReserveUnit.into());
         first.forwarded.execute(issuer(1, 1), reserve).await.unwrap();
         for (dead, error) in [(3, Some(VolumeError::ReservationConflict)), (2, None)] {
-            owner.owner.release_units(ashlar_peer::NodeId(dead));
+            owner.owner.release_units(NodeId(dead));
             sleep(&env, ms(10)).await;
             assert_eq!(second.forwarded.execute(issuer(2, 2), write(0, data(1, 0))).await.err(), error);
         }
@@ -260,7 +262,7 @@ fn a_late_write_cannot_overwrite_the_data_of_a_hosts_successor() {
         let late = paused.forwarded.execute(issuer(1, 1), write(0, data(2, 0))).await;
         assert_eq!((late.err(), read(&other.forwarded, 0).await), (Some(VolumeError::NotServed), 3));
         // Once the gateway has lost its lease, that also holds for blocks that the successor has only read.
-        owner.owner.expire_confirmations(ashlar_peer::NodeId(2));
+        owner.owner.expire_confirmations(NodeId(2));
         let late = paused.forwarded.execute(issuer(1, 1), write(1, data(2, 0))).await;
         assert_eq!(late.err(), Some(VolumeError::NotServed));
     });
@@ -333,16 +335,24 @@ fn equal_session_numbers_of_two_gateways_are_different_sessions() {
     });
 }
 
-fn watch(node: &Node<Real>) {
-    let (env, client, sessions) = (node.env.clone(), Rc::clone(&node.clients[0]), Rc::clone(&node.sessions));
-    node.env.spawn(async move { watch_notices(&env, &client, BOOT, &*sessions).await });
+/// The gateways of the first node, which has these clients.
+struct OtherNodes([Rc<Client<SimEnv>>; NODES]);
+
+impl Gateways<SimEnv> for OtherNodes {
+    fn nodes(&self) -> BTreeSet<NodeId> {
+        (2..=NODES as u64).map(NodeId).collect()
+    }
+
+    fn connect(&self, node: NodeId) -> Option<Rc<Client<SimEnv>>> {
+        Some(Rc::clone(&self.0[node.0 as usize - 1]))
+    }
 }
 
 #[test]
 fn a_command_completes_after_the_responsive_gateways_have_its_notice() {
     run(async |control, env, [owner, acting, other]| {
         owner.owner.serve(real(&owner.env), 1);
-        [&acting, &other].into_iter().for_each(watch);
+        owner.owner.set_gateways(OtherNodes(owner.clients.clone()));
         let reserve = |host, action| acting.forwarded.execute(issuer(host, 1), Operation::Reserve(action));
         let preempt = async |pause| {
             for host in [1, 2] {
@@ -366,7 +376,7 @@ fn a_notice_reaches_every_node_once() {
     run(async |control, env, nodes| {
         let [owner, first, second] = &nodes;
         owner.owner.serve(real(&owner.env), 1);
-        [first, second].into_iter().for_each(watch);
+        owner.owner.set_gateways(OtherNodes(owner.clients.clone()));
         for (host, node) in [(1, first), (2, second)] {
             let register = ReservationAction::Register { key: host.into(), persist: None };
             node.forwarded.execute(issuer(host, 1), Operation::Reserve(register)).await.unwrap();
@@ -391,6 +401,29 @@ fn a_notice_reaches_every_node_once() {
             nodes.each_ref().map(|node| node.sessions.notices.take()),
             [notices.to_vec(), vec![], notices.to_vec()]
         );
+    });
+}
+
+#[test]
+fn a_notice_whose_reply_is_lost_is_not_delivered_again() {
+    run(async |control, env, [owner, acting, other]| {
+        owner.owner.serve(real(&owner.env), 1);
+        owner.owner.set_gateways(OtherNodes(owner.clients.clone()));
+        let reserve = |host, action| acting.forwarded.execute(issuer(host, 1), Operation::Reserve(action));
+        owner.clients[2].connected().await;
+        for loses_replies in [true, false] {
+            for host in [1, 2] {
+                reserve(host, ReservationAction::Register { key: host.into(), persist: None }).await.unwrap();
+            }
+            control.set_path_down(other.env.node(), owner.env.node(), None, loses_replies);
+            let kind = ReservationType::WriteExclusive;
+            reserve(1, ReservationAction::Preempt { key: 1, victim: 2, kind, abort: false }).await.unwrap();
+            assert_eq!(other.sessions.notices.take().len(), 1);
+            sleep(&env, ms(5000)).await;
+            control.heal_network();
+            sleep(&env, ms(5000)).await;
+            assert_eq!(other.sessions.notices.take(), []);
+        }
     });
 }
 
@@ -452,7 +485,7 @@ fn an_abort_and_a_barrier_wait_for_the_owner() {
 fn the_write_of_a_suspended_gateway_waits_until_it_is_admitted_again() {
     run(async |_, env, [owner, gateway, _]| {
         let local = owner.owner.serve(real(&owner.env), 1);
-        owner.owner.suspend_gateways((0..=NODES as u64).map(ashlar_peer::NodeId).collect());
+        owner.owner.suspend_gateways((0..=NODES as u64).map(NodeId).collect());
         let admit = async {
             sleep(&env, ms(500)).await;
             assert_eq!(read(&local, 0).await, 0);
