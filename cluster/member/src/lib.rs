@@ -15,6 +15,7 @@ mod executor;
 mod machine;
 mod member;
 mod peers;
+mod probed;
 mod records;
 mod removals;
 mod rotation;

@@ -226,6 +226,10 @@ impl<E: Env, M: Machine> Member<E, M> {
 
     /// Returns the result of the latest probe of `node`. A failure shows within about 1.25 s.
     ///
+    /// In a cluster of more than 9 nodes, only the voters probe every member. For a member that this node does not probe,
+    /// the result is the state of the connection that a recent [`Self::call`] has opened, in which a failure shows within
+    /// 2.25 s. Without such a call, the member counts as reachable while it has a lease and this node has a leader.
+    ///
     /// # Errors
     /// The reason why the node is unreachable.
     pub fn reachability(&self, node: NodeId) -> Result<(), String> {
@@ -236,7 +240,7 @@ impl<E: Env, M: Machine> Member<E, M> {
         probed.unwrap_or_else(|| Err("not connected".to_owned()))
     }
 
-    /// Returns true if `node` is this node, or has answered its latest probe.
+    /// Returns true if [`Self::reachability`] succeeds.
     #[must_use]
     pub fn is_reachable(&self, node: NodeId) -> bool {
         self.reachability(node).is_ok()

@@ -4,17 +4,17 @@
 //! new address without a quorum, and how it tells two copies of a data directory apart.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ashlar_consensus::{MEMBERS_MAX, NodeId, ReceiveError, Transmit};
+use ashlar_consensus::{LeaseState, MEMBERS_MAX, NodeId, ReceiveError, Transmit};
 use ashlar_env::{Buf, Env, Instant};
 use ashlar_peer::{
     CallError, Cause, Client, ConnectionError, Encryption, Endpoint, LinkMonitor, Message, Outgoing,
-    PAYLOAD_BYTES_MAX, Refusal, ReplySpace, Service, ServiceId,
+    PAYLOAD_BYTES_MAX, Refusal, ReplySpace, Routes, Service, ServiceId,
 };
 use futures_lite::future::or;
 
@@ -23,6 +23,7 @@ use crate::data_port::DataPort;
 use crate::driver::Driver;
 use crate::error::Halt;
 use crate::machine::{Machine, peer_id};
+use crate::probed::unprobed_members;
 use crate::records::{Contacts, NodeIds, PEERS_MAX, Process, Roster};
 
 /// The payload is a Raft frame, or empty for a probe.
@@ -41,6 +42,11 @@ const CURRENT: &[u8] = &[1];
 const MAYBE_STALE: &[u8] = &[0];
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The time after which the connections to an unprobed member close. One request may go to every member, and must not
+/// leave a full mesh behind for long.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
+/// For how many probe intervals a node without a leader probes one further member, before it tries the next.
+const SEARCH_INTERVALS: usize = 4;
 /// The interval at which a node without a lease asks each peer for removals.
 const INQUIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which an unsent frame is discarded, and an unanswered probe fails.
@@ -133,7 +139,11 @@ pub(crate) struct Peers<E, M: Machine> {
     process: Process,
     contacts: BTreeMap<NodeId, SocketAddr>,
     seeds: Seeds,
+    routes: Routes,
+    /// The nodes that have been contacted, or have made contact.
     peers: RefCell<BTreeMap<NodeId, Peer<E>>>,
+    /// See [`unprobed_members`].
+    unprobed: RefCell<BTreeSet<NodeId>>,
 }
 
 impl<E: Env, M: Machine> Peers<E, M> {
@@ -150,6 +160,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
         let service = |id| Service { id, window_bytes: WINDOW_BYTES, encryption: Encryption::Required };
         let config = ashlar_peer::Config {
             services: [RAFT, CALLS, ROSTER, REMOVALS].map(service).into(),
+            unused_timeout: UNUSED_TIMEOUT,
             ..port.transport().clone()
         };
         let this = Rc::new(Self {
@@ -161,7 +172,9 @@ impl<E: Env, M: Machine> Peers<E, M> {
             process: Process { nonce: env.random_u64(), address },
             contacts: contacts.0.into_iter().collect(),
             seeds,
+            routes: port.transport().routes.clone(),
             peers: RefCell::default(),
+            unprobed: RefCell::default(),
         });
         let (task, hand_over) = (Rc::clone(&this), port.hand_over());
         env.spawn(async move {
@@ -182,8 +195,24 @@ impl<E: Env, M: Machine> Peers<E, M> {
         self.process.address
     }
 
+    /// See [`Member::reachability`](crate::Member::reachability). Returns `None` before the first contact with a probed node.
     pub fn reachability(&self, node: NodeId) -> Option<Result<(), String>> {
-        self.peers.borrow().get(&node).map(|peer| peer.reachability.clone())
+        let peers = self.peers.borrow();
+        let peer = peers.get(&node);
+        if !self.unprobed.borrow().contains(&node) {
+            return peer.map(|peer| peer.reachability.clone());
+        }
+        if let Some(connection) = peer.and_then(|peer| peer.calls.status()) {
+            return Some(connection.map(drop).map_err(|error| error.to_string()));
+        }
+        let has_lease = self
+            .driver
+            .with_node(|own| own.members().get(node).is_some_and(|it| it.lease == LeaseState::Active));
+        Some(match (self.has_leader(), has_lease) {
+            (true, true) => Ok(()),
+            (true, false) => Err("it has no lease".to_owned()),
+            (false, _) => Err("this node has no leader, and no connection to that node".to_owned()),
+        })
     }
 
     pub async fn call(&self, to: NodeId, request: &[u8], deadline: Instant) -> Result<Vec<u8>, CallError> {
@@ -252,6 +281,10 @@ impl<E: Env, M: Machine> Peers<E, M> {
         self.driver.lease().is_some_and(|lease| lease.is_valid(self.driver.env().now()))
     }
 
+    fn has_leader(&self) -> bool {
+        self.driver.with_node(|node| node.status().leader.is_some())
+    }
+
     fn is_alone(&self) -> bool {
         self.driver.with_node(|node| node.members().iter().len() == 1)
     }
@@ -307,36 +340,40 @@ impl<E: Env, M: Machine> Peers<E, M> {
         true
     }
 
-    /// Keeps the table and the link monitor in line with the membership, and probes each peer.
+    /// Returns every other node that this node knows of, and that has not been removed.
+    fn known_nodes(&self) -> BTreeSet<NodeId> {
+        let mut known: BTreeSet<_> =
+            self.peers.borrow().keys().chain(self.contacts.keys()).copied().collect();
+        self.driver.with_node(|own| known.extend(own.members().iter().map(|(node, _)| node)));
+        known.retain(|node| *node != self.id && !self.is_removed(*node));
+        known
+    }
+
+    /// Keeps the table and the link monitor in line with the membership, and probes the peers.
     async fn probe_peers(self: &Rc<Self>) {
         let mut links = LinkMonitor::new(&self.endpoint);
-        loop {
+        // Each node starts its search at another member.
+        for round in self.id.get() as usize * SEARCH_INTERVALS.. {
             self.peers.borrow_mut().retain(|node, _| !self.is_removed(*node));
             if self.has_valid_lease() {
                 self.gate.settle_removals();
             }
-            links.set_peers(
-                &self
-                    .peers
-                    .borrow()
-                    .iter()
-                    .map(|(node, it)| (peer_id(*node), it.addresses.clone()))
-                    .collect(),
-            );
+            let addresses =
+                self.known_nodes().into_iter().map(|node| (peer_id(node), self.update_addresses(node)));
+            links.set_peers(&addresses.collect(), |peer| self.routes.is_used(peer));
             let voters: Vec<_> = self.driver.with_node(|node| node.members().voters().collect());
-            let unreachable = voters.iter().filter(|voter| links.has_no_path(peer_id(**voter))).count();
+            let unreachable = voters.iter().filter(|voter| self.routes.has_no_path(peer_id(**voter))).count();
             self.driver.set_cut_off(unreachable > 0 && 2 * unreachable >= voters.len());
             self.driver.wait_for(|| (!self.is_alone()).then_some(())).await;
-            let members: Vec<_> =
-                self.driver.with_node(|node| node.members().iter().map(|(id, _)| id).collect());
-            let known: Vec<_> = self.peers.borrow().keys().chain(self.contacts.keys()).copied().collect();
-            if self.gate.take_has_refused_unknown() {
-                for node in self.peers.borrow().keys().copied() {
+            self.choose_unprobed(round);
+            let mut probed = self.known_nodes();
+            probed.retain(|node| !self.unprobed.borrow().contains(node));
+            let needs_roster = self.gate.take_has_refused_unknown();
+            for node in probed {
+                if needs_roster {
                     let this = Rc::clone(self);
                     self.driver.spawn(async move { this.fetch_roster(node).await });
                 }
-            }
-            for node in members.into_iter().chain(known) {
                 if self.with_peer(node, |peer| std::mem::replace(&mut peer.is_probing, true)) == Some(false) {
                     let this = Rc::clone(self);
                     self.driver.spawn(async move {
@@ -347,6 +384,44 @@ impl<E: Env, M: Machine> Peers<E, M> {
             }
             self.driver.sleep(PROBE_INTERVAL).await;
         }
+    }
+
+    /// Decides which members this node does not probe in the probe interval with the number `round`.
+    fn choose_unprobed(&self, round: usize) {
+        let members: Vec<_> =
+            self.driver.with_node(|own| own.members().iter().map(|(node, it)| (node, it.voter)).collect());
+        let mut unprobed = unprobed_members(&members, self.id);
+        // After a long absence, the voters and the neighbours that this node knows may all have left. The node therefore
+        // tries the other members in turn.
+        if !self.has_leader()
+            && let Some(position) = (round / SEARCH_INTERVALS).checked_rem(unprobed.len())
+            && let Some(&further) = unprobed.iter().nth(position)
+        {
+            unprobed.remove(&further);
+        }
+        self.unprobed.replace(unprobed);
+    }
+
+    /// Returns the addresses at which `node` may be, and passes them to its clients if it has any.
+    fn update_addresses(&self, node: NodeId) -> Vec<SocketAddr> {
+        let (process, is_silent) = match self.peers.borrow().get(&node) {
+            Some(peer) => (peer.process, peer.live_process(self.driver.env().now()).is_none()),
+            None => (None, true),
+        };
+        let mut addresses = self.addresses(node, process);
+        // The handshake shows which node is at a seed. The silence of an unprobed member means nothing.
+        if is_silent && !self.unprobed.borrow().contains(&node) {
+            let mut seeds = self.unclaimed_seeds();
+            seeds.retain(|seed| !addresses.contains(seed));
+            addresses.append(&mut seeds);
+        }
+        if let Some(peer) = self.peers.borrow_mut().get_mut(&node).filter(|peer| peer.addresses != addresses)
+        {
+            peer.raft.set_addresses(&addresses);
+            peer.calls.set_addresses(&addresses);
+            peer.addresses.clone_from(&addresses);
+        }
+        addresses
     }
 
     async fn serve_roster(&self) {
@@ -386,7 +461,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
             return;
         }
         let now = self.driver.env().now();
-        let asked = NodeIds(self.peers.borrow().keys().copied().collect());
+        let asked = NodeIds(self.known_nodes().into_iter().take(PEERS_MAX).collect());
         let call = self.with_peer(node, |peer| {
             (peer.reachability.is_ok() && now >= peer.next_inquiry).then(|| {
                 peer.next_inquiry = now.plus(INQUIRY_INTERVAL);
@@ -410,19 +485,10 @@ impl<E: Env, M: Machine> Peers<E, M> {
 
     async fn probe(&self, node: NodeId) {
         let (args, deadline) = (self.process.encode(), self.driver.env().now().plus(SEND_TIMEOUT));
-        let mut seeds = self.unclaimed_seeds();
+        self.update_addresses(node);
         let call = self.with_peer(node, |peer| {
-            let mut addresses = self.addresses(node, peer.process);
-            // The handshake shows which node is at a seed.
-            if peer.live_process(self.driver.env().now()).is_none() {
-                seeds.retain(|seed| !addresses.contains(seed));
-                addresses.append(&mut seeds);
-            }
-            if addresses != peer.addresses {
-                peer.raft.set_addresses(&addresses);
-                peer.calls.set_addresses(&addresses);
-                peer.addresses = addresses;
-            }
+            // A request during a fault must not wait for a handshake, whose large packets may not pass.
+            peer.calls.keep_connected();
             peer.raft
                 .call(Outgoing { service: RAFT, args: &args, payload: &[], deadline }, ReplySpace::UpTo(0))
         });

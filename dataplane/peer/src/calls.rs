@@ -115,6 +115,8 @@ struct State {
     expiry: Option<Instant>,
     /// True while requests stay queued, so that the connection can drain.
     is_paused: bool,
+    /// The time of the latest submission, or of the latest [`Calls::mark_used`].
+    used_at: Instant,
 }
 
 /// The state of one service.
@@ -231,6 +233,7 @@ impl Calls {
             reply_bytes_max: reply_bytes_max as u32,
             reply_buffer,
         };
+        state.used_at = now;
         state.expiry = Some(state.expiry.map_or(request.deadline, |expiry| expiry.min(request.deadline)));
         self.work.notify();
         Ok(Call { calls: Rc::clone(self), tag: Some(tag), result })
@@ -241,6 +244,23 @@ impl Calls {
         let result = self.results.call();
         self.results.complete(result.id(), Err(CallError::NotSent(cause)));
         Call { calls: Rc::clone(self), tag: None, result }
+    }
+
+    /// Records that the client is needed at `now`, although it may have no call.
+    pub fn mark_used(&self, now: Instant) {
+        self.state.borrow_mut().used_at = now;
+        self.work.notify();
+    }
+
+    /// Returns true if there is no call, and the client has not been used within `timeout`.
+    pub fn is_unused(&self, clock: &impl Clock, timeout: Duration) -> bool {
+        let state = self.state.borrow();
+        state.free.len() == state.slots.len() && clock.now() >= state.used_at.plus(timeout)
+    }
+
+    /// Waits until [`Self::is_unused`] returns false.
+    pub async fn used(&self, clock: &impl Clock, timeout: Duration) {
+        self.work.wait_until(|| !self.is_unused(clock, timeout)).await;
     }
 
     /// Starts to use a new connection.

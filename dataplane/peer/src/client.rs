@@ -50,9 +50,11 @@ pub struct ConnectionInfo {
     pub is_encrypted: bool,
 }
 
-/// Makes calls to one node over one connection, which it re-establishes until it is dropped. Dropping it
+/// Makes calls to one node over one connection, which it re-establishes while it is in use. Dropping it
 /// fails the remaining calls.
 ///
+/// * **Use:** a client without a call for [`Config::unused_timeout`](crate::Config::unused_timeout) closes its
+///   connection and sends nothing. The next call opens a new connection.
 /// * **Order:** a service receives a client's requests in the order of submission, each at most once.
 /// * **Failure:** calls wait while the client connects. When the connection is lost, or no address can be
 ///   reached, all calls fail at once. Nothing is sent twice.
@@ -71,7 +73,7 @@ struct Inner<E> {
     encryption: Encryption,
     addresses: RefCell<Vec<SocketAddr>>,
     calls: Rc<Calls>,
-    /// `None` until the first attempt ends.
+    /// `None` while the client is unused, and then until its first attempt ends.
     status: RefCell<Option<Result<ConnectionInfo, ConnectionError>>>,
     status_changed: WaitList,
     is_dropped: Cell<bool>,
@@ -99,10 +101,11 @@ impl<E: Env> Client<E> {
             dropped: WaitList::default(),
             shared,
         });
+        inner.calls.mark_used(inner.shared.env.now());
         let task = Rc::clone(&inner);
         inner.shared.env.spawn(async move {
             // Deadlines come first, so that an expired request is not sent.
-            let work = race(task.calls.enforce_deadlines(&task.shared.env), task.stay_connected());
+            let work = race(task.calls.enforce_deadlines(&task.shared.env), task.connect_while_used());
             race(task.dropped.wait_until(|| task.is_dropped.get()), work).await;
         });
         Self { inner }
@@ -127,15 +130,25 @@ impl<E: Env> Client<E> {
         call.map(Call::detach).map_err(CallError::NotSent)
     }
 
-    /// Returns the current connection or the most recent failure, or `None` during the first attempt.
+    /// Counts as a use of the client, which therefore opens or keeps its connection without a call.
+    pub fn keep_connected(&self) {
+        self.inner.calls.mark_used(self.inner.shared.env.now());
+    }
+
+    /// Returns the current connection or the most recent failure. Returns `None` while the client is unused, and then
+    /// during its first attempt.
     #[must_use]
     pub fn status(&self) -> Option<Result<ConnectionInfo, ConnectionError>> {
         self.inner.status.borrow().clone()
     }
 
-    /// Waits until the client is connected, without a timeout.
+    /// Waits until the client is connected, without a timeout. The wait counts as a use of the client.
     pub async fn connected(&self) -> ConnectionInfo {
-        self.inner.status_changed.wait_until(|| matches!(*self.inner.status.borrow(), Some(Ok(_)))).await;
+        let is_connected = || {
+            self.keep_connected();
+            matches!(*self.inner.status.borrow(), Some(Ok(_)))
+        };
+        self.inner.status_changed.wait_until(is_connected).await;
         self.status().and_then(Result::ok).expect("no other task has run")
     }
 
@@ -154,6 +167,23 @@ impl<E> Drop for Client<E> {
 }
 
 impl<E: Env> Inner<E> {
+    /// Keeps a connection during each period in which the client is in use. Never completes.
+    async fn connect_while_used(&self) {
+        let Shared { env, config, .. } = &*self.shared;
+        loop {
+            let usage = config.routes.begin_use(self.peer);
+            // This needs no timer of its own. A connection wakes the task at each keepalive tick, and without a connection
+            // the task polls the route.
+            let unused = polled_until(|| self.calls.is_unused(env, config.unused_timeout));
+            // Boxed, so that an unused client does not keep the memory of a connection.
+            race(unused, Box::pin(self.stay_connected())).await;
+            drop(usage);
+            self.status.take();
+            self.status_changed.notify();
+            self.calls.used(env, config.unused_timeout).await;
+        }
+    }
+
     /// Connects and reconnects. Never completes.
     async fn stay_connected(&self) {
         let (env, limits) = (&self.shared.env, &self.shared.config.backoff);

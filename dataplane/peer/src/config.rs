@@ -61,6 +61,8 @@ pub struct Config {
     pub keepalive_interval: Duration,
     /// The time without received bytes after which a connection is closed, at the next keepalive tick.
     pub idle_timeout: Duration,
+    /// The time without a call after which a client closes its connection. The next call opens a new connection.
+    pub unused_timeout: Duration,
     /// The first and the largest delay before reconnecting. The delay doubles after each failure, and is
     /// shortened by up to 50 % at random.
     pub backoff: RangeInclusive<Duration>,
@@ -94,6 +96,7 @@ impl Default for Config {
             handshake_timeout: Duration::from_secs(5),
             keepalive_interval: Duration::from_millis(250),
             idle_timeout: Duration::from_secs(2),
+            unused_timeout: Duration::from_secs(60),
             backoff: Duration::from_millis(10)..=Duration::from_secs(1),
             handshakes_max: 256,
             handshakes_per_source_max: 16,
@@ -125,6 +128,7 @@ impl Config {
         assert_eq!(offered, self.services.len(), "services have distinct ids and nonzero windows");
         assert!(!self.versions.is_empty(), "there is a protocol version");
         assert!(!self.keepalive_interval.is_zero() && self.keepalive_interval < self.idle_timeout);
+        assert!(self.unused_timeout > self.keepalive_interval);
         assert!(!self.backoff.is_empty() && !self.backoff.start().is_zero());
         assert!(self.handshakes_max > 0 && self.handshakes_per_source_max > 0);
     }

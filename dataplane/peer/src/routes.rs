@@ -57,6 +57,8 @@ pub(super) struct Entry {
     /// The one that has last worked comes first.
     pub addresses: Vec<SocketAddr>,
     pub route: Route,
+    /// True while the monitor probes `route`. The fields below have their defaults otherwise.
+    pub is_probed: bool,
     /// True if the latest probe along `route` has passed.
     pub is_working: bool,
     /// True if every other path has failed since then too.
@@ -75,6 +77,8 @@ pub struct Routes(Arc<Table>);
 #[derive(Debug, Default)]
 struct Table {
     entries: Mutex<BTreeMap<NodeId, Entry>>,
+    /// The number of clients in use on all reactors, for each peer that has any.
+    used_clients: Mutex<BTreeMap<NodeId, usize>>,
     /// Incremented after a change of any route, so that connections need no lock to notice it.
     version: AtomicU64,
 }
@@ -89,6 +93,28 @@ impl Routes {
             Some(BadLink { peer, symptom, relay })
         };
         self.entries().iter().filter_map(bad_link).collect()
+    }
+
+    /// Returns true if the monitor probes the path to `peer`. Nothing is known about any other path.
+    #[must_use]
+    pub fn is_probed(&self, peer: NodeId) -> bool {
+        self.entries().get(&peer).is_some_and(|entry| entry.is_probed)
+    }
+
+    /// Returns true if a client of `peer` is in use on any reactor of this node.
+    #[must_use]
+    pub fn is_used(&self, peer: NodeId) -> bool {
+        self.used_clients().contains_key(&peer)
+    }
+
+    /// Counts one client of `peer` as in use, until the result is dropped.
+    pub(super) fn begin_use(&self, peer: NodeId) -> Usage<'_> {
+        *self.used_clients().entry(peer).or_default() += 1;
+        Usage { routes: self, peer }
+    }
+
+    fn used_clients(&self) -> MutexGuard<'_, BTreeMap<NodeId, usize>> {
+        self.0.used_clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns true if full-size probes reach `peer` neither directly nor through any relay. That is also the case
@@ -137,6 +163,23 @@ impl Routes {
         let entries = self.entries();
         let working = entries.iter().filter(|(_, entry)| entry.is_working && entry.route.relay.is_none());
         working.map(|(peer, _)| *peer).collect()
+    }
+}
+
+/// One client that is in use.
+pub(super) struct Usage<'a> {
+    routes: &'a Routes,
+    peer: NodeId,
+}
+
+impl Drop for Usage<'_> {
+    fn drop(&mut self) {
+        let mut clients = self.routes.used_clients();
+        let count = clients.get_mut(&self.peer).expect("the client was counted");
+        *count -= 1;
+        if *count == 0 {
+            clients.remove(&self.peer);
+        }
     }
 }
 

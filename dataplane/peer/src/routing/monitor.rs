@@ -16,7 +16,7 @@ use ashlar_env::{Env, Instant};
 use super::probe::{FULL_BYTES, Probe, trial};
 use crate::endpoint::Endpoint;
 use crate::identity::NodeId;
-use crate::routes::Symptom;
+use crate::routes::{Entry, Symptom};
 use crate::shared::Shared;
 use crate::timer::{race, within};
 
@@ -41,11 +41,12 @@ const PROBATION_TRIALS_MAX: u32 = 24;
 /// A link that fails within this time of its repair must pass twice as many trials as before.
 const RELAPSE_TIME: Duration = Duration::from_secs(60);
 
-/// Probes the path to each peer and maintains [`Config::routes`](crate::Config::routes), until it is dropped. A
+/// Probes the paths to peers and maintains [`Config::routes`](crate::Config::routes), until it is dropped. A
 /// node has one monitor. Without peers it does nothing.
 pub struct LinkMonitor<E> {
     shared: Rc<Shared<E>>,
-    watchers: BTreeMap<NodeId, Rc<Watcher<E>>>,
+    /// Every peer, with its task if the path to it is probed.
+    watchers: BTreeMap<NodeId, Option<Watching<E>>>,
 }
 
 impl<E: Env> LinkMonitor<E> {
@@ -55,17 +56,23 @@ impl<E: Env> LinkMonitor<E> {
         Self { shared: Rc::clone(&endpoint.shared), watchers: BTreeMap::new() }
     }
 
-    /// See [`Routes::has_no_path`](crate::Routes::has_no_path).
-    #[must_use]
-    pub fn has_no_path(&self, peer: NodeId) -> bool {
-        self.shared.config.routes.has_no_path(peer)
-    }
-
     /// Sets the peers and their addresses. These are also the only addresses that this node relays to.
-    pub fn set_peers(&mut self, peers: &BTreeMap<NodeId, Vec<SocketAddr>>) {
-        self.watchers.extract_if(.., |peer, _| !peers.contains_key(peer)).for_each(|(_, it)| it.stop());
+    ///
+    /// The monitor probes the path to each peer that `is_needed`. It also keeps probing a bad link until that link works
+    /// again, so that the next call after a long silence finds the relay. This node relays only to the peers that it probes.
+    pub fn set_peers(
+        &mut self,
+        peers: &BTreeMap<NodeId, Vec<SocketAddr>>,
+        is_needed: impl Fn(NodeId) -> bool,
+    ) {
+        let routes = &self.shared.config.routes;
+        for (peer, watcher) in self.watchers.extract_if(.., |peer, _| !peers.contains_key(peer)) {
+            drop(watcher);
+            routes.remove(peer);
+        }
         for (&peer, addresses) in peers {
-            self.shared.config.routes.update(peer, |entry| {
+            let mut has_bad_link = false;
+            routes.update(peer, |entry| {
                 // The known ones keep their order.
                 entry.addresses.retain(|known| addresses.contains(known));
                 for address in addresses {
@@ -73,15 +80,32 @@ impl<E: Env> LinkMonitor<E> {
                         entry.addresses.push(*address);
                     }
                 }
+                has_bad_link = entry.route.relay.is_some() || entry.symptom.is_some();
             });
-            self.watchers.entry(peer).or_insert_with(|| Watcher::start(&self.shared, peer));
+            let watcher = self.watchers.entry(peer).or_default();
+            if has_bad_link || is_needed(peer) {
+                watcher.get_or_insert_with(|| Watcher::start(&self.shared, peer));
+            } else {
+                *watcher = None;
+            }
         }
     }
 }
 
-impl<E> Drop for LinkMonitor<E> {
+/// The handle of a running [`Watcher`]. Dropping it stops the task, and forgets what the task has found.
+struct Watching<E>(Rc<Watcher<E>>);
+
+impl<E> Drop for Watching<E> {
     fn drop(&mut self) {
-        self.watchers.values().for_each(|watcher| watcher.stop());
+        let Watcher { shared, peer, is_stopped, stopped } = &*self.0;
+        is_stopped.set(true);
+        stopped.notify();
+        shared.config.routes.update(*peer, |entry| {
+            let mut unprobed = Entry { addresses: std::mem::take(&mut entry.addresses), ..Entry::default() };
+            // Connections compare this count, and would take a reset for a failure of their path.
+            unprobed.route.failures = entry.route.failures;
+            *entry = unprobed;
+        });
     }
 }
 
@@ -101,23 +125,16 @@ struct Winner {
     symptom: Symptom,
 }
 
-impl<E> Watcher<E> {
-    fn stop(&self) {
-        self.is_stopped.set(true);
-        self.stopped.notify();
-        self.shared.config.routes.remove(self.peer);
-    }
-}
-
 impl<E: Env> Watcher<E> {
-    fn start(shared: &Rc<Shared<E>>, peer: NodeId) -> Rc<Self> {
+    fn start(shared: &Rc<Shared<E>>, peer: NodeId) -> Watching<E> {
+        shared.config.routes.update(peer, |entry| entry.is_probed = true);
         let (is_stopped, stopped) = Default::default();
         let this = Rc::new(Self { shared: Rc::clone(shared), peer, is_stopped, stopped });
         let task = Rc::clone(&this);
         shared.env.spawn(async move {
             race(task.stopped.wait_until(|| task.is_stopped.get()), task.run()).await;
         });
-        this
+        Watching(this)
     }
 
     /// Changes the route as paths fail and recover. Never completes.

@@ -157,6 +157,27 @@ fn reconnection_backs_off_with_jitter_and_tries_every_address() {
 }
 
 #[test]
+fn a_client_has_a_connection_only_while_it_is_used() {
+    run(async |cluster, env| {
+        let (node, server) = (cluster.node(1), cluster.node(2).echoing(BULK));
+        let (client, timeout) = (node.client(&server, Required), config().unused_timeout);
+        let connections = || cluster.control.connection_count(server.env.node());
+        for _ in 0..2 {
+            assert!(node.call(&client, BULK, &[]).await.is_ok());
+            sleep(&env, timeout - ms(1_000)).await;
+            assert_eq!(connections(), 1);
+            sleep(&env, ms(2_000)).await;
+            assert_eq!((connections(), client.status()), (0, None));
+        }
+
+        let unanswered = client.call(node.outgoing(CONTROL, &[], 3 * timeout), ReplySpace::UpTo(0));
+        sleep(&env, 2 * timeout).await;
+        echo(server.endpoint.receive(CONTROL).await);
+        assert!(unanswered.await.is_ok(), "a call in progress keeps its connection");
+    });
+}
+
+#[test]
 fn a_client_fails_over_to_another_network() {
     run(async |cluster, env| {
         let (server, node) = (cluster.node(1), cluster.node(2));

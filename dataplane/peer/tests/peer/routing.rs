@@ -26,6 +26,16 @@ struct Mesh {
 
 impl Mesh {
     async fn start(cluster: Cluster, count: u64, relayed_connections_max: usize) -> Self {
+        Self::start_with(cluster, count, relayed_connections_max, |_, _, _| true).await
+    }
+
+    /// `is_needed` tells from a node's ID and routes whether that node probes a peer.
+    async fn start_with(
+        cluster: Cluster,
+        count: u64,
+        relayed_connections_max: usize,
+        is_needed: fn(NodeId, &Routes, NodeId) -> bool,
+    ) -> Self {
         let start = |id| {
             let (env, config) = (cluster.machine(), Config { relayed_connections_max, ..config() });
             let routes = config.routes.clone();
@@ -34,13 +44,20 @@ impl Mesh {
             (Node { id: NodeId(id), env, endpoint }, routes)
         };
         let (nodes, routes): (Vec<_>, Vec<_>) = (0..count).map(start).unzip();
-        for node in &nodes {
+        for (node, routes) in nodes.iter().zip(&routes) {
             let others = nodes.iter().filter(|other| other.id != node.id);
             let peers: BTreeMap<_, _> = others.map(|other| (other.id, vec![other.address_on(0)])).collect();
             let (listener, endpoint) = (node.env.listen(node.address_on(0)).unwrap(), node.endpoint.clone());
+            let (mut monitor, routes, id, env) =
+                (LinkMonitor::new(&endpoint), routes.clone(), node.id, node.env.clone());
             node.env.spawn(async move {
-                let (mut monitor, reactor) = (LinkMonitor::new(&endpoint), endpoint.clone());
-                monitor.set_peers(&peers);
+                loop {
+                    monitor.set_peers(&peers, |peer| is_needed(id, &routes, peer));
+                    sleep(&env, ms(250)).await;
+                }
+            });
+            node.env.spawn(async move {
+                let reactor = endpoint.clone();
                 endpoint.serve_or_hand_over(listener, move |_, stream| reactor.accept(stream)).await;
             });
             let node = node.clone();
@@ -149,6 +166,30 @@ fn a_moderately_slow_link_is_found_while_it_is_idle() {
         mesh.cluster.control.set_link_fault(from, to, Some(LinkFault::Crawls { bytes_per_second: 800_000 }));
         let expected = [BadLink { peer: NodeId(1), symptom: Symptom::Slow, relay: Some(NodeId(2)) }];
         eventually(&env, ms(6_000), "the relay", || mesh.routes[0].bad_links() == expected).await;
+    });
+}
+
+#[test]
+fn a_link_is_probed_while_it_is_used_or_bad() {
+    run(async |cluster, env| {
+        const VOTER: NodeId = NodeId(2);
+        let is_needed = |node, routes: &Routes, peer| node == VOTER || peer == VOTER || routes.is_used(peer);
+        let mesh = Mesh::start_with(cluster, 3, 16, is_needed).await;
+        let (node, routes, peer) = (&mesh.nodes[0], &mesh.routes[0], NodeId(1));
+        let unused_for_long = async || sleep(&env, 2 * config().unused_timeout).await;
+        assert!(!routes.is_probed(peer));
+
+        mesh.cut(0, 1, true);
+        let client = node.client(&mesh.nodes[1], Encryption::Required);
+        eventually(&env, ms(2_000), "the relay", || !routes.bad_links().is_empty()).await;
+        unused_for_long().await;
+        assert!(!routes.is_used(peer) && routes.is_probed(peer));
+        assert!(node.call(&client, BULK, &[]).await.is_ok(), "the first call finds the relay");
+
+        mesh.cut(0, 1, false);
+        unused_for_long().await;
+        assert!(!routes.is_probed(peer) && !mesh.has_bad_links());
+        assert!(node.call(&client, BULK, &[]).await.is_ok());
     });
 }
 

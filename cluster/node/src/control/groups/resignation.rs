@@ -141,9 +141,9 @@ impl<P: Platform> Groups<P> {
             let is_hung = pings.iter().any(|(_, silence)| silence.consecutive_ticks >= HUNG_TICKS);
             let state = control.state();
             // Operations that never arrive, and replies that never leave, do not look stuck to their owner.
-            let is_cut_off = self.is_on_weaker_side(&state, |peer| routes.has_no_path(peer)).await;
+            let is_cut_off = self.is_on_weaker_side(&state, &routes, Routes::has_no_path).await;
             cut_ticks = if is_cut_off { cut_ticks.saturating_add(1) } else { 0 };
-            let are_links_slow = self.is_on_weaker_side(&state, |peer| routes.is_slow(peer)).await;
+            let are_links_slow = self.is_on_weaker_side(&state, &routes, Routes::is_slow).await;
             slow_ticks = match are_links_slow && !standing.has_resigned {
                 true => (slow_ticks + u32::from(self.has_stalled_io.get())).min(SLOW_TIMEOUT_TICKS),
                 false => slow_ticks.saturating_sub(1),
@@ -153,12 +153,12 @@ impl<P: Platform> Groups<P> {
                 Some((&codes::node::REACTOR_HUNG, format!("Reactor {reactor} of node {node} hangs.")))
             } else if cut_ticks >= CUT_TICKS {
                 let cause = format!(
-                    "At least half of the live nodes do not answer the full-size probes of node {node}."
+                    "At least half of the live voters do not answer the full-size probes of node {node}."
                 );
                 Some((&codes::node::NODE_CUT_OFF, cause))
             } else if slow_ticks >= SLOW_TICKS {
                 let cause = format!(
-                    "The links from node {node} to at least half of the live nodes are so slow that I/O stalls."
+                    "The links from node {node} to at least half of the live voters are so slow that I/O stalls."
                 );
                 Some((&codes::node::NODE_CUT_OFF, cause))
             } else {
@@ -194,21 +194,26 @@ impl<P: Platform> Groups<P> {
         }
     }
 
-    /// Returns true if the live nodes to which the path `is_bad` outrank this node together with the remaining live nodes.
-    ///
-    /// The side with more nodes ranks higher. See [`rank_of_half`] for two sides of the same size.
-    async fn is_on_weaker_side(&self, state: &State, is_bad: impl Fn(ashlar_peer::NodeId) -> bool) -> bool {
-        let (far, mut near): (BTreeSet<_>, BTreeSet<_>) =
-            live_peers(state).into_iter().partition(|node| is_bad(ashlar_peer::NodeId(node.0)));
-        near.insert(state.local_node());
-        if far.len() != near.len() {
-            return far.len() > near.len();
+    /// Returns true if the live nodes to which the path `is_bad` outrank this node together with the live nodes to which
+    /// the path works. A node whose path is not probed is on neither side.
+    async fn is_on_weaker_side(
+        &self,
+        state: &State,
+        routes: &Routes,
+        is_bad: fn(&Routes, ashlar_peer::NodeId) -> bool,
+    ) -> bool {
+        let peer = |node: &NodeId| ashlar_peer::NodeId(node.0);
+        let probed = live_peers(state).into_iter().filter(|node| routes.is_probed(peer(node)));
+        let (far, mut near): (BTreeSet<_>, BTreeSet<_>) = probed.partition(|node| is_bad(routes, peer(node)));
+        if far.is_empty() {
+            return false;
         }
+        near.insert(state.local_node());
         let Some(Ok(status)) = within(&self.host.env, TICK, self.host.control.cluster_status()).await else {
             return false;
         };
         let voters = status.members.iter().filter(|(_, it)| it.is_voter).map(|(node, _)| *node).collect();
-        rank_of_half(&far, &voters) > rank_of_half(&near, &voters)
+        rank_of_side(&far, &voters) > rank_of_side(&near, &voters)
     }
 
     /// Returns true if the cluster is better off without this node, judging by the nodes that are fit. A node that does
@@ -231,12 +236,15 @@ impl<P: Platform> Groups<P> {
     }
 }
 
-/// Returns the rank of one `half` of a split cluster. Both halves compute the same ranks, and these are never equal.
+/// Returns the rank of one `side` of a split cluster. The ranks of two sides are never equal.
 ///
-/// The half with more `voters` ranks higher, because only that half can commit the takeovers. If both have the same number,
-/// the half with the lowest node ID ranks higher.
-fn rank_of_half(half: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> (usize, Reverse<Option<NodeId>>) {
-    (half.intersection(voters).count(), Reverse(half.first().copied()))
+/// The side with more `voters` ranks higher, because only that side can commit the takeovers. Every node probes the voters,
+/// so all nodes agree on that comparison. The number of nodes breaks a tie, and then the lowest node ID.
+fn rank_of_side(
+    side: &BTreeSet<NodeId>,
+    voters: &BTreeSet<NodeId>,
+) -> (usize, usize, Reverse<Option<NodeId>>) {
+    (side.intersection(voters).count(), side.len(), Reverse(side.first().copied()))
 }
 
 /// Returns the other nodes that have an incarnation.
@@ -304,14 +312,18 @@ mod tests {
     }
 
     #[test]
-    fn halves_rank_by_their_voters_and_then_by_their_lowest_node() {
+    fn sides_rank_by_their_voters_then_their_size_and_then_their_lowest_node() {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
         let does_first_win = |voters: &[u64]| {
-            rank_of_half(&nodes(&[1, 4]), &nodes(voters)) > rank_of_half(&nodes(&[2, 3]), &nodes(voters))
+            rank_of_side(&nodes(&[1, 4]), &nodes(voters)) > rank_of_side(&nodes(&[2, 3]), &nodes(voters))
         };
         assert!(does_first_win(&[1, 2, 4]) && !does_first_win(&[1, 2, 3]));
         // Voter 5 is down.
         assert!(does_first_win(&[2, 4, 5]));
+        let does_larger_win = |voters: &[u64]| {
+            rank_of_side(&nodes(&[3, 4, 5]), &nodes(voters)) > rank_of_side(&nodes(&[1, 2]), &nodes(voters))
+        };
+        assert!(!does_larger_win(&[1, 2, 3]) && does_larger_win(&[1, 3, 6]));
     }
 
     #[test]
