@@ -64,6 +64,7 @@ impl Request {
             | Request::Probe
             | Request::IsFit
             | Request::Outages
+            | Request::FullestPool
             | Request::LoadSeries(_)
             | Request::PoolSpace { .. }
             | Request::Record { .. }
@@ -322,6 +323,7 @@ impl<'a, E: Env> Peers<'a, E> {
             Request::Record { revision } => Response::Recorded(storage.await_recorded(revision).await),
             Request::LoadSeries(query) => Response::LoadSeries(self.data_plane.load_series(query)),
             Request::PoolSpace { devices } => Response::PoolSpace(storage.pool_space(devices).await),
+            Request::FullestPool => Response::PoolSpace(control.measured_fullest_pool()),
             Request::Outages => Response::Outages(self.healer.outages()),
             Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
             Request::Probe => match problem() {

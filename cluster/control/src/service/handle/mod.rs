@@ -14,8 +14,8 @@ pub use self::steps::CommittedSteps;
 use super::message::{Request, Response, unexpected_response};
 use super::ownership::{Fitness, OwnershipFeed, as_clause};
 use super::{
-    CheckedGroup, ControlMetrics, Diff, DiffQuery, HealingConfig, JoinToken, Live, Scope, SnapshotSpace,
-    SpaceHistory,
+    CheckedGroup, ControlMetrics, Diff, DiffQuery, HealingConfig, JoinToken, Live, PoolSpace, Scope,
+    SnapshotSpace, SpaceHistory,
 };
 use crate::load_history::{LoadQuery, LoadSeries};
 use crate::machine::Step;
@@ -193,6 +193,8 @@ struct Published {
     healing: HealingConfig,
     /// Whether the cluster has no other member.
     is_alone: bool,
+    /// See [`ControlHandle::measured_fullest_pool`].
+    fullest_pool: Option<PoolSpace>,
     /// The result of [`ControlHandle::wait_until_current`], once it is known.
     recovery: Option<Result<(), ApiError>>,
 }
@@ -234,6 +236,7 @@ impl ControlHandle {
             phase: Phase::Starting,
             healing,
             is_alone: false,
+            fullest_pool: None,
             recovery: None,
         };
         let handle = Self {
@@ -652,6 +655,31 @@ impl ControlHandle {
         let scope = scope.with_dependencies(state);
         let report = self.query(|reply| Query::Live { state: state.clone(), scope, reply }).await;
         report.unwrap_or_else(|reason| Live::all_unknown(state, &reason.cause))
+    }
+
+    /// Returns the fullest pool of the cluster, or `None` if no figure is available, as during an election.
+    ///
+    /// The leader asks all nodes. Any other node gets the leader's latest result, so that a call on every node costs each
+    /// node one report, and not one report per node. Every node must therefore call this regularly.
+    pub async fn poll_fullest_pool(&self) -> Option<PoolSpace> {
+        let (leader, state) = (self.cluster_status().await.ok()?.leader?, self.state());
+        if leader == state.local_node() {
+            let fullest =
+                PoolSpace::tightest(self.live(&state, Scope::NONE).await.storage.pools.into_values());
+            self.published().fullest_pool = fullest;
+            return fullest;
+        }
+        // This node may be the leader again later, and must not pass on an old figure then.
+        self.published().fullest_pool = None;
+        let Ok(Response::PoolSpace(fullest)) = self.ask(leader, Request::FullestPool).await else {
+            return None;
+        };
+        fullest
+    }
+
+    /// Returns the latest result of [`Self::poll_fullest_pool`], if this node was the leader at that call.
+    pub(super) fn measured_fullest_pool(&self) -> Option<PoolSpace> {
+        self.published().fullest_pool
     }
 
     /// Returns this node's own report, however long it takes. Returns `None` if the node is stopping.

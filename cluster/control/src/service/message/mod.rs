@@ -33,6 +33,8 @@ pub(super) enum Request {
     PoolSpace {
         devices: u8,
     },
+    /// Returns the fullest pool of the cluster, as the node last found it while it was the leader.
+    FullestPool,
     /// Returns for how long the node has seen others not working.
     Outages,
     /// Waits until a device has a copy of the state with this revision. Returns false if none can get one.

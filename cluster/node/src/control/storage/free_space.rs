@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_api::Phase;
-use ashlar_control::service::{ControlHandle, PoolSpace, Scope};
+use ashlar_control::service::{ControlHandle, PoolSpace};
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::store::pool::Capacity;
 use ashlar_env::{Clock, Instant};
@@ -29,8 +29,9 @@ const RECLAIMABLE_LIFETIME_MAX: Duration = Duration::from_secs(60);
 /// time that it took, which limits the cost to 1 %.
 const RECLAIMABLE_LIFETIME_FACTOR: u32 = 100;
 
-/// Interval at which a gateway asks the other nodes for their free space.
-const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// Interval at which the leader asks all nodes for their free space, and each other node asks the leader. A figure takes
+/// up to two intervals to reach the hosts.
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(7);
 
 /// The replica counts for which free space is measured.
 #[derive(Clone)]
@@ -100,20 +101,17 @@ impl<P: Platform> FreeSpace<P> {
         Space { total_bytes, free_bytes, threshold_bytes, is_low }
     }
 
-    /// Polls the free space of the other nodes while this one is a gateway of a cluster. Never returns.
+    /// Polls the free space of the other nodes while there are any. Never returns.
     pub async fn watch_cluster(self: Rc<Self>) {
-        let is_gateway = |state: &State| {
-            state.membership().nodes().len() > 1
-                && state.membership().gateways().any(|node| node.node_id == state.local_node())
-        };
+        let has_other_nodes = || self.control.state().membership().nodes().len() > 1;
         loop {
-            if !is_gateway(&self.control.state()) {
+            if !has_other_nodes() {
                 self.in_cluster.set(None);
+                self.control.wait_for(|| has_other_nodes().then_some(())).await;
             }
-            let state = self.control.wait_for_state(|state| is_gateway(state).then(|| state.clone())).await;
-            let pools = self.control.live(&state, Scope::NONE).await.storage.pools;
-            self.in_cluster.set(PoolSpace::tightest(pools.into_values()));
-            drop(state);
+            if let Some(fullest) = self.control.poll_fullest_pool().await {
+                self.in_cluster.set(Some(fullest));
+            }
             self.env.sleep_until(self.env.now().plus(CLUSTER_POLL_INTERVAL)).await;
         }
     }
