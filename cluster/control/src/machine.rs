@@ -36,6 +36,8 @@ pub(crate) struct Transition {
     pub proposer: Option<NodeId>,
     /// The nodes whose storage the events concern.
     pub nodes: BTreeSet<NodeId>,
+    /// See [`Effects::parts`].
+    pub parts: Vec<Result<Vec<Event>, ApiError>>,
 }
 
 /// A node's description of itself when it creates or joins a cluster.
@@ -120,12 +122,12 @@ impl ControlMachine {
         let before = self.state.clone();
         let events = rule(&mut self.state);
         self.state.audit(&before, None, &events);
-        self.record(None, Effects { events, nodes: BTreeSet::new() });
+        self.record(None, Effects { events, ..Effects::default() });
     }
 
-    fn record(&mut self, proposer: Option<NodeId>, Effects { events, nodes }: Effects) -> Transition {
+    fn record(&mut self, proposer: Option<NodeId>, Effects { events, nodes, parts }: Effects) -> Transition {
         let transition =
-            Transition { state: Arc::new(self.state.clone()), events: events.into(), proposer, nodes };
+            Transition { state: Arc::new(self.state.clone()), events: events.into(), proposer, nodes, parts };
         if let Some(transitions) = &mut self.transitions
             && !transition.events.is_empty()
         {

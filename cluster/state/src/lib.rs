@@ -54,6 +54,7 @@ pub use imports::Imports;
 pub use intents::Intents;
 pub use lanes::Lanes;
 pub use machine::apply::Effects;
+pub use machine::failover::REASSIGNED_GROUPS_MAX;
 pub use machine::intents::Preview;
 pub use machine::{State, StateHash};
 pub use map::Map;
@@ -87,7 +88,7 @@ pub use model::export::target::{
     ANA_GROUP_ID_MAX, Access, AnaState, LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS,
     ScsiPortIds, TARGETS_MAX, Target,
 };
-pub use model::intent::proposal::{Change, Proposal};
+pub use model::intent::proposal::{Change, LANE_REPORTS_MAX, LaneReport, Proposal};
 pub use model::intent::queue::{INTENTS_PER_NODE_MAX, Intent};
 pub use model::intent::routing::Placement;
 pub use model::intent::tombstone::{CLEARED_TOMBSTONES_MAX, TOMBSTONES_PER_NODE_MAX, Tombstone};

@@ -72,7 +72,10 @@ fn measure_planner(state: &State, out: &mut impl Write) -> io::Result<()> {
     let owned = |node: &NodeId| state.catalog().groups_of(*node).count();
     let dead = state.membership().nodes().keys().copied().max_by_key(owned).expect("the cluster has nodes");
     let mut after = state.clone();
-    let (_, elapsed) = timed(|| after.end_incarnation(dead));
+    let (_, elapsed) = timed(|| {
+        after.end_incarnation(dead);
+        after.finish_reassignments();
+    });
     writeln!(out, "reassignment of the {} groups of a dead node: {elapsed:.1?}", owned(&dead))?;
     let seen = Observations { down_ms: [(dead, settings.grace_ms)].into(), ..Observations::default() };
     let (moves, elapsed) = timed(|| after.plan(&seen, &settings));

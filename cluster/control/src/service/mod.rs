@@ -8,7 +8,7 @@
 //!
 //! 1. `storage` and `data_plane` are the interfaces to the node, and `message` has what nodes ask each other.
 //! 2. `handle` queues requests and publishes the state. `replica` connects it to Raft.
-//! 3. `reconciler`, `healer`, `security` and `protection` work on the replica.
+//! 3. `reconciler`, `healer`, `lane_batches`, `reassignment`, `security` and `protection` work on the replica.
 //! 4. `peer` answers the requests of any node with their help.
 //! 5. `submit` and `gather` involve several nodes through `peer`.
 //! 6. `plane` runs them all.
@@ -26,6 +26,7 @@ mod handle;
 mod healer;
 mod healing_views;
 mod health;
+mod lane_batches;
 mod message;
 mod metrics;
 mod outages;
@@ -33,6 +34,7 @@ mod ownership;
 mod peer;
 mod plane;
 mod protection;
+mod reassignment;
 mod reconciler;
 mod recovery;
 mod replica;

@@ -12,10 +12,12 @@ use super::dedup::maintain_block_stores;
 use super::gather::gather;
 use super::handle::{OUTCOME_UNKNOWN, Query, Queues};
 use super::healer::Healer;
+use super::lane_batches::LaneBatches;
 use super::message::Request;
 use super::peer::Peers;
 use super::protection::scheduler::run_schedules;
 use super::protection::temporaries::expire_temporaries;
+use super::reassignment::finish_reassignments;
 use super::reconciler::Reconciler;
 use super::replica::{Replica, explain};
 use super::security::certificates::{follow_rotations, renew_peer_certificate};
@@ -111,7 +113,8 @@ impl<E: Env> ControlPlane<E> {
         let (to_reconciler, reports) = async_channel::bounded(CONCURRENCY_MAX);
         let healer = Healer::new(replica);
         let peers = Peers::new(replica, data_plane, &healer);
-        let submitter = Submitter::new(replica, &peers, to_reconciler);
+        let lanes = LaneBatches::new(replica);
+        let submitter = Submitter::new(replica, &peers, &lanes, to_reconciler);
         let submit = |job| submitter.start(job).boxed_local();
         let actions = async {
             let close = async {
@@ -160,7 +163,9 @@ impl<E: Env> ControlPlane<E> {
         };
         let changes = async { match replica.publish_changes().await {} };
         let lease = async { match replica.publish_lease().await {} };
-        halted.or(changes).or(lease).or(submissions).or(reconciler).or(services).await
+        // These also run during the startup, which waits for the groups of the node.
+        let commits = async { match lanes.run().or(finish_reassignments(replica)).await {} };
+        halted.or(changes).or(lease).or(submissions).or(commits).or(reconciler).or(services).await
     }
 
     async fn answer(&self, peers: &Peers<'_, E>, data_plane: &dyn DataPlane, query: Query) {

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
@@ -9,6 +10,7 @@ use futures_lite::future::{or, zip};
 
 use super::Applied;
 use super::handle::{Job, OUTCOME_UNKNOWN, SaveKey, stopping};
+use super::lane_batches::LaneBatches;
 use super::message::{Request, Response, unexpected_response};
 use super::peer::Peers;
 use super::reconciler::{Report, is_for_data_plane};
@@ -20,8 +22,8 @@ use ashlar_api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Event, Group, MoveCause, Name, NodeId, NodeReport, Placement,
-    Reason, State,
+    Action, ApiError, ApiErrorKind, Change, Event, Group, LaneReport, MoveCause, Name, NodeId, NodeReport,
+    Placement, Reason, State,
 };
 
 /// Interval at which a submitter verifies that its intent can still complete.
@@ -40,6 +42,7 @@ const HELPERS_MAX: usize = 3;
 pub(super) struct Submitter<'a, E: Env> {
     replica: &'a Replica<E>,
     peers: &'a Peers<'a, E>,
+    lanes: &'a LaneBatches<'a, E>,
     reports: async_channel::Sender<Report>,
     /// The saves in progress, each with its position in the submission order.
     saves: RefCell<BTreeSet<(SaveKey, u64)>>,
@@ -50,9 +53,10 @@ impl<'a, E: Env> Submitter<'a, E> {
     pub fn new(
         replica: &'a Replica<E>,
         peers: &'a Peers<'a, E>,
+        lanes: &'a LaneBatches<'a, E>,
         reports: async_channel::Sender<Report>,
     ) -> Self {
-        Self { replica, peers, reports, saves: RefCell::default(), save_count: Cell::new(0) }
+        Self { replica, peers, lanes, reports, saves: RefCell::default(), save_count: Cell::new(0) }
     }
 
     /// Performs `job` and answers it. The order of saves is the order of the calls.
@@ -137,13 +141,22 @@ impl<'a, E: Env> Submitter<'a, E> {
         // With other voters, an earlier save that timed out may still be committed until this one is.
         let is_no_op = self.replica.is_sole_voter()
             && self.replica.preview(&change).is_ok_and(|(_, events)| events.is_empty());
-        let result = match is_no_op {
-            true => Ok(self.unchanged()),
-            false => self.replica.propose(change, request).await.map(applied),
+        let result = match change {
+            _ if is_no_op => Ok(self.unchanged()),
+            Change::Submit {
+                action: Action::Report(NodeReport::UpdateLane { group, lane, update }), ..
+            } => {
+                let committed = self.lanes.commit(LaneReport { group, lane, epoch, update }, request).await;
+                committed.map(|(state, events)| applied(state, &events))
+            }
+            _ => match self.replica.propose(change, request).await {
+                Ok(transition) => Ok(applied(transition.state, &transition.events)),
+                Err(error) => Err(error.into()),
+            },
         };
         self.saves.borrow_mut().remove(&ticket);
         self.replica.handle().notify();
-        Ok(result?)
+        result
     }
 
     async fn perform(
@@ -193,7 +206,7 @@ impl<'a, E: Env> Submitter<'a, E> {
             let impact = "the change was committed, but the group is not known to be served yet";
             served.await.map_err(|reason| reason.into_error(request).partial(impact))?;
         }
-        Ok(applied(transition))
+        Ok(applied(transition.state, &transition.events))
     }
 
     /// Waits until this node's data plane reflects the state with this [`State::applied`]. Fails if it hangs.
@@ -346,15 +359,15 @@ impl<'a, E: Env> Submitter<'a, E> {
     }
 }
 
-fn applied(transition: Transition) -> Applied {
+fn applied(state: Arc<State>, events: &[Event]) -> Applied {
     let is_visible = |event: &&Event| {
         is_for_data_plane(event)
             || matches!(event, Event::ReservationSaved { .. } | Event::LaneUpdated { .. })
     };
     Applied {
-        events: transition.events.iter().filter(is_visible).cloned().collect(),
-        has_changed: !transition.events.is_empty(),
-        state: transition.state,
+        events: events.iter().filter(is_visible).cloned().collect(),
+        has_changed: !events.is_empty(),
+        state,
     }
 }
 

@@ -74,6 +74,8 @@ pub(super) struct Index {
     pub log_groups: MultiMap<NodeId, Name>,
     /// The groups by each of their [`Group::nodes`].
     pub stored_groups: MultiMap<NodeId, Name>,
+    /// The same groups by id, for a walk that spans several commands. A rename must not let a group escape that walk.
+    pub stored_group_ids: MultiMap<NodeId, GroupId>,
     /// The provisioned size of the replicas on each node, in bytes.
     pub stored_bytes: Map<NodeId, u128>,
     /// The size of the active devices of each node, in bytes. A copy of [`Devices::capacities`].
@@ -220,6 +222,7 @@ impl Index {
         self.groups.set(group.owner, name.clone(), present);
         for node in group.nodes() {
             self.rerank(node, |it| it.stored_groups.set(node, name.clone(), present));
+            self.stored_group_ids.set(node, group.id, present);
         }
         match &group.dedup {
             Some(DedupRole::Participant(domain)) => {

@@ -15,6 +15,16 @@ impl Catalog {
         self.index.stored_groups.get(&node).map(|name| (name, &self.groups[name]))
     }
 
+    /// Returns the groups of [`Self::stored_groups_of`] from the id `first` on, ordered by id.
+    pub(crate) fn stored_groups_from(
+        &self,
+        node: NodeId,
+        first: GroupId,
+    ) -> impl Iterator<Item = (&Name, &Group)> {
+        let names = self.index.stored_group_ids.get_from(&node, first).map(|id| &self.index.group_names[id]);
+        names.map(|name| (name, &self.groups[name]))
+    }
+
     /// Returns the number of groups that have a replica or shards on `node`.
     pub fn stored_group_count(&self, node: NodeId) -> usize {
         self.index.stored_groups.count(&node)
@@ -64,9 +74,7 @@ impl Catalog {
         if group.is_unconfirmed {
             return Err(unavailable("its data has not been compared with the recovered control state yet"));
         }
-        if !membership.has_live_owner(group) {
-            return Err(unavailable("all replica nodes of its group are down"));
-        }
+        membership.check_live_owner(group)?;
         Ok(group)
     }
 

@@ -7,8 +7,9 @@ use super::audit::Audit;
 use crate::LaneUpdate;
 use crate::model::event::Outcome;
 use crate::{
-    Action, ApiError, ApiErrorKind, Change, Command, Event, JoinToken, NodeId, NodeReport, Placement,
-    ProjectAction, ProjectName, Proposal, Reason, Severity, Target, TargetPrefix, Tombstone,
+    Action, ApiError, ApiErrorKind, Change, Command, Event, JoinToken, LANE_REPORTS_MAX, LaneReport, NodeId,
+    NodeReport, Placement, ProjectAction, ProjectName, Proposal, Reason, Severity, Target, TargetPrefix,
+    Tombstone,
 };
 
 /// The effects of a proposal.
@@ -18,6 +19,8 @@ pub struct Effects {
     pub events: Vec<Event>,
     /// The nodes whose storage must act on the events. Events about targets and hosts concern all nodes.
     pub nodes: BTreeSet<NodeId>,
+    /// For a [`Change::UpdateLanes`], the events or the refusal of each update, in order. Otherwise empty.
+    pub parts: Vec<Result<Vec<Event>, ApiError>>,
 }
 
 impl State {
@@ -64,7 +67,10 @@ impl State {
                 .and_then(|()| self.catalog.check_unambiguous(action))
                 .and_then(|()| self.placer().route(proposer, action.without_session(), *epoch, placement)),
             Change::Cancel { intent } => self.intents.find(*intent).map(|intent| intent.node),
-            Change::Finish { .. } | Change::ClearTombstones { .. } => Ok(proposer),
+            Change::UpdateLanes { reports } => {
+                return self.update_lanes(proposer, reports, *time_ms).map_err(to_error);
+            }
+            Change::Finish { .. } | Change::ClearTombstones { .. } | Change::ReassignGroups => Ok(proposer),
         }
         .map_err(to_error)?;
         let events = self
@@ -79,6 +85,8 @@ impl State {
                 Change::Finish { intent, epoch, result } => {
                     state.finish_intent(*intent, *epoch, result.as_ref(), *time_ms)
                 }
+                Change::UpdateLanes { .. } => unreachable!("its updates were applied one by one"),
+                Change::ReassignGroups => Ok(state.continue_reassignment()),
                 Change::Cancel { intent } => state.cancel_intent(*intent),
                 Change::ClearTombstones { tombstones } => {
                     state.tombstones.clear(state.local_node(), tombstones)
@@ -94,7 +102,32 @@ impl State {
             _ => None,
         });
         let nodes = nodes.unwrap_or_else(|| [node].into());
-        Ok(Effects { events, nodes })
+        Ok(Effects { events, nodes, parts: Vec::new() })
+    }
+
+    /// Applies each of the `reports` exactly like a proposal of its own.
+    fn update_lanes(
+        &mut self,
+        proposer: NodeId,
+        reports: &[LaneReport],
+        time_ms: u64,
+    ) -> Result<Effects, Reason> {
+        if reports.len() > LANE_REPORTS_MAX {
+            return Err(Reason::new(
+                ApiErrorKind::Limit,
+                format!("a batch has at most {LANE_REPORTS_MAX} updates"),
+            ));
+        }
+        let mut total = Effects { nodes: [proposer].into(), ..Effects::default() };
+        for LaneReport { group, lane, epoch, update } in reports.iter().cloned() {
+            let action = Action::Report(NodeReport::UpdateLane { group, lane, update });
+            let change = Change::Submit { action, epoch, placement: Placement::default() };
+            let part =
+                self.apply_proposal(proposer, &Proposal { time_ms, actor: None, change }).map(|it| it.events);
+            total.events.extend(part.iter().flatten().cloned());
+            total.parts.push(part);
+        }
+        Ok(total)
     }
 
     /// Runs the `rule` of a submitted `action`, and undoes it if it takes a project above its quota. Only the result shows

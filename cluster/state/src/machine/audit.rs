@@ -83,6 +83,11 @@ impl<'a> Audit<'a> {
                 _ => _ = audit.event(event, cause.map(|(node, _)| node)),
             }
         }
+        if let Some((_, Proposal { change: Change::ReassignGroups, .. })) = cause
+            && let Some((node, _)) = before.membership().reassignments().first_key_value()
+        {
+            audit.failovers(*node, events);
+        }
         audit.entries
     }
 
@@ -242,21 +247,25 @@ impl<'a> Audit<'a> {
         self.push(severity, kind, node, message);
     }
 
-    /// Logs that `node` is up or down, and the consequences for its groups. These take at most 2 further entries,
-    /// however many groups there are.
+    /// Logs that `node` is up or down, and the consequences for the first slice of its groups.
     fn incarnation(&mut self, node: NodeId, events: &[Event]) {
-        let (before, after) = (self.before, self.after);
-        match after.membership().incarnation_of(node) {
+        match self.after.membership().incarnation_of(node) {
             Some(_) => self.node(Info, "node_up", node, "is up"),
             None => self.node(Warning, "node_down", node, "is down: its lease has ended"),
         }
+        self.failovers(node, events);
+    }
+
+    /// Logs the reassignment of one slice of the groups of `node`, in at most 2 entries.
+    fn failovers(&mut self, node: NodeId, events: &[Event]) {
+        let (before, after) = (self.before, self.after);
         let ids = events.iter().flat_map(|event| match event {
             Event::GroupsReassigned { groups } => groups.as_slice(),
             _ => &[],
         });
         let (mut moved, mut ownerless) = (Vec::new(), Vec::new());
         for (name, group) in ids.filter_map(|id| after.catalog().group_by_id(*id)) {
-            if !after.membership().has_live_owner(group) {
+            if after.membership().incarnation_of(group.owner).is_none() {
                 ownerless.push(name.to_string());
             } else if before
                 .catalog()

@@ -169,13 +169,8 @@ impl State {
                 format!("node {} must perform it, but is unreachable", self.membership.node_name(node));
             return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the node is back"));
         }
-        if self
-            .catalog
-            .group_of(&self.devices, action)
-            .is_some_and(|group| !self.membership.has_live_owner(group))
-        {
-            return Err(Reason::new(ApiErrorKind::Unavailable, "all replica nodes of its group are down")
-                .hint("retry when `ashlar node list` shows that one is up"));
+        if let Some(group) = self.catalog.group_of(&self.devices, action) {
+            self.membership.check_live_owner(group)?;
         }
         self.intents.check_queue(&self.membership, &self.tombstones, self.local_node(), action)?;
         group.iter().try_for_each(|group| self.tenancy().check_intent_share(node, group))?;

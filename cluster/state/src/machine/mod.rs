@@ -5,6 +5,7 @@
 
 pub(crate) mod apply;
 mod audit;
+pub(crate) mod failover;
 mod found_groups;
 mod groups;
 pub(crate) mod intents;

@@ -1,12 +1,12 @@
-//! Changes of nodes that affect other domains: bootstrap, joining, removal, and the failover of their groups.
+//! Changes of nodes that affect other domains: bootstrap, joining and removal.
 //!
-//! The consensus layer decides on the creation of a cluster, removals and incarnations, so these are not actions.
+//! The consensus layer decides on the creation of a cluster and on removals, so these are not actions.
 
 use super::State;
 use crate::model::event::Outcome;
 use crate::{
-    ApiErrorKind, Cluster, Event, Group, JoinError, Name, NewNode, Node, NodeChange, NodeId, NodeProfile,
-    NodeRole, Reason, RotationAction, SecretHash, Severity, USAGE_REPORTS_MAX, UsageReport,
+    ApiErrorKind, Cluster, Event, JoinError, Name, NewNode, Node, NodeChange, NodeId, NodeProfile, NodeRole,
+    Reason, RotationAction, SecretHash, Severity, USAGE_REPORTS_MAX, UsageReport,
 };
 
 impl State {
@@ -207,61 +207,6 @@ impl State {
         self.history.forget(node);
         self.lanes.reassign(node, None);
         self.master_keys.forget(node);
-    }
-
-    /// Records that an incarnation of `node` has begun, and gives it the groups of which it is a primary and that
-    /// have no live owner.
-    pub fn begin_incarnation(&mut self, node: NodeId, number: u64) -> Vec<Event> {
-        let is_vacant = |group: &Group| {
-            group.owner == node
-                || (!self.membership.has_live_owner(group) && group.replica_nodes.contains(&node))
-        };
-        let vacant = self.catalog.stored_groups_of(node).filter(|(_, group)| is_vacant(group));
-        let names = vacant.map(|(name, _)| name.clone()).collect();
-        self.change_incarnation(node, Some(number), names)
-    }
-
-    /// Records that the incarnation of `node` has ended, and gives its groups to other replica nodes.
-    pub fn end_incarnation(&mut self, node: NodeId) -> Vec<Event> {
-        let owned = self.catalog.stored_groups_of(node).filter(|(_, group)| group.owner == node);
-        let names = owned.map(|(name, _)| name.clone()).collect();
-        self.change_incarnation(node, None, names)
-    }
-
-    /// Sets the incarnation of `node`, and starts a new epoch of the groups `names`.
-    fn change_incarnation(&mut self, node: NodeId, number: Option<u64>, names: Vec<Name>) -> Vec<Event> {
-        if !self.membership.nodes().contains_key(&node) || self.membership.incarnation_of(node) == number {
-            return Vec::new();
-        }
-        self.membership.set_incarnation(node, number);
-        // The restart of a single node is not a change.
-        if self.membership.nodes().len() == 1 && names.is_empty() {
-            return Vec::new();
-        }
-        let change = |state: &mut State| {
-            state.assignment_version += 1;
-            let mut events = vec![Event::IncarnationChanged { node }];
-            let started = state.intents.next_of(node).map(|intent| intent.id);
-            let mut groups = Vec::new();
-            for name in &names {
-                if state.intents.has_any(name) {
-                    let owner = state.membership.node_name(state.catalog.groups()[name].owner);
-                    events.extend(state.fail_group_intents(
-                        name,
-                        started,
-                        &format!("node {owner} lost its lease"),
-                    ));
-                }
-                // A group that was being created is gone.
-                let Some(group) = state.catalog.groups().get(name) else { continue };
-                let owner = state.placer().successor(group).unwrap_or(group.owner);
-                groups.push(state.start_epoch_on(name, owner, &mut events));
-            }
-            events.extend((!groups.is_empty()).then(|| state.groups_reassigned(groups)));
-            Ok(events)
-        };
-        // A notice has no timestamp.
-        self.transition(node, 0, change).expect("the rule does not fail")
     }
 
     /// Records the capacity of the local node and the usage of its groups. Ignores outdated entries.

@@ -57,6 +57,8 @@ pub(super) struct StoredState {
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     incarnations: Map<NodeId, u64>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
+    reassignments: Map<NodeId, GroupId>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
     capacities: Map<NodeId, u64>,
     assignment_version: u64,
     #[serde(default, skip_serializing_if = "Imports::is_unused")]
@@ -136,6 +138,7 @@ impl StoredState {
             lane_writers: lanes.writers().clone(),
             lane_cuts: lanes.all_cuts().clone(),
             incarnations: membership.incarnations().clone(),
+            reassignments: membership.reassignments().clone(),
             capacities: membership.capacities().clone(),
             assignment_version: *assignment_version,
             imports: imports.clone(),
@@ -169,6 +172,7 @@ impl StoredState {
                 self.cluster,
                 self.nodes,
                 self.incarnations,
+                self.reassignments,
                 self.capacities,
                 self.join_tokens,
             ),

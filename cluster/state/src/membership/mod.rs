@@ -18,8 +18,8 @@ use crate::model::event::Outcome;
 use crate::secret::key_ring::SEE_STATUS;
 use crate::secret::value::{Secrets, erase};
 use crate::{
-    ApiErrorKind, CLUSTER_VERSIONS, CaRotation, Cluster, ErrorCode, Event, Group, JoinToken, Map, Name, Node,
-    NodeChange, NodeId, NodeProfile, NodeRole, Reason, SecretHash,
+    ApiErrorKind, CLUSTER_VERSIONS, CaRotation, Cluster, ErrorCode, Event, Group, GroupId, JoinToken, Map,
+    Name, Node, NodeChange, NodeId, NodeProfile, NodeRole, Reason, SecretHash,
 };
 
 /// The cluster and its nodes.
@@ -29,6 +29,8 @@ pub struct Membership {
     cluster: Option<Cluster>,
     nodes: Map<NodeId, Node>,
     incarnations: Map<NodeId, u64>,
+    /// See [`Self::reassignments`].
+    reassignments: Map<NodeId, GroupId>,
     /// The live data that the working devices of each node can hold, in bytes, if the node has reported it.
     capacities: Map<NodeId, u64>,
     join_tokens: Map<SecretHash, JoinToken>,
@@ -41,8 +43,8 @@ pub(crate) const FORMER_ID_MIN: u64 = 1 << 48;
 
 impl Default for Membership {
     fn default() -> Self {
-        let (nodes, incarnations, capacities, join_tokens) = Default::default();
-        Self::new(*CLUSTER_VERSIONS.end(), None, nodes, incarnations, capacities, join_tokens)
+        let (nodes, incarnations, reassignments, capacities, join_tokens) = Default::default();
+        Self::new(*CLUSTER_VERSIONS.end(), None, nodes, incarnations, reassignments, capacities, join_tokens)
     }
 }
 
@@ -53,12 +55,22 @@ impl Membership {
         cluster: Option<Cluster>,
         nodes: Map<NodeId, Node>,
         incarnations: Map<NodeId, u64>,
+        reassignments: Map<NodeId, GroupId>,
         capacities: Map<NodeId, u64>,
         join_tokens: Map<SecretHash, JoinToken>,
     ) -> Self {
         let mut abandoned_nodes = Set::default();
         nodes.values().for_each(|node| abandoned_nodes.set(node.node_id, node.abandoned));
-        Self { version, cluster, nodes, incarnations, capacities, join_tokens, abandoned_nodes }
+        Self {
+            version,
+            cluster,
+            nodes,
+            incarnations,
+            reassignments,
+            capacities,
+            join_tokens,
+            abandoned_nodes,
+        }
     }
 
     /// Returns the cluster's identity, once it is initialized.
@@ -277,6 +289,7 @@ impl Membership {
     /// Deletes the record of `node`, if it has one.
     pub(crate) fn delete_record(&mut self, node: NodeId) {
         self.nodes.remove(&node);
+        self.reassignments.remove(&node);
         self.capacities.remove(&node);
         self.abandoned_nodes.set(node, false);
     }
@@ -395,6 +408,9 @@ impl Membership {
                 && node.public_key.is_none_or(|key| keys.insert(key));
             ensure(is_unique, || format!("node {name} has a duplicate name, UUID or key"))?;
         }
+        ensure(self.reassignments.keys().all(|node| self.nodes.contains_key(node)), || {
+            "the groups of an unknown node are being reassigned".into()
+        })?;
         let is_member = |node: &NodeId| self.nodes.get(node).is_some_and(|node| !node.removed);
         ensure(self.incarnations.keys().all(is_member), || {
             "a node that is no member has an incarnation".into()

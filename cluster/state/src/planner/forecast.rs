@@ -99,6 +99,7 @@ impl State {
     /// If the scenario names an unknown node or describes an invalid one.
     pub fn forecast_with(&self, scenario: &Scenario, settings: &PlannerSettings) -> Result<Forecast, Reason> {
         let (mut state, mut forecast) = (self.clone(), Forecast::default());
+        state.finish_reassignments();
         state.complete_pending_work();
         let mut risks = BTreeMap::new();
         match *scenario {
@@ -110,6 +111,7 @@ impl State {
             Scenario::Lose(node) => {
                 state.membership.change_service(node, |it| it.maintenance_until_ms = None)?;
                 state.end_incarnation(node);
+                state.finish_reassignments();
                 risks.extend(
                     state
                         .catalog

@@ -128,6 +128,83 @@ fn nodes_are_committed_before_the_first_volume_and_released_if_it_fails() {
     assert_eq!(update_lane(&mut state, N1, epoch, late), Err(ApiErrorKind::Conflict));
 }
 
+/// Returns a cluster of 3 in which node 1 owns groups for two full slices and a third one.
+fn cluster_with_many_groups() -> State {
+    let mut state = storage_cluster_of(3);
+    for number in 0..2 * REASSIGNED_GROUPS_MAX + 10 {
+        perform(&mut state, N1, create(&format!("g{number}")));
+    }
+    state
+}
+
+/// Proposes the next slice, and checks that no group is served under its epoch of `before` with node 1 as its owner.
+fn reassign_slice(state: &mut State, before: &State) -> Vec<Event> {
+    let events = propose(state, N2, Change::ReassignGroups).unwrap().events;
+    for group in state.catalog().groups().values().filter(|it| state.membership().has_live_owner(it)) {
+        assert!(group.epoch > before.catalog().group_by_id(group.id).unwrap().1.epoch);
+    }
+    events
+}
+
+#[test]
+fn many_groups_fail_over_in_slices() {
+    let before = cluster_with_many_groups();
+    let mut state = before.clone();
+    state.end_incarnation(N1);
+    assert_eq!(state.catalog().groups_of(N1).count(), REASSIGNED_GROUPS_MAX + 10);
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+
+    // A group that waits takes no intents, and does not escape the reassignment under another name.
+    let waiting = state.catalog().groups_of(N1).next().unwrap().0.clone();
+    let error = submit(&mut state, N2, create(&format!("{waiting}/second"))).unwrap_err();
+    assert_eq!(error.kind, ApiErrorKind::Unavailable);
+    state.catalog.rename_group(&waiting, &name("a"));
+
+    reassign_slice(&mut state, &before);
+    assert_eq!(state.catalog().groups_of(N1).count(), 10);
+    reassign_slice(&mut state, &before);
+    assert_eq!(state.catalog().groups_of(N1).count(), 0);
+    let finished = state.clone();
+    assert_eq!((reassign_slice(&mut state, &before), &state), (vec![], &finished));
+    assert_eq!(state.check(), Ok(()));
+}
+
+#[test]
+fn an_owner_that_returns_during_its_failover_serves_no_group_under_an_old_epoch() {
+    let before = cluster_with_many_groups();
+    let mut state = before.clone();
+    for node in [N3, N2, N1] {
+        state.end_incarnation(node);
+    }
+    state.begin_incarnation(N2, 2);
+    state.begin_incarnation(N1, 2);
+    let served = |state: &State| {
+        state.catalog().groups().values().filter(|group| state.membership().has_live_owner(group)).count()
+    };
+    assert!(served(&state) <= REASSIGNED_GROUPS_MAX);
+    while !reassign_slice(&mut state, &before).is_empty() {}
+    assert_eq!((served(&state), state.check()), (before.catalog().groups().len(), Ok(())));
+}
+
+#[test]
+fn each_update_of_a_batch_succeeds_or_fails_by_itself() {
+    let mut state = cluster_with_db(3);
+    let Group { id, epoch, .. } = *group(&state, "db");
+    let issue =
+        |epoch, above| LaneReport { group: id, lane: 0, epoch, update: LaneUpdate::IssueEpoch { above } };
+    let mut apply = |node, reports: Vec<_>| {
+        let parts =
+            propose(&mut state, node, Change::UpdateLanes { reports }).map_err(|error| error.kind)?.parts;
+        Ok((parts.iter().map(Result::is_ok).collect(), state.lanes().writer(id, 0).epoch))
+    };
+    assert_eq!(
+        apply(N1, vec![issue(epoch, 4), issue(epoch - 1, 50), issue(epoch, 0)]),
+        Ok((vec![true, false, true], 6))
+    );
+    assert_eq!(apply(N2, vec![issue(epoch, 50)]), Ok((vec![false], 6)));
+    assert_eq!(apply(N1, vec![issue(epoch, 0); LANE_REPORTS_MAX + 1]), Err(ApiErrorKind::Limit));
+}
+
 #[test]
 fn failover_spreads_the_groups_in_one_event() {
     let mut state = storage_cluster_of(3);

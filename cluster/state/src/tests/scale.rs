@@ -118,7 +118,7 @@ fn cost_of_a_failover_depends_only_on_the_groups_of_the_node() {
 
 #[test]
 fn a_failover_changes_only_the_index_entries_of_the_owners() {
-    const GROUPS: u64 = 300;
+    const GROUPS: u64 = REASSIGNED_GROUPS_MAX as u64;
     let mut state = storage_cluster_of(3);
     for number in 0..GROUPS {
         let volume = NewVolume { replicas: Some(3), ..volume_in_domain(&format!("g{number}"), "node") };

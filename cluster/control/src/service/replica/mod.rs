@@ -134,25 +134,28 @@ impl<E: Env> Replica<E> {
         self.poll_until(REACHABILITY_DELAY, || self.reachability(node).is_ok()).await;
     }
 
-    /// Waits until a group is not owned by an unreachable node, or until its failover is overdue.
+    /// Waits until a group neither has an unreachable owner nor awaits its reassignment, or until its failover is overdue.
     pub async fn await_failover(&self, group: GroupId) {
         let has_owner = || {
             let state = self.state();
             state.catalog().group_by_id(group).is_none_or(|(_, group)| {
-                !state.membership().has_live_owner(group) || self.reachability(group.owner).is_ok()
+                !state.membership().awaits_reassignment(group)
+                    && (!state.membership().has_live_owner(group) || self.reachability(group.owner).is_ok())
             })
         };
         self.poll_until(FAILOVER_TIMEOUT, has_owner).await;
     }
 
-    /// Waits until the state has the incarnation of this process, or until that is overdue. Before that, the
+    /// Waits until the state has the incarnation of this process and its groups, or until that is overdue. Before that, the
     /// end of the previous incarnation would fail the intents of this node's groups.
     pub async fn await_incarnation(&self) {
         let has_begun = || {
             let number = self.member.lease().map(|lease| lease.incarnation.number);
             let cannot_begin = self.handle.is_alone() && self.member.status().storage_error.is_some();
+            let state = self.state();
+            let has_groups = !state.membership().reassignments().contains_key(&self.id());
             cannot_begin
-                || (number.is_some() && number == self.state().membership().incarnation_of(self.id()))
+                || (number.is_some() && number == state.membership().incarnation_of(self.id()) && has_groups)
         };
         // The only member has its lease as soon as the state has changed, and need not wait for the next poll.
         let changed = self.handle.wait_for(|| has_begun().then_some(()));

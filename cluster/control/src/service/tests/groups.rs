@@ -12,7 +12,9 @@ use ashlar_api::{Health, Phase};
 use ashlar_env::Clock;
 use ashlar_env::join::join;
 use ashlar_state::testing::{log_volume, name, new_target, snapshot_name, volume_name};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Group, LaneUpdate, NodeReport, RESERVED_SEGMENTS};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Group, LaneUpdate, NodeReport, REASSIGNED_GROUPS_MAX, RESERVED_SEGMENTS,
+};
 
 /// Creates the group `db`, which the node `owner` owns.
 async fn create(cluster: &Cluster, owner: usize) -> Group {
@@ -78,6 +80,38 @@ fn deposed_writer_is_refused_on_the_same_node_too() {
         ];
         assert!(errors.iter().all(|error| error.kind == ApiErrorKind::Conflict), "{errors:?}");
         assert_eq!(control.issue_lane_epoch(id, 0, 0, epoch + 2).await, Ok(8));
+    });
+}
+
+#[test]
+fn many_groups_share_log_entries_for_their_lanes_and_all_fail_over() {
+    simulate(4, async |cluster| {
+        let (control, survivor) = (cluster.process(2).control, cluster.process(0).control);
+        let owner = node_id(&cluster, 2);
+        for number in 0..REASSIGNED_GROUPS_MAX + 10 {
+            let create = Action::CreateVolume(log_volume(&format!("g{number}")));
+            control.without_actor().submit_on(create, Some(owner)).await.unwrap();
+        }
+        let state = control.state();
+        let groups: Vec<_> = state.catalog().groups_of(owner).map(|(_, it)| (it.id, it.epoch)).collect();
+        assert!(groups.len() > REASSIGNED_GROUPS_MAX);
+
+        let log_index = async || control.cluster_status().await.unwrap().applied_index;
+        let start = log_index().await;
+        // Every tenth writer has been deposed.
+        let issue = async |(&(id, epoch), number): (&(_, u64), u64)| {
+            let issued =
+                control.issue_lane_epoch(id, 0, number, epoch - u64::from(number.is_multiple_of(10))).await;
+            assert_eq!(issued.ok(), (!number.is_multiple_of(10)).then_some(number + 1));
+        };
+        join(groups.iter().zip(0..).map(&issue)).await;
+        let entries = log_index().await - start;
+        assert!(entries < 30, "{entries} log entries");
+
+        cluster.crash(2);
+        let has_groups = || survivor.state().catalog().groups_of(owner).next().is_some();
+        wait_until(&cluster.env, "all groups have failed over", || !has_groups()).await;
+        assert!(survivor.state().membership().reassignments().is_empty());
     });
 }
 

@@ -146,7 +146,8 @@ impl<P: Platform> Host<P> {
         let (state, (incarnation, lease)) = (self.control.state(), self.lease.borrow().clone()?);
         let (name, group) = state.catalog().group_by_id(id)?;
         let is_assigned = group.owner == state.local_node()
-            && state.membership().incarnation_of(group.owner) == Some(incarnation);
+            && state.membership().incarnation_of(group.owner) == Some(incarnation)
+            && !state.membership().awaits_reassignment(group);
         (is_assigned && state.catalog().has_log_volume(name))
             .then_some((Ownership { epoch: group.epoch, incarnation }, lease))
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Action, ApiError, Name, Placement, Tombstone};
+use crate::{Action, ApiError, GroupId, LaneUpdate, Name, Placement, Tombstone};
 
 /// A change and its timestamp. With its proposer, it carries every input that is not in the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +31,14 @@ pub enum Change {
         /// Where a new group or device may be placed.
         placement: Placement,
     },
+    /// Apply several [`NodeReport::UpdateLane`](crate::NodeReport::UpdateLane) of the proposer in one log entry. Each
+    /// succeeds or is refused by itself; see [`Effects::parts`](crate::Effects::parts).
+    UpdateLanes {
+        /// At most [`LANE_REPORTS_MAX`] updates, which are applied in order.
+        reports: Vec<LaneReport>,
+    },
+    /// Continue the first of the [unfinished reassignments](crate::Membership::reassignments), if there is one.
+    ReassignGroups,
     /// End the proposer's first intent.
     Finish {
         /// The intent.
@@ -53,12 +61,31 @@ pub enum Change {
     },
 }
 
+/// Maximum number of updates in a [`Change::UpdateLanes`].
+pub const LANE_REPORTS_MAX: usize = 128;
+
+/// One update in a [`Change::UpdateLanes`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneReport {
+    /// The lane's id in the storage engine.
+    pub group: GroupId,
+    /// The lane's index.
+    pub lane: u16,
+    /// The group epoch under which the proposer has opened the lane.
+    pub epoch: u64,
+    /// The update.
+    pub update: LaneUpdate,
+}
+
 impl Change {
     /// Returns a human-readable description of the change, used as the `request` of an error.
     pub fn describe(&self) -> String {
         match self {
             Self::Submit { action, .. } | Self::Finish { result: Ok(action), .. } => action.describe(),
             Self::Finish { result: Err(error), .. } => error.request.clone(),
+            Self::UpdateLanes { reports } => format!("update the metadata of {} lanes", reports.len()),
+            Self::ReassignGroups => "reassign the groups of a node whose lease has changed".to_owned(),
             Self::Cancel { intent } => format!("cancel request {intent}"),
             Self::ClearTombstones { .. } => "record that deleted data was released".to_owned(),
         }
