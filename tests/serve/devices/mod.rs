@@ -5,3 +5,4 @@ mod identity;
 mod older_formats;
 mod prerequisites;
 mod replacement;
+mod saved_table;

@@ -6,7 +6,7 @@ use std::path::Path;
 use ashlar_engine::chunks::Seal;
 use ashlar_engine::format::store::{
     Content, DeviceSecret, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, PAGE_BYTES,
-    SlotHeader, Superblock,
+    SlotHeader, Superblock, TableDirectory, TablePage,
 };
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine_fuzz::{Patch, segment_format, store_format, store_open};
@@ -63,6 +63,11 @@ fn formats() {
     let mut bytes = [0; PAGE_BYTES as usize];
     FencePage { device, page: 0, sequence: 4, entries }.encode(&mut bytes);
     structure("store_format", "fences", (2, 3), &bytes);
+    TableDirectory { device, nonce: [4; 16], sequence: 9, slots: vec![1, 2] }.encode(&mut bytes);
+    structure("store_format", "table-directory", (2, 3), &bytes);
+    let entries = std::array::from_fn(|at| contents.get(at).map(|(_, content)| *content));
+    TablePage { number: 1, nonce: [4; 16], entries }.encode(&mut bytes);
+    structure("store_format", "table-page", (2, 3), &bytes);
 }
 
 fn store_images() {

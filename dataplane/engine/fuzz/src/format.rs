@@ -1,14 +1,14 @@
-//! The decoders of superblock, slot header, fence page and state frame.
+//! The decoders of superblock, slot header, fence page, state frame and saved slot table.
 
 use ashlar_engine::format::store::{
     COMPATIBLE_KNOWN, FencePage, HEADER_BYTES, PAGE_BYTES, STATE_HEADER_BYTES, SUPERBLOCK_BYTES, SlotHeader,
-    StateFrame, Superblock,
+    StateFrame, Superblock, TableDirectory, TablePage,
 };
 
 use crate::reseal;
 
 /// Fuzzes the store's decoders. The first byte, modulo 3, selects the structure in the remaining bytes:
-/// superblock, slot header, or both a fence page and a state frame. The checksum is recomputed unless that byte's highest bit is set.
+/// superblock, slot header, or any of the other structures. The checksum is recomputed unless that byte's highest bit is set.
 /// Asserts that a decoded structure re-encodes to the same bytes.
 pub fn store_format(data: &[u8]) {
     let Some((&which, rest)) = data.split_first() else { return };
@@ -42,8 +42,16 @@ pub fn store_format(data: &[u8]) {
         _ => {
             let mut bytes = [0; PAGE_BYTES as usize];
             resealed(&mut bytes);
+            let mut again = [0xFF; PAGE_BYTES as usize];
             if let Ok(decoded) = FencePage::decode(&bytes) {
-                let mut again = [0xFF; PAGE_BYTES as usize];
+                decoded.encode(&mut again);
+                assert_eq!(again, bytes);
+            }
+            if let Ok(decoded) = TableDirectory::decode(&bytes) {
+                decoded.encode(&mut again);
+                assert_eq!(again, bytes);
+            }
+            if let Ok(decoded) = TablePage::decode(&bytes) {
                 decoded.encode(&mut again);
                 assert_eq!(again, bytes);
             }

@@ -17,7 +17,7 @@ use crate::reseal;
 
 const PAGE: usize = 4096;
 const SLOTS: u64 = 4;
-const SLOT_BYTES: u64 = 16 << 10;
+const SLOT_BYTES: u64 = 32 << 10;
 
 /// Number of pages read when the store is opened: 2 copies each of the superblock, 1 fence page and 4 slot
 /// headers.

@@ -1,7 +1,7 @@
 //! Formatting a device.
 //!
-//! Formatting first zeroes both superblocks durably. It then writes the fence pages and a free header for
-//! each slot concurrently, flushes, and writes the superblocks last. A crash leaves the device either
+//! Formatting first zeroes both superblocks durably. It then writes an empty table directory, the fence pages and a free
+//! header for each slot, flushes, and writes the superblocks last. A crash leaves the device either
 //! unformatted or fully formatted.
 
 use std::cell::Cell;
@@ -17,15 +17,16 @@ use uuid::Uuid;
 use super::ChunkStore;
 use super::error::{FormatError, OpenError};
 use super::open::{RESPONSE_TIMEOUT, superblock};
+use super::saved_table::as_page;
 use crate::format::store::{
     Content, DeviceSecret, FENCE_PAGE_ENTRIES, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES,
-    SLOT_HEADERS_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
+    SLOT_HEADERS_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock, TableDirectory,
 };
 use crate::slices::{SLICE_ITEMS, pace};
 use crate::timeout::with_progress_timeout;
 
 /// Maximum number of structure writes in flight.
-const WRITES_MAX: usize = 32;
+pub(super) const WRITES_MAX: usize = 32;
 
 /// Timeout for a device that has already responded. A rotating disk may need this long to flush the scattered
 /// headers.
@@ -122,10 +123,12 @@ fn is_partial_format(page: &[u8]) -> bool {
     let header = page.first_chunk().expect("a page is larger than a header");
     let is_free = |header: SlotHeader| header.content == Content::Free;
     let is_empty = |page: FencePage| page.entries.iter().all(Option::is_none);
-    SlotHeader::decode(header).is_ok_and(is_free) || FencePage::decode(page).is_ok_and(is_empty)
+    SlotHeader::decode(header).is_ok_and(is_free)
+        || FencePage::decode(page).is_ok_and(is_empty)
+        || TableDirectory::decode(page).is_ok_and(|directory| directory.slots.is_empty())
 }
 
-/// Writes the metadata of a device that is being formatted or grown.
+/// Writes the metadata of a device that is being formatted, grown or closed.
 pub(super) struct Writer<'a, D> {
     disk: &'a D,
     pool: BufPool,
@@ -135,7 +138,11 @@ pub(super) struct Writer<'a, D> {
 
 impl<'a, D: Disk> Writer<'a, D> {
     pub fn new(disk: &'a D, completions: &'a Cell<u64>) -> Self {
-        Self { disk, pool: BufPool::on_heap(PoolPlan { limits: [1, WRITES_MAX, 0, 0, 0] }), completions }
+        Self {
+            disk,
+            pool: BufPool::on_heap(PoolPlan { limits: [WRITES_MAX, WRITES_MAX, 0, 0, 0] }),
+            completions,
+        }
     }
 
     async fn zeroed(&self, len: usize) -> BufMut {
@@ -159,6 +166,22 @@ impl<'a, D: Disk> Writer<'a, D> {
         self.write(at, pages, Durability::Cached).await
     }
 
+    /// Writes the page that `fill` encodes, to be flushed later.
+    pub async fn write_page(&self, at: u64, fill: impl FnOnce(&mut [u8; PAGE])) -> Result<(), DiskError> {
+        let mut page = self.zeroed(PAGE).await;
+        fill(as_page(&mut page));
+        self.write(at, page, Durability::Cached).await
+    }
+
+    /// Writes both copies of `directory`, to be flushed later.
+    pub async fn write_directory(
+        &self,
+        geometry: &Geometry,
+        directory: &TableDirectory,
+    ) -> Result<(), DiskError> {
+        self.write_pair(geometry.directory_start(), PAGE, |bytes| directory.encode(as_page(bytes))).await
+    }
+
     async fn write(&self, at: u64, data: BufMut, durability: Durability) -> Result<(), DiskError> {
         let written = self.disk.write(at, data.freeze(), durability).await;
         self.completions.set(self.completions.get() + 1);
@@ -172,7 +195,7 @@ impl<'a, D: Disk> Writer<'a, D> {
         if index < pages {
             let entries = vec![None; FENCE_PAGE_ENTRIES];
             let page = FencePage { device, page: index as u32, sequence: 1, entries };
-            let fill = |bytes: &mut [u8]| page.encode(bytes.try_into().expect("the buffer is one page long"));
+            let fill = |bytes: &mut [u8]| page.encode(as_page(bytes));
             return self.write_pair(superblock.geometry.fence_page_start(page.page), PAGE, fill).await;
         }
         let slot = (index - pages) as u32;
@@ -240,7 +263,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             if !options.overwrite {
                 check_unused(&disk).await?;
             }
-            writer.zero_superblocks(&superblock).await.map_err(FormatError::Disk)
+            writer.zero_superblocks(&superblock).await?;
+            let directory = TableDirectory::empty(superblock.device);
+            writer.write_directory(&superblock.geometry, &directory).await.map_err(FormatError::Disk)
         };
         let started = with_progress_timeout(env.clone(), RESPONSE_TIMEOUT, completions, started).await;
         started.unwrap_or(Err(FormatError::Unresponsive))?;

@@ -3,7 +3,7 @@
 //!
 //! The store holds all data of a storage node. It deals in chunks, not volumes. [`crate::format::store`]
 //! defines the device layout. Fences and slot headers are the only metadata, and there is no journal: the
-//! slot table is rebuilt from the headers when the store is opened.
+//! slot table is rebuilt from the headers when the store is opened, unless [`ChunkStore::close`] has saved it.
 //!
 //! **Invariants**
 //!
@@ -57,6 +57,7 @@ mod patrol;
 pub mod pool;
 mod prefill;
 mod reserve;
+mod saved_table;
 mod state_area;
 mod status;
 mod table;
@@ -91,6 +92,7 @@ use fences::Fences;
 pub use mkfs::FormatOptions;
 pub use open::{OpenOptions, OpenReport, read_superblock};
 pub use pool::Pool;
+use saved_table::{HeaderAccess, as_page};
 pub use state_area::{StateArea, StateError, StoredState, read_state_area};
 pub use status::StoreStatus;
 use table::{Allocation, Table};
@@ -133,11 +135,14 @@ pub(crate) struct StoreInner<E, D> {
     creations: Cell<u64>,
     /// Sequence number of the last header written.
     sequence: Cell<u64>,
+    header_access: Cell<HeaderAccess>,
+    /// The number of slots whose headers were read when the store was opened.
+    headers_read: u32,
     table: RefCell<Table>,
     fences: Fences,
     descriptions: RefCell<Descriptions>,
     detacher: Rc<Detacher>,
-    /// Notified when a slot becomes free or a chunk creation completes.
+    /// Notified when a slot becomes free, a chunk creation completes, or the table directory has been erased.
     released: WaitList,
 }
 
@@ -166,6 +171,7 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
     }
 
     async fn write_header_once(&self, slot: u32, content: Content) -> Result<(), StoreError> {
+        self.await_header_access().await?;
         let mut page = self.device.page().await;
         self.sequence.set(self.sequence.get() + 1);
         let header =
@@ -185,7 +191,7 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
         let mut outcome = self.device.check();
         if let (Ok(()), Some(draft)) = (&outcome, fences.draft(at, self.superblock.get().device)) {
             let mut bytes = self.device.page().await;
-            draft.page.encode((&mut bytes[..]).try_into().expect("the buffer is one page long"));
+            draft.page.encode(as_page(&mut bytes));
             let start = self.superblock.get().geometry.fence_page_start(draft.page.page);
             outcome = self.write_pair(start, draft.first, bytes).await;
             if outcome.is_ok() {
@@ -225,6 +231,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     #[must_use]
     pub fn report(&self) -> &OpenReport {
         &self.inner.report
+    }
+
+    /// Returns the number of slots whose headers were read when the store was opened. The saved table had the others.
+    #[must_use]
+    pub fn headers_read(&self) -> u32 {
+        self.inner.headers_read
     }
 
     /// Returns the reason for which the store rejects writes, if it has failed.

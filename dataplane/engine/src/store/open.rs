@@ -1,4 +1,4 @@
-//! Opening a store: reads the superblock, the fences and the header of every slot.
+//! Opening a store: reads the superblock, the fences, and the header of every slot that the saved table lacks.
 //!
 //! Opening writes nothing, but it flushes the device first. Writes of a crashed process may still be in the
 //! device's cache, and state that the store relies on must survive the next power failure.
@@ -23,14 +23,15 @@ use super::descriptions::Descriptions;
 use super::device::{Device, Side};
 use super::error::OpenError;
 use super::fences::Fences;
+use super::saved_table::{HeaderAccess, PAGES_PER_SLICE};
 use super::table::Table;
 use super::{ChunkStore, StoreInner};
 use crate::chunks::Seal;
 use crate::format::store::{
     Content, DecodeError, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
-    Superblock,
+    Superblock, TABLE_PAGE_ENTRIES, TableDirectory, TablePage,
 };
-use crate::slices::{SLICE_ITEMS, pace};
+use crate::slices::pace;
 use crate::timeout::with_progress_timeout;
 
 /// Response timeout while opening a device. A device that times out stays excluded until the next startup if
@@ -44,6 +45,9 @@ const PAGE: usize = PAGE_BYTES as usize;
 
 /// Size of both copies of a structure, in bytes.
 const PAIR: usize = 2 * PAGE;
+
+/// The number of slots that are read and registered together.
+const SLICE_SLOTS: usize = PAGES_PER_SLICE * TABLE_PAGE_ENTRIES;
 
 /// Sequence numbers skipped at each open, to stay above those of header copies that are currently unreadable.
 const SEQUENCE_GAP: u64 = 1 << 32;
@@ -62,6 +66,9 @@ pub struct OpenOptions {
     /// True if the size of the disk differs from that with which it was last used. Its last page may then hold bytes
     /// that a host has written, so only the first superblock counts.
     pub is_resized: bool,
+    /// True to take the slot table from the device if [`ChunkStore::close`] has saved it. The [`OpenReport`] then lacks
+    /// the damage in the headers of the saved slots.
+    pub uses_saved_table: bool,
 }
 
 /// The defects found when a store was opened. Each is either repaired by the next update of the affected
@@ -306,7 +313,17 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         };
         let fences = read_fences(&reader, &superblock, &mut report).await;
         let descriptions = RefCell::default();
-        let (table, sequence) = read_table(&reader, &superblock, &fences, &descriptions, &mut report).await;
+        let directory = read_directory(&reader, &superblock).await;
+        let is_erased = directory.as_ref().is_some_and(|directory| directory.slots.is_empty());
+        let source = HeaderSource {
+            reader: &reader,
+            superblock: &superblock,
+            directory: directory.filter(|_| options.uses_saved_table),
+            descriptions: &descriptions,
+            headers_read: Cell::new(0),
+        };
+        let (table, sequence) = read_table(&source, &fences, &mut report).await;
+        let headers_read = source.headers_read.get();
         if !table.lost.is_empty() {
             // Do not declare slots lost if the whole device has become unreadable.
             self::superblock(&device.disk).await?;
@@ -334,6 +351,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             borrowed_slots: Cell::new(0),
             creations: Cell::new(0),
             sequence: Cell::new(sequence.saturating_add(SEQUENCE_GAP)),
+            header_access: Cell::new(if is_erased {
+                HeaderAccess::Writable
+            } else {
+                HeaderAccess::AfterErasure
+            }),
+            headers_read,
             table: RefCell::new(table),
             fences,
             descriptions,
@@ -377,43 +400,91 @@ async fn read_fences<D: Disk>(
     fences
 }
 
-/// Reads the headers of `slots`, in slot order.
-async fn read_headers<D: Disk>(
-    reader: &Reader<'_, D>,
-    superblock: &Superblock,
-    descriptions: &RefCell<Descriptions>,
-    slots: Range<u32>,
-) -> Vec<Pair<SlotHeader>> {
-    let read = |slot: u32| async move {
+/// Returns the table directory if its copies are equal. One copy alone may be outdated, because it has missed the erasure.
+async fn read_directory<D: Disk>(reader: &Reader<'_, D>, superblock: &Superblock) -> Option<TableDirectory> {
+    let decode = |bytes: &[u8]| {
+        let directory = TableDirectory::decode(bytes.try_into().expect("the buffer is one page long"))?;
+        check_identity(directory.device == superblock.device).map(|()| directory)
+    };
+    let [first, second] = reader.pair(superblock.geometry.directory_start(), decode).await;
+    first.ok().filter(|first| second.as_ref() == Ok(first))
+}
+
+/// Provides the header of each slot: from the saved table if that has the slot, and otherwise from the slot itself.
+struct HeaderSource<'a, D> {
+    reader: &'a Reader<'a, D>,
+    superblock: &'a Superblock,
+    directory: Option<TableDirectory>,
+    descriptions: &'a RefCell<Descriptions>,
+    headers_read: Cell<u32>,
+}
+
+impl<D: Disk> HeaderSource<'_, D> {
+    /// Returns the headers of `slots`, in slot order. The first slot must be the first of a table page.
+    async fn headers(&self, slots: Range<u32>) -> Vec<Pair<SlotHeader>> {
+        let page_slots = TABLE_PAGE_ENTRIES as u32;
+        let numbers = slots.start / page_slots..slots.end.div_ceil(page_slots);
+        let saved = join(numbers.map(|number| self.saved_contents(number))).await;
+        let (device, sequence) =
+            (self.superblock.device, self.directory.as_ref().map_or(0, |it| it.sequence));
+        let pair_of = |(slot, content): (u32, Option<Content>)| {
+            let content = content.filter(|content| self.fits(*content))?;
+            Some(Pair {
+                newest: Some(SlotHeader { device, slot, sequence, content }),
+                first: Side::A,
+                defect: None,
+            })
+        };
+        let mut pairs: Vec<_> = slots.clone().zip(saved.into_iter().flatten()).map(pair_of).collect();
+
+        let unsaved: Vec<_> =
+            slots.clone().filter(|slot| pairs[(slot - slots.start) as usize].is_none()).collect();
+        self.headers_read.update(|count| count + unsaved.len() as u32);
+        let (mut unsaved, mut in_flight) = (unsaved.into_iter(), Slots::new(READS_MAX));
+        loop {
+            while !in_flight.is_full()
+                && let Some(slot) = unsaved.next()
+            {
+                let _ = in_flight.insert(async move { (slot, self.read_header(slot).await) });
+            }
+            let Some((_, (slot, pair))) = poll_fn(|cx| in_flight.poll_next(cx)).await else { break };
+            pairs[(slot - slots.start) as usize] = Some(pair);
+        }
+        pairs.into_iter().map(|pair| pair.expect("each slot was saved or read")).collect()
+    }
+
+    /// Returns the entries of table page `number`. All are `None` if that page is absent or damaged.
+    async fn saved_contents(&self, number: u32) -> Vec<Option<Content>> {
+        let read = async {
+            let directory = self.directory.as_ref()?;
+            let start = directory.page_start(&self.superblock.geometry, number)?;
+            let decode =
+                |bytes: &[u8]| TablePage::decode(bytes.try_into().expect("the buffer is one page long"));
+            let page = self.reader.page(start, decode).await.ok()?;
+            (page.nonce == directory.nonce && page.number == number).then(|| page.entries.to_vec())
+        };
+        read.await.unwrap_or_else(|| vec![None; TABLE_PAGE_ENTRIES])
+    }
+
+    async fn read_header(&self, slot: u32) -> Pair<SlotHeader> {
         let decode = |page: &[u8]| {
             let bytes = page[..HEADER_BYTES].try_into().expect("a page is larger than a header");
             let header = SlotHeader::decode(bytes)?;
-            check_identity(header.device == superblock.device && header.slot == slot)?;
-            match header.content {
-                Content::Sealed(_, seal) if seal.length > superblock.geometry.chunk_bytes() => {
-                    Err(DecodeError::Field("length"))
-                }
-                _ => {
-                    descriptions.borrow_mut().load(&header, page);
-                    Ok(header)
-                }
+            check_identity(header.device == self.superblock.device && header.slot == slot)?;
+            if !self.fits(header.content) {
+                return Err(DecodeError::Field("length"));
             }
+            self.descriptions.borrow_mut().load(&header, page);
+            Ok(header)
         };
-        let copies = reader.pair(superblock.geometry.slot_start(slot), decode).await;
-        (slot, Pair::from_reads(copies, |header| header.sequence))
-    };
-    let mut pairs: Vec<_> = slots.clone().map(|_| None).collect();
-    let mut in_flight = Slots::new(READS_MAX);
-    let mut next = slots.start;
-    loop {
-        while next < slots.end && !in_flight.is_full() {
-            let _ = in_flight.insert(read(next));
-            next += 1;
-        }
-        let Some((_, (slot, pair))) = poll_fn(|cx| in_flight.poll_next(cx)).await else { break };
-        pairs[(slot - slots.start) as usize] = Some(pair);
+        let copies = self.reader.pair(self.superblock.geometry.slot_start(slot), decode).await;
+        Pair::from_reads(copies, |header| header.sequence)
     }
-    pairs.into_iter().map(|pair| pair.expect("each slot was read")).collect()
+
+    /// Returns false for a chunk that is longer than a slot.
+    fn fits(&self, content: Content) -> bool {
+        !matches!(content, Content::Sealed(_, seal) if seal.length > self.superblock.geometry.chunk_bytes())
+    }
 }
 
 /// Rejects a structure that is misplaced or left over from an earlier format.
@@ -423,19 +494,18 @@ fn check_identity(matches: bool) -> Result<(), DecodeError> {
 
 /// Reads the slot table. Also returns the highest sequence number seen.
 async fn read_table<D: Disk>(
-    reader: &Reader<'_, D>,
-    superblock: &Superblock,
+    source: &HeaderSource<'_, D>,
     fences: &Fences,
-    descriptions: &RefCell<Descriptions>,
     report: &mut OpenReport,
 ) -> (Table, u64) {
+    let superblock = source.superblock;
     let (slots, mut table, mut sequence) = (superblock.geometry.slots, Table::default(), 0);
     let (mut sequences, mut headers) = (vec![0; slots as usize], Vec::new().into_iter());
     for slot in 0..slots {
         if headers.len() == 0 {
-            pace(slot as usize, SLICE_ITEMS).await;
-            let end = slots.min(slot.saturating_add(SLICE_ITEMS as u32));
-            headers = read_headers(reader, superblock, descriptions, slot..end).await.into_iter();
+            pace(slot as usize, SLICE_SLOTS).await;
+            let end = slots.min(slot.saturating_add(SLICE_SLOTS as u32));
+            headers = source.headers(slot..end).await.into_iter();
         }
         let pair = headers.next().expect("the slot was read");
         if pair.first == Side::B {

@@ -14,6 +14,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Disk, Env};
 
 use super::StoreInner;
+use super::saved_table::HeaderAccess;
 
 /// The number of free slots that an idle store leaves undiscarded, capped at 1/16 of the device's slots.
 const RETAINED_MIN: u32 = 8;
@@ -57,7 +58,9 @@ fn claim_next<E: Env, D: Disk>(inner: &StoreInner<E, D>) -> Option<u32> {
     // Other files must not run out of space meanwhile.
     let affordable = inner.backing.spare_bytes() / 4 / u64::from(geometry.chunk_bytes());
     let retained = recent.min(affordable as usize).max((geometry.slots / 16).min(RETAINED_MIN) as usize);
-    let is_due = table.undiscarded.len() > retained && !inner.device.is_failed();
+    // A closed store has its table in free slots.
+    let is_closed = inner.header_access.get() == HeaderAccess::Closed;
+    let is_due = table.undiscarded.len() > retained && !inner.device.is_failed() && !is_closed;
     table.discarding = table.undiscarded.pop_front_if(|_| is_due);
     table.discarding
 }

@@ -11,12 +11,13 @@ use ashlar_env::Clock;
 use ashlar_sim::{Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 
 use super::model::{Model, id};
-use super::recorder::{Recorder, Store};
+use super::recorder::Recorder;
+use super::saved_table::open_checked;
 use super::{geometry, options};
 use crate::harness::faulty_disk::{FaultSchedule, InjectedFault, TestDisk};
 
 impl Recorder {
-    /// Exercises each operation, with slot reuse and concurrent appends. `base` is the first segment number.
+    /// Exercises each operation, with slot reuse and concurrent appends, and closes the store. `base` is the first segment number.
     async fn script(&self, base: u64) -> Result<(), StoreError> {
         let epoch = base;
         self.fence(1, epoch).await?;
@@ -43,7 +44,8 @@ impl Recorder {
         self.delete(id(1, base + 1), epoch + 1).await?;
         let last = self.create(id(1, base + 3), epoch + 2).await?;
         self.append(&last, 0, &[5]).await?;
-        Ok(())
+        self.seal(&last, 512).await?;
+        self.store.close().await
     }
 }
 
@@ -64,7 +66,8 @@ impl Run {
         let run = Self { sim, node, disk, count: Rc::default(), model: Rc::default() };
         let chaos = run.sim.node("maker", 1);
         run.sim.goal_on(chaos, 0, |env| async move {
-            ChunkStore::format(env.clone(), TestDisk::open(&env, disk), options()).await.unwrap();
+            let store = ChunkStore::format(env.clone(), TestDisk::open(&env, disk), options()).await.unwrap();
+            store.close().await.unwrap();
         });
         run.go();
         run
@@ -90,7 +93,7 @@ impl Run {
         let (faulty, model, result) =
             (self.faulty(&env, injected), Rc::clone(&self.model), Rc::clone(&ended));
         self.sim.spawn_on(self.node, 0, |_| async move {
-            let store = Store::open(env.clone(), faulty).await.unwrap();
+            let store = open_checked(&env, &faulty).await;
             let recorder = Recorder { env, store, model };
             let outcome = recorder.script(base).await;
             assert_eq!(recorder.store.info().failed, outcome.is_err());
@@ -118,7 +121,7 @@ impl Run {
         let faulty = self.faulty(&env, None);
         let (control, what) = (self.sim.control(), what.to_owned());
         self.sim.goal_on(self.node, 0, |_| async move {
-            let store = Store::open(env.clone(), faulty).await.unwrap();
+            let store = open_checked(&env, &faulty).await;
             let mut taken = model.take();
             let checked = taken.check(&env, &store).await;
             model.replace(taken);

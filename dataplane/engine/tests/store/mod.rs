@@ -13,6 +13,7 @@ mod patrol;
 mod pool;
 mod recorder;
 mod removal;
+mod saved_table;
 mod semantics;
 mod state_area;
 

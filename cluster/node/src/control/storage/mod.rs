@@ -62,6 +62,7 @@ use ashlar_control::service::{
     Storage, Transfers,
 };
 use ashlar_engine::ids::LaneKey;
+use ashlar_env::join::join;
 use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_env::{ReactorId, Spawn};
 use ashlar_state::{
@@ -293,9 +294,11 @@ impl<P: Platform> NodeStorage<P> {
         self.lane_limit.add_replicas(group.policy.lanes.into());
     }
 
-    /// Checkpoints and closes all lanes.
+    /// Checkpoints and closes all lanes, and then closes all devices at the same time.
     pub async fn stop(&self) {
         let _ = self.dispatcher.on_all(async |engine| engine.lanes().close().await).await;
+        let close = |id| self.dispatcher.on_engine(id, async |engine| engine.devices().close_all().await);
+        join(self.dispatcher.reactors().ids().map(close)).await;
     }
 
     /// Serves a log-structured volume on the reactors of its lanes, and returns its parts in order. A volume

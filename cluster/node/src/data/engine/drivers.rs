@@ -259,6 +259,7 @@ impl<P: Platform> DrivenDevices<P> {
             device: Some(device.id),
             response_timeout: is_returning.then_some(REOPEN_TIMEOUT),
             is_resized,
+            uses_saved_table: true,
             ..OpenOptions::default()
         };
         let store = ChunkStore::open_with(self.env.clone(), disk, options).await;
@@ -273,6 +274,8 @@ impl<P: Platform> DrivenDevices<P> {
         if !claim.proves(device) {
             return Err(claim.describe_imitation());
         }
+        let (slots, headers_read) = (store.info().slots, store.headers_read());
+        tracing::info!(device = %device.id, slots, headers_read, "loaded the slot table");
         let (area, position) = self.open_area(&store).await?;
         let is_ahead = position.zip(history).is_some_and(|(position, history)| !history.includes(&position));
         Ok((!is_ahead).then(|| (self.take_over(store, area), position.filter(|_| history.is_some()))))
@@ -306,6 +309,19 @@ impl<P: Platform> DrivenDevices<P> {
                 "cannot share a read handle; only the device's own reactor will read it: {error}"
             ),
         }
+    }
+
+    /// Closes the stores because the node stops, so that their slot tables are saved for the next start.
+    pub async fn close_all(&self) {
+        let close = async |store: ChunkStore<P::Env, DeviceDisk<P>>| {
+            if let Err(error) = store.close().await {
+                tracing::info!(
+                    device = %store.device(),
+                    "the slot table was not saved, so the next start reads all slot headers: {error}"
+                );
+            }
+        };
+        join(self.driver.stores().into_iter().map(close)).await;
     }
 
     /// Drops this reactor's read handle and state area of a device.

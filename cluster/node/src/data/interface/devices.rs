@@ -42,6 +42,7 @@ interface! {
             = self.open(unbox(disk.0), device, is_returning, is_resized, history);
         fn add_read_handle(&self, device: Uuid, disk: AnyDisk) = self.add_read_handle(device, unbox(disk.0));
         fn release(&self, device: Uuid);
+        async fn close_all(&self);
 
         async fn read_claim(&self, disk: AnyDisk) -> Option<Result<DeviceClaim, OpenError>>
             = self.read_claim(unbox(disk.0));

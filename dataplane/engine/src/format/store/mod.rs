@@ -22,12 +22,14 @@
 mod bytes;
 mod description;
 mod fence;
+mod saved_table;
 mod slot;
 mod state_frame;
 mod superblock;
 
 pub use description::{DESCRIPTION_BYTES_MAX, decode_description, encode_description};
 pub use fence::{FENCE_PAGE_ENTRIES, FenceEntry, FencePage};
+pub use saved_table::{TABLE_PAGE_ENTRIES, TABLE_SLOTS_MAX, TableDirectory, TablePage};
 pub use slot::{Content, HEADER_BYTES, Label, SlotHeader};
 pub use state_frame::{STATE_HEADER_BYTES, StateFrame};
 pub use superblock::{DeviceSecret, Geometry, STATE_BYTES_MAX, SUPERBLOCK_BYTES, Superblock};
@@ -39,8 +41,8 @@ pub const PAGE_BYTES: u32 = 4096;
 /// Bytes that precede the data of a slot: the two copies of its header.
 pub const SLOT_HEADERS_BYTES: u32 = 2 * PAGE_BYTES;
 
-/// The only version that is written and read. Development builds have used 1 to 7.
-pub const VERSION: u16 = 8;
+/// The only version that is written and read. Development builds have used 1 to 8.
+pub const VERSION: u16 = 9;
 
 /// Known incompatible feature flags (none so far). A device with any other incompatible flag cannot be read.
 pub const INCOMPATIBLE_KNOWN: u64 = 0;

@@ -18,12 +18,22 @@ use crate::ids::{
 pub const HEADER_BYTES: usize = 512;
 
 const MAGIC: [u8; 8] = *b"ASHLSLOT";
-const CREATION_AT: usize = 80;
-const SECRET: std::ops::Range<usize> = 88..88 + TAG_BYTES;
+const LABEL: LabelLayout = LabelLayout {
+    kind: 13,
+    replica: 14,
+    lane_index: 44,
+    key: 48,
+    segment: 56,
+    epoch: 64,
+    creation: 80,
+    secret: 88,
+};
+const LABEL_END: usize = LABEL.secret + TAG_BYTES;
+const LENGTH_AT: usize = 72;
 
-const FREE: u8 = 1;
+pub(super) const FREE: u8 = 1;
 const OPEN: u8 = 2;
-const SEALED: u8 = 3;
+pub(super) const SEALED: u8 = 3;
 
 /// The owner of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,10 +81,14 @@ impl SlotHeader {
         put(&mut bytes, 40, self.slot.to_le_bytes());
         match self.content {
             Content::Free => bytes[12] = FREE,
-            Content::Open(label) => put_label(&mut bytes, OPEN, label),
+            Content::Open(label) => {
+                bytes[12] = OPEN;
+                LABEL.encode(&mut bytes, label);
+            }
             Content::Sealed(label, seal) => {
-                put_label(&mut bytes, SEALED, label);
-                put(&mut bytes, 72, seal.length.to_le_bytes());
+                bytes[12] = SEALED;
+                LABEL.encode(&mut bytes, label);
+                put(&mut bytes, LENGTH_AT, seal.length.to_le_bytes());
             }
         }
         seal(&mut bytes);
@@ -89,21 +103,21 @@ impl SlotHeader {
         check(bytes, MAGIC)?;
         reserved(&bytes[15..16])?;
         reserved(&bytes[46..48])?;
-        reserved(&bytes[76..CREATION_AT])?;
-        reserved(&bytes[SECRET.end..])?;
+        reserved(&bytes[76..LABEL.creation])?;
+        reserved(&bytes[LABEL_END..])?;
         let state = u8_at(bytes, 12);
         if state != SEALED {
-            valid(u32_at(bytes, 72) == 0, "seal")?;
+            valid(u32_at(bytes, LENGTH_AT) == 0, "seal")?;
         }
         let content = match state {
             FREE => {
                 let unused =
-                    [&bytes[13..15], &bytes[44..46], &bytes[48..72], &bytes[CREATION_AT..SECRET.end]];
+                    [&bytes[13..15], &bytes[44..46], &bytes[48..72], &bytes[LABEL.creation..LABEL_END]];
                 valid(unused.iter().all(|part| part.iter().all(|&byte| byte == 0)), "chunk")?;
                 Content::Free
             }
-            OPEN => Content::Open(label(bytes)?),
-            SEALED => Content::Sealed(label(bytes)?, seal_of(bytes)?),
+            OPEN => Content::Open(LABEL.decode(bytes)?),
+            SEALED => Content::Sealed(LABEL.decode(bytes)?, seal_at(bytes, LENGTH_AT)?),
             _ => return Err(DecodeError::Field("state")),
         };
         let (device, sequence, slot) = (uuid_at(bytes, 16), u64_at(bytes, 32), u32_at(bytes, 40));
@@ -111,38 +125,53 @@ impl SlotHeader {
     }
 }
 
-fn put_label(bytes: &mut [u8], state: u8, Label { id, epoch, secret }: Label) {
-    bytes[12] = state;
-    bytes[13] = id.kind as u8;
-    bytes[14] = id.replica_index;
-    put(bytes, 44, id.lane.index.to_le_bytes());
-    put(bytes, 48, id.lane.key.0.to_le_bytes());
-    put(bytes, 56, id.segment.0.to_le_bytes());
-    put(bytes, 64, epoch.0.to_le_bytes());
-    put(bytes, CREATION_AT, id.creation.get().to_le_bytes());
-    put(bytes, SECRET.start, secret.0);
+/// The offsets of the fields of a [`Label`] in a structure, in bytes.
+pub(super) struct LabelLayout {
+    pub kind: usize,
+    pub replica: usize,
+    pub lane_index: usize,
+    pub key: usize,
+    pub segment: usize,
+    pub epoch: usize,
+    pub creation: usize,
+    pub secret: usize,
 }
 
-fn label(bytes: &[u8]) -> Result<Label, DecodeError> {
-    let kind = SegmentKind::from_code(u8_at(bytes, 13)).ok_or(DecodeError::Field("kind"))?;
-    let lane = LaneId { key: LaneKey(u64_at(bytes, 48)), index: u16_at(bytes, 44) };
-    let segment = SegmentId::checked(u64_at(bytes, 56)).ok_or(DecodeError::Field("segment"))?;
-    let secret = SegmentSecret(bytes[SECRET].try_into().expect("the range has the size of a secret"));
-    let creation =
-        CreationNumber::checked(u64_at(bytes, CREATION_AT)).ok_or(DecodeError::Field("creation"))?;
-    let id = ChunkId { lane, segment, kind, replica_index: u8_at(bytes, 14), creation };
-    valid(id.is_valid(), "replica")?;
-    Ok(Label { id, epoch: Epoch(u64_at(bytes, 64)), secret })
+impl LabelLayout {
+    pub fn encode(&self, bytes: &mut [u8], Label { id, epoch, secret }: Label) {
+        bytes[self.kind] = id.kind as u8;
+        bytes[self.replica] = id.replica_index;
+        put(bytes, self.lane_index, id.lane.index.to_le_bytes());
+        put(bytes, self.key, id.lane.key.0.to_le_bytes());
+        put(bytes, self.segment, id.segment.0.to_le_bytes());
+        put(bytes, self.epoch, epoch.0.to_le_bytes());
+        put(bytes, self.creation, id.creation.get().to_le_bytes());
+        put(bytes, self.secret, secret.0);
+    }
+
+    pub fn decode(&self, bytes: &[u8]) -> Result<Label, DecodeError> {
+        let kind = SegmentKind::from_code(u8_at(bytes, self.kind)).ok_or(DecodeError::Field("kind"))?;
+        let lane = LaneId { key: LaneKey(u64_at(bytes, self.key)), index: u16_at(bytes, self.lane_index) };
+        let segment = SegmentId::checked(u64_at(bytes, self.segment)).ok_or(DecodeError::Field("segment"))?;
+        let secret =
+            SegmentSecret(*bytes[self.secret..].first_chunk().expect("the structure has room for a secret"));
+        let creation =
+            CreationNumber::checked(u64_at(bytes, self.creation)).ok_or(DecodeError::Field("creation"))?;
+        let id = ChunkId { lane, segment, kind, replica_index: u8_at(bytes, self.replica), creation };
+        valid(id.is_valid(), "replica")?;
+        Ok(Label { id, epoch: Epoch(u64_at(bytes, self.epoch)), secret })
+    }
 }
 
-fn seal_of(bytes: &[u8]) -> Result<Seal, DecodeError> {
-    let length = u32_at(bytes, 72);
+/// Decodes the length of a sealed chunk at offset `at`.
+pub(super) fn seal_at(bytes: &[u8], at: usize) -> Result<Seal, DecodeError> {
+    let length = u32_at(bytes, at);
     valid(length <= CHUNK_GRANULES_MAX * GRANULE_BYTES as u32, "length")?;
     Ok(Seal { length })
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use proptest::prelude::*;
 
     use super::*;
@@ -169,14 +198,17 @@ mod tests {
         })
     }
 
-    fn headers() -> impl Strategy<Value = SlotHeader> {
+    pub fn contents() -> impl Strategy<Value = Content> {
         let seals = (0_u32..=16 << 20).prop_map(|length| Seal { length });
-        let contents = prop_oneof![
+        prop_oneof![
             Just(Content::Free),
             labels().prop_map(Content::Open),
             (labels(), seals).prop_map(|(label, seal)| Content::Sealed(label, seal)),
-        ];
-        (any::<(u128, u32, u64)>(), contents).prop_map(|((device, slot, sequence), content)| SlotHeader {
+        ]
+    }
+
+    fn headers() -> impl Strategy<Value = SlotHeader> {
+        (any::<(u128, u32, u64)>(), contents()).prop_map(|((device, slot, sequence), content)| SlotHeader {
             device: Uuid::from_u128(device),
             slot,
             sequence,

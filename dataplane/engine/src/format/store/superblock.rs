@@ -63,10 +63,10 @@ impl Geometry {
         let page = u64::from(PAGE_BYTES);
         let size_bytes = size_bytes / page * page;
         let fence_start = page;
-        let state_end = fence_start + 2 * (u64::from(fence_pages) * page + u64::from(state_bytes));
+        let directory_end = fence_start + 2 * (u64::from(fence_pages) * page + u64::from(state_bytes) + page);
         // Align the slots to a likely flash erase block size, but to no more than the slot size.
         let slots_start =
-            state_end.checked_next_multiple_of(u64::from(slot_bytes.clamp(PAGE_BYTES, 1 << 20)))?;
+            directory_end.checked_next_multiple_of(u64::from(slot_bytes.clamp(PAGE_BYTES, 1 << 20)))?;
         let slots_bytes = size_bytes.checked_sub(slots_start + page)?;
         let slots = u32::try_from(slots_bytes / u64::from(slot_bytes.max(1))).ok()?;
         let geometry = Self {
@@ -123,6 +123,13 @@ impl Geometry {
         self.fence_page_start(self.fence_pages) + half as u64 * u64::from(self.state_bytes)
     }
 
+    /// Returns the device offset of the first copy of the [`TableDirectory`](super::TableDirectory). The second copy is in
+    /// the next page.
+    #[must_use]
+    pub fn directory_start(&self) -> u64 {
+        self.state_start(1) + u64::from(self.state_bytes)
+    }
+
     /// Returns the offset of the second superblock on a device of `size_bytes`, or `None` if it is too small.
     #[must_use]
     pub fn second_superblock(size_bytes: u64) -> Option<u64> {
@@ -142,7 +149,7 @@ impl Geometry {
         let fence_end = self.fence_start.checked_add(u64::from(self.fence_pages) * 2 * page);
         let after_fences = fence_end.is_some_and(|end| end <= self.slots_start);
         valid(self.fence_pages > 0 && after_fences, "number of fence pages")?;
-        let fits_state = self.slots_start - self.state_start(0) >= 2 * u64::from(self.state_bytes);
+        let fits_state = self.slots_start - self.state_start(0) >= 2 * (u64::from(self.state_bytes) + page);
         let is_state_valid =
             self.state_bytes.is_multiple_of(PAGE_BYTES) && self.state_bytes <= STATE_BYTES_MAX;
         valid(fits_state && is_state_valid, "size of the state area")?;
@@ -291,8 +298,8 @@ mod tests {
 
     #[test]
     fn each_defect_has_its_own_error() {
-        assert_eq!(with(|b| b[12] = 7), Err(DecodeError::Older(7)));
-        assert_eq!(with(|b| b[12] = 9), Err(DecodeError::Newer(9)));
+        assert_eq!(with(|b| b[12] = 8), Err(DecodeError::Older(8)));
+        assert_eq!(with(|b| b[12] = 10), Err(DecodeError::Newer(10)));
         assert_eq!(with(|b| b[107] = 1), Err(DecodeError::Field("size of the state area")));
         assert_eq!(with(|b| b[16] = 4), Err(DecodeError::Features(4)));
         assert_eq!(with(|b| b[200] = 1), Err(DecodeError::Field("reserved range")));

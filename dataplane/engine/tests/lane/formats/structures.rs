@@ -17,7 +17,7 @@ use ashlar_engine::format::record::{Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::{RelocationIndex, bytes_max};
 use ashlar_engine::format::store::{
     Content, DeviceSecret, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader,
-    StateFrame, Superblock,
+    StateFrame, Superblock, TABLE_PAGE_ENTRIES, TableDirectory, TablePage,
 };
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::Target;
@@ -151,6 +151,51 @@ fn slot_header_in_each_state() {
         ];
         assert_fields(&read("slot header", &bytes), &expected);
     }
+}
+
+#[test]
+fn saved_slot_table() {
+    let mut bytes = [0; 4096];
+    TableDirectory { device: DEVICE, nonce: SECRET.0, sequence: 9, slots: vec![7, 8] }.encode(&mut bytes);
+    let expected = [
+        ("crc", crc(&[&bytes[..8], &bytes[12..]])),
+        ("count", 2),
+        ("device", uuid(DEVICE)),
+        ("nonce", SECRET_NUMBER),
+        ("sequence", 9),
+        ("slots 0 slot", 7),
+        ("slots 1 slot", 8),
+    ];
+    let mut found = read("table directory", &bytes).flat();
+    found.retain(|(_, number)| *number != 0);
+    assert_eq!(found, expected.map(|(name, number)| (name.to_owned(), number)));
+
+    let creation = CreationNumber::checked(13).unwrap();
+    let id = ChunkId { creation, ..ChunkId::original(LANE, SegmentId(11), SegmentKind::Map, 4) };
+    let mut entries = [None; TABLE_PAGE_ENTRIES];
+    entries[1] = Some(Content::Free);
+    entries[62] =
+        Some(Content::Sealed(Label { id, epoch: Epoch(12), secret: SECRET }, Seal { length: 4096 }));
+    TablePage { number: 5, nonce: DEVICE.into_bytes(), entries }.encode(&mut bytes);
+    let expected = [
+        ("crc", crc(&[&bytes[..8], &bytes[12..]])),
+        ("page", 5),
+        ("nonce", uuid(DEVICE)),
+        ("entries 1 state", 1),
+        ("entries 62 state", 3),
+        ("entries 62 kind", 2),
+        ("entries 62 replica", 4),
+        ("entries 62 lane index", 3),
+        ("entries 62 lane key", KEY),
+        ("entries 62 segment", 11),
+        ("entries 62 epoch", 12),
+        ("entries 62 creation", 13),
+        ("entries 62 secret", SECRET_NUMBER),
+        ("entries 62 length", 4096),
+    ];
+    let mut found = read("table page", &bytes).flat();
+    found.retain(|(_, number)| *number != 0);
+    assert_eq!(found, expected.map(|(name, number)| (name.to_owned(), number)));
 }
 
 #[test]
