@@ -14,7 +14,7 @@ use ashlar_control::service::{
 };
 use ashlar_control::store::Store;
 use ashlar_engine::ids::{ChunkId, LaneKey};
-use ashlar_env::Spawn;
+use ashlar_env::{Clock, Spawn};
 use ashlar_member::StorageErrorKind;
 use ashlar_member::testing::{Fault, MemoryDisk};
 use ashlar_mirror::MirrorService;
@@ -386,6 +386,16 @@ impl Machine {
 
     pub fn is_ready(&self) -> bool {
         self.handle.borrow().as_ref().is_some_and(|handle| handle.phase() == Phase::Ready)
+    }
+
+    /// Waits until the node has a valid lease by its own clock. Returns at once if the process is down.
+    pub async fn await_lease(&self) {
+        let (sim, id, reactor) = (self.control.clone(), self.id, self.plan.reactors);
+        self.call(async move |control| {
+            let (clock, mut leases) = (sim.env(id, reactor), control.ownership().follow_lease());
+            while leases.next().await.is_none_or(|lease| lease.expires <= clock.now()) {}
+        })
+        .await;
     }
 
     /// Runs `request` inside the node process, as the HTTP server does. Returns `None` if the process is down

@@ -35,6 +35,11 @@ fn run(
     run_adjusted(test, seed, nodes, Planted::default(), adjust, async move |it| {
         it.fill(&it.owner(), 10).await;
         script(it).await;
+        // After a short partition, a node answers the status before TCP has retransmitted the renewal of its lease. The
+        // node then still closes its paths, which is correct, but would fail the audit.
+        for machine in it.bed.members() {
+            it.bed.in_time("renewing the lease", machine.await_lease()).await;
+        }
         it.bed.await_health().await;
         it.audit().await;
         Duration::ZERO
