@@ -195,7 +195,8 @@ impl<P: Platform> Groups<P> {
 
     async fn follow_assignments(self: Rc<Self>) {
         loop {
-            let OwnershipChanges { all, groups } = self.host.control.ownership().next_changes().await;
+            let changes = self.host.control.ownership().next_changes();
+            let OwnershipChanges { all, groups } = or(changes, self.forward_clean_ups()).await;
             let state = self.host.control.state();
             let mut affects_paths = all && state.membership().nodes().len() > 1;
             let mut lanes = BTreeSet::new();
@@ -218,6 +219,15 @@ impl<P: Platform> Groups<P> {
             if affects_paths {
                 self.host.change_paths();
             }
+        }
+    }
+
+    /// Passes each request for a clean-up to the task of its group. Never completes, and may be dropped.
+    async fn forward_clean_ups<T>(&self) -> T {
+        loop {
+            let id = self.host.storage.lanes().next_outdated().await;
+            // A group without a task is cleaned up when it is opened.
+            self.tasks.borrow().get(&id).inspect(|task| task.request_clean_up());
         }
     }
 

@@ -226,7 +226,6 @@ struct Opening {
     volumes: BTreeSet<VolumeId>,
     /// Why the lanes must be reopened.
     failure: Rc<RefCell<Option<String>>>,
-    is_clean: bool,
 }
 
 /// The state that the task of a group shares with its callers.
@@ -237,6 +236,8 @@ pub(super) struct Task {
     served: Cell<u64>,
     /// True if the next pass that serves the group must refresh its replicas.
     have_replicas_changed: Cell<bool>,
+    /// True if the open lanes may lack the group's policy, or have a volume or snapshot that the control state lacks.
+    needs_clean_up: Cell<bool>,
     /// Changed only by [`Self::apply`].
     lifecycle: RefCell<Lifecycle>,
     changed: WaitList,
@@ -244,8 +245,9 @@ pub(super) struct Task {
 
 impl Task {
     pub fn new(id: GroupId) -> Self {
-        let (requested, served, have_replicas_changed, lifecycle, changed) = Default::default();
-        Self { id, requested, served, have_replicas_changed, lifecycle, changed }
+        let (requested, served, have_replicas_changed, needs_clean_up, lifecycle, changed) =
+            Default::default();
+        Self { id, requested, served, have_replicas_changed, needs_clean_up, lifecycle, changed }
     }
 
     /// Advances the state machine, without requesting a pass.
@@ -300,6 +302,12 @@ impl Task {
     /// Reports that a replica node may have lost or regained chunks.
     pub fn notify_replicas_changed(&self) {
         self.have_replicas_changed.set(true);
+        self.wake();
+    }
+
+    /// Reports that a lane has refused a deletion or a policy.
+    pub fn request_clean_up(&self) {
+        self.needs_clean_up.set(true);
         self.wake();
     }
 
@@ -404,14 +412,8 @@ impl Task {
             }
             tracing::info!(group = %describe(host, id), epoch = ownership.epoch, "opened group");
             let (failure, opened_at) = (self.watch_lanes(host), host.env.now());
-            *opening = Some(Opening {
-                ownership,
-                lease,
-                opened_at,
-                volumes: BTreeSet::new(),
-                failure,
-                is_clean: false,
-            });
+            self.needs_clean_up.set(true);
+            *opening = Some(Opening { ownership, lease, opened_at, volumes: BTreeSet::new(), failure });
         }
         // Whatever has changed during the recovery has also requested another pass.
         let Some(open) = opening.as_mut().filter(|open| self.close_mode(host, open).is_none()) else {
@@ -419,13 +421,15 @@ impl Task {
         };
         lanes.serve_calls(id, Some(&open.lease));
         let has_all_volumes = open.update_volumes(host, id).await;
-        open.is_clean = open.is_clean || lanes.clean_up(id).await;
+        if self.needs_clean_up.take() && !lanes.clean_up(id).await {
+            self.needs_clean_up.set(true);
+        }
         host.set_status(id, Some(Status::Served(open.ownership.epoch)));
         if self.have_replicas_changed.take() {
             let storage = Rc::clone(&host.storage);
             host.env.spawn(async move { storage.lanes().refresh_replicas(id).await });
         }
-        has_all_volumes && open.is_clean
+        has_all_volumes && !self.needs_clean_up.get()
     }
 
     /// Returns true if a lane has failed, and closing the group would only make its data unreadable.

@@ -78,6 +78,9 @@ pub(crate) struct GroupLanes<P: Platform> {
     recoveries: RefCell<BTreeSet<u64>>,
     recovery_count: Cell<u64>,
     changed: WaitList,
+    /// The groups whose lanes have refused a committed change, until their tasks are told.
+    outdated: RefCell<BTreeSet<GroupId>>,
+    became_outdated: WaitList,
 }
 
 impl<P: Platform> GroupLanes<P> {
@@ -87,8 +90,19 @@ impl<P: Platform> GroupLanes<P> {
         control: ControlHandle,
         inventory: Rc<PoolInventory>,
     ) -> Self {
-        let (status, recoveries, recovery_count, changed) = Default::default();
-        Self { dispatcher, recorder, control, inventory, status, recoveries, recovery_count, changed }
+        let (status, recoveries, recovery_count, changed, outdated, became_outdated) = Default::default();
+        Self {
+            dispatcher,
+            recorder,
+            control,
+            inventory,
+            status,
+            recoveries,
+            recovery_count,
+            changed,
+            outdated,
+            became_outdated,
+        }
     }
 
     /// Gives the closed lanes of a group their stores, and a coordinator that commits under `epoch`.
@@ -176,7 +190,8 @@ impl<P: Platform> GroupLanes<P> {
     }
 
     /// Applies `policy` to future writes of an open group, and starts the conversion of its existing data.
-    pub async fn set_policy(&self, id: GroupId, policy: Policy) {
+    /// Returns false if a lane has refused that.
+    pub async fn set_policy(&self, id: GroupId, policy: Policy) -> bool {
         let compression = compression_of(policy.compression);
         let results = self.dispatcher.on_group(id, async move |engine, lane| {
             engine.lanes().compress_unwritten(lane.key, compression).await;
@@ -188,9 +203,24 @@ impl<P: Platform> GroupLanes<P> {
                 _ => Ok(()),
             }
         });
-        if let Some(error) = first_error(results.await) {
-            tracing::error!(group = ?LaneKey(id.0), "cannot set the group policy, will retry when it is reopened: {error}");
+        let Some(error) = first_error(results.await) else { return true };
+        tracing::warn!(group = ?LaneKey(id.0), "cannot set the group policy, will retry: {error}");
+        false
+    }
+
+    /// Waits for `change`, which applies a deletion or a policy to the lanes of group `id`, and returns whether that has
+    /// succeeded. If it has not, the group's task repeats [`Self::clean_up`] until the lanes agree with the control state.
+    pub(super) async fn retry_if_refused(&self, id: GroupId, change: impl Future<Output = bool>) {
+        if !change.await {
+            self.outdated.borrow_mut().insert(id);
+            self.became_outdated.notify();
         }
+    }
+
+    /// Waits for a group that needs [`Self::clean_up`] again. Dropping the future loses none.
+    pub async fn next_outdated(&self) -> GroupId {
+        self.became_outdated.wait_until(|| !self.outdated.borrow().is_empty()).await;
+        self.outdated.borrow_mut().pop_first().expect("the set is not empty")
     }
 
     /// Lets the lanes of a group answer the calls of other lanes under `lease`, or makes them stop that.
@@ -212,9 +242,9 @@ impl<P: Platform> GroupLanes<P> {
         self.dispatcher.publish_lane_counts().await;
         let state = self.control.state();
         let Some((_, group)) = state.catalog().group_by_id(id) else { return true };
-        self.set_policy(id, group.policy).await;
+        let has_policy = self.set_policy(id, group.policy).await;
         if group.is_unconfirmed {
-            return true;
+            return has_policy;
         }
         let control = self.control.clone();
         let results = self.dispatcher.on_group(id, async move |engine, lane| {
@@ -225,7 +255,7 @@ impl<P: Platform> GroupLanes<P> {
                 false
             })
         });
-        results.await.is_ok_and(|results| !results.contains(&false))
+        results.await.is_ok_and(|results| !results.contains(&false)) && has_policy
     }
 
     /// Returns true if `volume` of `group` may have been restored to another size: the restore is

@@ -570,11 +570,11 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.volumes.delete(group, EngineVolumeId(volume.0)))
+        Box::pin(self.lanes.retry_if_refused(group, self.volumes.delete(group, EngineVolumeId(volume.0))))
     }
 
     fn set_policy(&self, group: GroupId, policy: Policy) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.lanes.set_policy(group, policy))
+        Box::pin(self.lanes.retry_if_refused(group, self.lanes.set_policy(group, policy)))
     }
 
     fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
@@ -582,7 +582,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.snapshots.delete(group, snapshot))
+        Box::pin(self.lanes.retry_if_refused(group, self.snapshots.delete(group, snapshot)))
     }
 
     fn persist_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {

@@ -55,8 +55,8 @@ impl<P: Platform> Snapshots<P> {
         number.await?.map(u64::from).map_err(reason)
     }
 
-    /// Deletes a snapshot from the lanes that have it.
-    pub async fn delete(&self, group: GroupId, snapshot: u64) {
+    /// Deletes a snapshot from the lanes that have it. Returns false if a lane has refused that.
+    pub async fn delete(&self, group: GroupId, snapshot: u64) -> bool {
         let deleted = self.dispatcher.on_group(group, async move |engine, lane| {
             let Some(lane) = engine.lanes().lane(lane.key) else { return Ok(()) };
             match lane.retire_snapshot(snapshot_number(snapshot)).await {
@@ -64,13 +64,9 @@ impl<P: Platform> Snapshots<P> {
                 result => result,
             }
         });
-        if let Some(error) = first_error(deleted.await) {
-            tracing::error!(
-                group = ?LaneKey(group.0),
-                snapshot,
-                "cannot delete snapshot, will retry at the next startup: {error}"
-            );
-        }
+        let Some(error) = first_error(deleted.await) else { return true };
+        tracing::warn!(group = ?LaneKey(group.0), snapshot, "cannot delete snapshot, will retry: {error}");
+        false
     }
 
     /// Waits until the maps of a snapshot are checkpointed.

@@ -96,8 +96,8 @@ impl LogVolumes {
         result
     }
 
-    /// Deletes a volume, also from the snapshots that contain it.
-    pub async fn delete(&self, group: GroupId, volume: VolumeId) {
+    /// Deletes a volume, also from the snapshots that contain it. Returns false if a lane has refused that.
+    pub async fn delete(&self, group: GroupId, volume: VolumeId) -> bool {
         let deleted = self
             .dispatcher
             .on_group(group, async move |engine, lane| {
@@ -106,13 +106,9 @@ impl LogVolumes {
                 deleted
             })
             .await;
-        if let Some(error) = first_error(deleted) {
-            tracing::error!(
-                group = ?LaneKey(group.0),
-                ?volume,
-                "cannot delete volume, will retry when the group is reopened: {error}"
-            );
-        }
+        let Some(error) = first_error(deleted) else { return true };
+        tracing::warn!(group = ?LaneKey(group.0), ?volume, "cannot delete volume, will retry: {error}");
+        false
     }
 
     /// Serves each part of a volume on the reactor of its lane. A volume whose stored size differs from

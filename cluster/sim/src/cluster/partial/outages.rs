@@ -8,11 +8,12 @@ use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, DiskFaults, Profile, Rate};
 use ashlar_state::{Action, SnapshotName};
 
-use crate::cluster::directed::{Measured, Script, Victim, run};
+use crate::cluster::directed::{Measured, Script, Victim, run, run_adjusted};
 use crate::cluster::testbed::Cut;
 use crate::host::Tolerance;
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
+use crate::nodes::plan::{GroupPlan, NodePlan};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for which the status remembers the errors and delays of a failover.
@@ -143,5 +144,46 @@ pub fn power_loss(test: &str, seed: u64) -> Measured {
         script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
         script.audit().await;
         took
+    })
+}
+
+/// Deletes a snapshot while its lane has too few replicas for a write. The lane must delete the snapshot once the
+/// replica has returned, although nothing reopens the group.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn deletion_without_replicas(test: &str, seed: u64) -> Measured {
+    let adjust = |_: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.replicas, group.min_replicas, group.lanes, group.is_thin) = (3, 3, 1, true);
+    };
+    run_adjusted(test, seed, 3, Planted::default(), adjust, async |script| {
+        let (bed, snapshot) = (&script.bed, SnapshotName::parse("g@s").expect("a valid name"));
+        let replica = script.arrange(Victim::Replica).await;
+        let (owner, group) = (script.owner(), script.group().id);
+        script.fill(&owner, 2).await;
+        script.submit(Action::CreateSnapshot { snapshot: snapshot.clone(), id: None }).await;
+        let epoch = || owner.state().expect("the owner is up").lanes().writer(group, 0).epoch;
+        let has_snapshot = async || {
+            let lanes = owner.objects().await.expect("the owner is up").open_lanes;
+            lanes.into_iter().flat_map(|(_, lane)| lane.snapshots).any(|snapshot| !snapshot.deleted)
+        };
+        let epoch_before = epoch();
+        replica.crash(Crash::Power);
+        // The command may report that the node has not confirmed the deletion.
+        owner.call(async |control| drop(control.submit(Action::DeleteSnapshot { snapshot }).await)).await;
+        bed.sleep(Duration::from_secs(15)).await;
+        let is_refused = script.group().snapshots.is_empty() && has_snapshot().await;
+        script.ensure("script", is_refused, "the lane has not refused a committed deletion").await;
+        replica.start();
+        let deleted = async {
+            while has_snapshot().await {
+                bed.sleep(POLL_INTERVAL).await;
+            }
+        };
+        bed.in_time("deleting the snapshot", deleted).await;
+        script.ensure("script", epoch() == epoch_before, "the group was reopened").await;
+        bed.await_health().await;
+        script.audit().await;
+        Duration::ZERO
     })
 }

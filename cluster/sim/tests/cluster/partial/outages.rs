@@ -29,3 +29,8 @@ fn io_stops_without_a_majority_and_resumes_with_one() {
 fn any_two_nodes_resume_after_a_power_loss() {
     assert_within(Duration::from_secs(10), |seed| outages::power_loss("any_two_nodes_resume", seed));
 }
+
+#[test]
+fn a_deletion_that_a_lane_has_refused_is_repeated() {
+    assert_within(Duration::MAX, |seed| outages::deletion_without_replicas("a_deletion_that_a_lane", seed));
+}
