@@ -613,6 +613,12 @@ impl Control {
         self.world.net.borrow().open_sides(node)
     }
 
+    /// Returns the number of times that `node` has sent bytes on a TCP connection, over all its restarts.
+    #[must_use]
+    pub fn send_count(&self, node: NodeId) -> u64 {
+        self.world.net.borrow().sends.get(&node).copied().unwrap_or(0)
+    }
+
     /// Returns a generator for the test's own decisions, derived from the seed and `label`.
     #[must_use]
     pub fn rng(&self, label: &str) -> RefCell<Prng> {

@@ -172,7 +172,11 @@ async fn during_loss(bed: &Testbed, victim: &Machine, probes: &[Probes<'_>]) -> 
 }
 
 /// Runs `script` while all hosts are busy. Returns the duration of the slowest command.
-async fn under_load(bed: &Testbed, probes: &[Probes<'_>], script: impl Future<Output = ()>) -> Duration {
+pub(super) async fn under_load(
+    bed: &Testbed,
+    probes: &[Probes<'_>],
+    script: impl Future<Output = ()>,
+) -> Duration {
     let (ready, is_over) = (Cell::new(0), Cell::new(false));
     let hosts = join_all(probes.iter().map(|probe| {
         probe.during(async {

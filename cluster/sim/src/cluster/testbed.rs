@@ -112,10 +112,15 @@ impl Testbed {
 
     /// Forms the cluster and adds its devices. Returns the disk administrators of the storage nodes.
     pub async fn form(&self) -> Vec<DiskAdmin> {
+        self.form_with(form_cluster(&self.env, &self.members())).await
+    }
+
+    /// Like [`Self::form`], but `joining` starts the nodes and lets them join.
+    pub async fn form_with(&self, joining: impl Future<Output = ()>) -> Vec<DiskAdmin> {
         let mut admins: Vec<_> =
             self.with_role(NodeRole::Storage).iter().map(|it| self.disk_admin(it)).collect();
         let form = async {
-            form_cluster(&self.env, &self.members()).await;
+            joining.await;
             join_all(admins.iter_mut().map(DiskAdmin::add_initial_devices)).await;
             while self.voters().await.map(|voters| voters.len()) != Some(self.planned_voters()) {
                 self.sleep(POLL_INTERVAL).await;
@@ -143,7 +148,7 @@ impl Testbed {
 
     /// Returns the number of voters that the cluster chooses.
     pub fn planned_voters(&self) -> usize {
-        (self.with_role(NodeRole::Control).len() - 1) | 1
+        ((self.with_role(NodeRole::Control).len() - 1) | 1).min(5)
     }
 
     /// Returns the voters, as the first node that is ready sees them.

@@ -14,6 +14,7 @@ mod holders;
 mod lifecycle;
 mod locality;
 mod many_groups;
+mod many_nodes;
 mod nodes;
 mod partial;
 mod recovery;

@@ -139,6 +139,7 @@ impl Stream for SimStream {
             bytes.extend_from_slice(&buf[..take]);
         }
         world.log(Kind::Send, name(self.id, self.side), count as u64, digest(&bytes));
+        *net.sends.entry(self.env.node()).or_default() += 1;
         self.transmit_split(&mut net, bytes);
         Poll::Ready(Ok(count))
     }

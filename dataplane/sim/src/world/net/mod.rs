@@ -62,6 +62,8 @@ pub(crate) struct NetState {
     pub seed: u64,
     pub conns: BTreeMap<ConnId, Conn>,
     pub listeners: BTreeMap<u64, ListenerState>,
+    /// The number of successful sends on the connections of each node.
+    pub sends: BTreeMap<NodeId, u64>,
     down_paths: BTreeSet<(NodeId, NodeId, Option<u8>)>,
     link_faults: BTreeMap<(NodeId, NodeId), LinkFault>,
     faults_disabled: bool,
@@ -85,6 +87,7 @@ impl NetState {
             seed,
             conns: BTreeMap::new(),
             listeners: BTreeMap::new(),
+            sends: BTreeMap::new(),
             down_paths: BTreeSet::new(),
             link_faults: BTreeMap::new(),
             faults_disabled: false,
