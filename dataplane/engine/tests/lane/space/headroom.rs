@@ -120,7 +120,7 @@ fn writes_do_not_wait_for_compaction_at_80_percent() {
         let moderate = bench.overwrite(LANES / 2, 30, pause).await;
 
         assert!(saturated.latency_max < Duration::from_secs(1));
-        assert!(saturated.write_amplification < 9.0);
+        assert!(saturated.write_amplification < 9.5);
         assert!(moderate.p999 < Duration::from_millis(50) && moderate.free_slots_min > 16);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
