@@ -165,7 +165,7 @@ pub fn deletion_without_replicas(test: &str, seed: u64) -> Measured {
         let epoch = || owner.state().expect("the owner is up").lanes().writer(group, 0).epoch;
         let has_snapshot = async || {
             let lanes = owner.objects().await.expect("the owner is up").open_lanes;
-            lanes.into_iter().flat_map(|(_, lane)| lane.snapshots).any(|snapshot| !snapshot.deleted)
+            lanes.into_values().flat_map(|lane| lane.snapshots).any(|snapshot| !snapshot.deleted)
         };
         let epoch_before = epoch();
         replica.crash(Crash::Power);
