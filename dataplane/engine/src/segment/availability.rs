@@ -282,6 +282,6 @@ impl<C: Chunks> Segments<C> {
 }
 
 /// Completes once `condition` holds. Registers no waker: only futures of the same task may change it.
-fn holds(condition: impl Fn() -> bool) -> impl Future<Output = ()> {
+pub(super) fn holds(condition: impl Fn() -> bool) -> impl Future<Output = ()> {
     poll_fn(move |_| if condition() { Poll::Ready(()) } else { Poll::Pending })
 }

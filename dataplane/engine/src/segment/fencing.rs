@@ -16,6 +16,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
+use super::availability::holds;
 use super::{Segments, Unseen};
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer, timeout_error};
 use crate::chunks::{ChunkStat, Numbers, select_chunks_from};
@@ -243,7 +244,8 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Fences and then lists `stores`, and takes those into use that respond before `deadline`. `lag` starts
-    /// once [`Self::min_replicas`] stores have responded, and ends the wait earlier.
+    /// once [`Self::min_replicas`] stores have responded, and ends the wait earlier. One of those stores must be a home,
+    /// unless all homes have failed.
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if a newer writer has taken over.
@@ -287,6 +289,18 @@ impl<C: Chunks> Segments<C> {
                 probe(store, self.lane(), self.horizon()).await?;
             }
             Ok(inventory)
+        };
+        // Two spares suffice for new writes, but they lack the older segments.
+        let (pending_homes, has_home) = (&Cell::new(stores.and(self.homes())), &Cell::new(false));
+        let fence = |replica_index| async move {
+            let listed = fence(replica_index).await;
+            has_home.update(|has| has || (listed.is_ok() && self.homes().contains(replica_index)));
+            pending_homes.update(|homes| homes.without(ReplicaSet::single(replica_index)));
+            listed
+        };
+        let lag = async {
+            holds(|| has_home.get() || pending_homes.get().is_empty()).await;
+            lag.await;
         };
         let fences = stores.iter().map(|replica_index| (replica_index, fence(replica_index)));
         let (mut listings, visible_before) = (Listings::default(), self.visible());

@@ -239,6 +239,27 @@ fn log_leaves_a_spare_that_is_or_becomes_full() {
     }
 }
 
+/// Two spares are enough for new writes, but only the slow home has block 0.
+#[test]
+fn takeover_waits_for_a_slow_home_if_only_spares_have_answered() {
+    script_on(FOUR_NODES, SEED, without_checkpoints, |mut cluster| async move {
+        let lane = cluster.create_with_spares_on(&[C]).await;
+        cluster.crash(B);
+        write(&lane, 1, 2).await.unwrap();
+        cluster.assert_log_is_on_a_and(&[C]);
+        // A check writes a checkpoint, so the takeover needs nothing from A.
+        lane.check().await.unwrap();
+        lane.abandon().await;
+        cluster.control_state.spares.borrow_mut().push(spare_on(D));
+        cluster.set_owner(C);
+        cluster.stores(Some(B)).await;
+        cluster.world.control.pause(cluster.nodes[A], Duration::from_secs(1));
+        let lane = cluster.open_on(2, Some(B)).await.unwrap();
+        assert!(!lane.replication_status().absent.contains(A as u8));
+        cluster.expect_blocks(Ok(lane), [1, 2]).await;
+    });
+}
+
 #[test]
 fn takeover_passes_over_a_full_spare() {
     for others in [&[D][..], &[]] {
