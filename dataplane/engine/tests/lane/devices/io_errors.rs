@@ -102,9 +102,13 @@ impl Scenario {
                 self.read_all(&lane).await;
                 drop(lane);
             }
-            Err(LaneError::Corrupt(_) | LaneError::Store(_) | LaneError::Unavailable(_)) => {
-                self.mark("a startup failed")
-            }
+            // A read error can hide the committed checkpoint. The lane must open once the disk is healthy again.
+            Err(
+                LaneError::Corrupt(_)
+                | LaneError::Incomplete(_)
+                | LaneError::Store(_)
+                | LaneError::Unavailable(_),
+            ) => self.mark("a startup failed"),
             Err(error) => self.workload.fail(format!("open: {error}")),
         }
     }
