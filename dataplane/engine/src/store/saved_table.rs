@@ -68,6 +68,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         let saved = saved.await.ok_or_else(|| DiskError::Medium("the device does not respond".into()))?;
         Ok(saved.inspect_err(|error| inner.device.fail(error))?)
     }
+
+    /// Returns true once [`Self::close`] has started.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.inner.header_access.get() == HeaderAccess::Closed
+    }
 }
 
 impl<E: Env, D: Disk> StoreInner<E, D> {

@@ -22,6 +22,7 @@ pub struct StoreStatus {
     pub fences_max: usize,
     pub failure: Option<String>,
     pub is_gone: bool,
+    pub is_closed: bool,
     pub backing: BackingReport,
     /// The number of damaged superblocks that were rewritten since the store was opened.
     pub restored_superblocks: u64,
@@ -51,6 +52,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             fences_max: self.fences_max(),
             failure: self.failure(),
             is_gone: self.is_gone(),
+            is_closed: self.is_closed(),
             backing: self.backing(),
             restored_superblocks: self.inner.restored_superblocks.get(),
             creations: self.inner.creations.get(),

@@ -140,6 +140,18 @@ pub(super) async fn is_intact(env: &SimEnv, pool: &TestPool, id: ChunkId, len: u
     chunk.read(0, buf).await.is_ok_and(|data| data[..len as usize] == wanted[..])
 }
 
+/// A stopping node closes its stores while lanes may still create segments. Those lanes must learn that no device is left.
+#[test]
+fn a_closed_store_is_not_asked_for_new_chunks() {
+    with(&[geometry(), larger()], |_, pool, stores| async move {
+        let create = |segment| pool.create(chunk_id(segment, 0), Epoch(1), SegmentSecret::NONE);
+        stores[1].close().await.unwrap();
+        assert_eq!(create(1).await.map(|chunk| chunk.device()), Ok(device(0)));
+        stores[0].close().await.unwrap();
+        assert_eq!(create(2).await.err(), Some(StoreError::NoDevice));
+    });
+}
+
 #[test]
 fn replicas_are_on_different_devices_and_space_is_used_evenly() {
     with(&[geometry(), larger(), geometry()], |_, pool, stores| async move {

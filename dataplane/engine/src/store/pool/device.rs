@@ -191,9 +191,14 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
         self.is_closed.set(is_closed);
     }
 
-    /// Returns true if the device is closed or leaving.
+    /// Returns true if the device is closed to new chunks or leaving, or if its store has closed because the node stops.
     pub(super) fn is_closed(&self) -> bool {
-        self.is_closed.get() || self.is_leaving()
+        let is_store_closed = self
+            .local
+            .borrow()
+            .as_ref()
+            .map_or_else(|| self.status.borrow().is_closed, ChunkStore::is_closed);
+        self.is_closed.get() || self.is_leaving() || is_store_closed
     }
 
     /// Sets the mark of a device that is being drained, and returns the previous one.
