@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::timeout::within;
-use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
+use ashlar_sim::conformance::join_all;
+use ashlar_sim::{Crash, DiskFaults, Failure, Prng, Profile, Report};
 use ashlar_state::{Action, Compression, Group, NodeRole};
 use futures_lite::future::{or, pending, zip};
 
@@ -291,6 +292,29 @@ pub fn command_behind_a_move(test: &str, seed: u64) -> Measured {
         script.ensure("coverage", has_waited, "no command has waited behind a move").await;
         Duration::ZERO
     })
+}
+
+/// Lets 5 nodes add their first devices at the same moment, and measures how long that takes. One disk is slower, so the
+/// other additions are committed while that disk is being formatted.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn first_devices_at_once(test: &str, seed: u64) -> Measured {
+    let (rng, profile) = (&mut Prng::split(seed, "plan", 0), Profile::fault_free());
+    let nodes = (0..5).map(|_| NodePlan { devices: 0, ..NodePlan::without_groups(rng, 1) }).collect();
+    let slower = DiskFaults { latency_mean: Duration::from_millis(5), ..profile.disk };
+    let measured = Rc::new(Cell::new(Duration::ZERO));
+    let result = Rc::clone(&measured);
+    let report = simulate(test, seed, &profile, nodes, Planted::default(), async move |bed| {
+        let (mut admins, started) = (bed.form().await, bed.now());
+        let additions = admins
+            .iter_mut()
+            .enumerate()
+            .map(|(at, admin)| admin.add_device_with((at == 0).then_some(slower)));
+        bed.in_time("adding the devices", join_all(additions)).await;
+        result.set(bed.now().since(started));
+    })?;
+    Ok((report, measured.get()))
 }
 
 /// Loses one of 3 nodes and brings it back, while a host with one path uses each of the others. None of these

@@ -137,8 +137,14 @@ impl DiskAdmin {
     }
 
     pub async fn add_device(&mut self) {
+        self.add_device_with(None).await;
+    }
+
+    /// Adds a device whose disk has `faults`, or else the normal behaviour.
+    pub async fn add_device_with(&mut self, faults: Option<DiskFaults>) {
         let (id, path) = (self.operator.new_id(), self.new_path());
         let disk = self.control.disk(&format!("{} {path}", self.machine.name), self.machine.plan.disk);
+        self.control.set_disk_faults(disk, faults);
         self.control.record_writes(disk);
         self.machine.bays.plug(&path, disk);
         let new = NewDevice {

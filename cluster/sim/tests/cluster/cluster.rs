@@ -100,6 +100,13 @@ fn directed_command_behind_a_move() {
 }
 
 #[test]
+fn directed_first_devices_at_once() {
+    assert_pair_within(Duration::from_millis(900), |seed| {
+        directed::first_devices_at_once("directed_first_devices_at_once", seed)
+    });
+}
+
+#[test]
 fn directed_loss_of_the_owner() {
     assert_failover("directed_loss_of_the_owner", Victim::Owner);
 }

@@ -131,8 +131,12 @@ impl<P: Platform> Recorder<P> {
     async fn await_copies(&self, has_it: impl Fn(&Copy) -> bool) -> bool {
         let any = || self.copies.borrow().values().any(|copy| has_it(copy));
         let is_settled = || {
-            self.has_started.get()
-                && self.copies.borrow().values().all(|it| has_it(it) || it.failure.borrow().is_some())
+            // A device gets no copy before its addition is committed, and that commit may be queued behind the caller.
+            let state = self.control.state();
+            let is_due = |(id, copy): (&Uuid, &Rc<Copy>)| {
+                !has_it(copy) && copy.failure.borrow().is_none() && state.devices().all().contains_key(id)
+            };
+            self.has_started.get() && !self.copies.borrow().iter().any(is_due)
         };
         self.changed.wait_until(|| any() || is_settled()).await;
         if !is_settled() {
