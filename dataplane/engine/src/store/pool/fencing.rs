@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use super::timeouts::DeviceTimeouts;
 use super::{ChunkLocation, Pool, PoolChunk, PoolDevice, PoolInner, first_of};
-use crate::chunks::{Chunk, StoreError, heap_buffer};
+use crate::chunks::{Chunk, Inventory, StoreError, heap_buffer};
 use crate::format::store::FenceEntry;
 use crate::ids::{Epoch, LaneKey};
 use crate::slices::SLICE_ITEMS;
@@ -32,8 +32,8 @@ use crate::timeout::pause_tolerant_sleep;
 /// timeout for the whole fence.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// The time that a device gets if it has completed the lane's previous fence late. It is slow, not hung, and
-/// the lane may be unable to open without it.
+/// The time that a device gets if the lane may be unable to do without it: another device is missing, or this one has
+/// completed the lane's previous fence late, and so is slow and not hung.
 const SLOW_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The highest fences that were requested, or found on any device. They outlive the devices that store them.
@@ -220,7 +220,9 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             completed
         }));
         let can_leave = async {
-            let left = fence.grace_period.saturating_sub(self.env.now().since(started));
+            let is_partial = self.inventory() == Some(Inventory::Partial);
+            let grace_period = if is_partial { SLOW_GRACE_PERIOD } else { fence.grace_period };
+            let left = grace_period.saturating_sub(self.env.now().since(started));
             pause_tolerant_sleep(self.env.clone(), left.max(GRACE_PERIOD / 10)).await;
             progressed.wait_until(|| (1..=spare).contains(&pending.borrow().len())).await;
         };

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use ashlar_env::{Disk, Env};
 
-use super::Pool;
 use super::timeouts::DeviceTimeouts;
+use super::{Pool, PoolInner};
 use crate::chunks::{
     Chunk, ChunkStat, Chunks, Inventory, Reservation, StoreError, revision_of, select_chunks,
 };
@@ -17,6 +17,13 @@ use crate::slices::{SLICE_ITEMS, pace};
 
 /// The number of lanes that are visited in one step.
 pub(super) const LANES_PER_SLICE: usize = 16;
+
+impl<E, D> PoolInner<E, D> {
+    /// Implements [`Pool::inventory`].
+    pub(super) fn inventory(&self) -> Option<Inventory> {
+        self.inventory.borrow().as_ref().map_or(Some(Inventory::Complete), |source| source())
+    }
+}
 
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the replica count of `lane`, as inferred from its chunks.
@@ -35,7 +42,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// devices. A pool without a source is complete.
     #[must_use]
     pub fn inventory(&self) -> Option<Inventory> {
-        self.inner.inventory.borrow().as_ref().map_or(Some(Inventory::Complete), |source| source())
+        self.inner.inventory()
     }
 
     /// Returns a number that changes when cached listings become outdated: when a device joins, fails or

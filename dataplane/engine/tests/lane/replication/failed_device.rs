@@ -5,9 +5,9 @@ use std::time::Duration;
 use ashlar_engine::chunks::{Chunks, Inventory};
 use ashlar_engine::ids::SegmentKind;
 use ashlar_engine::store::pool::Pool;
-use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::timeout::within;
+use ashlar_env::{Clock, Spawn};
 use ashlar_sim::{Crash, SimEnv};
 
 use super::device_loss::{check, fail, fill, rebuild_all, run};
@@ -169,6 +169,26 @@ fn a_mirrored_lane_opens_while_a_device_hangs() {
             world.restart(Crash::Power);
             world.absent.borrow_mut().insert(1 - device);
             check(&world.open().await.unwrap().0, volume).await;
+        });
+    }
+}
+
+/// Some segments have their replicas on the missing device and on the slow one. The takeover must not leave both behind.
+#[test]
+fn a_takeover_waits_for_a_slow_device_while_another_is_missing() {
+    for (missing, slow) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+        run(3, move |world, env| async move {
+            let (_, _, volume) = create(&world).await;
+            world.restart(Crash::Power);
+            world.absent.borrow_mut().insert(missing);
+            let pool = world.open_pool().await;
+            let (disk, clock) = (world.disk_states[slow].clone(), env.clone());
+            disk.hangs.set(true);
+            env.spawn(async move {
+                clock.sleep_until(clock.now().plus(Duration::from_millis(1500))).await;
+                disk.hangs.set(false);
+            });
+            check(&world.open_on(&pool).await.unwrap().0, volume).await;
         });
     }
 }
