@@ -14,15 +14,22 @@ use crate::segment::Segments;
 ///
 /// That record may never have been committed, and only some replicas may have the tail of its last run. The takeover
 /// writes that tail again, like any other.
+///
+/// `committed` is the lane as `known` describes it, if the coordinator is not in doubt and the lane could be read. It is
+/// the result if a device leaves during the search, because such a lane is not searched while a device is missing.
 pub(super) async fn read_newest<C: Chunks>(
     segments: &Segments<C>,
     known: Option<LaneRecord>,
+    committed: Option<StoredLane<C>>,
     planted: Planted,
 ) -> Result<StoredLane<C>, LaneError> {
     let mut search =
         MarkerSearch::new(segments, known.as_ref().map_or(Epoch(0), |it| it.version.epoch)).await;
-    let Some(newest) = search.next().await?.into_iter().chain(known).max_by_key(|record| record.version)
-    else {
+    let marker = match (search.next().await, committed) {
+        (Err(RecoverError::Interrupted { .. }), Some(committed)) => return Ok(committed),
+        (marker, _) => marker?,
+    };
+    let Some(newest) = marker.into_iter().chain(known).max_by_key(|record| record.version) else {
         check_keys(segments).await?;
         return Err(no_checkpoint());
     };

@@ -91,7 +91,7 @@ impl<E: Env, C: Chunks> Fenced<E, C> {
         let committed = match known.clone().filter(|record| record.root.is_some() && self.doubt.is_none()) {
             Some(record) => StoredLane::read(segments, record, planted).await,
             None => {
-                let stored = read_newest(segments, known, planted).await;
+                let stored = read_newest(segments, known, None, planted).await;
                 // A device may have left during the search, and taken the newest marker along.
                 self.check_answers().await?;
                 return Ok(Read { stored: stored?, fenced: self });
@@ -105,7 +105,11 @@ impl<E: Env, C: Chunks> Fenced<E, C> {
                 }
                 Err(error) => matches!(error, LaneError::Corrupt(_) | LaneError::Incomplete(_)),
             };
-        let stored = if may_be_outdated { read_newest(segments, known, planted).await } else { committed };
+        let stored = if may_be_outdated {
+            read_newest(segments, known, committed.ok(), planted).await
+        } else {
+            committed
+        };
         Ok(Read { stored: stored?, fenced: self })
     }
 

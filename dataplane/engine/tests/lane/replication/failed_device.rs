@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, Inventory};
+use ashlar_engine::format::lane_record::RunEnd;
 use ashlar_engine::ids::SegmentKind;
+use ashlar_engine::log::Coordinator;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::timeout::within;
@@ -14,7 +16,7 @@ use super::device_loss::{check, fail, fill, rebuild_all, run};
 use super::drain::{drain, drain_and_remove};
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::helpers::{filled, write};
-use crate::harness::world::{SimLane, World};
+use crate::harness::world::{LANE, SimLane, World};
 
 type TestPool = Pool<SimEnv, TestDisk>;
 
@@ -191,4 +193,25 @@ fn a_takeover_waits_for_a_slow_device_while_another_is_missing() {
             check(&world.open_on(&pool).await.unwrap().0, volume).await;
         });
     }
+}
+
+/// A lane record with a limit makes the takeover search the markers. One of the devices that it searches has been unplugged,
+/// but the node has not taken that device out of the pool yet.
+#[test]
+fn a_device_that_leaves_during_the_search_for_markers_does_not_keep_the_lane_closed() {
+    run(3, |world, _| async move {
+        let (pool, _, volume) = create(&world).await;
+        let gone = log_devices(&pool)[0];
+        world.restart(Crash::Power);
+        let mut record = world.commits.record(LANE).unwrap();
+        record.version.revision += 1;
+        let RunEnd::Open { limit, .. } = &mut record.runs.last_mut().unwrap().end else {
+            panic!("the last run is open")
+        };
+        *limit = Some(u64::MAX);
+        world.commits.commit(LANE, record).await.unwrap();
+        let pool = world.open_pool().await;
+        world.disk_states[gone].gone.set(true);
+        check(&world.open_on(&pool).await.unwrap().0, volume).await;
+    });
 }
