@@ -92,8 +92,6 @@ pub(crate) struct Stripe<K> {
     pub copies: Cell<u32>,
     /// The chunks that have been found.
     shards: RefCell<Vec<Option<Shard<K>>>>,
-    /// True if it was written since the lane was opened. A shard that it lacks has then never existed.
-    is_new: bool,
     changed_ranges: Rc<ChangedRanges>,
 }
 
@@ -218,7 +216,6 @@ impl<C: Chunks> Stripes<C> {
         record: Arc<StripeRecord>,
         list: ChunkList,
         shards: Vec<Option<Shard<C::Chunk>>>,
-        is_new: bool,
     ) -> Rc<Stripe<C::Chunk>> {
         let (shards, changed_ranges) = (RefCell::new(shards), Rc::clone(&self.changed_ranges));
         Rc::new(Stripe {
@@ -227,7 +224,6 @@ impl<C: Chunks> Stripes<C> {
             list: RefCell::new(list),
             copies: Cell::new(0),
             shards,
-            is_new,
             changed_ranges,
         })
     }
@@ -421,7 +417,7 @@ impl<C: Chunks> Stripes<C> {
         let known = self.get(source.stripe.number);
         let must_locate = known.as_ref().is_none_or(|known| *known.list.borrow() != *list);
         let stripe = known.unwrap_or_else(|| {
-            self.new_stripe(Arc::clone(&source.stripe), list.clone(), vec![None; code.shards()], false)
+            self.new_stripe(Arc::clone(&source.stripe), list.clone(), vec![None; code.shards()])
         });
         let has_valid_indexes = list.iter().all(|(index, _)| usize::from(index) < code.shards());
         if stripe.record != source.stripe || self.of(segment).is_some() || !has_valid_indexes {

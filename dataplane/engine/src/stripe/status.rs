@@ -14,7 +14,7 @@ pub struct ShardStatus {
     pub degraded_stripes: u64,
     /// The size of the data shards of the degraded stripes, in bytes.
     pub degraded_bytes: u64,
-    /// The degraded stripes that were written with shards missing, since the lane was opened.
+    /// The degraded stripes that were written with shards missing, and whose chunk lists still lack a shard.
     pub undersized_stripes: u64,
     /// The stripes with fewer than k usable shards. Some of their data is unreadable.
     pub unreadable_stripes: u64,
@@ -63,7 +63,7 @@ impl<C: Chunks> Stripes<C> {
             status.stripes += 1;
             status.spare_min = Some(status.spare_min.map_or(spare, |min| min.min(spare)));
             status.unreadable_stripes += u64::from(usable < code.data());
-            status.undersized_stripes += u64::from(stripe.is_new && stripe.count(|_| true) < code.shards());
+            status.undersized_stripes += u64::from(stripe.list.borrow().iter().count() < code.shards());
             if usable < code.shards() {
                 status.degraded_stripes += 1;
                 status.degraded_bytes += length * code.data() as u64;

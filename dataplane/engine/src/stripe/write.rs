@@ -122,7 +122,7 @@ impl<C: Chunks> Stripes<C> {
             claim.leaves_garbage = sources.is_empty();
             by_index[usize::from(claim.id.replica_index)] = Some(claim.shard(chunk));
         }
-        let stripe = self.new_stripe(Arc::new(record), list, by_index, true);
+        let stripe = self.new_stripe(Arc::new(record), list, by_index);
         sources
             .iter()
             .for_each(|(index, segment, secret)| self.add_source(&stripe, *index, *segment, *secret));

@@ -516,13 +516,14 @@ fn stripes_omit_shards_only_when_replicas_do_not_fit() {
         fixture.restart(&[]).await.unwrap();
         let before = fixture.shards();
         assert_eq!(before.spare_min, Some(0));
+        assert!(before.undersized_stripes > 0, "the next owner must warn about those stripes too");
         let mut steps_without_spare = 0;
         let progress = |_, _| steps_without_spare += u64::from(fixture.shards().spare_min == Some(0));
         fixture.lane.rebuild(progress).await.unwrap();
         // Each stripe gets one shard before any replica or second shard. Short copies on the 3 other
         // workers may overtake the last. Their number depends on timing, so the margin is empirical.
         assert!(steps_without_spare <= before.degraded_stripes + 6, "{steps_without_spare}: {before:?}");
-        assert_eq!(fixture.shards().degraded_stripes, 0);
+        assert_eq!((fixture.shards().degraded_stripes, fixture.shards().undersized_stripes), (0, 0));
         fixture.audit().await;
         fixture.restart(&[0, 3]).await.unwrap();
         assert_eq!(fixture.read_errors().await, []);
