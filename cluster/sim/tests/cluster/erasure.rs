@@ -13,7 +13,9 @@ fn erasure_at_random() {
 
 #[test]
 fn erasure_planted_deletion_before_parity_is_found() {
-    assert_race_detects("erasure_planted", power_failure, DATA_LOSS, |planted| {
+    // The bug loses data only if the power fails at a rare moment, but it always leaves unsealed shards on the disks.
+    let checks = [DATA_LOSS, &["chunks"]].concat();
+    assert_race_detects("erasure_planted", power_failure, &checks, |planted| {
         planted.engine.free_before_parity = true;
     });
 }

@@ -285,7 +285,8 @@ impl<'a> Admin<'a> {
         let machine = self.any_storage_node();
         let (node, victims) = (self.id_of(&machine).await, std::slice::from_ref(&machine));
         self.nemesis.reserve(&machine).await;
-        let is_cut_off = self.one_in(3);
+        // The end of another partition also reconnects this node, and a scripted long outage must not end early.
+        let is_cut_off = self.one_in(3) && !(self.is_scripted && is_long);
         if is_cut_off {
             self.bed.set_cut(victims, Some(Cut::Both));
         } else {
@@ -299,10 +300,12 @@ impl<'a> Admin<'a> {
             })
         };
         let replaced = self.await_state(|state| is_draining(state).then_some(()));
-        if within(&self.bed.env, WAIT_MAX, replaced).await.is_some() {
+        // A script must reach its goal even if the nemesis takes the quorum away meanwhile.
+        let wait_max = if self.is_scripted { 5 * WAIT_MAX } else { WAIT_MAX };
+        if within(&self.bed.env, wait_max, replaced).await.is_some() {
             if is_long {
                 let released = self.await_state(|state| (!is_draining(state)).then_some(()));
-                within(&self.bed.env, if self.is_scripted { 5 * WAIT_MAX } else { WAIT_MAX }, released).await;
+                within(&self.bed.env, wait_max, released).await;
             } else if !self.is_scripted {
                 self.bed.sleep_below(Duration::from_secs(2)).await;
             }
