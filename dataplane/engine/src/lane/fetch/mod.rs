@@ -7,10 +7,11 @@ pub(super) mod translator;
 
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::time::Duration;
 
-use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
 use ashlar_env::memcpy::{self, CopyPath};
+use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChecksumSeed, GRANULE_BYTES};
@@ -28,6 +29,10 @@ use crate::map::{Address, Entry};
 /// Maximum read attempts before data is reported as corrupt. Compaction may relocate a block and reuse its
 /// old location during a read.
 pub(super) const ATTEMPTS_MAX: usize = 8;
+
+/// The time after a takeover during which a read waits for an unreachable segment, and the interval of its attempts.
+const CATCH_UP_TIME: Duration = Duration::from_secs(5);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of device reads that one read has in flight.
 const FRAGMENTS_PER_READ_MAX: usize = 128;
@@ -69,6 +74,8 @@ pub(crate) struct Fetcher<E: Env, C: Chunks> {
     pools: Rc<Pools>,
     findings: Rc<Findings<E, C>>,
     translator: Rc<Translator<E, C>>,
+    /// The end of the [`CATCH_UP_TIME`].
+    catch_up_deadline: Instant,
 
     /// Each device read of a fragment holds a clone, until it completes or is cancelled.
     fragments_in_flight: Rc<()>,
@@ -89,6 +96,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             pools: Rc::clone(pools),
             findings,
             translator,
+            catch_up_deadline: base.env.now().plus(CATCH_UP_TIME),
             fragments_in_flight: Rc::default(),
             runs: Rc::default(),
         }
@@ -165,8 +173,28 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         })
     }
 
+    /// Waits briefly and returns true if a read that has ended in an outage should start over.
+    ///
+    /// The takeover of a replicated lane leaves slow devices behind before it knows the segment table. Suppose that
+    /// device A is slow, and that device B has just been replaced. The lane then opens on B, although only A has the
+    /// older segments. Device A catches up soon, so hosts should see a delay and no error.
+    pub(super) async fn await_slow_devices(&self) -> bool {
+        let base = &self.base;
+        let is_catching_up = base.segments.is_replicated() && base.env.now() < self.catch_up_deadline;
+        is_catching_up && !base.is_opening() && base.unless_stopped(base.sleep(CATCH_UP_INTERVAL)).await
+    }
+
     /// Reads and verifies a map page, retrying across replicas.
     pub(crate) async fn read_page(&self, page: Entry) -> Result<BufMut, LaneError> {
+        loop {
+            match self.read_page_from_any_source(page).await {
+                Err(LaneError::Unreachable) if self.await_slow_devices().await => {}
+                read => return read,
+            }
+        }
+    }
+
+    async fn read_page_from_any_source(&self, page: Entry) -> Result<BufMut, LaneError> {
         let (mut last, mut is_outage) = (Fault::Checksum, false);
         let location = self.translator.locate(page.address()).await;
         let sources =

@@ -90,6 +90,11 @@ impl<E: Env, C: Chunks> Reader<E, C> {
             if (*again == *entries && replicas_tried && !self.fetcher.was_relocated(&entries))
                 || attempts >= ATTEMPTS_MAX
             {
+                // Boxed, so that the wait does not enlarge the future of a healthy read.
+                if is_outage && Box::pin(self.fetcher.await_slow_devices()).await {
+                    (attempts, is_outage) = (0, false);
+                    continue;
+                }
                 return Err(fault.into_error(is_outage, format_args!("volume {volume}, near block {first}")));
             }
         }
@@ -103,15 +108,20 @@ impl<E: Env, C: Chunks> Reader<E, C> {
         entries: &[Entry],
     ) -> Result<BufMut, LaneError> {
         let mut buf = self.pools.alloc_for_copy(entries.len() * BLOCK_BYTES).await;
-        let mut is_outage = false;
-        for attempt in 0..ATTEMPTS_MAX {
-            let replica = attempt % self.base.segments.all().len().max(1);
+        let (mut attempts, mut is_outage) = (0, false);
+        loop {
+            let replica = attempts % self.base.segments.all().len().max(1);
             let (returned, fault) = self.fetcher.fetch(entries, buf, replica, Form::Plain).await;
             buf = returned;
             let Some(fault) = fault else { break };
             self.fetcher.suspect_all(entries, replica);
             is_outage |= self.fetcher.may_be_intact_elsewhere(entries);
-            if attempt + 1 == ATTEMPTS_MAX {
+            attempts += 1;
+            if attempts == ATTEMPTS_MAX {
+                if is_outage && self.fetcher.await_slow_devices().await {
+                    (attempts, is_outage) = (0, false);
+                    continue;
+                }
                 return Err(fault.into_error(is_outage, format_args!("volume {volume}, near block {first}")));
             }
         }

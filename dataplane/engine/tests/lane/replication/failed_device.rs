@@ -175,6 +175,16 @@ fn a_mirrored_lane_opens_while_a_device_hangs() {
     }
 }
 
+/// Lets `device` hang for longer than a takeover waits for it.
+fn delay(world: &World, env: &SimEnv, device: usize) {
+    let (disk, clock) = (world.disk_states[device].clone(), env.clone());
+    disk.hangs.set(true);
+    env.spawn(async move {
+        clock.sleep_until(clock.now().plus(Duration::from_millis(1500))).await;
+        disk.hangs.set(false);
+    });
+}
+
 /// Some segments have their replicas on the missing device and on the slow one. The takeover must not leave both behind.
 #[test]
 fn a_takeover_waits_for_a_slow_device_while_another_is_missing() {
@@ -184,12 +194,7 @@ fn a_takeover_waits_for_a_slow_device_while_another_is_missing() {
             world.restart(Crash::Power);
             world.absent.borrow_mut().insert(missing);
             let pool = world.open_pool().await;
-            let (disk, clock) = (world.disk_states[slow].clone(), env.clone());
-            disk.hangs.set(true);
-            env.spawn(async move {
-                clock.sleep_until(clock.now().plus(Duration::from_millis(1500))).await;
-                disk.hangs.set(false);
-            });
+            delay(&world, &env, slow);
             check(&world.open_on(&pool).await.unwrap().0, volume).await;
         });
     }
@@ -214,4 +219,26 @@ fn a_device_that_leaves_during_the_search_for_markers_does_not_keep_the_lane_clo
         world.disk_states[gone].gone.set(true);
         check(&world.open_on(&pool).await.unwrap().0, volume).await;
     });
+}
+
+/// The new device has the log and the map, so the lane opens without the slow device, which has the only replica of the data.
+#[test]
+fn reads_wait_for_a_slow_device_that_the_takeover_has_left_behind() {
+    for (replaced, slow) in [(0, 1), (1, 0)] {
+        run(2, move |world, env| async move {
+            let (_, _, volume) = create(&world).await;
+            world.replace(replaced);
+            world.restart(Crash::Power);
+            let (lane, _) = world.open().await.unwrap();
+            write(&lane, volume, 0, 4096, 0).await;
+            lane.close().await.unwrap();
+            drop(lane);
+            world.restart(Crash::Power);
+            let pool = world.open_pool().await;
+            delay(&world, &env, slow);
+            let (lane, _) = world.open_on(&pool).await.unwrap();
+            assert!(pool.may_hide_chunks(LANE.key), "the takeover has waited for the slow device");
+            check(&lane, volume).await;
+        });
+    }
 }
