@@ -23,7 +23,7 @@ use crate::lane::space::budget::Budget;
 use crate::lane::space::headroom::Headroom;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
-use crate::log::LogError;
+use crate::log::{LogError, Sink};
 
 /// Back-off after a round failed for lack of space.
 const OUT_OF_SPACE_BACKOFF: Duration = Duration::from_millis(10);
@@ -182,7 +182,10 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
             let needs_switch = self.base.segments.lacks_stores()
                 || self.base.log().is_switch_postponed()
                 || (!has_tried_log && result != Err(LaneError::Unreachable));
-            if needs_switch && self.requests.is_awaited() && self.base.segments.min_replicas() > 1 {
+            if needs_switch
+                && self.base.shared.is_checkpoint_awaited()
+                && self.base.segments.min_replicas() > 1
+            {
                 has_tried_log = true;
                 self.base.log().demand_stores();
             }

@@ -46,8 +46,6 @@ pub(crate) struct Requests<E: Env, C: Chunks> {
     is_out_of_space: Cell<bool>,
     /// The number of rounds that were abandoned because too few stores were available for too long.
     replica_timeouts: Cell<u64>,
-    /// Cloned by each operation that cannot continue without a round.
-    waiters: Rc<()>,
 }
 
 impl<E: Env, C: Chunks> Requests<E, C> {
@@ -60,7 +58,6 @@ impl<E: Env, C: Chunks> Requests<E, C> {
             wants_space: Cell::default(),
             is_out_of_space: Cell::default(),
             replica_timeouts: Cell::default(),
-            waiters: Rc::default(),
         }
     }
 
@@ -145,11 +142,6 @@ impl<E: Env, C: Chunks> Requests<E, C> {
         self.is_out_of_space.get()
     }
 
-    /// Returns true while an operation is in [`Self::wait_for_replicas_until`].
-    pub(super) fn is_awaited(&self) -> bool {
-        Rc::strong_count(&self.waiters) > 1
-    }
-
     /// Takes the pending requests. Later ones wait for the next round, because this one may already be past
     /// the step that they need.
     pub(super) fn begin_round(&self) -> Round {
@@ -179,7 +171,7 @@ impl<E: Env, C: Chunks> Requests<E, C> {
         &self,
         condition: impl FnMut() -> bool,
     ) -> Result<(), LaneError> {
-        let _waiter = Rc::clone(&self.waiters);
+        let _waiter = Rc::clone(&self.base.shared.round_waiters);
         self.wait_unless_abandoned(condition).await
     }
 

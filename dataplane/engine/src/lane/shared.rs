@@ -39,6 +39,8 @@ pub(crate) struct Shared {
     pub log_advanced: WaitList,
     /// Wakes the background task.
     pub work: WaitList,
+    /// Cloned by each operation that cannot continue without a round of the background task.
+    pub round_waiters: Rc<()>,
 }
 
 impl Sink for Rc<Shared> {
@@ -87,6 +89,10 @@ impl Sink for Rc<Shared> {
     fn fenced(&self, fence: u64) {
         self.latch(&LogError::Fenced { fence }.into());
         self.work.notify();
+    }
+
+    fn is_checkpoint_awaited(&self) -> bool {
+        Rc::strong_count(&self.round_waiters) > 1
     }
 }
 
@@ -156,6 +162,7 @@ impl Shared {
             in_doubt: RefCell::default(),
             log_advanced: WaitList::default(),
             work: WaitList::default(),
+            round_waiters: Rc::default(),
         }
     }
 

@@ -131,6 +131,12 @@ pub trait Sink: 'static {
     fn fenced(&self, fence: u64) {
         let _ = fence;
     }
+
+    /// Returns true if an operation has not reached the log, because it waits for a checkpoint. That checkpoint needs the
+    /// log for its marker.
+    fn is_checkpoint_awaited(&self) -> bool {
+        false
+    }
 }
 
 /// The reason an operation was not logged.

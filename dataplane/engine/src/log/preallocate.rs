@@ -108,7 +108,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         }
     }
 
-    /// Returns true if an operation waits to be sent, or to be sent again. No host waits for a marker.
+    /// Returns true if an operation waits to be sent, or to be sent again. A marker is no operation.
     pub(crate) fn has_queued_operations(&self) -> bool {
         self.shared().state.borrow().has_waiting_operation()
     }

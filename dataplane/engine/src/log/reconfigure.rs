@@ -157,7 +157,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// While no operation waits, the log does not switch to fewer replicas than its minimum, nor to a spare. Suppose that
     /// the log is on nodes A and B, and B stops. B stays current, and can open the lane if A is then lost.
     async fn find_stores(self: &Rc<Self>, suspects: ReplicaSet, waited: &mut Duration) -> usize {
-        if !self.state.borrow().has_waiting_operation() || self.state.borrow().closed {
+        let is_needed = self.state.borrow().has_waiting_operation() || self.sink.is_checkpoint_awaited();
+        if !is_needed || self.state.borrow().closed {
             *waited = Duration::ZERO;
             return self.segments.min_replicas();
         }

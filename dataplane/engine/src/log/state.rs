@@ -258,7 +258,7 @@ impl<K> State<K> {
         self.in_doubt.iter().chain(&self.queue)
     }
 
-    /// Returns true if an operation waits to be sent, or to be sent again. No host waits for a marker.
+    /// Returns true if an operation waits to be sent, or to be sent again. A marker is no operation.
     pub fn has_waiting_operation(&self) -> bool {
         self.waiting().any(|queued| !matches!(queued.item, Item::Marker(_)))
     }

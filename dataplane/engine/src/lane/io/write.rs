@@ -113,7 +113,10 @@ impl<E: Env, C: Chunks> Writer<E, C> {
             compression != Compression::None || longest_zero_run >= HOLE_BLOCKS_MIN || !references.is_empty();
         let omitted = if should_compress { zeros + references.len() } else { 0 };
         let data_bytes = (count - omitted) * BLOCK_BYTES;
+        // A throttled write waits for the progress of a round, so the log must get a spare if that round needs one.
+        let waiter = Rc::clone(&self.base.shared.round_waiters);
         self.throttle.acquire(data_bytes as u64 + OPERATION_BYTES).await;
+        drop(waiter);
         // Held until the write is applied, from when its bytes count as live data instead.
         let _thin = self.reservation.admit_bytes(volume, data_bytes as u64).await?;
         let seed = self.base.checksum_seed();

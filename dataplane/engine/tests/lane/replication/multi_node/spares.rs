@@ -1,14 +1,14 @@
 //! A lane with homes on two of four nodes, which continues on spares while one of those is faulty.
 
 use std::collections::BTreeMap;
-use std::future::ready;
+use std::future::{pending, ready};
 
 use ashlar_engine::ids::ReplicaSet;
 use ashlar_engine::lane::Stores;
 use ashlar_engine::log::{Coordinator, LaneRecord};
 use ashlar_engine::segment::Spare;
 use ashlar_env::join::join;
-use ashlar_env::timeout::within;
+use ashlar_env::timeout::{with_deadline, within};
 
 use super::switch::{A, B, C, SEED, without_checkpoints};
 use super::takeover::write;
@@ -235,6 +235,38 @@ fn log_leaves_a_spare_that_is_or_becomes_full() {
             assert!(lane.check().await.unwrap().is_valid());
             cluster.assert_log_is_on_a_and(others);
             cluster.expect_blocks(Ok(lane), [1, 2]).await;
+        });
+    }
+}
+
+/// At some of the times at which B crashes, the log holds only the marker of a checkpoint, and the hosts wait for that checkpoint.
+/// With the smaller limit of the log they wait at that limit, and with the larger one in the throttle.
+#[test]
+fn log_gets_a_spare_for_the_marker_of_a_checkpoint_that_hosts_wait_for() {
+    for (log_bytes_max, step) in
+        [24 << 10, 64 << 10].into_iter().flat_map(|max| (0..40).map(move |step| (max, step)))
+    {
+        let configure = |config: &mut LaneConfig| {
+            as_on_a_node(config);
+            (config.checkpoint_bytes, config.checkpoint_bytes_max) = (16 << 10, log_bytes_max);
+            // Only a full checkpoint throttles.
+            (config.burst_bytes, config.delta_bytes_max) = (0, 0);
+        };
+        script_on(FOUR_NODES, SEED, configure, move |cluster| async move {
+            let lane = cluster.create_with_spares_on(&[C]).await;
+            let crash = async {
+                cluster.sleep(step * Duration::from_micros(500)).await;
+                cluster.crash(B);
+                pending().await
+            };
+            let host = async |block| {
+                for _ in 0..24 {
+                    let (written, time) = cluster.timed(write(&lane, block, 2)).await;
+                    let is_prompt = written.is_ok() && time < Duration::from_secs(8);
+                    assert!(is_prompt, "limit {log_bytes_max}, step {step}: {written:?} after {time:?}");
+                }
+            };
+            with_deadline(crash, join((1..=4).map(&host))).await;
         });
     }
 }
