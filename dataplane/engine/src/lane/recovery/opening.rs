@@ -151,6 +151,10 @@ impl<E: Env, C: Chunks> Read<E, C> {
         // The replayed deltas are bounded by their own limit and must not count towards throttling writers.
         base.shared.logged_bytes.set(0);
         recoverer.replay_all(&events).await?;
+        // The tail is applied only after the switch. An unreachable map page must stop the opening before that switch.
+        let mut tail = Vec::new();
+        log.preview_tail(|event| tail.push(DeltaEvent::from_event(event)));
+        recoverer.prepare_replay(&tail).await?;
 
         let mut contents = Contents::of(&base.state());
         log.tail_controls().filter_map(Control::decode).for_each(|control| contents.apply(&control));

@@ -104,15 +104,29 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         for events in events.chunks(REPLAYED_PER_STEP.min(self.base.segments.slice_items())) {
             self.maps.prefetch_inner_pages(events.iter().flat_map(changed_blocks)).await;
             for event in events {
-                for (volume, blocks) in changed_blocks(event) {
-                    self.maps.load_inner_pages(volume, blocks).await?;
-                }
-                for segment in named_segments(event) {
-                    self.loader.load_entry(segment).await?;
-                }
+                self.load_metadata_of(event).await?;
                 self.replay(event)?;
             }
             yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Loads the inner map pages and the entries of the segment table that `events` need, and applies nothing.
+    pub(super) async fn prepare_replay(&self, events: &[DeltaEvent]) -> Result<(), LaneError> {
+        self.maps.prefetch_inner_pages(events.iter().flat_map(changed_blocks)).await;
+        for event in events {
+            self.load_metadata_of(event).await?;
+        }
+        Ok(())
+    }
+
+    async fn load_metadata_of(&self, event: &DeltaEvent) -> Result<(), LaneError> {
+        for (volume, blocks) in changed_blocks(event) {
+            self.maps.load_inner_pages(volume, blocks).await?;
+        }
+        for segment in named_segments(event) {
+            self.loader.load_entry(segment).await?;
         }
         Ok(())
     }

@@ -8,9 +8,10 @@ use super::scan::{Chain, Scan};
 use super::walk::WalkedSegment;
 use super::{ReadLog, RecoverError, Recovered};
 use crate::chunks::{ChunkStat, Chunks, StoreError};
-use crate::format::applied::Event;
+use crate::format::applied::{AppliedOp, Event, Position};
 use crate::format::lane_record::{LaneRecord, RunEnd};
 use crate::ids::{ChunkId, ReplicaSet, SegmentKind};
+use crate::log::apply::each_applied;
 use crate::log::postponed::PostponedTail;
 use crate::log::switch::{IfFull, NewRun, Switch};
 use crate::log::{Coordinator, Op};
@@ -26,6 +27,14 @@ impl<C: Chunks> ReadLog<C> {
     /// Returns the control operations in the tail.
     pub fn tail_controls(&self) -> impl Iterator<Item = &[u8]> {
         self.tail.iter().filter_map(Op::control)
+    }
+
+    /// Calls `each` with the operations of the tail. Their addresses are meaningless, because the switch has yet to assign them.
+    pub fn preview_tail(&self, mut each: impl FnMut(Event<'_>)) {
+        let Position { segment, sequence, .. } = self.tail_start;
+        for op in &self.tail {
+            each_applied(op, segment, 0, |op| each(Event::Applied(AppliedOp { sequence, op })));
+        }
     }
 
     /// Makes the log that was read the only one that any later takeover can find. Calls `each` with the events of the

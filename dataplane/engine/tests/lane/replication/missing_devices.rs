@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
@@ -12,7 +13,7 @@ use ashlar_engine::format::batch;
 use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::lane::{LaneError, VerifyReport};
-use ashlar_engine::log::Inventory;
+use ashlar_engine::log::{Coordinator, Inventory};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
@@ -244,6 +245,38 @@ async fn fill(lane: &SimLane, blocks: u64) -> (u32, Vec<u8>) {
         write(lane, volume, block * 4096, 4096, 1).await;
     }
     (volume, vec![1; blocks as usize])
+}
+
+/// With some of these pairs of devices missing, the log is present, but the map pages for its last write are not. A switch of the
+/// log would make the lane depend on the devices of the new run, although it has served no host.
+#[test]
+fn a_refused_opening_commits_nothing() {
+    let refusals = Rc::new(RefCell::new(String::new()));
+    let pairs = (0..1u64 << 6).filter(|mask| mask.count_ones() == 2);
+    for (missing, rolls) in pairs.flat_map(|mask| (0..4).map(move |rolls| (subset(mask), rolls))) {
+        let refusals = Rc::clone(&refusals);
+        device_loss::run(6, move |world, _| async move {
+            let lane = world.create(&world.format().await).await;
+            let (volume, _) = fill(&lane, 200).await;
+            lane.close().await.unwrap();
+            drop(lane);
+            let lane = restart(&world, &BTreeSet::new()).await.unwrap();
+            for _ in 0..rolls {
+                lane.roll().await.unwrap();
+            }
+            write(&lane, volume, 0, 4096, 2).await;
+            let before = world.commits.record(LANE);
+            drop(lane);
+            if let Err(error) = restart(&world, &missing).await {
+                refusals.borrow_mut().push_str(&error.to_string());
+                assert_eq!(world.commits.record(LANE), before, "without {missing:?}: {error}");
+            }
+        });
+    }
+    assert!(
+        refusals.borrow().contains("a part of its metadata has no replica"),
+        "no opening has lacked a map page"
+    );
 }
 
 #[test]
