@@ -34,6 +34,9 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     }
 
     /// Returns the blocks of a log segment, and the byte offset at which its valid records end.
+    ///
+    /// A record with a damaged control operation is not valid, because that operation may have been a snapshot. The later blocks
+    /// would get too early a birth. The liveness check would then ask a snapshot that cannot have them, and find them dead.
     fn log_items(
         &self,
         segment: SegmentId,
@@ -43,6 +46,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     ) -> (Vec<Item>, usize) {
         let (mut items, mut checksums, mut at) = (Vec::new(), Vec::new(), 0);
         while let Some(record) = find_header(&bytes[at..], secret, at as u32, self.base.align_bytes) {
+            let mut has_intact_controls = true;
             record.for_each(&mut checksums, |extent, offset| match extent {
                 Extent::Data { volume, first, checksums } => {
                     let mut position = granules(at + offset);
@@ -60,8 +64,9 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                         position += u32::from(sum.granules);
                     }
                 }
-                Extent::Control { bytes: len, .. } => {
+                Extent::Control { bytes: len, checksum } => {
                     let control = bytes.get(at + offset..at + offset + len as usize);
+                    has_intact_controls &= control.is_some_and(|it| record.is_control(it, checksum));
                     if let Some(Control::Snapshot { number }) = control.and_then(Control::decode) {
                         // An out-of-order snapshot has a lower number than its predecessor in the log: see
                         // `LaneState::is_out_of_order`.
@@ -70,6 +75,9 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                 }
                 _ => {}
             });
+            if !has_intact_controls {
+                break;
+            }
             at += record.total_bytes();
         }
         (items, at)

@@ -6,13 +6,16 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_engine::format::control::Control;
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
-use ashlar_env::disk::Disk;
+use ashlar_env::disk::{Disk, Durability};
+use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, Prng, Profile, Rate, Sim};
 
 use crate::devices::faults::{seeds, work};
-use crate::harness::helpers::{filled, id, write};
+use crate::harness::cold_start::sealed;
+use crate::harness::helpers::{self, filled, id, write};
 use crate::harness::scenario::{self, ROUNDS, Scenario, ScenarioConfig};
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::reproducible;
@@ -237,4 +240,46 @@ fn no_single_bad_sector_causes_stale_reads() {
     }
     println!("opened {intact} times intact, {degraded} times with errors, rejected {rejected} times");
     assert!(intact > 0 && degraded > rejected && rejected > 0, "{intact} {degraded} {rejected}");
+}
+
+/// Zeroes each sector of a log segment in turn, and then compacts. One of those sectors has the operation that took the first
+/// snapshot. Without that operation, compaction would ask the first snapshot for the block of the second, and drop that block.
+#[test]
+fn compaction_of_a_damaged_segment_loses_no_intact_block() {
+    const SECTORS_MAX: usize = 48;
+    for damaged in 0..=SECTORS_MAX {
+        helpers::run(move |world| async move {
+            let lane = world.create(&world.format().await).await;
+            let volume = lane.create_volume(id(1), 2 * 4096).await.unwrap();
+            let mut snapshots = Vec::new();
+            for pattern in [0x10, 0x20] {
+                write(&lane, volume, 0, 4096, pattern).await;
+                snapshots.push((lane.snapshot().await.unwrap(), pattern));
+            }
+            lane.roll().await.unwrap();
+            write(&lane, volume, 0, 4096, 0x30).await;
+
+            let mut operation = Control::Snapshot { number: snapshots[0].0 }.encode();
+            operation.resize(512, 0);
+            let mut chunks = sealed(&world.control.image(world.disks[0])).into_iter();
+            let chunk = chunks.find(|chunk| chunk.bytes.chunks(512).any(|it| it == operation)).unwrap();
+            assert!(chunk.bytes.len() <= 512 * SECTORS_MAX, "some sectors are never damaged");
+            let sector = chunk.bytes.chunks(512).nth(damaged);
+            if sector.is_some() {
+                let disk = world.env().open_disk(world.disks[0]);
+                disk.write(chunk.start + 512 * damaged as u64, filled(512, 0), Durability::Fua)
+                    .await
+                    .unwrap();
+            }
+
+            lane.optimize().await.unwrap();
+            assert!(sector.is_some() || lane.activity().relocated > 0, "the segment is no victim");
+            for (snapshot, pattern) in snapshots {
+                let written = filled(4096, pattern).to_vec();
+                let is_lost = written.chunks(512).any(|it| Some(it) == sector);
+                let read = lane.read_snapshot(volume, snapshot, &[ByteRange { start: 0, len: 4096 }]).await;
+                assert_eq!(read.ok(), (!is_lost).then_some(written), "sector {damaged}, {snapshot:?}");
+            }
+        });
+    }
 }
