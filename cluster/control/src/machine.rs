@@ -111,7 +111,7 @@ impl ControlMachine {
         if self.transitions.is_some() && !effects.events.is_empty() {
             let input = Input::Command { proposer: member_id(proposer), data: data.clone() };
             self.steps.push(match is_replayable(&before, &self.state, proposal) {
-                true => Step::Input { input, is_urgent: effects.events.iter().any(is_urgent) },
+                true => Step::Input { input, is_urgent: is_urgent(proposal, &effects.events) },
                 false => Step::Break,
             });
         }
@@ -365,15 +365,19 @@ fn is_replayable(before: &State, after: &State, proposal: &Proposal) -> bool {
         && before.master_keys().purges() == after.master_keys().purges()
 }
 
-/// Returns false for the frequent events that a recovery derives from the devices, or can do without.
-fn is_urgent(event: &Event) -> bool {
-    !matches!(
-        event,
-        Event::LaneUpdated { .. }
-            | Event::UsageReported { .. }
-            | Event::OperationChanged { .. }
-            | Event::Logged
-    )
+/// Returns false if the `events` of `proposal` are only frequent ones that a recovery derives from the devices, or can do
+/// without.
+///
+/// Of an operation, that is only its progress. Operators are told that an operation has started, or that it was cancelled,
+/// and its number must not be used again.
+fn is_urgent(proposal: &Proposal, events: &[Event]) -> bool {
+    let is_progress =
+        matches!(proposal.change, Change::Submit { action: Action::ReportOperation { .. }, .. });
+    events.iter().any(|event| match event {
+        Event::LaneUpdated { .. } | Event::UsageReported { .. } | Event::Logged => false,
+        Event::OperationChanged { .. } => !is_progress,
+        _ => true,
+    })
 }
 
 fn new_node(node: &ashlar_member::NewNode) -> Result<NewNode, String> {

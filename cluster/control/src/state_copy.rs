@@ -221,6 +221,17 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_start_and_the_cancellation_of_an_operation_do_not_wait_for_further_changes() {
+        let (mut machine, mut journal) = (ControlMachine::new(cluster_with_volumes()), Journal::default());
+        machine.collect(N1);
+        let actions = [Action::OptimizeGroup { group: name("v1") }, Action::CancelOperation { operation: 1 }];
+        for (steps, action) in (1..).zip(actions) {
+            apply(&mut machine, &mut journal, action);
+            assert_eq!(journal.cursors(), (steps, steps));
+        }
+    }
+
     /// Returns a name within `project` that has the maximum length, and cannot be compressed.
     fn long_name(project: &str, number: usize) -> String {
         const LETTERS: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
