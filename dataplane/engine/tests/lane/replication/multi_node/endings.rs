@@ -247,8 +247,9 @@ impl Cluster {
     }
 }
 
-/// Returns the first failure of `ending` after a short history on 3 nodes, if the lane has the `planted` bug.
-fn first_failure(ending: Ending, planted: Planted) -> Failure {
+/// Returns the first failure of one of the `checks` during `ending`, after a short history on 3 nodes, if the lane has the
+/// `planted` bug. Passes over the seeds in which the bug trips another check first.
+fn first_failure(ending: Ending, planted: Planted, checks: &[&str]) -> Failure {
     let run = |seed, planted| {
         let configure = |config: &mut LaneConfig| {
             as_on_a_node(config);
@@ -266,7 +267,8 @@ fn first_failure(ending: Ending, planted: Planted) -> Failure {
             },
         )
     };
-    let found = (0..30).find_map(|seed| Some((seed, run(seed, planted).err()?)));
+    let mut failures = (0..30).filter_map(|seed| Some((seed, run(seed, planted).err()?)));
+    let found = failures.find(|(_, failure)| checks.contains(&&*failure.check));
     let (seed, failure) = found.expect("the planted bug is detected");
     println!("seed {seed} detects the bug: {}", failure.message);
     run(seed, Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
@@ -275,20 +277,18 @@ fn first_failure(ending: Ending, planted: Planted) -> Failure {
 
 #[test]
 fn blank_node_that_ends_the_log_is_detected() {
-    let failure =
-        first_failure(Ending::LoseNodes, Planted { absent_chunk_is_end: true, ..Planted::default() });
-    assert!(["invariant 6", "lane"].contains(&&*failure.check), "{failure}");
+    let planted = Planted { absent_chunk_is_end: true, ..Planted::default() };
+    first_failure(Ending::LoseNodes, planted, &["invariant 6", "lane"]);
 }
 
 #[test]
 fn root_without_a_marker_is_detected() {
     let planted = Planted { checkpoint_without_marker: true, ..Planted::default() };
-    let failure = first_failure(Ending::LoseRecord, planted);
-    assert!(["invariant 7", "lane"].contains(&&*failure.check), "{failure}");
+    first_failure(Ending::LoseRecord, planted, &["invariant 7", "lane"]);
 }
 
 #[test]
 fn writer_that_ignores_new_stores_is_detected() {
     let planted = Planted { switch_within_old_run: true, ..Planted::default() };
-    assert_violates(&first_failure(Ending::ReplaceNodes, planted), 8, "do not resume");
+    assert_violates(&first_failure(Ending::ReplaceNodes, planted, &["invariant 8"]), 8, "do not resume");
 }

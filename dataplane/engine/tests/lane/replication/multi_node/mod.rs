@@ -240,8 +240,9 @@ impl Cluster {
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
         let stores = arrange(&self.stores(None).await);
         self.note_replica_count(stores.len());
+        // A node calls this function too. Unlike `create_with`, it starts again if a slow disk was left behind.
         let created =
-            Lane::create_with(env, self.with_spares(stores), LANE, coordinator, self.world.config).await;
+            Lane::open_or_create(env, self.with_spares(stores), LANE, coordinator, self.world.config).await;
         let lane = created.expect("there is space");
         self.world.set_code(&lane);
         for host in &self.hosts {
