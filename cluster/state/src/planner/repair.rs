@@ -326,9 +326,25 @@ impl<'a> Pass<'a> {
         }
         let request = self.request(group, node, MoveCause::Full, percent_max);
         let request = Request { extends: true, bytes: 0, may_wait: false, ..request };
-        if let Search::Found(to) = self.search(request, |_| true) {
+        if let Search::Found(to) = self.search(request, |_| true)
+            && (overflow_bytes > 0 || !self.would_prevent_healing(group, index, to))
+        {
             self.extend(name, index, (node, to), reason.to_owned());
         }
+    }
+
+    /// Returns true if extending replica `index` to `node` would take the last place of a replica whose primary does not work.
+    ///
+    /// Suppose that a group is on A, B and C, that A is down but still within its grace period, and that D is the only other
+    /// node. If D became an extension of B, no node could ever replace A, because a node holds only one replica of a group.
+    fn would_prevent_healing(&self, group: &Group, index: usize, node: NodeId) -> bool {
+        let placer = self.state.placer();
+        let Ok(extended) = placer.with_extension(group, index, node) else { return false };
+        group.replica_nodes.iter().filter(|primary| !self.node(**primary).is_working).any(|primary| {
+            let can_heal =
+                |group: &Group, to| placer.with_replacement(group, *primary, to, MoveCause::Heal).is_ok();
+            can_heal(group, node) && !self.eligible().any(|(other, _)| can_heal(&extended, other))
+        })
     }
 
     /// Moves each group to the node that it is pinned to or that it follows, with a replica if that has none.

@@ -334,6 +334,25 @@ fn replica_larger_than_any_node_is_extended_and_healed() {
 }
 
 #[test]
+fn extension_leaves_the_last_node_to_healing_until_the_full_node_is_about_to_overflow() {
+    for (node_count, gib, is_extended, is_healed) in
+        [(4, 90, false, true), (5, 90, true, true), (4, 97, true, false)]
+    {
+        let mut world = World::of(&[200, 100, 200, 0, 0][..node_count]);
+        world.create(N1, "db", THREE, gib * GIB);
+        world.stop(N3, 0);
+        // The replica fits on a further node only beyond the utilisation that a relief accepts.
+        (4..=node_count as u64).for_each(|node| world.add_device(NodeId(node), 105));
+        world.settle();
+        let is_extension = |node| world.group("db").holders.iter().any(|it| it.node == NodeId(node));
+        assert_eq!((4..=5).any(is_extension), is_extended, "{node_count} nodes, {gib} GiB");
+        world.stop(N3, GRACE_MS);
+        world.settle();
+        assert_eq!(world.group("db").replica_index(N3).is_none(), is_healed, "{node_count} nodes, {gib} GiB");
+    }
+}
+
+#[test]
 fn empty_extension_that_is_down_is_given_up_at_once_if_no_redundancy_is_left() {
     let extension = NodeId(4);
     for (extension_bytes, writable) in [(0, vec![N1]), (GIB, vec![N1, extension])] {
