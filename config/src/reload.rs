@@ -37,6 +37,8 @@ fn changed(keys: Vec<Comparison>) -> Vec<&'static str> {
 fn reloadable(old: &Config, new: &Config) -> Vec<Comparison> {
     let mut keys = compare!(old, new:
         node.labels, node.roles, repair.automatic, repair.grace, repair.bandwidth, placement.rebalance,
+        placement.spread_size,
+
         security.master_key_file, security.master_key_command, log.level,
     );
     keys.push(("device", old.devices != new.devices));

@@ -111,11 +111,7 @@ impl Device {
     fn add_replica(&mut self, segment: SegmentId, kind: SegmentKind, length: u32, tail: &[u8]) -> Result<()> {
         let Some(Label { id, epoch, .. }) = self.newest(SegmentKind::Checkpoint) else { return Ok(()) };
         self.add(
-            Label {
-                id: ChunkId { segment, kind, replica_index: id.replica_index, ..id },
-                epoch,
-                secret: SECRET,
-            },
+            Label { id: ChunkId { segment, kind, ordinal: id.ordinal, ..id }, epoch, secret: SECRET },
             length,
             tail,
         )
@@ -198,10 +194,9 @@ fn add_segments(
     let blocks = length / (BLOCK_BYTES as u32 + 72) / 6 * 6;
     let count = ((u64::from(gib) << 30) / u64::from(geometry.slot_bytes)).next_multiple_of(2 * width);
     let (first_target, first_stripe) = (first + count / 2 * 3, first + count / 2 * 5);
-    // Each device gets the chunks of the replica index and the shard index that it has already.
-    let indexes = |kind| {
-        devices.iter().filter_map(|it| it.newest(kind)).fold(0, |mask, it| mask | 1 << it.id.replica_index)
-    };
+    // Each device gets the chunks of the store number and the shard index that it has already.
+    let indexes =
+        |kind| devices.iter().filter_map(|it| it.newest(kind)).fold(0, |mask, it| mask | 1 << it.id.ordinal);
     let listed = indexes(if code.is_some() { SegmentKind::Shard } else { SegmentKind::Checkpoint });
     let entry = |id, targets: Option<_>, stripe, live| SegmentRecord {
         chunks: ChunkList::originals(if targets.is_none() { listed } else { 0 }),
@@ -248,15 +243,11 @@ fn add_segments(
             match (&stripe, device.newest(SegmentKind::Shard)) {
                 (None, _) => device.add_replica(target, SegmentKind::Relocated, length, &index)?,
                 (Some(source), Some(Label { id, epoch, .. })) => {
-                    let id = ChunkId::shard(
-                        id.lane,
-                        source.stripe.number,
-                        id.replica_index,
-                        CreationNumber::ORIGINAL,
-                    );
-                    if id.replica_index == source.index {
+                    let id =
+                        ChunkId::shard(id.lane, source.stripe.number, id.ordinal, CreationNumber::ORIGINAL);
+                    if id.ordinal == source.index {
                         device.add(Label { id, epoch, secret: SegmentSecret::NONE }, length, &index)?;
-                    } else if source.index == 0 && u64::from(id.replica_index) >= width {
+                    } else if source.index == 0 && u64::from(id.ordinal) >= width {
                         device.add(Label { id, epoch, secret: SegmentSecret::NONE }, length, &[])?;
                     }
                 }

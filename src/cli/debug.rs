@@ -10,7 +10,7 @@ use ashlar_config::Bytes;
 use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_engine::debug::{ControlState, DumpError, DumpTarget, Finding, StoreCheck};
 use ashlar_engine::encryption::XtsKey;
-use ashlar_engine::ids::{LaneId, LaneKey, SegmentId};
+use ashlar_engine::ids::{LaneId, LaneKey, SegmentId, StoreSet};
 use ashlar_node::engine_lane_record;
 use ashlar_platform::offline;
 use ashlar_runtime::{OpenDevice, OpenError, OpenOptions};
@@ -265,12 +265,13 @@ fn load_master_keys(path: &Path) -> Result<KeyRing, CliError> {
     Ok(ring)
 }
 
-/// Collects the replica counts, data keys and lane recovery metadata from the control state.
+/// Collects the stores, data keys and lane recovery metadata from the control state.
 fn recovery_metadata(state: &State, keys: &KeyRing) -> ControlState {
     let mut known = ControlState::default();
     for group in state.catalog().groups().values() {
-        let replicas = group.policy.replicas.into();
-        known.replicas.extend(group.lanes().map(|lane| (LaneKey(lane.0), replicas)));
+        let first_copyset = group.layout.copyset_masks().next().unwrap_or(0);
+        let stores = StoreSet(first_copyset | group.layout.stores_on(state.local_node()));
+        known.stores.extend(group.lanes().map(|lane| (LaneKey(lane.0), stores)));
         // The check reports the encrypted lanes for which it has no key.
         if let Some(key) = group.data_key.as_ref().and_then(|key| keys.reveal(key).ok()) {
             known.keys.extend(group.lanes().map(|lane| (LaneKey(lane.0), XtsKey::derive(key.expose()))));

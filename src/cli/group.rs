@@ -387,8 +387,11 @@ fn show_table(group: &GroupView) -> String {
     rows.extend(erasure_code(group).map(|code| ("Erasure code", code)));
     let stripes = Some(group.outdated_stripes).filter(|stripes| *stripes > 0);
     rows.extend(stripes.map(|stripes| ("Converting", format!("{stripes} stripes left"))));
+    if !group.further_copysets.is_empty() {
+        let copysets = [&group.replica_nodes].into_iter().chain(&group.further_copysets);
+        rows.push(("Copysets", copysets.map(|nodes| nodes.join(", ")).collect::<Vec<_>>().join("\n")));
+    }
     for (name, nodes) in [
-        ("Extended on", &group.extension_nodes),
         ("Moving off", &group.draining_nodes),
         ("Spares", &group.spare_nodes),
         ("Shards leaving", &group.draining_shard_nodes),

@@ -101,7 +101,7 @@ fn explanation_table(view: &ExplanationView) -> String {
     }
     let rows = view.replicas.iter().map(|replica| {
         [
-            replica.index.to_string(),
+            replica.store.to_string(),
             replica.node.clone(),
             replica.role.as_str().to_owned(),
             or_dash(replica.domain.clone().unwrap_or_default()),
@@ -114,7 +114,6 @@ fn explanation_table(view: &ExplanationView) -> String {
             .to_owned(),
         ]
     });
-    let replicas =
-        output::table(["REPLICA", "NODE", "ROLE", "DOMAIN", "STATE", "DATA"], &[0], rows.collect());
+    let replicas = output::table(["STORE", "NODE", "ROLE", "DOMAIN", "STATE", "DATA"], &[0], rows.collect());
     format!("{summary}\n{replicas}")
 }

@@ -208,6 +208,7 @@ fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> Resu
         healing: HealingConfig {
             grace: config.repair.automatic.then_some(config.repair.grace),
             rebalance: config.placement.rebalance,
+            spread_bytes: Some(config.placement.spread_size.get()),
             bandwidth_bytes: config.repair.bandwidth.map(ashlar_config::Bytes::get),
         },
         ..NodeConfig::new(name.clone())

@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn codes_assertions_and_justified_searches_are_accepted() {
         for text in [
-            "if holder.cause == MoveCause::Heal || name.starts_with(\"mirror-\") {}",
+            "if moved.cause == MoveCause::Heal || name.starts_with(\"mirror-\") {}",
             "self.failure.replace(None);",
             "assert!(error.cause.contains(\"is full\"));",
             "// architecture: allows wording, because the kernel writes it\nif mode == \"write back\" {}",

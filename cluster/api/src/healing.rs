@@ -120,7 +120,7 @@ pub struct PlanView {
 pub struct MoveView {
     /// The group.
     pub group: String,
-    /// The node that gives up the replica; null if the replica is extended.
+    /// The node that gives up the replica; null if the group gets a further copyset.
     pub from: Option<String>,
     /// The node that receives it.
     pub to: Option<String>,
@@ -169,43 +169,40 @@ pub struct ExplanationView {
     pub findings: Vec<crate::Finding>,
     /// Name of the node that serves the group.
     pub owner: String,
-    /// The nodes that store its data, by replica index. Empty if all data is on the owner.
+    /// The stores of its replicas, without spares. Those of the first copyset come first.
     pub replicas: Vec<ReplicaView>,
     /// Why the group is where it is, what it survives, and what happens next; one sentence each.
     pub reasons: Vec<String>,
 }
 
-/// The part of a node in one replica.
+/// The function of a node that stores replicas of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaRole {
-    /// It stores the replica.
-    Primary,
-    /// It stores the part for which the primary has no space.
-    Extension,
-    /// Its data is being copied to the other nodes of the replica.
-    Draining,
+    /// It is in a copyset, and takes new data.
+    Regular,
+    /// It takes no new data, and leaves the group once the copysets have all its data.
+    Leaving,
 }
 
 impl ReplicaRole {
     /// Returns the name used on the command line and in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::Primary => "primary",
-            Self::Extension => "extension",
-            Self::Draining => "draining",
+            Self::Regular => "regular",
+            Self::Leaving => "leaving",
         }
     }
 }
 
-/// A node that stores data of a group.
+/// A store, which is the part of a group's replicas that is on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaView {
-    /// The replica index.
-    pub index: u8,
+    /// The number of the store within its group.
+    pub store: u8,
     /// Name of the node.
     pub node: String,
-    /// Its part in the replica.
+    /// Its function.
     pub role: ReplicaRole,
     /// Whether it is reachable.
     pub state: MemberState,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use ashlar_state::{ErasureCode, Group, NodeId, NodeRole, REPLICAS_DEFAULT, State};
+use ashlar_state::{ErasureCode, Group, NodeId, NodeRole, REPLICAS_DEFAULT, State, StoreRole};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -59,7 +59,13 @@ impl RedundancyView {
         group: &Group,
         unreachable: &[NodeId],
     ) -> Option<String> {
-        let nodes = group.replica_nodes.iter().chain(&group.shard_nodes);
+        let nodes = group
+            .layout
+            .stores
+            .iter()
+            .filter(|it| it.role == StoreRole::Regular)
+            .map(|it| &it.node)
+            .chain(&group.shard_nodes);
         let absent = nodes.filter(|node| {
             group.spans_nodes() && (unreachable.contains(*node) || !state.placer().is_working(**node))
         });

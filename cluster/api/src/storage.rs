@@ -231,13 +231,14 @@ pub struct GroupView {
     /// The unit of failure that no two replicas have in common: `device`, `node`, or the name of a node label.
     #[serde(default)]
     pub failure_domain: String,
-    /// Names of the nodes that store its replicas, by replica index. Empty if the failure domain is `device`:
+    /// Names of the nodes of its first copyset, one for each replica. Empty if the failure domain is `device`:
     /// all replicas are then on the owner.
     #[serde(default)]
     pub replica_nodes: Vec<String>,
-    /// Names of the nodes that store the parts of replicas for which `replica_nodes` have no space.
+    /// Names of the nodes of each further copyset. A group that outgrows its nodes gets more copysets, and keeps each
+    /// part of its data on one of them.
     #[serde(default)]
-    pub extension_nodes: Vec<String>,
+    pub further_copysets: Vec<Vec<String>>,
     /// Names of the nodes whose data of the group is being copied to others.
     #[serde(default)]
     pub draining_nodes: Vec<String>,

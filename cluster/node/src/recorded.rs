@@ -18,9 +18,10 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the live nodes that must record a change of `group`, and how many of them suffice.
 pub(crate) fn recording_nodes(state: &State, group: &Group) -> (Vec<NodeId>, usize) {
-    let mut nodes = group.replica_nodes.clone();
+    let mut nodes: Vec<_> =
+        group.layout.stores.iter().filter(|it| !it.is_leaving()).map(|it| it.node).collect();
+    nodes.sort_unstable();
     nodes.dedup();
-    nodes.extend(group.spare_nodes().filter(|node| !group.replica_nodes.contains(node)));
     nodes.retain(|node| state.membership().incarnation_of(*node).is_some());
     let needed = nodes.len().min(group.policy.usual_min_replicas().into());
     (nodes, needed)

@@ -139,7 +139,7 @@ impl Intents {
         let is_move = |intent: &&Intent| {
             matches!(
                 intent.action,
-                Action::MoveGroup { .. } | Action::ReplaceHolder { .. } | Action::ReplaceShard { .. }
+                Action::MoveGroup { .. } | Action::ReplaceStore { .. } | Action::ReplaceShard { .. }
             )
         };
         let started = self.of_node(node).take_while(is_move).chain(self.next_of(node));

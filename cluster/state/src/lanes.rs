@@ -7,7 +7,7 @@ use crate::error::ensure;
 use crate::model::event::Outcome;
 use crate::{
     ApiErrorKind, Event, Group, GroupId, LANE_RUNS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneUpdate,
-    LaneWriter, Map, NodeId, REPLICAS_MAX, RESERVED_SEGMENTS, Reason,
+    LaneWriter, Map, NodeId, RESERVED_SEGMENTS, Reason, Store,
 };
 
 /// The segment numbers that a recovered cluster skips, because the lost part of the log may have reserved them.
@@ -87,22 +87,50 @@ impl Lanes {
         self.lane_writers.update(group, |lanes| change(lanes.entry(lane).or_default()));
     }
 
-    /// Returns the bit mask of the replicas that are known to be stale in a lane of `group`.
-    pub fn stale_replicas(&self, group: &Group) -> u8 {
+    /// Returns the bit mask of the stores that are known to be stale in a lane of `group`.
+    pub fn stale_replicas(&self, group: &Group) -> u64 {
         let writers =
             group.lanes().filter_map(|lane| self.lane_writers.get(&lane)).flat_map(BTreeMap::values);
         writers.fold(0, |mask, writer| mask | writer.stale_replicas)
     }
 
-    /// Records that the replica `index` is stale in all lanes of `group`.
-    pub(crate) fn mark_stale(&mut self, group: &Group, index: usize) {
-        for lane in group.lanes() {
-            self.update_writer(lane, 0, |writer| writer.stale_replicas |= 1 << index);
+    /// Checks that each lane of `group` is in the bit mask `examined`, or has not been created. Checks also that no run of a lane
+    /// is on the `stores`.
+    pub(crate) fn check_vacated(&self, group: &Group, stores: u64, examined: u32) -> Result<(), Reason> {
+        let is_vacated = |(at, lane): (usize, GroupId)| match examined >> at & 1 == 1 {
+            true => self
+                .record(lane, 0)
+                .is_none_or(|record| record.runs.iter().all(|run| run.replicas & stores == 0)),
+            false => self.is_uncreated(lane),
+        };
+        match group.lanes().enumerate().all(is_vacated) {
+            true => Ok(()),
+            false => Err(Reason::new(ApiErrorKind::Conflict, "a lane may still have data in that store")),
+        }
+    }
+
+    /// Returns true if `lane` has no data. No write is logged before the first checkpoint has been committed. A creation that
+    /// was interrupted may have committed runs nevertheless.
+    fn is_uncreated(&self, lane: GroupId) -> bool {
+        self.record(lane, 0)
+            .is_none_or(|record| record.root.is_none() && self.writer(lane, 0).doubt.is_none())
+    }
+
+    /// Makes the writers that are creating a lane of `group` start again, because they may use a store that has been removed.
+    /// The lanes in the bit mask `examined` are open, and have followed the layout.
+    pub(crate) fn fence_creators(&mut self, group: &Group, examined: u32) {
+        for (at, lane) in group.lanes().enumerate() {
+            let epoch = self.newest_epoch(lane, 0);
+            let is_open = examined >> at & 1 == 1 && self.record(lane, 0).is_some();
+            if self.is_uncreated(lane) && !is_open && epoch > 0 {
+                self.update_writer(lane, 0, |writer| writer.epoch = epoch.saturating_add(1));
+                self.lanes.remove(&lane);
+            }
         }
     }
 
     /// Records that the replicas outside the bit mask `stale` have caught up in `lane`.
-    pub(crate) fn retain_stale(&mut self, lane: GroupId, stale: u8) {
+    pub(crate) fn retain_stale(&mut self, lane: GroupId, stale: u64) {
         if self.writer(lane, 0).stale_replicas & !stale != 0 {
             self.update_writer(lane, 0, |writer| writer.stale_replicas &= stale);
         }
@@ -125,7 +153,7 @@ impl Lanes {
     }
 
     /// Records that the replicas of `group` in the bit mask `lost` no longer have all that was written to them.
-    pub(crate) fn lose_replicas(&mut self, group: &Group, lost: u8) {
+    pub(crate) fn lose_replicas(&mut self, group: &Group, lost: u64) {
         for lane in group.lanes() {
             if let Some(LaneDoubt::Outdated { min_replicas, lost_replicas }) = self.writer(lane, 0).doubt {
                 let doubt = LaneDoubt::Outdated { min_replicas, lost_replicas: lost_replicas | lost };
@@ -135,7 +163,7 @@ impl Lanes {
     }
 
     /// Has the next writer of `group` accept whatever the `replicas` in this bit mask have.
-    pub(crate) fn salvage(&mut self, group: &Group, replicas: u8) {
+    pub(crate) fn salvage(&mut self, group: &Group, replicas: u64) {
         for lane in group.lanes() {
             self.update_writer(lane, 0, |writer| {
                 (writer.doubt, writer.stale_replicas) = (Some(LaneDoubt::Salvaged { replicas }), 0);
@@ -177,13 +205,13 @@ impl Lanes {
     /// Gives node `to`, which has got a disk from node `from`, the cuts of that node in `group`. With the last disk, the cuts
     /// and their outcome move.
     pub(crate) fn share_cuts(&mut self, group: &Group, from: NodeId, to: NodeId, is_last: bool) {
-        let is_mixed = group.stored_indexes(to) != 0;
+        let is_mixed = group.layout.stores_on(to) != 0;
         for lane in group.lanes() {
             self.change_cuts(lane, |cuts| {
                 for cut in cuts.clone().into_iter().filter(|cut| cut.node == from) {
                     let has_diverged = cut.has_diverged && is_last;
                     let is_same =
-                        |own: &&mut LaneCut| (own.node, own.index, own.epoch) == (to, cut.index, cut.epoch);
+                        |own: &&mut LaneCut| (own.node, own.store, own.epoch) == (to, cut.store, cut.epoch);
                     let is_mixed = is_mixed || cut.is_mixed;
                     match cuts.iter_mut().find(is_same) {
                         Some(own) => own.has_diverged |= has_diverged,
@@ -206,7 +234,7 @@ impl Lanes {
         let Some((_, of)) = catalog.group_of_lane(group).filter(|(_, it)| it.has_lanes()) else {
             return Err(Reason::new(ApiErrorKind::Conflict, "the lane belongs to no group"));
         };
-        let replicas = of.policy.replicas;
+
         let writer = self.writer(group, lane);
         let newest = self.newest_epoch(group, lane);
         let fenced = |epoch: u64| {
@@ -234,36 +262,32 @@ impl Lanes {
             LaneUpdate::Commit { record } if record.version.epoch < newest => {
                 return fenced(record.version.epoch);
             }
-            LaneUpdate::Commit { record } => return self.commit(group, lane, record, replicas),
+            LaneUpdate::Commit { record } => return self.commit(group, lane, record, &of.layout),
             LaneUpdate::EndDoubt { epoch } | LaneUpdate::Cut { epoch, .. } if *epoch < newest => {
                 return fenced(*epoch);
             }
             LaneUpdate::EndDoubt { .. } if writer.doubt.is_none() => return Ok(Vec::new()),
             LaneUpdate::EndDoubt { .. } => self.update_writer(group, lane, |writer| writer.doubt = None),
             &LaneUpdate::Cut { epoch, replicas: unseen, in_use, segment, length, sequence } => {
-                let is_unseen = |index: &u8| unseen >> index & 1 == 1;
-                let holds = |index: u8| move |node: &NodeId| of.replica_indexes(*node) == 1 << index;
-                let holders = (0..replicas)
-                    .filter(is_unseen)
-                    .flat_map(|index| of.replica_holders().filter(holds(index)).map(move |it| (it, index)))
-                    .chain(of.spares.iter().filter(|it| is_unseen(&it.index)).map(|it| (it.node, it.index)));
+                // The stores on one node are rolled back together.
+                let is_alone = |store: &Store, node| of.layout.stores_on(node) == 1 << store.number;
+                let stores = of.layout.stores_in(unseen);
+                let places = stores.flat_map(|store| store.nodes().map(move |node| (store, node)));
                 self.change_cuts(group, |cuts| {
-                    for (node, index) in holders {
-                        // A later cut tells nothing new about a node that has taken no writes since an earlier one.
+                    for (store, node) in places.filter(|(store, node)| is_alone(store, *node)) {
+                        // A later cut tells nothing new about a store that has taken no writes since an earlier one.
                         let covers = |cut: &LaneCut| {
-                            cut.node == node
-                                && (cut.index == index || cut.index.max(index) < REPLICAS_MAX)
+                            (cut.node, cut.store) == (node, store.number)
                                 && (!cut.is_mixed || cut.epoch == epoch)
                         };
-                        let is_mixed =
-                            in_use >> index & 1 == 1 && of.writable_nodes(index.into()).any(|it| it == node);
+                        let is_mixed = in_use >> store.number & 1 == 1 && !store.is_leaving();
                         if !cuts.iter().any(covers) {
                             let has_diverged = false;
                             add_cut(
                                 cuts,
                                 LaneCut {
                                     node,
-                                    index,
+                                    store: store.number,
                                     epoch,
                                     segment,
                                     length,
@@ -287,8 +311,8 @@ impl Lanes {
         Ok(vec![Event::LaneUpdated { group, lane }])
     }
 
-    /// Stores a `record` from the current writer of a lane that has `replica_count` replicas.
-    fn commit(&mut self, group: GroupId, lane: u16, record: &LaneRecord, replica_count: u8) -> Outcome {
+    /// Stores a `record` from the current writer of a lane that has `layout`.
+    fn commit(&mut self, group: GroupId, lane: u16, record: &LaneRecord, layout: &crate::Layout) -> Outcome {
         if !record.is_valid() {
             let cause = format!(
                 "a lane record must have 1 to {LANE_RUNS_MAX} runs, each of which ends before the next"
@@ -300,9 +324,19 @@ impl Lanes {
         if stored.is_some_and(|stored| record.version <= stored.version) {
             return Ok(Vec::new());
         }
+        // The writer may not have seen the removal of a store. The runs of a lane in doubt are history, which may name any store.
+        let is_created = stored.is_none() && self.writer(group, lane).doubt.is_none();
+        let new_run = record.switched_to(stored).or(record.runs.last().filter(|_| is_created));
+        if new_run.is_some_and(|run| run.replicas & !layout.mask_of(|_| true) != 0) {
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                "the log would continue in a store that has left the group",
+            ));
+        }
         // Any other commit repeats the replicas of an old run, and the hint may be more recent than those.
         if let Some(run) = record.switched_to(stored) {
-            let stale = !run.replicas & ((1 << replica_count) - 1);
+            let nearest = layout.copyset_masks().max_by_key(|copyset| (copyset & run.replicas).count_ones());
+            let stale = nearest.unwrap_or(0) & !run.replicas;
             self.update_writer(group, lane, |writer| writer.stale_replicas = stale);
         }
         self.lanes.update(group, |lanes| drop(lanes.insert(lane, record.clone())));
@@ -361,7 +395,7 @@ mod tests {
             self.update(&LaneUpdate::Commit { record })
         }
 
-        fn stale_after(&mut self, record: LaneRecord) -> u8 {
+        fn stale_after(&mut self, record: LaneRecord) -> u64 {
             assert_eq!(self.commit(record), Ok(1));
             self.lanes.stale_replicas(&self.group)
         }
@@ -454,10 +488,10 @@ mod tests {
     #[test]
     fn only_a_switch_changes_the_stale_replicas() {
         let mut lane = Fixture::new();
-        lane.lanes.mark_stale(&lane.group, 0);
+        lane.lanes.update_writer(lane.group.id, 0, |writer| writer.stale_replicas |= 1 << 0);
         assert_eq!(lane.stale_after(lane_record(1, 1, &[0b111])), 0b001, "creation");
         assert_eq!(lane.stale_after(lane_record(1, 2, &[0b111, 0b011])), 0b100, "switch");
-        lane.lanes.mark_stale(&lane.group, 1);
+        lane.lanes.update_writer(lane.group.id, 0, |writer| writer.stale_replicas |= 1 << 1);
         assert_eq!(lane.stale_after(lane_record(1, 3, &[0b111, 0b011])), 0b110, "checkpoint");
 
         // A recovery from the disks finds runs that the state has never had.

@@ -80,11 +80,11 @@ impl MasterKeys {
         self.has_key(node, self.current().filter(|_| new.encrypt))
     }
 
-    /// Returns true if the node that replaces the holder `from` of `group` should have the group's master
+    /// Returns true if the node that replaces the node `from` of `group` should have the group's master
     /// key.
     pub(crate) fn needs_key_holder(&self, group: &Group, from: NodeId) -> bool {
-        let others = group.replica_nodes.iter().filter(|node| **node != from && self.can_open(**node, group));
-        group.is_encrypted() && group.replica_nodes.contains(&from) && others.count() < KEY_HOLDERS_MIN
+        let others = group.replica_nodes().filter(|node| *node != from && self.can_open(*node, group));
+        group.is_encrypted() && group.is_replica_node(from) && others.count() < KEY_HOLDERS_MIN
     }
 
     /// Refuses a change of `group` that takes it from an owner with its master key to one without.

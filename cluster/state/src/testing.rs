@@ -25,7 +25,7 @@ pub fn command(action: Action) -> Command {
 }
 
 /// Returns a record with a run for each bit mask of `replicas`, in the segments 1, 2 and so on. The last run is open.
-pub fn lane_record(epoch: u64, revision: u64, replicas: &[u8]) -> LaneRecord {
+pub fn lane_record(epoch: u64, revision: u64, replicas: &[u64]) -> LaneRecord {
     let end = |segment| match segment == replicas.len() as u64 {
         true => LaneRunEnd::Open { floor: 1, limit: None },
         false => LaneRunEnd::Ended { segment, length: 4096 },
@@ -90,6 +90,32 @@ pub fn set_compression(group: &str, compression: Option<Compression>) -> Action 
         erasure_code: None,
         min_replicas: None,
         failure_domain: None,
+    }
+}
+
+/// Returns the report that all lanes of `group` have vacated the stores in the bit mask `stores`.
+#[cfg(test)]
+pub fn vacate(state: &State, group: &str, stores: u64) -> Action {
+    let layout_version = state.catalog().groups()[&name(group)].layout.version;
+    Action::Report(NodeReport::VacateStores { group: name(group), layout_version, stores, lanes: u32::MAX })
+}
+
+#[cfg(test)]
+impl Group {
+    pub fn first_copyset(&self) -> Vec<NodeId> {
+        self.replica_nodes().collect()
+    }
+
+    /// Returns the nodes of each copyset.
+    pub fn all_copysets(&self) -> Vec<Vec<NodeId>> {
+        (0..self.layout.copysets.len())
+            .map(|position| self.layout.copyset_nodes(position).collect())
+            .collect()
+    }
+
+    /// Returns the node and the number of each store that is leaving.
+    pub fn leaving(&self) -> Vec<(NodeId, u8)> {
+        self.layout.stores.iter().filter(|it| it.is_leaving()).map(|it| (it.node, it.number)).collect()
     }
 }
 

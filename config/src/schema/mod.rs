@@ -413,6 +413,9 @@ pub struct Security {
 pub struct Placement {
     /// `rebalance`: whether replicas and owners move to even out the nodes.
     pub rebalance: bool,
+    /// `spread_size`: the data for which a group gets each further copyset.
+    #[serde(deserialize_with = "value::spread_size")]
+    pub spread_size: Bytes,
     /// `follow_hosts`: whether a group moves to the node from which its I/O comes.
     pub follow_hosts: bool,
     /// `follow_after`: how long the I/O must come from there first.
@@ -422,7 +425,12 @@ pub struct Placement {
 
 impl Default for Placement {
     fn default() -> Self {
-        Self { rebalance: true, follow_hosts: true, follow_after: Duration::from_secs(60) }
+        Self {
+            rebalance: true,
+            spread_size: Bytes::from_mib(1 << 20),
+            follow_hosts: true,
+            follow_after: Duration::from_secs(60),
+        }
     }
 }
 

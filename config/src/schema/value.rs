@@ -154,6 +154,11 @@ pub(crate) fn device_size<'de, D: Deserializer<'de>>(value: D) -> Result<Option<
     text(value, SIZE, &|text| parse_size(text, Bytes::from_mib(1 << 10), Bytes::from_mib(1 << 40)).map(Some))
 }
 
+/// Reads the data per copyset of a group. Less than the lowest value would not even hold a lane's open segments.
+pub(crate) fn spread_size<'de, D: Deserializer<'de>>(value: D) -> Result<Bytes, D::Error> {
+    text(value, SIZE, &|text| parse_size(text, Bytes::from_mib(64), Bytes::from_mib(1 << 40)))
+}
+
 /// Reads a memory size, or `None` for `"auto"`.
 pub(crate) fn memory<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Bytes>, D::Error> {
     text(value, SIZE, &|text| (text != "auto").then(|| parse_size(text, Bytes::from_mib(4), TIB)).transpose())

@@ -2,7 +2,7 @@
 //!
 //! Only chunk data and the entries of a listing are payload. Every value has exactly one encoding.
 
-use ashlar_engine::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Reserve, Seal, StoreError};
+use ashlar_engine::chunks::{ChunkStat, GcResponse, Inventory, Ordinals, Reserve, Seal, StoreError};
 use ashlar_engine::ids::{
     ChunkId, CreationNumber, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret,
 };
@@ -150,7 +150,7 @@ structs! {
     Place { device, driver, slot }
     ChunkState { stat, place, device_offset, is_failing, is_leaving }
     PoolStatus { sequence, generation, chunk_bytes, align_bytes, slots, free, writable_devices, has_failed, inventory }
-    Indexes { active, draining }
+    Ordinals { active, retained }
     IoStatus { error, is_failing, has_moved }
     PoolArgs { error, status, detail }
 }
@@ -163,13 +163,13 @@ enums! {
     }
     PoolRequest {
         1 => Status {},
-        2 => Create { id, epoch, secret, reserve, indexes },
+        2 => Create { id, epoch, secret, reserve, ordinals },
         3 => Seal { id, epoch, seal },
         4 => Delete { id, epoch },
         5 => Locate { id },
-        6 => Fence { key, epoch, indexes },
+        6 => Fence { key, epoch, ordinals },
         7 => List { lane, after },
-        8 => Reserve { lane, epoch, segments, force, indexes },
+        8 => Reserve { lane, epoch, segments, force, ordinals },
         9 => Gc { lane },
         10 => ListenForGc { lane, response },
     }
@@ -267,7 +267,7 @@ impl Wire for ChunkId {
     fn put(&self, out: &mut Bytes) {
         self.lane.put(out);
         self.segment.put(out);
-        out.extend([self.kind as u8, self.replica_index]);
+        out.extend([self.kind as u8, self.ordinal]);
         self.creation.get().put(out);
     }
 
@@ -276,7 +276,7 @@ impl Wire for ChunkId {
             lane: Wire::take(input)?,
             segment: Wire::take(input)?,
             kind: SegmentKind::from_code(u8::take(input)?)?,
-            replica_index: u8::take(input)?,
+            ordinal: u8::take(input)?,
             creation: CreationNumber::checked(u64::take(input)?)?,
         })
         .filter(|id| id.is_valid())

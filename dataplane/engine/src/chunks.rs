@@ -144,26 +144,26 @@ impl StoreInfo {
     }
 }
 
-/// The replica indexes of a lane, or its shard indexes, that one pool holds. Both fields are bit masks.
+/// The [ordinals](ChunkId::ordinal) of the chunks of a lane that one pool holds. Both fields are bit masks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Indexes {
-    /// The indexes for which the pool takes new chunks. It puts those of one segment on distinct devices.
-    pub active: u32,
-    /// The indexes whose chunks it retains until they have been rebuilt elsewhere.
-    pub draining: u32,
+pub struct Ordinals {
+    /// The ordinals of which the pool takes new chunks. It puts those of one segment on distinct devices.
+    pub active: u64,
+    /// The ordinals whose chunks it retains until they have been rebuilt elsewhere.
+    pub retained: u64,
 }
 
-impl Indexes {
-    /// Returns the active indexes `0..count`.
+impl Ordinals {
+    /// Returns the active ordinals `0..count`.
     #[must_use]
     pub const fn first(count: usize) -> Self {
-        Self { active: (1 << count) - 1, draining: 0 }
+        Self { active: (1 << count) - 1, retained: 0 }
     }
 
-    /// Returns the bit mask of all indexes.
+    /// Returns the bit mask of all ordinals.
     #[must_use]
-    pub const fn held(self) -> u32 {
-        self.active | self.draining
+    pub const fn held(self) -> u64 {
+        self.active | self.retained
     }
 
     /// Returns the number of slots that a new segment takes in the pool, from 1 to [`REPLICAS_MAX`].
@@ -174,14 +174,8 @@ impl Indexes {
 
     /// Implements [`Chunks::can_hold`] for a pool in which `writable_devices` accept chunks.
     #[must_use]
-    pub const fn has_device(self, writable_devices: usize, existing: u32) -> bool {
+    pub const fn has_device(self, writable_devices: usize, existing: u64) -> bool {
         writable_devices > (existing & self.active).count_ones() as usize
-    }
-
-    /// Returns true if the store of `index` receives the pool's GC requests. A lane listens once in each pool.
-    #[must_use]
-    pub const fn receives_gc_requests(self, index: u8) -> bool {
-        self.held().trailing_zeros() == index as u32
     }
 }
 
@@ -190,7 +184,7 @@ impl Indexes {
 pub struct Reservation {
     /// Number of segments, including those the lane already has.
     pub segments: u32,
-    /// Number of replicas per segment. The store of a replica index replaces it with the number in its pool.
+    /// Number of replicas per segment. A store replaces it with the number in its pool.
     pub replicas: u8,
 }
 
@@ -316,8 +310,8 @@ pub trait Chunks: Clone + 'static {
     }
 
     /// Returns true if a device is available for a new replica of a segment that already has replicas
-    /// with the indexes in the bit mask `existing`. Ignores free space. Likewise for the shards of a stripe.
-    fn can_hold(&self, existing: u32) -> bool {
+    /// with the ordinals in the bit mask `existing`. Ignores free space. Likewise for the shards of a stripe.
+    fn can_hold(&self, existing: u64) -> bool {
         let _ = existing;
         !self.info().failed
     }
@@ -457,37 +451,6 @@ pub trait Chunks: Clone + 'static {
     /// Calls [`Self::refresh_range`] for all chunks of lane `key`.
     fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         self.refresh_range(key, ALL_NUMBERS)
-    }
-
-    /// Returns true if the store [spans](crate::span) nodes whose chunks must be rebuilt on its other nodes.
-    fn has_draining_holders(&self) -> bool {
-        false
-    }
-
-    /// Returns true if a draining holder may have chunks that are not listed: it is invisible, or lacks a
-    /// device.
-    fn has_unlisted_holders(&self) -> bool {
-        false
-    }
-
-    /// Returns true if chunk `id` is on a draining holder.
-    fn is_draining(&self, id: ChunkId) -> bool {
-        let _ = id;
-        false
-    }
-
-    /// Fences the draining holders under the epoch of the last [`Self::fence`], and then lists them from segment
-    /// `first` on, which makes their chunks visible. No holder becomes visible after the future is dropped.
-    ///
-    /// # Errors
-    /// The error of a holder. The others are visible nevertheless.
-    fn list_draining(
-        &self,
-        key: LaneKey,
-        first: u64,
-    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        let _ = (key, first);
-        ready(Ok(Inventory::Complete))
     }
 }
 

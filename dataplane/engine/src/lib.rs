@@ -3,7 +3,7 @@
 //! From the bottom up:
 //!
 //! * [`chunks`] is the interface of a device (or, later, another node): fixed-size append-only chunks.
-//!   [`store`] implements it on an [`ashlar_env::Disk`], and [`span`] on the stores of several nodes.
+//!   [`store`] implements it on an [`ashlar_env::Disk`]. A lane keeps its replicas on the stores of its [`layout`].
 //! * [`segment`] replicates an append-only segment across several chunk stores. [`log`] writes records into a
 //!   chain of segments, acknowledges them in order, and recovers the end of the chain after a crash.
 //! * [`encryption`] converts between the plaintext of a segment and the bytes in its chunks.
@@ -27,6 +27,7 @@ pub mod format;
 pub mod ids;
 pub mod lane;
 pub mod lane_set;
+pub mod layout;
 pub mod log;
 pub mod map;
 mod planted;
@@ -36,7 +37,7 @@ mod rw_lock;
 mod salvage;
 pub mod segment;
 mod slices;
-pub mod span;
+
 pub mod store;
 pub mod stripe;
 #[cfg(feature = "testing")]

@@ -21,8 +21,8 @@ ashlar_env::planted_bugs! {
         unlock_early,
         /// Makes a checkpoint record a log position beyond the operations that it includes.
         position_ahead,
-        /// Reports a replica as complete without its draining holders before it has been rebuilt.
-        release_early,
+        /// Reports a leaving store as vacated before its chunks have been moved.
+        vacate_early,
         /// Deletes the chunk that a copy has replaced, before a checkpoint with the new list is committed.
         sweep_before_commit,
         /// Treats the chunk lists of a checkpoint as committed although the coordinator has not confirmed that.

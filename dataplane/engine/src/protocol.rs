@@ -16,7 +16,7 @@ use ashlar_env::sync::{Call, CallId, CallTable};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use crate::chunks::{ChunkStat, GcResponse, Indexes, Inventory, Reserve, Seal, StoreError};
+use crate::chunks::{ChunkStat, GcResponse, Inventory, Ordinals, Reserve, Seal, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
 
 /// The error of a store that is unreachable, or that cannot tell.
@@ -86,8 +86,8 @@ impl IoReply {
 pub enum PoolRequest {
     /// Asks only for the [`PoolStatus`].
     Status,
-    /// Creates a chunk of a lane that has `indexes` in the pool.
-    Create { id: ChunkId, epoch: Epoch, secret: SegmentSecret, reserve: Reserve, indexes: Indexes },
+    /// Creates a chunk of a lane that has `ordinals` in the pool.
+    Create { id: ChunkId, epoch: Epoch, secret: SegmentSecret, reserve: Reserve, ordinals: Ordinals },
     /// Seals a chunk.
     Seal { id: ChunkId, epoch: Epoch, seal: Seal },
     /// Deletes a chunk.
@@ -95,11 +95,11 @@ pub enum PoolRequest {
     /// Asks for the state of a chunk.
     Locate { id: ChunkId },
     /// Fences a lane.
-    Fence { key: LaneKey, epoch: Epoch, indexes: Indexes },
+    Fence { key: LaneKey, epoch: Epoch, ordinals: Ordinals },
     /// Asks for the page of the lane's chunks that follows `after`.
     List { lane: LaneId, after: Option<ChunkId> },
     /// Replaces the lane's space reservation.
-    Reserve { lane: LaneId, epoch: Epoch, segments: u32, force: bool, indexes: Indexes },
+    Reserve { lane: LaneId, epoch: Epoch, segments: u32, force: bool, ordinals: Ordinals },
     /// Asks the other lanes to reclaim space.
     Gc { lane: LaneId },
     /// Waits for the next GC request to a lane on the pool's own node.

@@ -1,16 +1,22 @@
 //! A large control state, filled through the replicated rules.
 
 use ashlar_state::{
-    Action, Change, GroupUsage, NodeId, NodeReport, Placement, Proposal, State, USAGE_REPORTS_MAX,
-    UsageReport,
+    Action, CLEARED_TOMBSTONES_MAX, Change, Group, GroupUsage, NodeId, NodeReport, Observations, Placement,
+    PlannerSettings, Proposal, State, Store, USAGE_REPORTS_MAX, UsageReport,
 };
 use serde_json::{Value, json};
 
 /// The sizes of the storage nodes, in turn.
 pub(super) const NODE_BYTES: [u64; 3] = [16 << 40, 24 << 40, 32 << 40];
 
-/// The node that takes all requests. It has no device, so that the placement is left to the state.
+/// The node that takes requests by default. It has no device, so that the placement is left to the state.
 const PROPOSER: NodeId = NodeId::FIRST;
+
+/// The number of passes without a move after which the planner has examined every node and group.
+const QUIET_PASSES: u64 = 64;
+
+/// Maximum number of passes that the planner may need to come to rest.
+const PASSES_MAX: u64 = 100_000;
 
 pub(super) struct Cluster {
     pub state: State,
@@ -20,10 +26,22 @@ fn uuid(number: u64) -> String {
     format!("{number:032x}")
 }
 
+/// Returns the usage of `group` with `bytes` of data, which is divided evenly among its copysets. With an erasure code, 1 % of
+/// the data is replicated, and the rest is in shards.
+fn usage(group: &Group, bytes: u64) -> GroupUsage {
+    let (bytes, shard_bytes) = match group.policy.erasure_code {
+        Some(code) => (bytes / 100, (bytes - bytes / 100) / u64::from(code.data())),
+        None => (bytes, 0),
+    };
+    let copysets = group.layout.copysets.len();
+    let further_copyset_bytes = vec![bytes / copysets as u64; copysets - 1];
+    GroupUsage { bytes, shard_bytes, further_copyset_bytes, ..GroupUsage::default() }
+}
+
 impl Cluster {
-    /// Returns a cluster of the proposer and `nodes` storage nodes. They are written into a snapshot, because a
-    /// join is refused beyond `NODES_MAX`.
-    pub fn new(nodes: u64) -> Self {
+    /// Returns a cluster of the proposer and `nodes` storage nodes, which have the `sizes` in bytes and are in the `racks`
+    /// in turn. They are written into a snapshot, because a join is refused beyond `NODES_MAX`.
+    pub fn new(nodes: u64, sizes: &[u64], racks: Option<u64>) -> Self {
         let mut snapshot: Value =
             serde_json::from_slice(&State::default().encode()).expect("a state is JSON");
         for node in 1..=nodes + 1 {
@@ -31,7 +49,11 @@ impl Cluster {
             snapshot["nodes"][node.to_string()] = json!({"node_id": node, "id": id, "name": name, "created_ms": 0, "slot": node, "profile": ashlar_state::NodeProfile::default()});
             snapshot["incarnations"][node.to_string()] = json!(1);
             if NodeId(node) != PROPOSER {
-                let size_bytes = NODE_BYTES[node as usize % NODE_BYTES.len()];
+                let size_bytes = sizes[node as usize % sizes.len()];
+                if let Some(racks) = racks {
+                    snapshot["nodes"][node.to_string()]["profile"]["labels"] =
+                        json!({"rack": format!("r{}", node % racks)});
+                }
                 snapshot["devices"][&id] = json!({
                     "id": id, "node": node, "path": "/d", "size_bytes": size_bytes, "added_ms": 0, "state": "active"
                 });
@@ -50,43 +72,112 @@ impl Cluster {
             let group = number / per_group;
             let tenths = 4 + (group.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % 13;
             let new = json!({
-                "id": uuid(1 << 32 | number),
                 "name": format!("g{:07}/v{}", group, number % per_group),
-                "backing": ashlar_state::Backing::Log { thick: false },
                 "size_bytes": (mean_mib * tenths / 10).max(1) << 20,
-                "read_only": false,
             });
-            let action = Action::CreateVolume(serde_json::from_value(new).expect("a valid volume"));
-            let change = self.apply(PROPOSER, Change::submit(&self.state, action, placement));
-            let Change::Submit { placement: used, .. } = change else { unreachable!("it was built above") };
-            placement = used;
-            let (_, intent) = self.state.intents().all().first_key_value().expect("a creation is an intent");
-            let (epoch, result) = (self.state.epoch_of(&intent.action), Ok(intent.action.clone()));
-            self.apply(intent.node, Change::Finish { intent: intent.id, epoch, result });
+            placement = self.create_volume(PROPOSER, new, placement);
         }
         assert_eq!(self.state.catalog().volumes().len() as u64, volumes);
     }
 
-    /// Lets each owner report that its volumes are full.
-    pub fn report_usage(&mut self) {
+    /// Has `node` request a thin volume with the fields in `new`. Returns the `placement`, so that it can be used again.
+    pub fn create_volume(&mut self, node: NodeId, mut new: Value, placement: Placement) -> Placement {
+        new["id"] = json!(uuid(1 << 32 | self.state.catalog().volumes().len() as u64));
+        new["backing"] = json!(ashlar_state::Backing::Log { thick: false });
+        new["read_only"] = json!(false);
+        let action = Action::CreateVolume(serde_json::from_value(new).expect("a valid volume"));
+        let change = self.apply(node, Change::submit(&self.state, action, placement));
+        let Change::Submit { placement, .. } = change else { unreachable!("it was built above") };
+        self.finish_intents();
+        placement
+    }
+
+    /// Lets each owner report that its volumes are filled to `percent`, and that no data is left to copy.
+    pub fn report_usage(&mut self, percent: u64) {
         let state = self.state.clone();
         for &node in state.membership().nodes().keys() {
             let reports = state.catalog().groups_of(node).map(|(name, group)| {
-                let bytes = state.catalog().volumes_of(name).map(|volume| volume.size_bytes).sum();
+                let bytes: u64 = state.catalog().volumes_of(name).map(|volume| volume.size_bytes).sum();
                 UsageReport {
                     group: group.id,
                     epoch: group.epoch,
                     revision: group.revision,
-                    usage: GroupUsage { bytes, ..GroupUsage::default() },
+                    layout_version: group.layout.version,
+                    usage: usage(group, bytes * percent / 100),
                 }
             });
             for batch in reports.collect::<Vec<_>>().chunks(USAGE_REPORTS_MAX) {
                 let capacity_bytes = Some(state.placer().node_load(node).capacity_bytes);
-                let action =
-                    Action::Report(NodeReport::ReportUsage { capacity_bytes, groups: batch.to_vec() });
-                self.apply(node, Change::submit(&state, action, Placement::default()));
+                self.submit(
+                    node,
+                    Action::Report(NodeReport::ReportUsage { capacity_bytes, groups: batch.to_vec() }),
+                );
             }
         }
+    }
+
+    /// Fills the volumes to `percent`, and carries out the moves of the planner until it has none.
+    pub fn grow_to(&mut self, percent: u64) {
+        self.report_usage(percent);
+        let mut quiet_passes = 0;
+        for pass in 0..PASSES_MAX {
+            let seen = Observations { pass, ..Observations::default() };
+            let moves = self.state.plan(&seen, &PlannerSettings::default());
+            if moves.is_empty() {
+                quiet_passes += 1;
+                if quiet_passes == QUIET_PASSES {
+                    assert_eq!(self.state.catalog().moving_groups().count(), 0, "all moves have ended");
+                    return;
+                }
+                continue;
+            }
+            quiet_passes = 0;
+            moves.into_iter().for_each(|step| self.submit(PROPOSER, step.action));
+            self.finish_intents();
+            self.finish_moves();
+            self.report_usage(percent);
+        }
+        panic!("the planner does not come to rest");
+    }
+
+    /// Does what the nodes would do once the data of all moves is copied: they give up its former places and delete it.
+    fn finish_moves(&mut self) {
+        let state = self.state.clone();
+        for (name, group) in state.catalog().moving_groups() {
+            let (stores, indexes) = (group.layout.mask_of(Store::is_leaving), group.draining_shard_indexes());
+            if stores != 0 {
+                let layout_version = group.layout.version;
+                let report =
+                    NodeReport::VacateStores { group: name.clone(), layout_version, stores, lanes: u32::MAX };
+                self.submit(group.owner, Action::Report(report));
+            }
+            if indexes != 0 {
+                self.submit(group.owner, Action::ReleaseShards { group: name.clone(), indexes });
+            }
+        }
+        self.finish_intents();
+        for &node in state.membership().nodes().keys() {
+            let tombstones: Vec<_> = self.state.tombstones().of(node).cloned().collect();
+            for batch in tombstones.chunks(CLEARED_TOMBSTONES_MAX) {
+                self.apply(node, Change::ClearTombstones { tombstones: batch.to_vec() });
+            }
+        }
+    }
+
+    /// Lets all intents succeed.
+    fn finish_intents(&mut self) {
+        while let Some((_, intent)) = self.state.intents().all().first_key_value() {
+            let (epoch, result) = (self.state.epoch_of(&intent.action), Ok(intent.action.clone()));
+            self.apply(intent.node, Change::Finish { intent: intent.id, epoch, result });
+        }
+    }
+
+    fn submit(&mut self, node: NodeId, action: Action) {
+        let mut placement = Placement::default();
+        if !action.is_report() {
+            placement.reachable = self.state.membership().nodes().keys().copied().collect();
+        }
+        self.apply(node, Change::submit(&self.state, action, placement));
     }
 
     /// Applies `change`, and returns it so that its list of nodes need not be copied for the next.

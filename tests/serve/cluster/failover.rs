@@ -78,6 +78,9 @@ fn groups_move_and_change_their_replica_count_under_load() {
         assert_eq!(third.client.group("db").unwrap().replicas, replicas);
         load.wait_for_paths(5, TIMEOUT).unwrap();
         wait_until_rebuilt(third, &load);
+        third.wait_until("the surplus stores are gone", || {
+            third.client.group("db").is_ok_and(|group| group.draining_nodes.is_empty())
+        });
         load.verify_all(TIMEOUT).unwrap();
     }
 

@@ -155,3 +155,31 @@ fn an_operator_moves_pins_and_retires_and_the_cluster_heals() {
     run(a, "node maintenance d --end");
     bed.finish();
 }
+
+#[test]
+fn a_drain_and_a_heal_leave_the_group_open() {
+    let mut bed = Testbed::new(Duration::from_secs(1));
+    for name in ["a", "b", "c"] {
+        bed.join(name, ALL_ROLES, 1024);
+    }
+    bed.fill(1, 8 << 20);
+    run_eventually(bed.api(), "group pin v0 --to a");
+    for name in ["d", "e"] {
+        bed.join(name, ALL_ROLES, 1024);
+    }
+    bed.wait_until_settled("a owns the group", |bed| bed.api().client.group("v0").unwrap().owner == "a");
+    bed.start_load(&["a"]);
+    let openings = |bed: &Testbed| bed.api().log().matches("opened group").count();
+    let before = openings(&bed);
+    assert!(before > 0, "the log does not show when a group is opened");
+
+    run(bed.api(), "node drain b");
+    bed.wait_until_settled("b is drained", |bed| has_no_replicas(bed, "b"));
+    bed.verify_load();
+    let replica_nodes = bed.api().client.group("v0").unwrap().replica_nodes;
+    let lost = replica_nodes.into_iter().find(|node| node != "a").unwrap();
+    bed.kill(&lost);
+    bed.wait_until_settled("the lost node is replaced", |bed| has_no_replicas(bed, &lost));
+    assert_eq!(openings(&bed), before, "{}", bed.api().log());
+    bed.finish();
+}

@@ -1,6 +1,6 @@
 //! A cluster of any shape that repairs and balances itself, with volumes whose contents are known.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use ashlar_api::{NodeRole, StatusView};
 use ashlar_control::store::{FILE_NAME, read_state};
@@ -239,11 +239,13 @@ impl Testbed {
     }
 }
 
-/// Asserts that each chunk on the stopped nodes is on a node of its replica, and that its segment has all replicas.
+/// Asserts that each chunk on the stopped nodes is in a regular store of its node, and that its segment is on one
+/// copyset.
 fn assert_no_orphans(nodes: &[(String, NodeDir)]) {
     let states = nodes.iter().map(|(_, dir)| read_state(&dir.data().join(FILE_NAME)).unwrap());
     let state = states.max_by_key(ashlar_state::State::applied).unwrap();
-    let mut segments: BTreeMap<String, BTreeSet<usize>> = BTreeMap::new();
+    let layout_of = |lane| state.catalog().group_of_lane(lane).map(|(_, group)| &group.layout);
+    let mut segments: BTreeMap<(GroupId, String), u64> = BTreeMap::new();
     for (name, dir) in nodes.iter().filter(|(_, dir)| dir.path("disk").exists()) {
         let node = state.membership().find_node(&Name::parse(name).unwrap()).unwrap().node_id;
         let mut dump = Command::new(binary::path());
@@ -254,17 +256,21 @@ fn assert_no_orphans(nodes: &[(String, NodeDir)]) {
         {
             let segment = line.split_whitespace().nth(2).unwrap();
             let lane = GroupId(u64::from_str_radix(segment.split('/').next().unwrap(), 16).unwrap());
-            let index = line
+            let number = line
                 .split(", ")
-                .find_map(|part| part.strip_prefix("replica ")?.split(' ').next()?.parse::<usize>().ok());
-            let index = index.unwrap();
-            let expected =
-                state.catalog().group_of_lane(lane).and_then(|(_, group)| group.replica_index(node));
-            assert_eq!(expected, Some(index), "an orphan on node {name}: {line}");
-            assert!(segments.entry(segment.to_owned()).or_default().insert(index), "a duplicate: {line}");
+                .find_map(|part| part.strip_prefix("replica ")?.split(' ').next()?.parse::<u8>().ok());
+            let number = number.unwrap();
+            let expected = layout_of(lane).and_then(|layout| layout.regular_store(node));
+            assert_eq!(expected.map(|store| store.number), Some(number), "an orphan on node {name}: {line}");
+            let stores = segments.entry((lane, segment.to_owned())).or_default();
+            assert_eq!(*stores >> number & 1, 0, "a duplicate: {line}");
+            *stores |= 1 << number;
         }
     }
     assert!(!segments.is_empty());
-    segments.retain(|_, replicas| replicas.len() != 3);
-    assert!(segments.is_empty(), "segments without 3 replicas: {segments:?}");
+    segments.retain(|(lane, _), stores| {
+        stores.count_ones() != 3
+            || layout_of(*lane).unwrap().copyset_masks().all(|copyset| copyset != *stores)
+    });
+    assert!(segments.is_empty(), "segments that are not on a copyset of 3 stores: {segments:x?}");
 }

@@ -11,6 +11,8 @@ pub struct HealingConfig {
     pub grace: Option<Duration>,
     /// Whether utilization and ownership are balanced.
     pub rebalance: bool,
+    /// The data per copyset above which a group gets a further copyset, in bytes. With `None`, it never does for its size.
+    pub spread_bytes: Option<u64>,
     /// The rebuild rate of one owner in bytes per second, for estimates. `None` is unlimited.
     pub bandwidth_bytes: Option<u64>,
 }
@@ -18,7 +20,14 @@ pub struct HealingConfig {
 impl HealingConfig {
     pub(super) fn planner_settings(self) -> PlannerSettings {
         let (heal, grace_ms) = (self.grace.is_some(), self.grace.map_or(u64::MAX, millis));
-        PlannerSettings { heal, balance: self.rebalance, grace_ms, ..PlannerSettings::default() }
+        let spread_bytes = self.spread_bytes.unwrap_or(u64::MAX);
+        PlannerSettings {
+            heal,
+            balance: self.rebalance,
+            grace_ms,
+            spread_bytes,
+            ..PlannerSettings::default()
+        }
     }
 }
 

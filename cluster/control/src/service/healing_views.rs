@@ -11,8 +11,8 @@ use ashlar_api::{
     ReplicaRole, ReplicaView, RiskView, SubjectKind,
 };
 use ashlar_state::{
-    Action, ApiErrorKind, FailureDomain, Group, HolderRole, MoveCause, Name, Node, NodeId, OperationKind,
-    PlannerSettings, Reason, Scenario, State,
+    Action, ApiErrorKind, FailureDomain, Group, MoveCause, Name, Node, NodeId, OperationKind,
+    PlannerSettings, Reason, Scenario, State, Store, StoreRole,
 };
 
 /// The rate of a node that estimates assume without a limit, in bytes per second.
@@ -44,9 +44,10 @@ fn replica_view(state: &State, live: &Live) -> Option<RebuildView> {
     for (_, group) in state.catalog().moving_groups() {
         groups.insert(group.id);
         left_bytes += bytes_left(live, group);
-        let draining = group.holders.iter().filter(|holder| holder.role == HolderRole::Draining);
-        for holder in draining.chain(&group.draining_shards) {
-            causes.extend((!causes.contains(&holder.cause)).then_some(holder.cause));
+        let replicas = group.layout.moves.iter().map(|it| it.cause);
+        let moved_disks = group.layout.stores.iter().flat_map(|it| &it.other_nodes).map(|_| MoveCause::Drain);
+        for cause in replicas.chain(moved_disks).chain(group.draining_shards.iter().map(|it| it.cause)) {
+            causes.extend((!causes.contains(&cause)).then_some(cause));
         }
     }
     let elapsed_ms = leader.and_then(|leader| leader.elapsed_ms);
@@ -129,11 +130,11 @@ pub fn plan_view(
     let name_of = |node: NodeId| {
         if forecast.added == Some(node) { name.to_string() } else { state.membership().node_name(node) }
     };
-    let copies = |it: &Action| matches!(it, Action::ReplaceHolder { .. } | Action::ExtendReplica { .. });
+    let copies = |it: &Action| matches!(it, Action::ReplaceStore { .. } | Action::AddCopyset { .. });
     let moves = forecast.moves.iter().filter(|planned| copies(&planned.action)).filter_map(|planned| {
         Some(MoveView {
             group: planned.group.as_ref()?.to_string(),
-            from: planned.from.map(name_of),
+            from: planned.from.filter(|_| !matches!(planned.action, Action::AddCopyset { .. })).map(name_of),
             to: planned.to.map(name_of),
             bytes: planned.bytes,
             reason: planned.reason.clone(),
@@ -200,10 +201,11 @@ pub fn explanation_view(
     let replicas = replica_views(state, cluster, group, &redundancy);
     let mut reasons = placement_reasons(state, name, group);
     if group.spans_nodes() {
+        reasons.extend(copyset_reason(state, group));
         reasons.extend(group.nodes().filter_map(|node| node_reason(state, live, group, node)));
         reasons.push(format!(
             "{} of {} replicas are complete and reachable; writes need {}",
-            redundancy.current_replicas().count(),
+            redundancy.current_count(None),
             group.policy.replicas,
             group.policy.min_replicas
         ));
@@ -234,34 +236,47 @@ fn replica_views(
     group: &Group,
     redundancy: &Redundancy<'_>,
 ) -> Vec<ReplicaView> {
-    let primaries =
-        (0_u8..).zip(&group.replica_nodes).map(|(index, node)| (index, *node, ReplicaRole::Primary));
-    let others = group.holders.iter().map(|holder| match holder.role {
-        HolderRole::Extension => (holder.index, holder.node, ReplicaRole::Extension),
-        HolderRole::Draining => (holder.index, holder.node, ReplicaRole::Draining),
-    });
-    let views = primaries.chain(others).map(|(index, node, role)| {
+    let layout = &group.layout;
+    let first = layout.copyset_masks().next().unwrap_or(0);
+    let others = layout.stores_in(!first).filter(|store| store.role != StoreRole::Spare);
+    let places =
+        layout.copyset(0).chain(others).flat_map(|store| store.nodes().map(move |node| (store, node)));
+    let views = places.map(|(store, node)| {
+        let is_regular = !store.is_leaving() && store.node == node;
         let node = &state.membership().nodes()[&node];
         let domain = match &group.failure_domain {
             FailureDomain::Label(label) => node.profile.labels.get(label).cloned(),
             FailureDomain::Device | FailureDomain::Node => None,
         };
-        // New data is only on the primary, and old data may be only on the draining holders.
-        let is_moving = group.draining_indexes() >> index & 1 == 1;
-        let complete = redundancy.is_complete(index.into()) && !is_moving && !node.abandoned;
+        // New data is only on the destination of a move, and old data may be only on its source.
+        let is_moving = !is_regular || redundancy.data_nodes(store).nth(1).is_some();
+        let complete = redundancy.is_complete(store) && !is_moving && !node.abandoned;
         ReplicaView {
-            index,
+            store: store.number,
             node: node.name.to_string(),
-            role,
+            role: if is_regular { ReplicaRole::Regular } else { ReplicaRole::Leaving },
             state: member_state(cluster, node),
             domain,
             complete,
-            stale: redundancy.is_stale(index.into()),
+            stale: redundancy.is_stale(store),
         }
     });
-    let mut views: Vec<_> = views.collect();
-    views.sort_by_key(|view| view.index);
-    views
+    views.collect()
+}
+
+/// Names the copysets of a group that has several.
+fn copyset_reason(state: &State, group: &Group) -> Option<String> {
+    let names = |position| {
+        let nodes = group.layout.copyset_nodes(position).map(|node| state.membership().node_name(node));
+        format!("({})", nodes.collect::<Vec<_>>().join(", "))
+    };
+    let copysets: Vec<_> = (0..group.layout.copysets.len()).map(names).collect();
+    (copysets.len() > 1).then(|| {
+        format!(
+            "it has outgrown its nodes, and keeps each part of its data on one of {}",
+            copysets.join(", ")
+        )
+    })
 }
 
 /// Explains the policy and the owner of a group.
@@ -304,9 +319,9 @@ fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
              reads need {needed}"
         )
     });
-    let moves = group.draining_shards.iter().map(|holder| {
+    let moves = group.draining_shards.iter().map(|shard| {
         let (index, from, cause) =
-            (holder.index, state.membership().node_name(holder.node), cause_text(holder.cause));
+            (shard.index, state.membership().node_name(shard.node), cause_text(shard.cause));
         format!("shard {index} leaves node {from}, because {cause}")
     });
     placement.into_iter().chain(moves).collect()
@@ -327,24 +342,32 @@ fn cause_text(cause: MoveCause) -> &'static str {
 /// Explains why a node of a group gives up its data or cannot be used, if that is so.
 fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Option<String> {
     let (record, name) = (&state.membership().nodes()[&node], state.membership().node_name(node));
-    let holder = group.holders.iter().find(|holder| holder.node == node);
+    let layout = &group.layout;
     let is_down = state.membership().incarnation_of(node).is_none();
-    if let Some(holder) = holder.filter(|holder| holder.role == HolderRole::Draining) {
-        let cause = cause_text(holder.cause);
-        let to = state.membership().node_name(group.replica_nodes[usize::from(holder.index)]);
-        Some(format!("replica {} moves from node {name} to node {to}, because {cause}", holder.index))
-    } else if !is_down && !group.is_holder(node) {
+    let name_of = |store: &Store| state.membership().node_name(store.node);
+    if let Some(moving) = layout.moves.iter().find(|it| layout.stores_on(node) >> it.from & 1 == 1) {
+        Some(match moving.to.and_then(|to| layout.store(to)).map(name_of) {
+            Some(to) => {
+                format!("a replica moves from node {name} to node {to}, because {}", cause_text(moving.cause))
+            }
+            None => format!(
+                "node {name} gives up a replica once the others are verified, because the replica count was lowered"
+            ),
+        })
+    } else if let Some(from) = layout.stores.iter().find(|it| it.other_nodes.contains(&node)).map(name_of) {
+        Some(format!("node {name} has a disk of node {from}, with a part of its replica"))
+    } else if !is_down && layout.stores.iter().any(|it| it.node == node && it.is_leaving()) {
+        Some(format!(
+            "node {name} takes no new data, and leaves the group once the replicas have all its data"
+        ))
+    } else if !is_down && !group.is_placed_on(node) {
         Some(format!("node {name} is a spare: it takes new data while too few replicas work"))
     } else if is_down {
         Some(format!("node {name} is down. {}", outlook(state, live, node).unwrap_or_default()))
     } else if record.draining {
         Some(format!("node {name} is being drained, so its replica will move"))
-    } else if record.maintenance_until_ms.is_some() {
-        Some(format!("node {name} is in maintenance, and may be stopped"))
     } else {
-        holder.map(|holder| {
-            format!("replica {} has outgrown its primary, and continues on node {name}", holder.index)
-        })
+        record.maintenance_until_ms.map(|_| format!("node {name} is in maintenance, and may be stopped"))
     }
 }
 

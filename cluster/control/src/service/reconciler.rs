@@ -312,7 +312,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         let is_remedy = matches!(
             intent.action,
             Action::MoveGroup { .. }
-                | Action::ReplaceHolder { .. }
+                | Action::ReplaceStore { .. }
                 | Action::ReplaceShard { .. }
                 | Action::SetGroupPolicy { .. }
         );

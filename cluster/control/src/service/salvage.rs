@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use ashlar_api::SalvageView;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Command, Device, Group, Name, NodeId, RecoveryAction, State,
+    Action, ApiError, ApiErrorKind, Command, Device, Group, Name, NodeId, RecoveryAction, State, Store,
+    StoreRole,
 };
 
 use super::Live;
+use super::health::replica_count;
 
 /// Returns the effects of salvaging the group `name`, and the actions to submit in order. `keep` chooses between the
 /// histories of a group that has diverged.
@@ -20,13 +22,13 @@ pub fn plan_salvage(
     name: &Name,
     keep: Option<NodeId>,
 ) -> Result<(SalvageView, Vec<Action>), ApiError> {
-    let replicas =
-        state.catalog().groups().get(name).map_or(0, |group| reachable_replicas(state, live, group));
+    let replicas = state.catalog().groups().get(name).map_or(0, |group| reachable_stores(state, live, group));
     let salvage = Action::Recovery(RecoveryAction::Salvage { group: name.clone(), keep, replicas });
     let refused = |cause: &str| ApiError::new(ApiErrorKind::Conflict, salvage.describe(), cause);
     state.clone().apply(&Command { time_ms: 0, action: salvage.clone() })?;
     let group = &state.catalog().groups()[name];
-    let replicas_up = replicas.count_ones().max(1) as u8;
+    let writable = replicas & group.layout.mask_of(|store| !store.is_leaving());
+    let replicas_up = replica_count(state, group, writable).max(1) as u8;
     let cause = state
         .explain_divergence(group)
         .or_else(|| live.storage.unavailable.get(&group.id).map(ToString::to_string));
@@ -80,31 +82,28 @@ pub fn plan_salvage(
     Ok((SalvageView { group: name.to_string(), cause, effects }, actions))
 }
 
-/// Returns the bit mask of the replicas and spares whose nodes are up, and have a working device.
-fn reachable_replicas(state: &State, live: &Live, group: &Group) -> u8 {
-    let has_device = |node: &&NodeId| {
-        state.devices().of_node(**node).any(|it| it.is_open() && !live.storage.faults.contains_key(&it.id))
+/// Returns the bit mask of the stores whose nodes are up, and have a working device.
+fn reachable_stores(state: &State, live: &Live, group: &Group) -> u64 {
+    let has_device = |node: NodeId| {
+        state.devices().of_node(node).any(|it| it.is_open() && !live.storage.faults.contains_key(&it.id))
     };
-    let with_devices = (0..).zip(&group.replica_nodes).filter(|(_, node)| has_device(node));
-    let is_reachable = |node: NodeId| state.membership().incarnation_of(node).is_some() && has_device(&&node);
-    let spares =
-        group.spare_indexes().filter(|index| group.writable_nodes((*index).into()).all(is_reachable));
-    let replicas =
-        state.membership().live_replicas(group) & with_devices.fold(0, |mask, (index, _)| mask | 1 << index);
-    // A spare has only a part of the data.
-    spares.filter(|_| replicas != 0).fold(replicas, |mask, index| mask | 1 << index)
+    let reachable =
+        state.membership().live_stores(group) & group.layout.mask_of(|it| it.nodes().any(has_device));
+    // A spare or a leaving store has only a part of the data.
+    let is_regular = |store: &Store| store.role == StoreRole::Regular;
+    if reachable & group.layout.mask_of(is_regular) == 0 { 0 } else { reachable }
 }
 
-fn stale_effects(state: &State, live: &Live, group: &Group, replicas: u8) -> Vec<String> {
+fn stale_effects(state: &State, live: &Live, group: &Group, replicas: u64) -> Vec<String> {
     let (mut used, mut absent) = (Vec::new(), Vec::new());
-    let nodes: BTreeSet<_> = group.replica_holders().chain(group.spare_nodes()).collect();
+    let nodes: BTreeSet<_> = group.store_nodes().collect();
     for node in nodes {
         let name = state.membership().node_name(node);
-        if state.membership().incarnation_of(node).is_none() || group.stored_indexes(node) & replicas == 0 {
+        if state.membership().incarnation_of(node).is_none() || group.layout.stores_on(node) & replicas == 0 {
             absent.push(format!("node {name}"));
             continue;
         }
-        let is_stale = group.replica_indexes(node) & state.lanes().stale_replicas(group) != 0;
+        let is_stale = group.layout.stores_on(node) & state.lanes().stale_replicas(group) != 0;
         let is_missing = |device: &&Device| live.storage.faults.contains_key(&device.id);
         if !state.devices().of_node(node).all(|it| is_missing(&it)) {
             used.push(format!("node {name}{}", if is_stale { " (known to have missed writes)" } else { "" }));
@@ -120,7 +119,19 @@ fn stale_effects(state: &State, live: &Live, group: &Group, replicas: u8) -> Vec
         ),
     };
     let subject = if group.policy.lanes > 1 { "Each lane" } else { "The group" };
-    vec![format!("{subject} continues from its latest consistent state on {}.", used.join(" and ")), lost]
+    let mut effects = vec![
+        format!("{subject} continues from its latest consistent state on {}.", used.join(" and ")),
+        lost,
+    ];
+    for copyset in group.layout.copyset_masks().filter(|copyset| replicas != 0 && copyset & replicas == 0) {
+        let nodes: Vec<_> =
+            group.layout.stores_in(copyset).map(|it| state.membership().node_name(it.node)).collect();
+        effects.push(format!(
+            "No store of its copyset on {} is reachable, so that part of its data is lost.",
+            nodes.join(", ")
+        ));
+    }
+    effects
 }
 
 /// Warns that the salvage of a group with several lanes keeps no order among their writes. Nothing records that order.

@@ -3,7 +3,7 @@
 use super::health::group_findings;
 use super::{Live, SnapshotSpace};
 use ashlar_api::{DeviceView, GroupView, Health, OperationView, SnapshotView, SnapshotVolumeView};
-use ashlar_state::{Device, Group, HolderRole, Name, Operation, OperationKind, Snapshot, State, Volume};
+use ashlar_state::{Device, Group, Name, Operation, OperationKind, Snapshot, State, Volume};
 
 /// Returns the view of one device.
 pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
@@ -33,14 +33,15 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
     let volumes: Vec<_> =
         state.catalog().volumes_of(name).filter(|it| state.catalog().is_listed(it)).collect();
     let clones = state.catalog().volumes_of(name).flat_map(|base| state.catalog().children_of(base.id));
-    let holders = |role| {
-        group
-            .holders
-            .iter()
-            .filter(|it| it.role == role)
-            .map(|it| state.membership().node_name(it.node))
-            .collect()
-    };
+    let (layout, node_name) = (&group.layout, |node| state.membership().node_name(node));
+    let mut draining_nodes: Vec<_> = layout
+        .stores
+        .iter()
+        .flat_map(|it| it.nodes().skip(usize::from(!it.is_leaving())))
+        .map(node_name)
+        .collect();
+    draining_nodes.sort_unstable();
+    draining_nodes.dedup();
     let findings = group_findings(state, live, name, group);
     GroupView {
         name: name.to_string(),
@@ -51,10 +52,12 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         replicas: group.policy.replicas,
         min_replicas: group.policy.min_replicas,
         failure_domain: group.failure_domain.to_string(),
-        replica_nodes: group.replica_nodes.iter().map(|node| state.membership().node_name(*node)).collect(),
-        extension_nodes: holders(HolderRole::Extension),
-        draining_nodes: holders(HolderRole::Draining),
-        spare_nodes: group.spare_nodes().map(|node| state.membership().node_name(node)).collect(),
+        replica_nodes: group.replica_nodes().map(node_name).collect(),
+        further_copysets: (1..layout.copysets.len())
+            .map(|at| layout.copyset_nodes(at).map(node_name).collect())
+            .collect(),
+        draining_nodes,
+        spare_nodes: layout.spares().map(|store| node_name(store.node)).collect(),
         shard_nodes: group.shard_nodes.iter().map(|node| state.membership().node_name(*node)).collect(),
         draining_shard_nodes: group
             .draining_shards

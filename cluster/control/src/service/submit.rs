@@ -172,7 +172,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         let reopened = match &action {
             Action::MoveGroup { group, .. }
             | Action::SetGroupPolicy { group, .. }
-            | Action::ReplaceHolder { group, cause: MoveCause::Locality, .. } => Some(group.clone()),
+            | Action::ReplaceStore { group, cause: MoveCause::Locality, .. } => Some(group.clone()),
             _ => None,
         };
         let mut revocation = None;

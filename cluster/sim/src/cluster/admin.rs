@@ -31,10 +31,7 @@ pub async fn run(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin]) {
             1 | 3 | 4 => Event::Move,
             _ => Event::ReplicaCount,
         });
-        while perform(bed, plan, disks, event).await.is_none() && scripted.is_some() {
-            // The replica count cannot fall while the last replica node is the owner.
-            perform(bed, plan, disks, Event::Move).await;
-        }
+        while perform(bed, plan, disks, event).await.is_none() && scripted.is_some() {}
     }
 }
 
@@ -58,7 +55,7 @@ async fn perform(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin], event: Eve
             return Some(());
         }
         Event::Move => {
-            let to = *bed.choose(group.replica_nodes.iter().filter(|node| **node != group.owner))?;
+            let to = bed.choose(group.replica_nodes().filter(|node| *node != group.owner))?;
             (Action::MoveGroup { group: name.clone(), to }, "admin: group moved")
         }
         Event::ReplicaCount => change_replicas(bed, name, group)?,
@@ -78,13 +75,12 @@ async fn perform(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin], event: Eve
 
 fn change_replicas(bed: &Testbed, name: &Name, group: &Group) -> Option<(Action, &'static str)> {
     let most = REPLICAS_MAX.min(bed.with_role(NodeRole::Storage).len() as u8);
-    // The owner must remain a replica node.
-    let least = group.policy.min_replicas.max(group.replica_index(group.owner)? as u8 + 1);
     // The leader adapts a block store to its domain.
     if group.is_block_store() {
         return None;
     }
-    let replicas = bed.choose((least..=most).filter(|count| *count != group.policy.replicas))?;
+    let replicas =
+        bed.choose((group.policy.min_replicas..=most).filter(|count| *count != group.policy.replicas))?;
     let mark =
         if replicas > group.policy.replicas { "admin: replicas raised" } else { "admin: replicas lowered" };
     Some((set_replicas(name, replicas, group.policy.min_replicas), mark))

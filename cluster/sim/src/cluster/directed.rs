@@ -134,8 +134,8 @@ impl Script {
     /// Returns the replica nodes other than the owner.
     pub fn replicas(&self) -> Vec<Rc<Machine>> {
         let group = self.group();
-        let others = group.replica_nodes.iter().filter(|node| **node != group.owner);
-        others.filter_map(|node| self.bed.machine_of(*node)).collect()
+        let others = group.replica_nodes().filter(|node| *node != group.owner);
+        others.filter_map(|node| self.bed.machine_of(node)).collect()
     }
 
     pub fn all_but(&self, excluded: &[Rc<Machine>]) -> Vec<Rc<Machine>> {

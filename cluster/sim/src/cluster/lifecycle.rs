@@ -12,6 +12,7 @@ use futures_lite::future::or;
 use super::admin::set_replicas;
 use super::directed::{Loss, Measured, Script, Victim, run, run_adjusted};
 use super::probe::Probes;
+use super::stores::await_departure;
 use crate::host::{Answer, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
@@ -101,7 +102,7 @@ pub fn shutdown_of_all_nodes(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Lowers the replica count to 1 and raises it again under load. The dropped nodes must release their space,
+/// Lowers the replica count to 1 and raises it again under load. The dropped nodes must free their space,
 /// and the new replicas must survive the loss of the only original one.
 ///
 /// # Errors
@@ -110,14 +111,16 @@ pub fn replica_count(test: &str, seed: u64) -> Measured {
     run(test, seed, 3, Planted::default(), async |script| {
         let (bed, name) = (&script.bed, script.tenant.name());
         script.fill(&script.owner(), 100).await;
-        // This owner loses its replica, and with it the group.
-        script.move_to(&script.replicas()[1]).await;
+        // The owner keeps its store, even if that is the last one of the copyset.
+        let owner = script.replicas().remove(1);
+        script.move_to(&owner).await;
         let probes = script.probes(&bed.machines).await;
         let changes = async {
             bed.await_health().await;
             script.submit(set_replicas(name, 1, 1)).await;
+            script.ensure("command", script.owner().id == owner.id, "the group has moved").await;
             for machine in script.all_but(&[script.owner()]) {
-                await_empty(script, &machine).await;
+                await_departure(script, &machine).await;
             }
             script.submit(set_replicas(name, 3, 2)).await;
             bed.await_health().await;
@@ -158,8 +161,7 @@ pub fn conversion(test: &str, seed: u64) -> Measured {
 /// Returns the first checker failure.
 pub fn replacement(test: &str, seed: u64) -> Measured {
     run(test, seed, 5, Planted::default(), async |script| {
-        let (owner, lost, before) =
-            (script.owner(), script.replicas().remove(0), script.group().replica_nodes);
+        let (owner, lost, before) = (script.owner(), script.replicas().remove(0), script.group());
         script.fill(&owner, 100).await;
         let node = lost.state().expect("the node is up").local_node();
         lost.crash(Crash::Power);
@@ -180,8 +182,8 @@ pub fn replacement(test: &str, seed: u64) -> Measured {
         };
         script.bed.in_time("the rebuild", is_rebuilt).await;
         let group = script.group();
-        let added = group.replica_nodes.iter().find(|node| !before.contains(node));
-        let added = added.and_then(|node| script.bed.machine_of(*node)).expect("the group is not degraded");
+        let added = group.replica_nodes().find(|node| !before.is_replica_node(*node));
+        let added = added.and_then(|node| script.bed.machine_of(node)).expect("the group is not degraded");
         script.submit(set_replicas(script.tenant.name(), 3, 1)).await;
         // Without their disks, the other two nodes still vote.
         for machine in script.replicas().into_iter().chain([owner]).filter(|it| it.id != added.id) {

@@ -10,7 +10,7 @@ use ashlar_state::{Action, Name, NodeId};
 use futures_lite::future::zip;
 
 use super::directed::{Loss, Measured, Script, group_plan, run_adjusted};
-use super::holders::{FOLLOW_AFTER, await_release, node_of, spares};
+use super::stores::{FOLLOW_AFTER, await_vacated, node_of, spares};
 use super::testbed::Testbed;
 use crate::host::{Answer, Host, Link, Path, Tolerance, Volume};
 use crate::nodes::Planted;
@@ -160,10 +160,8 @@ pub fn live_migration(test: &str, seed: u64) -> Measured {
             set_busy(false, true);
             let took = await_following(bed, group, to).await;
             script.ensure("locality", took > FOLLOW_AFTER / 2, format!("followed after {took:?}")).await;
-            await_release(script).await;
-            script
-                .ensure("locality", script.group().replica_nodes.contains(&to), "no replica followed")
-                .await;
+            await_vacated(script).await;
+            script.ensure("locality", script.group().is_replica_node(to), "no replica followed").await;
             for on_source in [true, false, true, false] {
                 set_busy(on_source, !on_source);
                 bed.sleep(2 * FOLLOW_AFTER).await;
@@ -211,15 +209,15 @@ pub fn other_rack(test: &str, seed: u64) -> Measured {
                 .await;
             host.locate(script, to).await;
             let took = await_following(bed, script.tenant.name(), to).await;
-            await_release(script).await;
+            await_vacated(script).await;
             bed.sleep(4 * FOLLOW_AFTER).await;
             took
         };
         let (took, owners) = during(script, &[&host], steps).await;
         ensure_owners(script, &owners, &[before.owner, to]).await;
         let expected: Vec<_> =
-            before.replica_nodes.iter().map(|it| if *it == replaced { to } else { *it }).collect();
-        let found = script.group().replica_nodes;
+            before.replica_nodes().map(|it| if it == replaced { to } else { it }).collect();
+        let found: Vec<_> = script.group().replica_nodes().collect();
         script
             .ensure("locality", found == expected, format!("the replicas are on {found:?}, not {expected:?}"))
             .await;
@@ -262,7 +260,7 @@ pub fn absent_node(test: &str, seed: u64, absence: Absence) -> Measured {
                 Absence::Failure(loss) => script.lose(&home, loss).await,
             }
             let took = await_following(bed, group, node).await;
-            await_release(script).await;
+            await_vacated(script).await;
             bed.sleep(4 * FOLLOW_AFTER).await;
             took
         };

@@ -9,7 +9,7 @@
 //!    nodes lose power, and as many as the groups tolerate never return. The others must serve all data.
 //!
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
-//! force rare interleavings. [`lifecycle`] and [`holders`] cover planned changes, and [`healing`] changes of
+//! force rare interleavings. [`lifecycle`] and [`stores`] cover planned changes, and [`healing`] changes of
 //! the nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain. [`sites`] has two clusters.
 //! [`encryption`] adds encrypted groups and faults of the master keys. [`recovery`] destroys data directories.
 //! [`damage`] corrupts the disks in all runs with faults. [`locality`] has groups follow declared hosts.
@@ -21,7 +21,6 @@ pub mod dedup;
 pub mod directed;
 pub mod encryption;
 pub mod healing;
-pub mod holders;
 pub mod layouts;
 pub mod lifecycle;
 pub mod locality;
@@ -39,6 +38,7 @@ pub mod refusals;
 pub mod remedies;
 mod reservations;
 pub mod sites;
+pub mod stores;
 mod testbed;
 pub mod transfer;
 pub mod vhost;
@@ -253,11 +253,9 @@ impl<'a> Scenario<'a> {
         let state = bed.state().expect("the cluster is healthy");
         let spare_replicas = state.catalog().groups().values().map(|group| {
             // One of the remaining replica nodes must be able to own the group.
-            let keyless = group
-                .replica_nodes
-                .iter()
-                .filter(|node| !state.master_keys().can_open(**node, group))
-                .count() as u8;
+            let keyless =
+                group.replica_nodes().filter(|node| !state.master_keys().can_open(*node, group)).count()
+                    as u8;
             group.policy.replicas.saturating_sub(group.policy.min_replicas.max(keyless + 1))
         });
         let spare_gateways = bed.with_role(NodeRole::Gateway).len() - 1;

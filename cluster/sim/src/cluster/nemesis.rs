@@ -175,7 +175,7 @@ impl<'a> Nemesis<'a> {
             .count()
     }
 
-    /// Returns the holders of the groups that have a draining holder.
+    /// Returns the nodes of the groups whose data is moving.
     fn moving_nodes(&self) -> Vec<NodeId> {
         let Some(state) = self.bed.state() else { return Vec::new() };
         let nodes = state.catalog().moving_groups().flat_map(|(_, group)| group.nodes());
@@ -222,7 +222,7 @@ impl<'a> Nemesis<'a> {
             self.hit("nemesis: leader hit");
         }
         if self.moving_nodes().contains(&victim.id) {
-            self.hit("nemesis: holder of a moving group hit");
+            self.hit("nemesis: node of a moving group hit");
         }
         taken.insert(victim.id, self.bed.disrupt());
         Some(victim)

@@ -231,6 +231,7 @@ impl Machine {
             healing: HealingConfig {
                 grace: repair.automatic.then_some(repair.grace),
                 rebalance: self.plan.placement.rebalance,
+                spread_bytes: Some(self.plan.placement.spread_size.get()),
                 bandwidth_bytes: repair.bandwidth.map(Bytes::get),
             },
             portals: settings.config.iscsi.listen.clone(),

@@ -27,8 +27,8 @@ fn healing_seeds_that_have_failed() {
 }
 
 #[test]
-fn healing_deletes_the_chunks_of_a_former_replica_index() {
-    run_cases("healing_deletes_the_chunks", &[Case::ReturnWithOtherIndex]);
+fn healing_deletes_the_chunks_of_a_former_store() {
+    run_cases("healing_deletes_the_chunks", &[Case::ReturnWithOtherStore]);
 }
 
 #[test]
@@ -67,9 +67,9 @@ fn healing_relieves_a_full_node() {
 }
 
 #[test]
-fn healing_planted_early_release_is_found() {
-    assert_race_detects("healing_planted_early", scripts::release, DATA_LOSS, |planted| {
-        planted.engine.release_early = true;
+fn healing_planted_early_vacating_is_found() {
+    assert_race_detects("healing_planted_early", scripts::drain_of_only_replica, DATA_LOSS, |planted| {
+        planted.engine.vacate_early = true;
     });
 }
 

@@ -10,7 +10,6 @@ mod dedup;
 mod encryption;
 mod erasure;
 mod healing;
-mod holders;
 mod lifecycle;
 mod locality;
 mod many_groups;
@@ -21,6 +20,7 @@ mod recovery;
 mod refusals;
 mod remedies;
 mod sites;
+mod stores;
 mod transfer;
 mod vhost;
 

@@ -45,7 +45,7 @@ fn planted_neglect_of_an_unseen_replica_is_found() {
 #[test]
 fn a_rolled_back_replica_is_detected_on_a_node_without_the_master_key() {
     crate::run_seeds(2, &[], |seed| {
-        let case = [Return::WithoutKey, Return::WithoutKeyAfterRelease][(seed % 2) as usize];
+        let case = [Return::WithoutKey, Return::WithoutKeyAfterRemoval][(seed % 2) as usize];
         rollback::run("a_rolled_back_replica_is_detected_on", seed, case)
     });
 }

@@ -102,11 +102,10 @@ impl Catalog {
             owner: node,
             epoch: FIRST_EPOCH,
             failure_domain: FailureDomain::Device,
-            replica_nodes: Vec::new(),
-            holders: Vec::new(),
+            layout: crate::Layout::default(),
             shard_nodes: Vec::new(),
             draining_shards: Vec::new(),
-            spares: Vec::new(),
+
             pinned: None,
             follows: None,
             usage: GroupUsage::default(),

@@ -85,10 +85,12 @@ pub(super) struct Index {
     pub loads: Map<NodeId, Load>,
     /// The size of the thick volumes of each group, in bytes.
     pub thick_bytes: Map<GroupId, u128>,
-    /// The groups that have a draining holder.
+    /// The groups whose replicas or shards are moving.
     pub moving_groups: Set<Name>,
     /// The groups whose owner is not the preferred one.
     pub displaced_groups: Set<Name>,
+    /// The groups that span nodes and have reported data, by their bytes per copyset, the highest first.
+    pub by_density: Set<(std::cmp::Reverse<u64>, GroupId)>,
     /// The participant groups of each dedup domain.
     pub dedup_participants: MultiMap<Name, Name>,
     /// The block store of each dedup domain.
@@ -139,10 +141,10 @@ impl Index {
             self.load(group, true);
         }
         let (nodes, bytes) = match group.policy.erasure_code {
-            Some(code) => (&group.shard_nodes, size_bytes / u128::from(code.data())),
-            None => (&group.replica_nodes, size_bytes),
+            Some(code) => (group.shard_nodes.clone(), size_bytes / u128::from(code.data())),
+            None => (group.replica_nodes().collect(), size_bytes),
         };
-        for &node in nodes {
+        for node in nodes {
             self.rerank(node, |it| it.stored_bytes.update(node, |total| count(total, bytes, present)));
         }
         let had_any = self.log_volume_counts.contains_key(&group.id);
@@ -248,6 +250,10 @@ impl Index {
         if group.schedule.is_some() {
             self.scheduled_groups.set(group.owner, name.clone(), present);
         }
+        if group.spans_nodes() && group.usage.bytes > 0 {
+            let bytes = group.usage.bytes / group.layout.copysets.len().max(1) as u64;
+            self.by_density.set((std::cmp::Reverse(bytes), group.id), present);
+        }
         if group.preferred_owner().is_some_and(|node| node != group.owner) {
             self.displaced_groups.set(name.clone(), present);
         }
@@ -264,17 +270,16 @@ impl Index {
         for node in &group.shard_nodes {
             self.loads.update(*node, |load| count(&mut load.bytes, shard_bytes, present));
         }
-        for holder in &group.draining_shards {
-            self.loads
-                .update(holder.node, |load| count(&mut load.draining_bytes, holder.bytes.into(), present));
-        }
-        for (node, index) in group.replica_places() {
-            let bytes = u128::from(group.part_bytes(replica_bytes, node, index));
-            match group.draining_nodes(index).any(|other| other == node) {
-                _ if bytes == 0 => {}
-                false => self.loads.update(node, |load| count(&mut load.bytes, bytes, present)),
-                true => self.loads.update(node, |load| count(&mut load.draining_bytes, bytes, present)),
+        let layout = &group.layout;
+        for position in 0..layout.copysets.len() {
+            let bytes = u128::from(group.copyset_bytes(replica_bytes, position));
+            for node in layout.copyset_nodes(position).filter(|_| bytes > 0) {
+                self.loads.update(node, |load| count(&mut load.bytes, bytes, present));
             }
+        }
+        let replicas = layout.moves.iter().filter_map(|it| Some((layout.store(it.from)?.node, it.bytes)));
+        for (node, bytes) in replicas.chain(group.draining_shards.iter().map(|it| (it.node, it.bytes))) {
+            self.loads.update(node, |load| count(&mut load.draining_bytes, bytes.into(), present));
         }
     }
 

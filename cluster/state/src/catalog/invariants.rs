@@ -9,7 +9,7 @@ use crate::membership::Membership;
 use crate::model::qos::check_limits;
 use crate::model::storage::group::check_stripes;
 use crate::model::storage::volume::{check_backing, check_geometry};
-use crate::{Group, HOLDERS_MAX, LANES_MAX, Name, REPLICAS_MAX, Snapshot};
+use crate::{Group, LANES_MAX, Layout, Name, REPLICAS_MAX, Snapshot, StoreRole};
 
 impl Catalog {
     /// Checks that the volumes are stored under their ids.
@@ -125,23 +125,19 @@ impl Catalog {
 
     /// Checks the invariants of the placement of a group.
     fn check_placement(&self, membership: &Membership, name: &Name, group: &Group) -> Result<(), String> {
-        let (nodes, places) = (&group.replica_nodes, group.replica_places());
         let has_valid_replicas = || {
-            let writable = || (0..nodes.len()).flat_map(|index| group.writable_nodes(index));
+            let mut regular = group.layout.stores.iter().filter(|store| store.role == StoreRole::Regular);
             let is_placed = match group.spans_nodes() {
-                true => writable().collect::<BTreeSet<_>>().len() == writable().count(),
-                false => writable().all(|node| node == group.owner),
+                true => regular.all(|store| group.replicas_on(store.node) == 1),
+                false => group.layout.copysets.len() == 1 && regular.all(|store| store.node == group.owner),
             };
-            nodes.len() == usize::from(group.policy.replicas)
-                && nodes.contains(&group.owner)
+            group.layout.is_well_formed(group.policy.replicas)
+                && group.is_replica_node(group.owner)
                 && is_placed
-                && group.holders.len() <= HOLDERS_MAX
-                && group.holders.iter().all(|holder| holder.index < group.policy.replicas)
-                && places.clone().collect::<BTreeSet<_>>().len() == places.clone().count()
         };
         let is_valid = match group.has_lanes() {
-            true => has_valid_replicas() && group.has_valid_spares() && group.has_valid_shard_nodes(),
-            false => group.nodes().next().is_none(),
+            true => has_valid_replicas() && group.has_valid_shard_nodes(),
+            false => group.nodes().next().is_none() && group.layout == Layout::default(),
         };
         let has_storage_nodes =
             group.nodes().chain([group.owner]).all(|node| membership.is_storage_node(node));

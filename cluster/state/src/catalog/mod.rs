@@ -145,18 +145,17 @@ impl Catalog {
             | Action::ProtectSnapshot { snapshot, .. }
             | Action::RestoreSnapshot { snapshot, .. } => Some(snapshot.group.clone()),
             Action::CheckGroups { group } => group.clone(),
-            Action::ExtendReplica { group, .. }
+            Action::AddCopyset { group, .. }
             | Action::Report(NodeReport::FollowHost { group, .. })
+            | Action::Report(NodeReport::VacateStores { group, .. })
             | Action::JoinDedupDomain { group, .. }
             | Action::MoveGroup { group, .. }
             | Action::PinGroup { group, .. }
             | Action::ProtectGroup { group, .. }
             | Action::Schedule { group, .. }
-            | Action::ReleaseDraining { group, .. }
             | Action::RenameGroup { group, .. }
             | Action::ReleaseShards { group, .. }
-            | Action::ReleaseSpares { group }
-            | Action::ReplaceHolder { group, .. }
+            | Action::ReplaceStore { group, .. }
             | Action::ReplaceShard { group, .. }
             | Action::SetGroupLabels { group, .. }
             | Action::SetGroupPolicy { group, .. } => Some(group.clone()),

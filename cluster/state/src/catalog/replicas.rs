@@ -2,12 +2,12 @@
 
 use super::Catalog;
 use super::index::Index;
-use crate::Spare;
+
 use crate::devices::Devices;
 use crate::error::{conflict, ensure, unavailable};
 use crate::membership::Membership;
 use crate::model::event::Outcome;
-use crate::{ApiErrorKind, ErrorCode, Event, Group, GroupId, GroupUsage, Holder, Name, Node, NodeId, Reason};
+use crate::{ApiErrorKind, DrainingShard, ErrorCode, Event, Group, GroupId, Name, Node, NodeId, Reason};
 
 impl Catalog {
     /// Returns the groups that have a replica or shards on `node`, ordered by name.
@@ -57,9 +57,14 @@ impl Catalog {
         format!("it has the only replica of data of these groups: {}{more}", named.join(", "))
     }
 
-    /// Returns the groups that have a draining holder, ordered by name.
+    /// Returns the groups whose replicas or shards are moving, ordered by name.
     pub fn moving_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
         self.index.moving_groups.iter().map(|name| (name, &self.groups[name]))
+    }
+
+    /// Returns the groups that span nodes and have more than `bytes` of data per copyset, the one with the most first.
+    pub(crate) fn groups_denser_than(&self, bytes: u64) -> impl Iterator<Item = GroupId> {
+        self.index.by_density.iter().take_while(move |(density, _)| density.0 > bytes).map(|(_, id)| *id)
     }
 
     /// Returns the names of the groups whose owner is not the preferred one.
@@ -67,7 +72,7 @@ impl Catalog {
         self.index.displaced_groups.iter()
     }
 
-    /// Returns the group `name` if its holders may change now.
+    /// Returns the group `name` if its nodes may change now.
     pub(crate) fn changeable_group(&self, membership: &Membership, name: &Name) -> Result<&Group, Reason> {
         let group = self.find_group(name)?;
         self.check_created(name)?;
@@ -96,7 +101,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Applies a `change` of its owner, holders or replica counts to a group, and increments its epoch.
+    /// Applies a `change` of its owner, nodes or replica counts to a group, and increments its epoch.
     pub(crate) fn advance_epoch(&mut self, name: &Name, change: impl FnOnce(&mut Group)) {
         self.reindex_group(name, |group| {
             let before = (group.id, group.epoch);
@@ -168,26 +173,15 @@ impl Catalog {
         let one = |node: NodeId| if node == from { to } else { node };
         self.groups = self.groups.map_values(|it| Group {
             owner: one(it.owner),
-            replica_nodes: it.replica_nodes.iter().copied().map(one).collect(),
-            holders: it.holders.iter().map(|holder| Holder { node: one(holder.node), ..*holder }).collect(),
-            spares: it.spares.iter().map(|spare| Spare { node: one(spare.node), ..*spare }).collect(),
+            layout: it.layout.with_nodes(|node| Some(one(node))).expect("every node has a translation"),
             shard_nodes: it.shard_nodes.iter().copied().map(one).collect(),
             draining_shards: it
                 .draining_shards
                 .iter()
-                .map(|it| Holder { node: one(it.node), ..*it })
+                .map(|it| DrainingShard { node: one(it.node), ..*it })
                 .collect(),
             pinned: it.pinned.map(one),
             follows: it.follows.map(one),
-            usage: GroupUsage {
-                extension_bytes: it
-                    .usage
-                    .extension_bytes
-                    .iter()
-                    .map(|(node, bytes)| (one(*node), *bytes))
-                    .collect(),
-                ..it.usage
-            },
             ..it
         });
         self.index = Index::build(&self.groups, &self.volumes, devices);

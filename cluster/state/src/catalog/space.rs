@@ -2,7 +2,7 @@
 
 use super::Catalog;
 use super::index::Load;
-use crate::{Group, HolderRole, Name, NodeId, ProjectName, ProjectUsage, UsageReport};
+use crate::{Group, Name, NodeId, ProjectName, ProjectUsage, StoreMove, StoreRole, UsageReport};
 
 impl Catalog {
     /// Returns the totals of the groups of `project`, which need not exist.
@@ -32,7 +32,8 @@ impl Catalog {
 
     /// Returns how many of the `stored_bytes` that `group` takes on `node` are garbage, according to the group's owner.
     pub fn reclaimable_bytes(&self, group: &Group, node: NodeId, stored_bytes: u64) -> u64 {
-        let replicas = u64::from(group.replica_indexes(node).count_ones());
+        let stores = group.layout.mask_of(|store| store.node == node && store.role != StoreRole::Spare);
+        let replicas = u64::from(stores.count_ones());
         let shards = u64::from(group.shard_indexes(node).count_ones());
         let on_node = |replica_bytes: u64, shard_bytes: u64| {
             replica_bytes.saturating_mul(replicas).saturating_add(shard_bytes.saturating_mul(shards))
@@ -67,7 +68,9 @@ impl Catalog {
     /// Records the usage that `node` reports for a group. Returns the group unless the report is outdated or
     /// changes nothing.
     pub(crate) fn record_usage(&mut self, node: NodeId, report: &UsageReport) -> Option<&Group> {
-        let is_current = |(_, it): &(_, &Group)| it.owner == node && it.epoch == report.epoch;
+        let is_current = |(_, it): &(_, &Group)| {
+            (it.owner, it.epoch, it.layout.version) == (node, report.epoch, report.layout_version)
+        };
         let (name, group) = self.group_by_id(report.group).filter(is_current)?;
         let mut usage = report.usage.clone();
         usage.held_bytes = match (usage.held_bytes, group.usage.held_bytes) {
@@ -77,32 +80,30 @@ impl Catalog {
             (Some(measured), Some(known)) => Some(measured.min(known)),
             (measured, _) => measured,
         };
-        let is_extension =
-            |node| group.holders.iter().any(|it| it.node == node && it.role == HolderRole::Extension);
-        usage.extension_bytes.retain(|node, _| is_extension(*node));
-        // An extension that is being rebuilt is about to get the data that was assigned to it.
-        for (node, assigned) in group.usage.extension_bytes.iter().filter(|_| report.usage.rebuild_bytes > 0)
-        {
-            let bytes = usage.extension_bytes.entry(*node).or_default();
-            *bytes = (*bytes).max(*assigned);
-        }
-        if usage == group.usage {
+        usage.further_copyset_bytes.resize(group.layout.copysets.len().saturating_sub(1), 0);
+        // A store that stays in another copyset is never removed, so only a report shows that its move has ended.
+        let has_ended = |it: &StoreMove| {
+            usage.rebuild_bytes == 0
+                && group.layout.store(it.from).is_some_and(|it| it.role == StoreRole::Regular)
+        };
+        let moves: Vec<_> = group.layout.moves.iter().copied().filter(|it| !has_ended(it)).collect();
+        if usage == group.usage && moves == group.layout.moves {
             return None;
         }
         let name = name.clone();
-        self.update_group(&name, |group| group.usage = usage);
+        self.update_group(&name, |group| (group.usage, group.layout.moves) = (usage, moves));
         self.groups.get(&name)
     }
 
-    /// Moves `bytes` of the estimated data of a replica from its holder `from` to the extension `to`, or else
-    /// to its primary. Only for the copy on which a forecast runs.
-    pub(crate) fn shift_usage(&mut self, name: &Name, from: NodeId, to: Option<NodeId>, bytes: u64) {
+    /// Moves `bytes` of the estimated data of a group from its copyset at position `from` to that at position `to`. Only for
+    /// the copy on which a forecast runs.
+    pub(crate) fn shift_usage(&mut self, name: &Name, from: usize, to: usize, bytes: u64) {
         self.update_group(name, |group| {
-            let assigned = &mut group.usage.extension_bytes;
-            assigned.entry(from).and_modify(|total| *total -= bytes);
-            if let Some(to) = to.filter(|_| bytes > 0) {
-                *assigned.entry(to).or_default() += bytes;
-            }
+            let further = &mut group.usage.further_copyset_bytes;
+            // A group that was found on the devices has no estimates yet.
+            further.resize(group.layout.copysets.len() - 1, 0);
+            from.checked_sub(1).into_iter().for_each(|at| further[at] -= bytes);
+            to.checked_sub(1).into_iter().for_each(|at| further[at] += bytes);
         });
     }
 }

@@ -356,14 +356,10 @@ impl State {
                     .catalog
                     .set_preference(&self.membership, &self.devices, group, *node, |it| &mut it.pinned),
             },
-            Action::ReplaceHolder { group, from, to, cause } => {
-                self.replace_holder(group, *from, *to, *cause)
-            }
-            Action::ExtendReplica { group, index, node } => self.extend_replica(group, *index, *node),
-            Action::ReleaseDraining { group, index } => self.release_draining(group, *index),
+            Action::ReplaceStore { group, from, to, cause } => self.replace_store(group, *from, *to, *cause),
+            Action::AddCopyset { group, nodes } => self.add_copyset(group, nodes),
             Action::ReplaceShard { group, from, to, cause } => self.replace_shard(group, *from, *to, *cause),
             Action::ReleaseShards { group, indexes } => self.release_shards(group, *indexes),
-            Action::ReleaseSpares { group } => self.release_spares(group),
 
             // Commands for targets and hosts.
             Action::CreateTarget(new) => self.exports.create_target(new, &self.target_prefix(), time_ms),
@@ -450,6 +446,9 @@ impl State {
             NodeReport::SetPortals { listen } => self.exports.set_portals(self.local_node(), listen),
             NodeReport::SetReservation { volume, generation, blob } => {
                 self.catalog.set_reservation(*volume, *generation, blob)
+            }
+            NodeReport::VacateStores { group, layout_version, stores, lanes } => {
+                self.vacate_stores(group, *layout_version, *stores, *lanes)
             }
             NodeReport::UpdateLane { group, update: LaneUpdate::AddSpare { node }, .. } => {
                 self.add_spare(*group, *node)

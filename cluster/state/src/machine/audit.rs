@@ -98,7 +98,7 @@ impl<'a> Audit<'a> {
         match action {
             Action::MoveGroup { to, .. }
             | Action::PinGroup { node: Some(to), .. }
-            | Action::ReplaceHolder { to, .. } => {
+            | Action::ReplaceStore { to, .. } => {
                 format!("{text} to node {}", state.membership().node_name(*to))
             }
             Action::LocateHost { node: Some(node), .. } => {

@@ -11,7 +11,7 @@ use crate::{Event, Group, GroupId, Name, NodeId};
 pub const REASSIGNED_GROUPS_MAX: usize = 256;
 
 impl State {
-    /// Records that an incarnation of `node` has begun. Starts to give the node the groups of which it is a primary and that
+    /// Records that an incarnation of `node` has begun. Starts to give the node the groups of which it is a replica node and that
     /// have no live owner.
     pub fn begin_incarnation(&mut self, node: NodeId, number: u64) -> Vec<Event> {
         self.change_incarnation(node, Some(number))
@@ -68,7 +68,7 @@ impl State {
         let membership = &self.membership;
         let can_take_over = |group: &Group| {
             membership.incarnation_of(node).is_some()
-                && group.replica_nodes.contains(&node)
+                && group.is_replica_node(node)
                 // Otherwise the reassignment of the owner will consider `node`.
                 && !membership.awaits_reassignment(group)
                 && !membership.has_live_owner(group)

@@ -158,7 +158,7 @@ impl State {
                     .is_some_and(|it| is_unknown(it) || self.history.has_lost_data(it.id))
             };
             let lossy = group.nodes().filter(has_lost_data);
-            let lost = lossy.fold(0, |mask, node| mask | group.stored_indexes(node));
+            let lost = lossy.fold(0, |mask, node| mask | group.layout.stores_on(node));
             self.lanes.lose_replicas(&group, lost);
             let former = self.history.found_groups()[&group.id].description.name.clone();
             self.history.list_found(&group);

@@ -8,8 +8,8 @@ use crate::model::storage::group::FIRST_EPOCH;
 use crate::placer::new_group::Plan;
 use crate::placer::policy::PolicyChange;
 use crate::{
-    Action, ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, GroupId, HolderRole,
-    MoveCause, Name, NewVolume, NodeId, Reason, Tombstone, VolumeId,
+    Action, ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, GroupId, Layout, MoveCause,
+    Name, NewVolume, NodeId, Reason, StoreRole, Tombstone, VolumeId,
 };
 
 impl State {
@@ -22,7 +22,7 @@ impl State {
             epoch: FIRST_EPOCH + 1,
             owner: replica_nodes[0],
             failure_domain,
-            replica_nodes,
+            layout: Layout::on_nodes(&replica_nodes),
             shard_nodes,
             unwritten_lanes: (0..policy.lanes).filter(|_| is_lazy).collect(),
             revision: self.history.revise(),
@@ -88,7 +88,7 @@ impl State {
         Ok(events)
     }
 
-    /// Changes the policy of a group, in a new epoch if its holders or replica counts change.
+    /// Changes the policy of a group, in a new epoch if its nodes or replica counts change.
     pub(super) fn set_group_policy(
         &mut self,
         name: &Name,
@@ -115,9 +115,7 @@ impl State {
             }
             Some(PolicyChange::NewEpoch(after)) => *after,
         };
-        let added = self.catalog.groups()[name].replica_nodes.len()..after.replica_nodes.len();
-        let mut events = self.commit_holders(name, after.clone(), is_intent)?;
-        added.for_each(|index| self.lanes.mark_stale(&after, index));
+        let mut events = self.commit_placement(name, after, is_intent)?;
         events.push(changed);
         Ok(events)
     }
@@ -139,7 +137,7 @@ impl State {
         Ok(events)
     }
 
-    pub(super) fn replace_holder(
+    pub(super) fn replace_store(
         &mut self,
         name: &Name,
         from: NodeId,
@@ -148,54 +146,85 @@ impl State {
     ) -> Outcome {
         let group = self.catalog.changeable_group(&self.membership, name)?;
         let after = self.placer().with_replacement(group, from, to, cause)?;
-        self.commit_holders(name, after, group.needs_handover(from, cause))
-    }
-
-    pub(super) fn extend_replica(&mut self, name: &Name, index: u8, node: NodeId) -> Outcome {
-        let after = self.placer().with_extension(
-            self.catalog.changeable_group(&self.membership, name)?,
-            index.into(),
-            node,
-        )?;
-        self.commit_holders(name, after, false)
-    }
-
-    /// Drops the draining holders of a replica. It is an intent, so the owner has verified that they are not
-    /// needed.
-    pub(super) fn release_draining(&mut self, name: &Name, index: u8) -> Outcome {
-        let mut after = self.catalog.changeable_group(&self.membership, name)?.clone();
-        if !after.remove_holders(|it| it.index == index && it.role == HolderRole::Draining) {
-            return Ok(Vec::new());
+        match group.needs_handover(from, to, cause) {
+            true => self.commit_placement(name, after, true),
+            false => self.commit_layout(name, after),
         }
-        after.usage.incomplete &= !(1 << index);
-        after.settle_usage();
-        self.commit_holders(name, after, true)
     }
 
-    /// Makes `node` a spare of the group of `lane`. The owner stays as it is, and so do its pending requests.
+    pub(super) fn add_copyset(&mut self, name: &Name, nodes: &[NodeId]) -> Outcome {
+        let after =
+            self.placer().with_copyset(self.catalog.changeable_group(&self.membership, name)?, nodes)?;
+        self.commit_layout(name, after)
+    }
+
+    /// Makes `node` a spare of the group of `lane`.
     pub(super) fn add_spare(&mut self, lane: GroupId, node: NodeId) -> Outcome {
         let found = self.catalog.group_of_lane(lane).filter(|(_, group)| group.has_lanes());
         let (name, group) = found.ok_or_else(|| conflict("the lane belongs to no group"))?;
-        if group.spare_nodes().any(|other| other == node) {
+        if group.layout.spares().any(|spare| spare.node == node) {
             return Ok(Vec::new());
         }
-        let (name, id, spare) = (name.clone(), group.id, self.placer().new_spare(group, node)?);
-        let revision = self.history.revise();
-        self.catalog.reindex_group(&name, |group| {
-            group.spares.push(spare);
-            group.revision = revision;
-        });
-        Ok(vec![self.groups_reassigned(vec![id])])
+        self.commit_layout(&name.clone(), self.placer().with_spare(group, node)?)
     }
 
-    /// Drops the spares of a group. It is an intent, so the owner has closed the group, and has verified that its replicas
-    /// have all data.
-    pub(super) fn release_spares(&mut self, name: &Name) -> Outcome {
+    /// Applies [`NodeReport::VacateStores`](crate::NodeReport::VacateStores).
+    ///
+    /// Suppose that the store on node B is leaving, and that the owner reports it as vacated. Before that report is applied,
+    /// B becomes a spare, takes new chunks, and begins to leave again. B has then been leaving only since a later version than
+    /// that of the report, and so stays.
+    pub(super) fn vacate_stores(&mut self, name: &Name, version: u64, stores: u64, lanes: u32) -> Outcome {
         let group = self.catalog.changeable_group(&self.membership, name)?;
-        if group.spares.is_empty() {
+        let has_left = |role| matches!(role, StoreRole::Leaving { since } if since <= version);
+        let removed = stores & group.layout.mask_of(|store| has_left(store.role));
+        let idle = stores & group.layout.mask_of(|store| store.role == StoreRole::Spare);
+        if removed | idle == 0 {
             return Ok(Vec::new());
         }
-        self.commit_holders(name, Group { spares: Vec::new(), ..group.clone() }, true)
+        self.lanes.check_vacated(group, removed | idle, lanes)?;
+        let mut after = Group { layout: group.layout.next(), ..group.clone() };
+        after.layout.set_role(idle, StoreRole::Leaving { since: after.layout.version });
+        after.layout.remove_stores(removed);
+        after.settle_usage();
+        if after.layout.is_confined_to(after.owner)
+            && !group.layout.is_confined_to(group.owner)
+            && self.intents.has_any(name)
+        {
+            return Err(unavailable("a new epoch would fail its pending requests").hint("retry"));
+        }
+        let events = self.commit_layout(name, after)?;
+        if removed != 0 {
+            self.lanes.fence_creators(&self.catalog.groups()[name], lanes);
+        }
+        Ok(events)
+    }
+
+    /// Gives the group `name` the layout of `after`. Its owner follows that change while it serves the group, and its pending
+    /// requests stay. Only a group that enters or leaves the confines of one node is opened again, with other timeouts.
+    fn commit_layout(&mut self, name: &Name, after: Group) -> Outcome {
+        let before = &self.catalog.groups()[name];
+        assert_eq!(before.owner, after.owner, "group {name} changes its owner within an epoch");
+        if before.layout.is_confined_to(before.owner) != after.layout.is_confined_to(after.owner) {
+            return self.commit_placement(name, after, false);
+        }
+        let (id, mut events) = (after.id, self.order_deletions(&before.clone(), &after));
+        let revision = self.history.revise();
+        self.catalog.reindex_group(name, |group| *group = Group { revision, ..after });
+        events.push(self.groups_reassigned(vec![id]));
+        Ok(events)
+    }
+
+    /// Orders each node that has a store or a shard index in `before`, and not in `after`, to delete its chunks.
+    pub(super) fn order_deletions(&mut self, before: &Group, after: &Group) -> Vec<Event> {
+        let loses_store =
+            |node: &NodeId| before.layout.stores_on(*node) & !after.layout.stores_on(*node) != 0;
+        let loses_shards = |node: &NodeId| before.shard_indexes(*node) & !after.shard_indexes(*node) != 0;
+        let replicas =
+            before.store_nodes().filter(loses_store).map(|node| (node, Tombstone::of_replicas(after)));
+        let shards =
+            before.shard_holders().filter(loses_shards).map(|node| (node, Tombstone::of_shards(after)));
+        let add = |(node, tombstone)| self.tombstones.add_unless_removed(&self.membership, node, tombstone);
+        replicas.chain(shards).filter_map(add).collect()
     }
 
     pub(super) fn replace_shard(
@@ -211,7 +240,7 @@ impl State {
             to,
             cause,
         )?;
-        self.commit_holders(name, after, !cause.is_urgent())
+        self.commit_placement(name, after, !cause.is_urgent())
     }
 
     /// Drops the draining nodes of the shards in the bit mask `indexes`. It is an intent, so the owner has verified
@@ -221,14 +250,14 @@ impl State {
         if after.draining_shard_indexes() & indexes == 0 {
             return Ok(Vec::new());
         }
-        after.draining_shards.retain(|holder| indexes >> holder.index & 1 == 0);
+        after.draining_shards.retain(|it| indexes >> it.index & 1 == 0);
         after.usage.incomplete_shards &= !indexes;
         after.settle_usage();
-        self.commit_holders(name, after, true)
+        self.commit_placement(name, after, true)
     }
 
     /// Starts an epoch in which the group `name` is `after`. `is_intent` is true if its owner has closed it.
-    pub(super) fn commit_holders(&mut self, name: &Name, after: Group, is_intent: bool) -> Outcome {
+    pub(super) fn commit_placement(&mut self, name: &Name, after: Group, is_intent: bool) -> Outcome {
         const CAUSE: &str = "the mirror of its group has changed";
         let before = self.catalog.groups()[name].clone();
         let started = self.intents.next_of(before.owner).filter(|intent| intent.group.as_ref() == Some(name));
@@ -245,22 +274,7 @@ impl State {
             }
             true => self.displace_waiting_intents(name, CAUSE),
         };
-        let loses_replicas = |node: &NodeId| before.stored_indexes(*node) & !after.stored_indexes(*node) != 0;
-        for node in before.nodes().filter(loses_replicas) {
-            events.extend(self.tombstones.add_unless_removed(
-                &self.membership,
-                node,
-                Tombstone::of_replicas(&after),
-            ));
-        }
-        let loses_shards = |node: &NodeId| before.shard_indexes(*node) & !after.shard_indexes(*node) != 0;
-        for node in before.shard_holders().filter(loses_shards) {
-            events.extend(self.tombstones.add_unless_removed(
-                &self.membership,
-                node,
-                Tombstone::of_shards(&after),
-            ));
-        }
+        events.extend(self.order_deletions(&before, &after));
         let group = self.start_epoch(name, |group| *group = after, &mut events);
         events.push(self.groups_reassigned(vec![group]));
         Ok(events)

@@ -225,7 +225,7 @@ impl State {
         Ok(Vec::from_iter(changed.then_some(Event::UsageReported { node })))
     }
 
-    /// Gives the replica indexes of abandoned nodes to other nodes, if `events` may have made that possible.
+    /// Gives the places of abandoned nodes to other nodes, if `events` may have made that possible.
     /// Deletes the record and the devices of an abandoned node once no group refers to it.
     pub(super) fn replace_abandoned_nodes(&mut self, events: &mut Vec<Event>) {
         let may_help = |event: &Event| {
@@ -240,9 +240,9 @@ impl State {
             )
         };
         let may_replace = events.iter().any(may_help);
-        let may_release =
+        let may_vacate =
             |event: &Event| matches!(event, Event::VolumeDeleted { .. } | Event::GroupsReassigned { .. });
-        if !may_replace && !events.iter().any(may_release) {
+        if !may_replace && !events.iter().any(may_vacate) {
             return;
         }
         for lost in self.membership.abandoned_nodes().clone().iter().copied() {
@@ -256,7 +256,24 @@ impl State {
         }
     }
 
+    /// Lets the nodes that have got disks of `node`, which has no device left, take its part in the stores on those disks.
+    pub(super) fn pass_stores_to_heirs(&mut self, node: NodeId, events: &mut Vec<Event>) {
+        let groups = self.catalog.stored_groups_of(node);
+        let inherited =
+            groups.filter_map(|(name, it)| Some((name.clone(), self.placer().with_heirs(it, node)?)));
+        for (name, after) in inherited.collect::<Vec<_>>() {
+            let started = self.intents.next_of(self.catalog.groups()[&name].owner).map(|intent| intent.id);
+            events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
+            let Some(group) = self.catalog.groups().get(&name).cloned() else { continue };
+            self.lanes.lose_replicas(&group, group.layout.stores_on(node));
+            events.extend(self.order_deletions(&group, &after));
+            let id = self.start_epoch(&name, |group| *group = after, events);
+            events.push(self.groups_reassigned(vec![id]));
+        }
+    }
+
     fn replace_replicas(&mut self, lost: NodeId, events: &mut Vec<Event>) {
+        self.pass_stores_to_heirs(lost, events);
         let mut groups = Vec::new();
         for name in self.catalog.stored_groups_of(lost).map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             let group = &self.catalog.groups()[&name];
@@ -267,11 +284,7 @@ impl State {
             let started = self.intents.next_of(after.owner).map(|intent| intent.id);
             events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
             let Some(group) = self.catalog.groups().get(&name).cloned() else { continue };
-            self.lanes.lose_replicas(&group, group.stored_indexes(lost));
-            let vacated = group.replica_indexes(lost) & !after.replica_indexes(lost);
-            for index in (0..group.replica_nodes.len()).filter(|index| vacated >> index & 1 == 1) {
-                self.lanes.mark_stale(&group, index);
-            }
+            self.lanes.lose_replicas(&group, group.layout.stores_on(lost));
             groups.push(self.start_epoch(&name, |group| *group = after, events));
         }
         if !groups.is_empty() {

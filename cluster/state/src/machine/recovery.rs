@@ -462,7 +462,7 @@ impl State {
         &mut self,
         name: &Name,
         keep: Option<NodeId>,
-        replicas: u8,
+        replicas: u64,
         time_ms: u64,
     ) -> Outcome {
         let group = self.catalog.find_group(name)?.clone();
@@ -482,7 +482,7 @@ impl State {
             (None, Some(_)) => return Err(conflict("its replicas have not diverged").hint("omit --keep")),
             (Some(cut), Some(node)) if node == cut.node && !cut.is_mixed => self.return_to(name, &cut)?,
             (Some(cut), Some(node))
-                if group.replica_nodes.contains(&node) && (node != cut.node || node == group.owner) =>
+                if group.is_replica_node(node) && (node != cut.node || node == group.owner) =>
             {
                 group
                     .lanes()
@@ -496,10 +496,10 @@ impl State {
                 .hint("name another replica node with --keep"));
             }
             (Some(cut), _) => {
-                let current = group.replica_nodes.iter().filter(|node| **node != cut.node);
+                let current = group.replica_nodes().filter(|node| *node != cut.node);
                 let (other, current) = (
                     self.membership.node_name(cut.node),
-                    current.map(|it| self.membership.node_name(*it)).collect(),
+                    current.map(|it| self.membership.node_name(it)).collect(),
                 );
                 return Err(conflict(format!(
                     "it has two histories: on {other}, and on {}",
@@ -519,23 +519,17 @@ impl State {
         Ok(events)
     }
 
-    /// Gives the replica index of `cut` back to its node, and has the group continue from that replica alone.
+    /// Gives the store of `cut` a place in the first copyset again, and has the group continue from that store alone.
     fn return_to(&mut self, name: &Name, cut: &LaneCut) -> Result<Vec<Event>, Reason> {
         self.membership.check_member(cut.node)?;
-        let mut after = self.catalog.groups()[name].clone();
-        let index = usize::from(cut.index);
-        if index >= after.replica_nodes.len() || after.replica_indexes(cut.node) & !(1 << index) != 0 {
+        let Some(after) =
+            self.placer().with_returned_store(&self.catalog.groups()[name], cut.store, cut.node)
+        else {
             return Err(conflict("its replicas were rearranged since, so that history cannot be continued"));
-        }
-        if after.owner == after.replica_nodes[index] {
-            after.owner = cut.node;
-        }
-        after.replica_nodes[index] = cut.node;
-        after.holders.retain(|holder| holder.index != cut.index);
-        after.settle_usage();
-        self.lanes.salvage(&after, 1 << index);
+        };
+        self.lanes.salvage(&after, 1 << cut.store);
         after.lanes().for_each(|lane| self.lanes.change_cuts(lane, Vec::clear));
-        let events = self.commit_holders(name, after, false)?;
+        let events = self.commit_placement(name, after, false)?;
         self.check().map_err(|cause| conflict(format!("that history cannot be continued: {cause}")))?;
         Ok(events)
     }

@@ -12,9 +12,9 @@ use crate::model::storage::location::Location;
 use crate::model::storage::volume::check_backing;
 use crate::placer::new_group::Plan;
 use crate::{
-    Action, ApiErrorKind, Backing, DedupRole, Device, DeviceState, DiskIdentity, Event, Group, Name,
-    NewClone, NewDevice, NewVolume, NodeId, OperationKind, Origin, Reason, SnapshotName, SnapshotVolumeName,
-    Volume, VolumeId, VolumeName,
+    Action, ApiErrorKind, Backing, DedupRole, Device, DeviceState, DiskIdentity, Event, Name, NewClone,
+    NewDevice, NewVolume, NodeId, OperationKind, Origin, Reason, SnapshotName, SnapshotVolumeName, Volume,
+    VolumeId, VolumeName,
 };
 use crate::{ErrorCode, Policy};
 
@@ -41,8 +41,8 @@ impl State {
         Ok(vec![added])
     }
 
-    /// Gives a device of another node to the local one. The disk may have chunks of every index that its former node
-    /// stores, so the local node becomes a holder of them all. Takes linear time, and may fail halfway.
+    /// Gives a device of another node to the local one. The disk may have chunks of every store and shard index of its former
+    /// node, so all these are now on the local node too. Takes linear time, and may fail halfway.
     fn move_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
         let device = self.devices.remove(new.id);
         let (from, to) = (device.node, self.local_node());
@@ -66,11 +66,19 @@ impl State {
                 );
             }
             self.lanes.share_cuts(group, from, to, is_last);
-            let record = |node| &self.membership.nodes()[&node];
-            let is_spread = |it: &Group| it.check_domains(record).and(it.check_shard_domains(record)).is_ok();
-            let inherited = is_last.then(|| group.with_heir(from, to)).filter(is_spread);
-            let after = inherited.unwrap_or_else(|| group.with_draining_copy(from, to));
-            events.extend(self.commit_holders(&name, after, false)?);
+            let mut after = group.with_moved_disk(from, to);
+            if is_last {
+                let inherited = after.with_shard_heir(from, to);
+                // The shards of a group on one node follow its ownership, which may go to the node of an earlier disk.
+                let follows_owner = !group.spans_nodes() && group.owner == from;
+                if !follows_owner
+                    && inherited.check_shard_domains(|node| &self.membership.nodes()[&node]).is_ok()
+                {
+                    after = inherited;
+                }
+                after = self.placer().with_heirs(&after, from).unwrap_or(after);
+            }
+            events.extend(self.commit_placement(&name, after, false)?);
         }
         self.check().map_err(|cause| conflict(format!("this node cannot hold its data: {cause}")))?;
         Ok(events)
@@ -121,9 +129,14 @@ impl State {
                 let node = self.devices.remove(id).node;
                 self.note_lost_data(node);
                 for (_, group) in self.catalog.stored_groups_of(node) {
-                    self.lanes.lose_replicas(group, group.stored_indexes(node));
+                    self.lanes.lose_replicas(group, group.layout.stores_on(node));
                 }
-                Ok(vec![Event::DeviceClosed { device: id }, Event::DeviceRemoved { device: id }])
+                let mut events =
+                    vec![Event::DeviceClosed { device: id }, Event::DeviceRemoved { device: id }];
+                if !self.devices.of_node(node).any(Device::is_open) {
+                    self.pass_stores_to_heirs(node, &mut events);
+                }
+                Ok(events)
             }
             DeviceState::Failed => {
                 let cause =

@@ -56,10 +56,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns the bit mask of the replica indexes whose writable nodes all have a live incarnation.
-    pub fn live_replicas(&self, group: &Group) -> u8 {
-        let is_live =
-            |index: &usize| group.writable_nodes(*index).all(|it| self.incarnation_of(it).is_some());
-        (0..group.replica_nodes.len()).filter(is_live).fold(0, |mask, index| mask | 1 << index)
+    /// Returns the bit mask of the stores whose nodes all have a live incarnation.
+    pub fn live_stores(&self, group: &Group) -> u64 {
+        group.layout.mask_of(|store| store.nodes().all(|node| self.incarnation_of(node).is_some()))
     }
 }

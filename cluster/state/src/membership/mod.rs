@@ -180,9 +180,9 @@ impl Membership {
         Reason::new(ErrorCode::MasterKeyRequired, cause).hint(SEE_STATUS)
     }
 
-    /// Returns one bit mask of replica indexes per site of `group`, or nothing if no two of its replicas share a
-    /// failure domain. The result is constant within an epoch.
-    pub fn site_masks(&self, group: &Group) -> Vec<u8> {
+    /// Returns one bit mask of stores per site of `group`, or nothing if no two of its replicas share a
+    /// failure domain. The result changes only with the layout of the group.
+    pub fn site_masks(&self, group: &Group) -> Vec<u64> {
         group.site_masks(|node| &self.nodes[&node])
     }
 

@@ -606,32 +606,24 @@ pub enum Action {
         /// The new owner.
         to: NodeId,
     },
-    /// Give the place of a primary or extension to another node. The former becomes a draining holder.
-    ReplaceHolder {
+    /// Give the place of a node in its first copyset to another node. The owner then moves the data.
+    ReplaceStore {
         /// The group.
         group: Name,
-        /// The primary or extension.
+        /// A node with a regular store. That store leaves the group, unless it is in a further copyset.
         from: NodeId,
-        /// A node outside the group, or another holder of the same replica index.
+        /// A node outside that copyset. It may be `from` itself if that node has given a disk away, and then gets new stores
+        /// in place of those that have chunks on the disk.
         to: NodeId,
-        /// Why it moves. With [`MoveCause::Locality`], a new primary becomes the owner.
+        /// Why the data moves. With [`MoveCause::Locality`], `to` becomes the owner.
         cause: MoveCause,
     },
-    /// Let a replica that has outgrown its primary create chunks on a further node.
-    ExtendReplica {
+    /// Give a group a further copyset, so that it can outgrow its nodes.
+    AddCopyset {
         /// The group.
         group: Name,
-        /// The replica index.
-        index: u8,
-        /// The new extension.
-        node: NodeId,
-    },
-    /// Drop the draining holders of a replica, once the owner has verified that the others have all data.
-    ReleaseDraining {
-        /// The group.
-        group: Name,
-        /// The replica index.
-        index: u8,
+        /// One node for each replica. They may be in other copysets too.
+        nodes: Vec<NodeId>,
     },
     /// Make another node the home of a shard index. The former home drains.
     ReplaceShard {
@@ -650,11 +642,6 @@ pub enum Action {
         group: Name,
         /// Bit mask of the shard indexes.
         indexes: u32,
-    },
-    /// Drop the spares of a group, once the owner has verified that its replicas have all data.
-    ReleaseSpares {
-        /// The group.
-        group: Name,
     },
     /// Declare the node on whose machine a host runs, so that the groups that it uses follow it there.
     LocateHost {

@@ -95,6 +95,18 @@ pub enum NodeReport {
         #[serde(with = "hex")]
         blob: Vec<u8>,
     },
+    /// The lanes of a group need nothing in some stores. Those that are spares begin to leave. Those that have been leaving
+    /// since `layout_version` are removed, and their nodes delete what they have left.
+    VacateStores {
+        /// The group.
+        group: Name,
+        /// The oldest [version](crate::Layout::version) of the layout that any of the `lanes` had.
+        layout_version: u64,
+        /// Bit mask of the stores.
+        stores: u64,
+        /// Bit mask of the lanes that were examined. No other lane may have been created.
+        lanes: u32,
+    },
     /// Persist recovery metadata of a lane for the storage engine.
     UpdateLane {
         /// The group.
@@ -124,6 +136,7 @@ impl NodeReport {
             Self::ReportUsage { .. } => "record the usage of the node".to_owned(),
             Self::SetPortals { .. } => "record the iSCSI listen addresses".to_owned(),
             Self::SetReservation { volume, .. } => format!("save the reservation state of volume {volume}"),
+            Self::VacateStores { group, .. } => format!("complete the move of a replica of group {group}"),
             Self::UpdateLane { group, .. } => {
                 format!("persist the recovery metadata of group {:016x}", group.0)
             }
@@ -146,6 +159,7 @@ impl NodeReport {
             Self::SetPortals { .. } => "set_portals",
             Self::SetReservation { .. } => "set_reservation",
             Self::UpdateLane { .. } => "update_lane",
+            Self::VacateStores { .. } => "vacate_stores",
         }
     }
 }

@@ -104,7 +104,7 @@ impl Placer<'_> {
         let (replica_bytes, shard_bytes) = (self.catalog.replica_bytes(group), group.usage.shard_bytes);
         let homes = group.shard_nodes.iter().filter(|home| **home == node).count();
         let own_bytes = saturate(
-            u128::from(group.share_bytes(replica_bytes, node)) * group.writable_count(node) as u128
+            u128::from(group.share_bytes(replica_bytes, node)) * group.replicas_on(node) as u128
                 + u128::from(shard_bytes) * homes as u128,
         );
         room_bytes(self.node_load(node), own_bytes)

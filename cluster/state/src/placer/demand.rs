@@ -1,9 +1,9 @@
 //! The pools in which background work on a group needs space.
 
 use super::Placer;
-use crate::{Compression, FULL_PERCENT, Group, GroupId, HolderRole, MoveCause, NodeId};
+use crate::{Compression, FULL_PERCENT, Group, GroupId, MoveCause, NodeId, Store};
 
-/// The space that background work needs for one replica index or shard index.
+/// The space that background work needs for one replica or one shard index.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SpaceDemand {
     /// The nodes that can provide the space between them.
@@ -23,12 +23,11 @@ impl Group {
     /// Returns the demands of the copies that a change of the group's policy has yet to make. Returns none while a
     /// replica moves for another cause, because one rebuild makes all copies, and a repair or a drain must not wait.
     pub fn conversion_demands(&self) -> Vec<SpaceDemand> {
-        let Some(before) = self.usage.converting_from.filter(|_| !self.has_other_move()) else {
+        if self.usage.converting_from.is_none() || self.has_other_move() {
             return Vec::new();
-        };
-        let is_new =
-            |index: &usize| *index >= usize::from(before) || self.draining_nodes(*index).next().is_some();
-        (0..self.replica_nodes.len()).filter(is_new).map(|index| self.replica_demand(index, 0)).collect()
+        }
+        let new = self.usage.incomplete | self.layout.receiving_stores();
+        self.layout.stores_in(new).map(|store| self.replica_demand(store, 0)).collect()
     }
 
     /// Returns the demands of a conversion between replicas and stripes: those for replicas, and those for shards. Returns
@@ -38,27 +37,36 @@ impl Group {
             return Default::default();
         }
         let mut replicas: Vec<_> = self.write_demands(0).collect();
-        let shards = replicas.split_off(self.replica_nodes.len());
+        let shards = replicas.split_off(self.replica_nodes().count());
         (replicas, shards)
     }
 
     /// Returns true if a replica or shard moves for another cause than a change of policy.
     fn has_other_move(&self) -> bool {
-        let mut holders = self.holders.iter().chain(&self.draining_shards);
-        holders.any(|it| it.role == HolderRole::Draining && it.cause != MoveCause::Convert)
+        let mut causes =
+            self.layout.moves.iter().map(|it| it.cause).chain(self.draining_shards.iter().map(|it| it.cause));
+        causes.any(|cause| cause != MoveCause::Convert)
     }
 
-    fn replica_demand(&self, index: usize, bytes: u64) -> SpaceDemand {
-        let devices = self.writable_count(self.replica_nodes[index]) as u8;
-        SpaceDemand { nodes: self.writable_nodes(index).collect(), devices, bytes }
+    /// Returns the demand of a replica on `store`. The stores that take its place in other copysets can meet it too.
+    fn replica_demand(&self, store: &Store, bytes: u64) -> SpaceDemand {
+        let layout = &self.layout;
+        let own = layout.copyset_masks().find(|copyset| copyset >> store.number & 1 == 1).unwrap_or(0);
+        let others = layout.copyset_masks().filter(|copyset| copyset >> store.number & 1 == 0);
+        let stores =
+            layout.stores_in(others.fold(0, |all, copyset| all | copyset & !own) | 1 << store.number);
+        SpaceDemand {
+            nodes: stores.map(|it| it.node).collect(),
+            devices: self.replicas_on(store.node) as u8,
+            bytes,
+        }
     }
 
     fn write_demands(&self, bytes: u64) -> impl Iterator<Item = SpaceDemand> {
         // Erasure-coded data only passes through the replicas.
         let (replica_bytes, shard_bytes) =
             self.policy.erasure_code.map_or((bytes, 0), |code| (0, bytes.div_ceil(code.data().into())));
-        let replicas =
-            (0..self.replica_nodes.len()).map(move |index| self.replica_demand(index, replica_bytes));
+        let replicas = self.layout.copyset(0).map(move |store| self.replica_demand(store, replica_bytes));
         replicas.chain(self.shard_nodes.iter().map(move |home| SpaceDemand {
             nodes: vec![*home],
             devices: self.shard_nodes.iter().filter(|node| *node == home).count() as u8,
@@ -71,10 +79,10 @@ impl Placer<'_> {
     /// Returns the demands of work that adds `bytes` to one copy of the data of a group. A deleted group has none.
     pub fn space_demands(&self, id: GroupId, mut bytes: u64) -> Vec<SpaceDemand> {
         let Some((name, group)) = self.catalog.group_by_id(id) else { return Vec::new() };
-        // The planner extends a replica that outgrows its node to other nodes.
+        // The planner gives a group that outgrows its nodes a further copyset.
         if bytes > 0 && group.spans_nodes() && group.policy.erasure_code.is_none() {
             let others = self.devices.storage_nodes(self.membership).filter(|node| {
-                !node.draining && self.is_working(node.node_id) && !group.is_holder(node.node_id)
+                !node.draining && self.is_working(node.node_id) && !group.is_placed_on(node.node_id)
             });
             let loads = others.map(|node| self.node_load(node.node_id));
             let rooms = loads.map(|load| load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes));

@@ -6,12 +6,13 @@
 
 pub(crate) mod conversion;
 pub(crate) mod demand;
-mod holders;
+
 pub(crate) mod new_group;
 pub(crate) mod policy;
 mod routing;
 mod shards;
 mod spares;
+mod stores;
 
 use crate::catalog::Catalog;
 use crate::devices::Devices;
@@ -21,7 +22,7 @@ use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
 use crate::model::layout::usage::saturate;
 use crate::tombstones::Tombstones;
-use crate::{Group, NodeId, NodeLoad, Tombstone};
+use crate::{Group, NodeId, NodeLoad, Store, Tombstone};
 
 /// A read-only view of the domains that placement depends on.
 #[derive(Clone, Copy)]
@@ -58,21 +59,28 @@ impl Placer<'_> {
         self.membership.is_leaving(node) || self.membership.reported_capacity(node).is_some_and(is_full)
     }
 
-    /// Returns the bit mask of the replica indexes whose writable nodes are all up and have a working device.
-    pub fn working_replicas(&self, group: &Group) -> u8 {
-        let is_working = |index: &usize| group.writable_nodes(*index).all(|node| self.is_working(node));
-        (0..group.replica_nodes.len()).filter(is_working).fold(0, |mask, index| mask | 1 << index)
+    /// Returns the bit mask of the stores whose nodes are all up and have a working device.
+    pub fn working_stores(&self, group: &Group) -> u64 {
+        group.layout.mask_of(|store| store.nodes().all(|node| self.is_working(node)))
     }
 
-    /// Returns the number of replicas of `group` that are complete as far as the state knows, and whose nodes are
-    /// all up and have a working device.
+    /// Returns the bit mask of the stores that work and that, as far as the state knows, have all their data or get it from
+    /// stores that work.
+    pub fn complete_stores(&self, group: &Group) -> u64 {
+        let working = self.working_stores(group);
+        let has_sources = |number| group.layout.moves_to(number).all(|(it, _)| working >> it.from & 1 == 1);
+        working & !group.usage.incomplete & group.layout.mask_of(|store| has_sources(store.number))
+    }
+
+    /// Returns the lowest number of [complete stores](Self::complete_stores) in any copyset of `group`.
     pub(crate) fn complete_replicas(&self, group: &Group) -> u8 {
-        let is_working = |node| self.is_working(node);
-        let is_complete = |index: &usize| {
-            group.usage.incomplete >> index & 1 == 0
-                && group.writable_nodes(*index).chain(group.draining_nodes(*index)).all(is_working)
-        };
-        (0..group.replica_nodes.len()).filter(is_complete).count() as u8
+        let complete = self.complete_stores(group);
+        group.layout.copyset_masks().map(|copyset| (copyset & complete).count_ones() as u8).min().unwrap_or(0)
+    }
+
+    /// Returns the bit mask of the stores that are being rebuilt, so that an owner on their node would read remotely.
+    pub(crate) fn lagging_stores(&self, group: &Group) -> u64 {
+        self.lanes.stale_replicas(group) | group.layout.receiving_stores() | group.usage.incomplete
     }
 
     /// Returns the number of shard indexes of `group` that are complete as far as the state knows, and whose nodes
@@ -94,29 +102,26 @@ impl Placer<'_> {
             .any(|node| self.is_working(*node) && self.tombstones.contains(node, &tombstone))
     }
 
-    /// Returns the best owner among the live primaries of `group`: one that has its key, then one that is in service,
+    /// Returns the best owner among the live replica nodes of `group`: one that has its key, then one that is in service,
     /// then one whose replica is
     /// not known to lack data, so that it reads locally, then the preferred one, then the one with the fewest groups.
     pub(crate) fn successor(&self, group: &Group) -> Option<NodeId> {
-        let stale = self.lanes.stale_replicas(group) | group.draining_indexes() | group.usage.incomplete;
-        let live = group
-            .replica_nodes
-            .iter()
-            .enumerate()
-            .filter(|(_, node)| self.membership.incarnations().contains_key(node));
-        let rank = |&(index, &node): &(usize, &NodeId)| {
+        let stale = self.lagging_stores(group);
+        let live =
+            group.layout.copyset(0).filter(|store| self.membership.incarnations().contains_key(&store.node));
+        let rank = |&&Store { number, node, .. }: &&Store| {
             let is_unfit =
                 self.membership.is_leaving(node) || self.membership.reported_capacity(node) == Some(0);
             let is_other = group.preferred_owner() != Some(node);
             (
                 !self.master_keys.can_open(node, group),
                 is_unfit,
-                stale >> index & 1,
+                stale >> number & 1,
                 is_other,
                 self.catalog.owned_count(node),
                 node,
             )
         };
-        live.min_by_key(rank).map(|(_, node)| *node)
+        live.min_by_key(rank).map(|store| store.node)
     }
 }

@@ -8,7 +8,7 @@ use crate::model::security::data_key::KEY_HOLDERS_MIN;
 use crate::model::storage::erasure::requested_replicas;
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{
-    Action, ApiErrorKind, FailureDomain, Group, HolderRole, LANES_MAX, NewVolume, NodeId, Placement, Policy,
+    Action, ApiErrorKind, FailureDomain, Group, LANES_MAX, Layout, NewVolume, NodeId, Placement, Policy,
     Reason, Tombstone,
 };
 use crate::{Backing, ErrorCode};
@@ -20,8 +20,8 @@ pub const REPLICAS_DEFAULT: u8 = 3;
 const BYTES_PER_LANE: u64 = 256 << 30;
 
 /// The order of the candidates for a new replica: the replicas in the node's domain, whether it is down, whether it is
-/// avoided, its provisioned share, its number of groups, and its id.
-type Rank = (usize, bool, bool, u128, usize, NodeId);
+/// avoided, whether it has no store of the group yet, its provisioned share, its number of groups, and its id.
+type Rank = (usize, bool, bool, bool, u128, usize, NodeId);
 
 /// The placement of a new group with lanes.
 pub(crate) struct Plan {
@@ -162,11 +162,11 @@ impl Placer<'_> {
         }
         let mut group = Group {
             failure_domain,
-            replica_nodes,
+            layout: Layout::on_nodes(&replica_nodes),
             ..self.catalog.new_group(self.tombstones, proposer, new, policy)
         };
         self.assign_shard_nodes(&mut group, is_up)?;
-        let Group { failure_domain, replica_nodes, shard_nodes, .. } = group;
+        let Group { failure_domain, shard_nodes, .. } = group;
         Ok(Some(Plan { failure_domain, policy, replica_nodes, shard_nodes, is_lazy: false }))
     }
 
@@ -189,9 +189,9 @@ impl Placer<'_> {
         Reason::new(code, cause).hint("choose another node, or omit --node")
     }
 
-    /// Extends the primaries `nodes` to `replicas` nodes, evenly over the failure domains. Prefers nodes that are up,
-    /// then those that are not avoided, then the lowest provisioned share of the capacity, then the fewest groups.
-    /// `group` is the group if it exists.
+    /// Extends the `nodes` of a copyset to `replicas` nodes, evenly over the failure domains. Prefers nodes that are up,
+    /// then those that are not avoided, then those that have a store of the group, then the lowest provisioned share of
+    /// the capacity, then the fewest groups. `group` is the group if it exists.
     pub(super) fn add_replica_nodes(
         &self,
         nodes: &mut Vec<NodeId>,
@@ -201,48 +201,44 @@ impl Placer<'_> {
         is_up: impl Fn(NodeId) -> bool,
     ) -> Result<(), Reason> {
         let pending_bytes = self.pending_bytes();
-        let holders = group.map_or(&[][..], |group| &group.holders);
+
         // The node would delete its new replica together with its former one.
         let is_deleting = |node: &NodeId| {
             group.is_some_and(|group| self.tombstones.contains(node, &Tombstone::of_replicas(group)))
         };
-        let has_role = |node: NodeId, role| holders.iter().any(|it| it.node == node && it.role == role);
         let limit = domain.replicas_per_domain(replicas);
         while nodes.len() < usize::from(replicas) {
-            // The extensions of a replica in a site are in the site of its primary.
-            let extensions = holders.iter().filter(|it| it.role == HolderRole::Extension && limit == 1);
-            let used =
-                nodes.iter().chain(extensions.map(|it| &it.node)).map(|node| &self.membership.nodes()[node]);
+            let used = nodes.iter().map(|node| &self.membership.nodes()[node]);
             let taken: Vec<_> =
                 used.filter(|node| !node.removed).filter_map(|node| domain.of(node)).collect();
             let (mut best, mut deleting): (Option<Rank>, Option<NodeId>) = (None, None);
             for &(share, groups, node) in self.catalog.ranked_nodes() {
                 // Pending volumes only lower the rank of a node, so no later one can be better.
-                if best.is_some_and(|best| best < (0, false, false, share, groups, node)) {
+                if best.is_some_and(|best| best < (0, false, false, group.is_none(), share, groups, node)) {
                     break;
                 }
                 let own =
                     self.membership.nodes().get(&node).filter(|it| !it.removed).and_then(|it| domain.of(it));
                 let sharing = own.map_or(limit, |own| taken.iter().filter(|it| **it == own).count());
-                if sharing >= limit || nodes.contains(&node) || has_role(node, HolderRole::Extension) {
+                if sharing >= limit || nodes.contains(&node) {
                     continue;
                 }
-                if is_deleting(&node) || has_role(node, HolderRole::Draining) {
+                if is_deleting(&node) {
                     deleting = Some(deleting.map_or(node, |other| node.min(other)));
                     continue;
                 }
                 let share =
                     self.catalog.provisioned_share(node, pending_bytes.get(&node).copied().unwrap_or(0));
-                let rank = (sharing, !is_up(node), self.is_avoided(node), share, groups, node);
+                let is_new = group.is_none_or(|group| group.layout.stores_on(node) == 0);
+                let rank = (sharing, !is_up(node), self.is_avoided(node), is_new, share, groups, node);
                 best = Some(best.map_or(rank, |best| rank.min(best)));
             }
             match (best, deleting) {
                 (Some((.., node)), _) => nodes.push(node),
                 (None, None) => return Err(too_few_domains(domain, replicas, nodes.len())),
                 (None, Some(node)) => {
-                    let step = if is_deleting(&node) { "deleting" } else { "handing over" };
                     let cause = format!(
-                        "node {} is still {step} its former replica",
+                        "node {} is still deleting its former replica",
                         self.membership.node_name(node)
                     );
                     return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry later"));
@@ -259,7 +255,10 @@ impl Placer<'_> {
             if let Action::CreateVolume(new) = &intent.action
                 && let Some(group) = self.catalog.groups().get(&new.name.group())
             {
-                for node in group.nodes().filter(|node| group.holders.iter().all(|it| it.node != *node)) {
+                for node in group
+                    .nodes()
+                    .filter(|node| group.is_replica_node(*node) || group.shard_nodes.contains(node))
+                {
                     *bytes.entry(node).or_default() += u128::from(new.size_bytes.unwrap_or(0));
                 }
             }

@@ -1,17 +1,18 @@
 //! Changes of a group's policy, and the replica nodes that follow from them.
 
 use super::Placer;
+use super::stores::too_many_stores;
 use crate::error::unavailable;
 use crate::model::storage::erasure::{requested_replicas, thick_conflict};
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{ApiErrorKind, Compression, ErasureCode, FailureDomain, Group, Name, Policy, Reason};
-use crate::{Holder, MoveCause, Tombstone};
+use crate::{MoveCause, NodeId, Store, StoreMove, Tombstone};
 
 /// How a group gets another policy.
 pub(crate) enum PolicyChange {
     /// Only future writes are affected, so the epoch continues.
     InPlace(Policy),
-    /// The holders or the replica counts change, and the group becomes this one.
+    /// The nodes or the replica counts change, and the group becomes this one.
     NewEpoch(Box<Group>),
 }
 
@@ -55,16 +56,10 @@ impl Placer<'_> {
             after.usage.converting_from.get_or_insert(before.replicas);
         }
         after.usage.converting_from = after.usage.converting_from.map(|count| count.min(replicas));
-        after.remove_holders(|holder| holder.index >= replicas);
-        if replicas < before.replicas {
-            // The owner verifies that the remaining replicas have all data.
-            after.spares.clear();
-        }
-        self.assign_replica_nodes(group, &mut after)?;
-        if !after.replica_nodes.contains(&after.owner) {
-            after.owner = self
-                .successor(&after)
-                .ok_or_else(|| unavailable("the nodes of the remaining replicas are down"))?;
+        self.assign_copysets(group, &mut after)?;
+        if !after.is_replica_node(after.owner) {
+            after.owner =
+                self.successor(&after).ok_or_else(|| unavailable("the nodes of its replicas are down"))?;
         }
         self.check_devices(group, &after)?;
         self.assign_shard_nodes(&mut after, |node| self.membership.incarnation_of(node).is_some())?;
@@ -124,95 +119,110 @@ impl Placer<'_> {
         }
     }
 
-    /// Sets the primaries of `after`, which is `group` with another replica count or failure domain. A chunk is named
-    /// after its replica index, so the nodes that remain keep their indexes.
-    fn assign_replica_nodes(&self, group: &Group, after: &mut Group) -> Result<(), Reason> {
-        let (before, replicas) = (group.policy.replicas, after.policy.replicas);
-        if replicas > before && self.lacks_minimum(group) {
+    /// Sets the copysets of `after`, which is `group` with another replica count or failure domain. The stores that lose
+    /// their places leave once the owner has moved or verified their data.
+    fn assign_copysets(&self, group: &Group, after: &mut Group) -> Result<(), Reason> {
+        if after.policy.replicas > group.policy.replicas && self.lacks_minimum(group) {
             let cause = format!("fewer than {} of its replica nodes are up", group.policy.min_replicas);
             return Err(unavailable(cause)
                 .hint("restore a node, or first lower the minimum with `ashlar group set --min-replicas`"));
         }
-        after.replica_nodes.truncate(replicas.into());
-        let is_up = |node| self.membership.incarnation_of(node).is_some();
-        if let Some(down) = after.replica_nodes.iter().find(|node| replicas < before && !is_up(**node)) {
-            let cause =
-                format!("node {} would keep its replica, but is down", self.membership.node_name(*down));
-            return Err(unavailable(cause).hint("retry when the group is healthy"));
+        after.layout = group.layout.next();
+        let (replica_bytes, mut copysets) = (self.catalog.replica_bytes(group), Vec::new());
+        for position in 0..group.layout.copysets.len() {
+            let mut copyset = match copysets.first() {
+                Some(first) if !after.spans_nodes() => Vec::clone(first),
+                _ => self.staying_stores(group, position, after)?,
+            };
+            for node in self.further_nodes(group, &copyset, after)? {
+                copyset.push(after.layout.find_or_add_store(node, &copyset).ok_or_else(too_many_stores)?);
+            }
+            let before = &group.layout.copysets[position];
+            let mut added = copyset.iter().copied().filter(|number| !before.contains(number));
+            for store in group.layout.copyset(position).filter(|store| !copyset.contains(&store.number)) {
+                let (to, bytes) = (added.next(), group.copyset_bytes(replica_bytes, position));
+                self.check_is_up(to.and_then(|to| after.layout.store(to)), "")?;
+                after.layout.record_move(StoreMove {
+                    from: store.number,
+                    to,
+                    cause: MoveCause::Convert,
+                    bytes,
+                });
+                after.usage.rebuild_bytes = after.usage.rebuild_bytes.saturating_add(bytes);
+                if self.working_stores(group) >> store.number & 1 == 0 {
+                    after.usage.incomplete |= crate::store_mask(to);
+                }
+            }
+            after.usage.incomplete |= crate::store_mask(added);
+            copysets.push(copyset);
         }
-        let kept = after.replica_nodes.len();
-        let staying = self.staying_indexes(after);
-        // Without this exception, a spread whose only destination has died could neither end nor be undone.
-        let is_reversal = !after.spans_nodes()
-            && group.holders.iter().chain(&group.draining_shards).all(|it| it.node == group.owner);
-        if staying.len() < kept && group.is_moving() && !is_reversal {
-            return Err(unavailable("its replicas would have to move, and an earlier move has not ended")
-                .hint("retry when `ashlar group show` lists no draining node"));
+        after.layout.copysets = copysets;
+        after.settle_copysets();
+        if after.layout.has_stores_of(&group.layout) {
+            after.layout = group.layout.clone();
         }
-        let mut nodes: Vec<_> = staying.iter().map(|index| after.replica_nodes[*index]).collect();
-        if after.spans_nodes() {
-            // The nodes that are about to drain are no candidates either.
-            let mut leaving = after.clone();
-            for index in (0..kept).filter(|index| !staying.contains(index)) {
-                leaving.remove_holders(|holder| usize::from(holder.index) == index);
-                let draining = |node| Holder::draining(node, index, MoveCause::Convert, 0);
-                leaving.holders.extend(after.writable_nodes(index).map(draining));
-            }
-            self.add_replica_nodes(&mut nodes, replicas, &after.failure_domain, Some(&leaving), is_up)?;
-        } else {
-            let node = after.owner;
-            if group.spans_nodes() && self.membership.is_leaving(node) {
-                let name = self.membership.node_name(node);
-                let cause = format!("its owner, node {name}, is draining or in maintenance");
-                return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                    .hint("first choose the node that is to store it, with `ashlar group move`"));
-            }
-            if staying.len() < replicas.into()
-                && self.tombstones.contains(&node, &Tombstone::of_replicas(group))
-            {
-                let cause =
-                    format!("node {} is still deleting its former replica", self.membership.node_name(node));
-                return Err(unavailable(cause).hint("retry later"));
-            }
-            nodes.resize(replicas.into(), node);
-        }
-        let others = (0..replicas.into()).filter(|index| !staying.contains(index));
-        for (index, &node) in others.zip(&nodes[staying.len()..]) {
-            if !after.writable_nodes(index).all(is_up) {
-                after.usage.incomplete |= 1 << index;
-            }
-            match index < kept {
-                true if is_up(node) => after.relocate(index, node, self.catalog.replica_bytes(group)),
-                true => return Err(unavailable(format!("node {} is down", self.membership.node_name(node)))),
-                false => after.replica_nodes.push(node),
-            }
-        }
-        self.check_holders(after)
+        self.check_copysets(after)
     }
 
-    /// Returns the replica indexes whose nodes suit the failure domain of `group`. That of the owner has precedence.
-    fn staying_indexes(&self, group: &Group) -> Vec<usize> {
-        let mut indexes: Vec<_> = (0..group.replica_nodes.len()).collect();
-        if !group.spans_nodes() {
-            indexes.retain(|index| group.writable_nodes(*index).all(|node| node == group.owner));
-            return indexes;
-        }
-        indexes.sort_by_key(|index| group.replica_nodes[*index] != group.owner);
-        // The rules are those for a group that has only the indexes accepted so far.
-        let mut accepted = Group { replica_nodes: Vec::new(), holders: Vec::new(), ..group.clone() };
-        indexes.retain(|index| {
-            let (mut with, position) = (accepted.clone(), accepted.replica_nodes.len());
-            let is_taken = group.writable_nodes(*index).any(|node| with.replica_index(node).is_some());
-            with.replica_nodes.push(group.replica_nodes[*index]);
-            with.holders.extend(
-                group.extensions(*index).map(|node| Holder::extension(node, position, MoveCause::Full)),
-            );
-            let fits = !is_taken && with.check_domains(|node| &self.membership.nodes()[&node]).is_ok();
-            if fits {
-                accepted = with;
+    /// Checks that the node of `store` is up. The error says that it is not, after `role`.
+    fn check_is_up(&self, store: Option<&Store>, role: &str) -> Result<(), Reason> {
+        match store.filter(|store| self.membership.incarnation_of(store.node).is_none()) {
+            Some(down) => {
+                Err(unavailable(format!("node {} {role}is down", self.membership.node_name(down.node)))
+                    .hint("retry when the group is healthy"))
             }
-            fits
-        });
-        indexes
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the stores of the copyset of `group` at `position` that keep their places under the policy of `after`. That of
+    /// the owner has precedence, and then those that are complete.
+    fn staying_stores(&self, group: &Group, position: usize, after: &Group) -> Result<Vec<u8>, Reason> {
+        let (complete, lagging) = (self.complete_stores(group), self.lagging_stores(group));
+        let mut stores: Vec<_> = group.layout.copyset(position).collect();
+        stores
+            .sort_by_key(|it| (it.node != group.owner, !complete >> it.number & 1, lagging >> it.number & 1));
+        let mut staying: Vec<&Store> = Vec::new();
+        for store in stores {
+            let nodes: Vec<_> =
+                staying.iter().chain([&store]).map(|it| &self.membership.nodes()[&it.node]).collect();
+            let fits = match after.spans_nodes() {
+                true => after.check_copyset(nodes.into_iter()).is_ok(),
+                false => store.node == after.owner,
+            };
+            if fits && staying.len() < after.policy.replicas.into() {
+                if after.policy.replicas < group.policy.replicas {
+                    self.check_is_up(Some(store), "would keep its replica, but ")?;
+                }
+                staying.push(store);
+            }
+        }
+        let numbers = group.layout.copysets[position].iter().copied();
+        Ok(numbers.filter(|number| staying.iter().any(|store| store.number == *number)).collect())
+    }
+
+    /// Returns the nodes of the stores that `copyset` lacks under the policy of `after`.
+    fn further_nodes(&self, group: &Group, copyset: &[u8], after: &Group) -> Result<Vec<NodeId>, Reason> {
+        let replicas = after.policy.replicas;
+        if after.spans_nodes() {
+            let mut nodes: Vec<_> =
+                copyset.iter().filter_map(|it| Some(after.layout.store(*it)?.node)).collect();
+            let is_up = |node| self.membership.incarnation_of(node).is_some();
+            self.add_replica_nodes(&mut nodes, replicas, &after.failure_domain, Some(after), is_up)?;
+            return Ok(nodes.split_off(copyset.len()));
+        }
+        let (node, name) = (after.owner, self.membership.node_name(after.owner));
+        if group.spans_nodes() && self.membership.is_leaving(node) {
+            let cause = format!("its owner, node {name}, is draining or in maintenance");
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint("first choose the node that is to store it, with `ashlar group move`"));
+        }
+        if copyset.len() < replicas.into() && self.tombstones.contains(&node, &Tombstone::of_replicas(group))
+        {
+            return Err(
+                unavailable(format!("node {name} is still deleting its former replica")).hint("retry later")
+            );
+        }
+        Ok(vec![node; usize::from(replicas) - copyset.len()])
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::Placer;
 use crate::error::{conflict, unavailable};
+use crate::model::layout::shards::DRAINING_SHARDS_MAX;
 use crate::{
-    ApiErrorKind, ErasureCode, FailureDomain, Group, HOLDERS_MAX, MoveCause, NodeId, Reason, SHARDS_MAX,
-    Tombstone,
+    ApiErrorKind, ErasureCode, FailureDomain, Group, MoveCause, NodeId, Reason, SHARDS_MAX, Tombstone,
 };
 
 impl Placer<'_> {
@@ -44,7 +44,7 @@ impl Placer<'_> {
             }
             group.set_shard_home(index, home, MoveCause::Convert);
         }
-        if group.draining_shards.len() > HOLDERS_MAX {
+        if group.draining_shards.len() > DRAINING_SHARDS_MAX {
             return Err(unavailable("too many of its shards are still being moved"));
         }
         Ok(())
@@ -64,7 +64,7 @@ impl Placer<'_> {
                 && !self.tombstones.contains(node, &Tombstone::of_shards(group))
         };
         let rank = |&node: &NodeId| {
-            let replica = group.replica_index(node).unwrap_or(usize::MAX);
+            let replica = group.store_nodes().position(|other| other == node).unwrap_or(usize::MAX);
             (!is_up(node), self.is_avoided(node), group.shard_index(node).is_none(), replica)
         };
         self.catalog.ranked_nodes().map(|(.., node)| *node).filter(is_free).min_by_key(rank)
@@ -121,7 +121,9 @@ impl Placer<'_> {
         after.set_shard_home(index, to, cause);
         after.usage.rebuild_bytes = after.usage.rebuild_bytes.saturating_add(group.usage.shard_bytes);
         after.usage.incomplete_shards |= u32::from(!self.is_working(from)) << index;
-        if after.draining_shards.len() > HOLDERS_MAX + usize::from(SHARDS_MAX) - after.shard_nodes.len() {
+        if after.draining_shards.len()
+            > DRAINING_SHARDS_MAX + usize::from(SHARDS_MAX) - after.shard_nodes.len()
+        {
             return Err(Reason::new(ApiErrorKind::Limit, "too many of its shards are still being moved"));
         }
         let checked = after.check_shard_domains(|node| &self.membership.nodes()[&node]);
@@ -143,7 +145,7 @@ impl Placer<'_> {
             after.set_shard_home(index, home, MoveCause::Heal);
             after.usage.incomplete_shards |= 1 << index;
         }
-        after.draining_shards.retain(|holder| holder.node != lost);
+        after.draining_shards.retain(|it| it.node != lost);
         Some(after)
     }
 }

@@ -66,9 +66,10 @@ impl Pass<'_> {
         let shards = shards.into_iter().map(|it| (Part::Shard, it));
         for (part, (bytes, name, group)) in shards.chain(replicas.into_iter().map(|it| (Part::Replica, it))) {
             let after = level(&source.load, source.load.bytes.saturating_sub(bytes));
-            // The primary of an extended replica is meant to be full.
-            let is_extended = !group.holders.is_empty();
-            let must_stay = part == Part::Replica && (is_extended || group.preferred_owner() == Some(node));
+            // A node of a group that has outgrown it is meant to be full. The owner of a wide group reads its own disks.
+            let is_wide = group.usage.bytes > self.settings.spread_bytes;
+            let is_bound = group.layout.copysets.len() > 1 && (!is_wide || node == group.owner);
+            let must_stay = part == Part::Replica && (is_bound || group.preferred_owner() == Some(node));
             if bytes == 0 || (is_direct && after < floor) || must_stay {
                 continue;
             }
@@ -96,7 +97,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Moves the ownership of groups to primaries that own clearly fewer groups.
+    /// Moves the ownership of groups to replica nodes that own clearly fewer groups.
     pub fn balance_ownership(&mut self) {
         let state = self.state;
         let is_uneven = |high: usize, low: usize| high >= low + 2 && 3 * high > 4 * low;
@@ -114,7 +115,7 @@ impl Pass<'_> {
                 if source.intents >= self.settings.moves_per_node {
                     break;
                 }
-                let others = group.replica_nodes.iter().copied().filter(|to| {
+                let others = group.replica_nodes().filter(|to| {
                     is_uneven(source.owned, self.node(*to).owned)
                         && self.may_own(*to)
                         && state.master_keys().can_open(*to, group)

@@ -1,17 +1,15 @@
 //! The choice of the node that takes a replica.
 
 use super::pass::{NodeView, POINT, Pass};
-use crate::{FailureDomain, Group, MoveCause, Name, NodeId};
+use crate::{FailureDomain, Group, MoveCause, Name, NodeId, StoreRole};
 
-/// The failure domains in which a new holder of a replica may be.
+/// The failure domains in which a new store may be.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Domains<'a> {
     /// `None` if every node is its own domain.
     label: Option<&'a Name>,
     /// The domains that have no place for another replica.
     taken: Vec<&'a str>,
-    /// The site that the rest of the replica is in.
-    required: Option<&'a str>,
 }
 
 /// The kind of data that moves.
@@ -21,14 +19,13 @@ pub(super) enum Part {
     Shard,
 }
 
-/// A replica, a part of one, or a shard that needs a node.
+/// The replica of one copyset, or a shard, that needs a node.
 #[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
     pub group: &'a Group,
     pub part: Part,
-    /// The holder that is replaced or, with `extends`, relieved.
+    /// The node that is replaced.
     pub from: NodeId,
-    pub extends: bool,
     pub cause: MoveCause,
     /// The size of the data, in bytes.
     pub bytes: u64,
@@ -43,13 +40,14 @@ pub(super) struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Returns the part of the data that `node` still has as a draining holder, in bytes.
+    /// Returns the part of the data that `node` still has from an earlier move, in bytes.
     pub fn kept_bytes(&self, node: NodeId) -> u64 {
-        let holders = match self.part {
-            Part::Replica => &self.group.holders,
-            Part::Shard => &self.group.draining_shards,
-        };
-        holders.iter().find(|holder| holder.node == node).map_or(0, |holder| holder.bytes)
+        let Self { group, part, .. } = self;
+        match part {
+            Part::Replica if group.layout.regular_store(node).is_some() => 0,
+            Part::Replica => group.share_bytes(0, node),
+            Part::Shard => group.draining_shards.iter().find(|it| it.node == node).map_or(0, |it| it.bytes),
+        }
     }
 }
 
@@ -67,14 +65,15 @@ pub(super) enum Search {
 const EXCESS_LEVEL_MAX: u64 = 4 * POINT;
 
 impl<'a> Pass<'a> {
-    /// Returns a request to replace the holder `from` of `group`.
+    /// Returns a request to replace `from` in its first copyset of `group`.
     pub fn request(&self, group: &'a Group, from: NodeId, cause: MoveCause, percent_max: u64) -> Request<'a> {
-        let bytes = self.state.catalog().share_bytes(group, from);
+        let position = group.layout.copyset_with(from).unwrap_or(0);
+        let bytes = group.copyset_bytes(self.state.catalog().replica_bytes(group), position);
         Request {
             group,
             part: Part::Replica,
             from,
-            extends: false,
+
             cause,
             bytes,
             percent_max,
@@ -107,7 +106,10 @@ impl<'a> Pass<'a> {
             {
                 continue;
             }
-            if view.free_bytes(percent_max) < bytes.max(1) || !accepts(view) {
+            // A copyset without data may go to a full node that takes new chunks of the group anyway.
+            let is_in_use =
+                request.part == Part::Replica && request.group.layout.regular_store(node).is_some();
+            if view.free_bytes(percent_max) < bytes.max(u64::from(!is_in_use)) || !accepts(view) {
                 result = if result == Search::Busy { result } else { Search::NoSpace };
                 continue;
             }
@@ -134,7 +136,7 @@ impl<'a> Pass<'a> {
         result
     }
 
-    /// Returns the node with the most free space, if the data fits on it together with future extensions.
+    /// Returns the node with the most free space, if the data fits on it together with the nodes of future copysets.
     pub fn search_spanning(&mut self, request: Request<'a>) -> Search {
         let domains = self.domains(request);
         let candidates =
@@ -149,38 +151,41 @@ impl<'a> Pass<'a> {
 
     /// Returns true if the rules would accept `node` as the destination.
     pub fn is_permitted(&self, request: Request<'_>, node: NodeId) -> bool {
-        let Request { group, from, extends, cause, .. } = request;
-        match group.writable_index(from).filter(|_| extends) {
-            _ if request.part == Part::Shard => {
-                self.state.placer().with_shard_replacement(group, from, node, cause).is_ok()
-            }
-            Some(index) => self.state.placer().with_extension(group, index, node).is_ok(),
-            None => self.state.placer().with_replacement(group, from, node, cause).is_ok(),
+        let Request { group, from, cause, .. } = request;
+        match request.part {
+            Part::Replica => self.state.placer().with_replacement(group, from, node, cause).is_ok(),
+            Part::Shard => self.state.placer().with_shard_replacement(group, from, node, cause).is_ok(),
         }
     }
 
-    /// Returns false for the holders of the group, apart from those of the same replica that can take its
-    /// data.
+    /// Returns false for the nodes of the copyset. A node that has other data of the group takes only data that must move.
     fn may_join(&self, request: Request<'_>, node: NodeId) -> bool {
-        let Request { group, from, extends, cause, .. } = request;
-        if request.part == Part::Shard {
-            return group.shard_index(node).is_none();
+        let Request { group, from, cause, .. } = request;
+        match request.part {
+            Part::Shard => group.shard_index(node).is_none(),
+            Part::Replica if matches!(cause, MoveCause::Heal | MoveCause::Drain) => {
+                let position = group.layout.copyset_with(from).unwrap_or(0);
+                group.layout.copyset_nodes(position).all(|other| other != node)
+            }
+            Part::Replica => {
+                group.layout.stores.iter().all(|it| !it.is_on(node) || it.role == StoreRole::Spare)
+            }
         }
-        let may_merge = !extends && node != from && matches!(cause, MoveCause::Heal | MoveCause::Drain);
-        group.replica_index(node).is_none_or(|index| may_merge && Some(index) == group.replica_index(from))
     }
 
     fn is_in(&self, domains: &Domains<'_>, node: NodeId) -> bool {
         let Some(label) = domains.label else { return true };
-        self.state.membership().nodes()[&node].profile.labels.get(label).is_some_and(|own| {
-            !domains.taken.contains(&own.as_str()) && domains.required.is_none_or(|site| site == own)
-        })
+        self.state.membership().nodes()[&node]
+            .profile
+            .labels
+            .get(label)
+            .is_some_and(|own| !domains.taken.contains(&own.as_str()))
     }
 
     fn domains(&self, request: Request<'a>) -> Domains<'a> {
         let (state, group) = (self.state, request.group);
         let FailureDomain::Label(label) = &group.failure_domain else {
-            return Domains { label: None, taken: Vec::new(), required: None };
+            return Domains { label: None, taken: Vec::new() };
         };
         let of = |node: NodeId| {
             Some(&state.membership().nodes()[&node])
@@ -191,19 +196,15 @@ impl<'a> Pass<'a> {
             let others = group.shard_nodes.iter().copied().filter(|node| *node != request.from);
             let mut taken: Vec<_> = others.filter_map(of).collect();
             taken.sort_unstable();
-            return Domains { label: Some(label), taken, required: None };
+            return Domains { label: Some(label), taken };
         }
         let limit = group.failure_domain.replicas_per_domain(group.policy.replicas);
-        let own = group.replica_index(request.from).unwrap_or(0);
-        let others = (0..group.replica_nodes.len()).filter(|index| *index != own);
-        let count = if limit > 1 { 1 } else { usize::MAX };
-        let used: Vec<_> =
-            others.flat_map(|index| group.writable_nodes(index).filter_map(of).take(count)).collect();
+        let others = group.layout.copyset_nodes(group.layout.copyset_with(request.from).unwrap_or(0));
+        let used: Vec<_> = others.filter(|node| *node != request.from).filter_map(of).collect();
         let is_taken = |domain: &&str| used.iter().filter(|other| *other == domain).count() >= limit;
         let mut taken: Vec<_> = used.iter().copied().filter(is_taken).collect();
         taken.sort_unstable();
         taken.dedup();
-        let mut rest = group.writable_nodes(own).filter(|node| request.extends || *node != request.from);
-        Domains { label: Some(label), taken, required: rest.find_map(of).filter(|_| limit > 1) }
+        Domains { label: Some(label), taken }
     }
 }

@@ -11,7 +11,7 @@ use super::pass::Pass;
 use super::{Move, Observations, PlannerSettings};
 use crate::{
     Action, ApiErrorKind, DEVICE_BYTES_MIN, FULL_PERCENT, FailureDomain, Group, Name, NewDevice, Node,
-    NodeId, NodeLoad, Reason, State,
+    NodeId, NodeLoad, Reason, State, Store, StoreRole,
 };
 
 /// Maximum number of passes of a forecast. The planner terminates, so this only bounds the time.
@@ -137,7 +137,7 @@ impl State {
             for (name, group) in state
                 .catalog
                 .stored_groups_of(node)
-                .filter(|(name, it)| it.is_holder(node) && state.catalog.has_log_volume(name))
+                .filter(|(name, it)| it.is_placed_on(node) && state.catalog.has_log_volume(name))
             {
                 let (name, stranded) =
                     risk(name, state.placer().complete_replicas(group), "the group is unavailable");
@@ -239,19 +239,13 @@ impl State {
         BTreeMap::new()
     }
 
-    /// Does what the owners would: fills the new holders, and releases the draining ones. Returns false if no
+    /// Does what the owners would: fills the new stores, and reports the leaving ones as vacated. Returns false if no
     /// move can be completed.
     pub(crate) fn complete_rebuilds(&mut self) -> bool {
         let mut has_changed = false;
         let names: Vec<_> = self.catalog.moving_groups().map(|(name, _)| name.clone()).collect();
         for name in &names {
-            let group = &self.catalog.groups()[name];
-            let ready = group.draining_indexes() & self.membership.live_replicas(group);
-            for index in (0..group.policy.replicas).filter(|index| ready >> index & 1 == 1) {
-                self.spill(name, index.into());
-                has_changed |=
-                    self.dispatch(&Action::ReleaseDraining { group: name.clone(), index }, 0).is_ok();
-            }
+            has_changed |= self.complete_store_moves(name);
             let group = &self.catalog.groups()[name];
             let homes =
                 group.shard_nodes.iter().enumerate().filter(|(_, home)| !self.placer().is_working(**home));
@@ -263,15 +257,52 @@ impl State {
         has_changed
     }
 
-    /// Assigns the data that does not fit on a holder of a replica to its other extensions.
-    fn spill(&mut self, name: &Name, index: usize) {
-        let nodes: Vec<_> = self.catalog.groups()[name].writable_nodes(index).collect();
-        for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to))) {
-            let (source, destination) = (self.placer().node_load(from), self.placer().node_load(to));
-            let bytes = (source.bytes.saturating_sub(source.bytes_at(FULL_PERCENT)))
-                .min(destination.bytes_at(FULL_PERCENT).saturating_sub(destination.bytes))
-                .min(self.catalog.share_bytes(&self.catalog.groups()[name], from));
-            self.catalog.shift_usage(name, from, (to != nodes[0]).then_some(to), bytes);
+    /// Ends the moves of a group's replicas, if the copysets that receive them work. Returns true if there were any.
+    fn complete_store_moves(&mut self, name: &Name) -> bool {
+        let group = &self.catalog.groups()[name];
+        let (layout, regular) =
+            (&group.layout, group.layout.mask_of(|store| store.role == StoreRole::Regular));
+        let sources =
+            crate::store_mask(layout.moves.iter().map(|it| it.from)) | layout.mask_of(Store::is_leaving);
+        let (working, receiving) = (self.placer().working_stores(group), layout.receiving_stores());
+        let broken: Vec<_> = layout.copyset_masks().filter(|copyset| copyset & !working != 0).collect();
+        let is_stalled =
+            broken.len() == layout.copysets.len() || broken.iter().any(|copyset| copyset & receiving != 0);
+        if sources == 0 || is_stalled || group.is_unconfirmed {
+            return false;
+        }
+        self.spill(name);
+        self.catalog.reindex_group(name, |group| {
+            group.layout.remove_stores(sources & !regular);
+            group.layout.moves.clear();
+            group.usage.incomplete &= !working;
+            group.settle_usage();
+        });
+        true
+    }
+
+    /// Assigns the data that does not fit on a node of one copyset to the group's other copysets.
+    fn spill(&mut self, name: &Name) {
+        let count = self.catalog.groups()[name].layout.copysets.len();
+        for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
+            let (group, placer) = (&self.catalog.groups()[name], self.placer());
+            let only_in = |one, other| {
+                let nodes = group.layout.copyset_nodes(one);
+                nodes
+                    .filter(move |node| group.layout.copyset_nodes(other).all(|it| it != *node))
+                    .map(|node| placer.node_load(node))
+            };
+            let excess =
+                only_in(from, to).map(|load| load.bytes.saturating_sub(load.bytes_at(FULL_PERCENT))).max();
+            let room =
+                only_in(to, from).map(|load| load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes)).min();
+            let works = group.layout.copyset_nodes(to).all(|node| placer.is_working(node));
+            let bytes = excess
+                .min(room)
+                .filter(|_| works)
+                .unwrap_or(0)
+                .min(group.copyset_bytes(self.catalog.replica_bytes(group), from));
+            self.catalog.shift_usage(name, from, to, bytes);
         }
     }
 
@@ -373,11 +404,11 @@ impl State {
         for (_, group) in self
             .catalog
             .stored_groups_of(lost)
-            .filter(|(_, it)| it.spans_nodes() && it.writable_index(lost).is_some())
+            .filter(|(_, it)| it.spans_nodes() && it.layout.regular_store(lost).is_some())
         {
             let (kind, bytes) =
                 ((&group.failure_domain, group.policy.replicas), self.catalog.share_bytes(group, lost));
-            for node in group.replica_holders() {
+            for node in group.layout.copyset_nodes(group.layout.copyset_with(lost).unwrap_or(0)) {
                 let total = barred.entry(node).or_default();
                 *total = total.saturating_add(bytes);
             }

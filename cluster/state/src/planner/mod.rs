@@ -10,6 +10,7 @@ pub(crate) mod forecast;
 mod pass;
 mod repair;
 mod shards;
+mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +32,8 @@ pub struct PlannerSettings {
     pub balance_delay_ms: u64,
     /// Maximum number of moves in flight that a node receives, and that it drives as an owner.
     pub moves_per_node: usize,
+    /// The data per copyset above which a group gets a further copyset, in bytes.
+    pub spread_bytes: u64,
 }
 
 impl Default for PlannerSettings {
@@ -42,6 +45,7 @@ impl Default for PlannerSettings {
             settle_ms: 5_000,
             balance_delay_ms: 15_000,
             moves_per_node: 4,
+            spread_bytes: 1 << 40,
         }
     }
 }

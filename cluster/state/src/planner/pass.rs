@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::destination::{Domains, Part, Request};
 use super::{Move, Observations, PlannerSettings};
-use crate::{Action, Group, MoveCause, Name, NodeId, NodeLoad, State};
+use crate::{Action, Group, MoveCause, Name, NodeId, NodeLoad, State, Store};
 
 /// Maximum number of moves of a pass.
 const MOVES_MAX: usize = 256;
@@ -111,14 +111,16 @@ impl<'a> Pass<'a> {
 
     fn apply_all_rules(&mut self) {
         self.follow_keys();
-        self.give_up_empty_extensions();
+
         self.heal();
         self.heal_shards();
         self.swap_back();
+        self.gather_stores();
         self.hand_over();
         self.drain();
         self.relieve();
         self.follow_preferences();
+        self.spread();
         if self.settings.balance {
             self.balance_utilisation();
             self.balance_ownership();
@@ -155,25 +157,24 @@ impl<'a> Pass<'a> {
     fn count_moves_in_flight(&mut self) {
         let state = self.state;
         for (_, group) in state.catalog().moving_groups() {
-            for index in 0..group.replica_nodes.len() {
-                let causes = group.draining_nodes(index).filter_map(|node| group.holder(node, index));
+            for store in group.layout.stores_in(group.layout.receiving_stores()) {
                 // A move to a node that is down makes no progress, and must not hold up others.
-                if let Some(cause) = causes.map(|holder| holder.cause).min()
-                    && self.is_present(group, index)
+                if let Some(cause) = group.layout.moves_to(store.number).map(|(it, _)| it.cause).min()
+                    && self.is_present(store)
                 {
-                    self.count_move(group.owner, group.replica_nodes[index], cause);
+                    self.count_move(group.owner, store.node, cause);
                 }
             }
-            for holder in &group.draining_shards {
-                let home = group.shard_nodes.get(usize::from(holder.index));
+            for draining in &group.draining_shards {
+                let home = group.shard_nodes.get(usize::from(draining.index));
                 if let Some(&home) = home.filter(|home| self.node(**home).is_working) {
-                    self.count_move(group.owner, home, holder.cause);
+                    self.count_move(group.owner, home, draining.cause);
                 }
             }
         }
         for intent in state.intents().all().values() {
             match (&intent.action, state.group_of(&intent.action)) {
-                (&Action::ReplaceHolder { from, to, cause, .. }, Some(group)) => {
+                (&Action::ReplaceStore { from, to, cause, .. }, Some(group)) => {
                     self.count_replacement(self.request(group, from, cause, 0), to);
                 }
                 (&Action::ReplaceShard { from, to, cause, .. }, Some(group)) => {
@@ -239,9 +240,9 @@ impl<'a> Pass<'a> {
         self.most_urgent
     }
 
-    /// Returns true if all writable nodes of the replica `index` are working.
-    pub fn is_present(&self, group: &Group, index: usize) -> bool {
-        group.writable_nodes(index).all(|node| self.node(node).is_working)
+    /// Returns true if all nodes of `store` are working.
+    pub fn is_present(&self, store: &Store) -> bool {
+        store.nodes().all(|node| self.node(node).is_working)
     }
 
     /// Returns true if `group` has all its replicas and shards, and none of them is moving.
@@ -256,7 +257,7 @@ impl<'a> Pass<'a> {
         self.proposed.moves.len() < MOVES_MAX
             && !self.chosen.contains(name)
             && !self.seen.postponed.contains(name)
-            && self.state.catalog.changeable_group(&self.state.membership, name).is_ok_and(Group::spans_nodes)
+            && self.state.catalog.changeable_group(&self.state.membership, name).is_ok()
     }
 
     /// Returns true if the group `name` may change without failing a request or repeating a queued move.
@@ -295,7 +296,7 @@ impl<'a> Pass<'a> {
         let bytes = request.bytes.saturating_sub(request.kept_bytes(to));
         self.count_replacement(request, to);
         let action = match request.part {
-            Part::Replica => Action::ReplaceHolder { group, from, to, cause },
+            Part::Replica => Action::ReplaceStore { group, from, to, cause },
             Part::Shard => Action::ReplaceShard { group, from, to, cause },
         };
         self.push(
@@ -304,15 +305,21 @@ impl<'a> Pass<'a> {
         );
     }
 
-    /// Chooses to extend the replica `index`, which is on the full node `from`, by `to`.
-    pub fn extend(&mut self, name: &'a Name, index: usize, (from, to): (NodeId, NodeId), reason: String) {
-        self.update(to, |it| it.stored += 1);
-        let action = Action::ExtendReplica { group: name.clone(), index: index as u8, node: to };
-        let (cause, from, to) = (MoveCause::Full, Some(from), Some(to));
+    /// Chooses to give a group the copyset `nodes`, in which the node `to` relieves the node `from`.
+    pub fn add_copyset(
+        &mut self,
+        name: &'a Name,
+        nodes: Vec<NodeId>,
+        cause: MoveCause,
+        (from, to): (Option<NodeId>, Option<NodeId>),
+        reason: String,
+    ) {
+        to.into_iter().for_each(|to| self.update(to, |it| it.stored += 1));
+        let action = Action::AddCopyset { group: name.clone(), nodes };
         self.push(Some(name), Move { action, cause, group: None, from, to, bytes: 0, reason });
     }
 
-    /// Chooses to make the primary `to` the owner.
+    /// Chooses to make the replica node `to` the owner.
     pub fn move_owner(&mut self, name: &'a Name, to: NodeId, cause: MoveCause, reason: String) {
         let from = self.state.catalog().groups()[name].owner;
         self.count_handover(from, to);

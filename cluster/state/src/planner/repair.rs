@@ -2,7 +2,7 @@
 
 use super::destination::{Request, Search};
 use super::pass::{NodeView, Pass};
-use crate::{Action, FULL_PERCENT, Group, Intent, MoveCause, Name, NodeId};
+use crate::{Action, FULL_PERCENT, Group, Intent, MoveCause, Name, NodeId, StoreRole};
 
 /// The utilisation up to which a node takes replicas that could stay elsewhere, in percent. The distance to
 /// [`FULL_PERCENT`] keeps them from being moved on at once.
@@ -21,7 +21,8 @@ impl<'a> Pass<'a> {
         let mut endangered = Vec::new();
         for node in self.nodes_where(|_, view| !view.is_working && view.stored > 0) {
             let Some(is_overdue) = self.is_lost(node) else { continue };
-            for (name, group) in self.movable_groups(node).filter(|(_, it)| it.writable_index(node).is_some())
+            for (name, group) in
+                self.movable_groups(node).filter(|(_, it)| it.layout.regular_store(node).is_some())
             {
                 let complete = state.placer().complete_replicas(group);
                 if is_overdue || complete <= 1 {
@@ -32,14 +33,15 @@ impl<'a> Pass<'a> {
         endangered.sort_unstable();
         for (_, name, node) in endangered {
             let group = &state.catalog().groups()[name];
-            let present =
-                (0..group.replica_nodes.len()).filter(|index| self.is_present(group, *index)).count();
-            if present == 0 {
+            let position = group.layout.copyset_with(node).expect("the node has a regular store");
+            let present = group.layout.copyset(position).filter(|store| self.is_present(store)).count();
+            // The replica of a copyset without data needs no source.
+            if present == 0 && (position == 0 || self.request(group, node, MoveCause::Heal, 0).bytes > 0) {
                 self.mark_stuck(name, "no other replica is available");
                 continue;
             }
             let is_queued =
-                |intent: &Intent| matches!(intent.action, Action::ReplaceHolder { from, .. } if from == node);
+                |intent: &Intent| matches!(intent.action, Action::ReplaceStore { from, .. } if from == node);
             if !self.may_change(name) || state.intents.of_group(name).any(is_queued) {
                 continue;
             }
@@ -47,29 +49,6 @@ impl<'a> Pass<'a> {
             let may_wait = present >= group.policy.min_replicas.into();
             let request = Request { may_wait, ..self.request(group, node, MoveCause::Heal, FULL_PERCENT) };
             self.evacuate(name, request, self.loss_reason(node));
-        }
-    }
-
-    /// Gives up the empty extensions that do not work, in groups without redundancy.
-    ///
-    /// A replica takes no writes, and frees no space, while one of its extensions is down. Healing waits for a few
-    /// seconds because it copies data. An empty extension has none to copy, so nothing is gained by that wait.
-    pub fn give_up_empty_extensions(&mut self) {
-        let state = self.state;
-        for node in self.nodes_where(|_, view| !view.is_working && view.stored > 0) {
-            for (name, group) in self.movable_groups(node) {
-                let Some(index) = group.writable_index(node) else { continue };
-                let primary = group.replica_nodes[index];
-                let request = self.request(group, node, MoveCause::Heal, HEAL_PERCENT);
-                if self.node(primary).is_working
-                    && request.bytes == 0
-                    && state.placer().complete_replicas(group) <= 1
-                    && self.may_change(name)
-                    && self.is_permitted(request, primary)
-                {
-                    self.replace_part(name, request, primary, self.loss_reason(node));
-                }
-            }
         }
     }
 
@@ -100,9 +79,10 @@ impl<'a> Pass<'a> {
     /// Finds a place for a replica that must leave its node.
     pub fn evacuate(&mut self, name: &'a Name, request: Request<'a>, reason: String) {
         let Request { group, from, cause, .. } = request;
-        let index = group.replica_index(from).expect("the node is a holder");
-        // A former holder still has most of the data.
-        let former = group.draining_nodes(index).find(|node| self.can_take_back(request, *node));
+        let store = group.layout.regular_store(from).expect("the node has a regular store");
+        // A store that is leaving still has most of the data.
+        let mut sources = group.layout.moves_to(store.number).map(|(_, source)| source.node);
+        let former = sources.find(|node| *node != from && self.can_take_back(request, *node));
         let needs_key = self.state.master_keys.needs_key_holder(group, from);
         let mut search =
             former.map_or_else(|| self.search(Request { needs_key, ..request }, |_| true), Search::Found);
@@ -134,21 +114,39 @@ impl<'a> Pass<'a> {
     pub fn swap_back(&mut self) {
         let state = self.state;
         for (name, group) in state.catalog().moving_groups() {
-            for (index, &from) in group.replica_nodes.iter().enumerate() {
-                let mut draining = group.draining_nodes(index).filter_map(|node| group.holder(node, index));
-                // A second draining holder means that the replica has moved twice, so the first may have
-                // little.
-                let (Some(former), None) = (draining.next(), draining.next()) else { continue };
+            for store in group.layout.copyset(0).filter(|_| group.layout.copysets.len() == 1) {
+                let (from, mut moves) = (store.node, group.layout.moves_to(store.number));
+                // A second source means that the replica has moved twice, so the first may have little.
+                let (Some((earlier, former)), None) = (moves.next(), moves.next()) else { continue };
                 let request = self.request(group, from, MoveCause::Return, FULL_PERCENT);
-                if former.cause == MoveCause::Heal
-                    && group.usage.rebuild_bytes >= former.bytes.div_ceil(2)
-                    && group.extensions(index).next().is_none()
+                if earlier.cause == MoveCause::Heal
+                    && group.usage.rebuild_bytes >= earlier.bytes.div_ceil(2)
+                    && former.other_nodes.is_empty()
                     && self.node(from).is_working
                     && self.is_idle(name)
                     && self.can_take_back(request, former.node)
                 {
                     let reason = format!("node {} has returned", state.membership().node_name(former.node));
                     self.replace(name, (from, former.node), MoveCause::Return, reason);
+                }
+            }
+        }
+    }
+
+    /// Replaces each store that has chunks on a disk which its node has given away, once that node works.
+    pub fn gather_stores(&mut self) {
+        let state = self.state;
+        for (name, group) in state.catalog().moving_groups() {
+            let split = group
+                .layout
+                .stores
+                .iter()
+                .filter(|it| it.role == StoreRole::Regular && !it.other_nodes.is_empty());
+            for node in split.map(|store| store.node) {
+                let request = self.request(group, node, MoveCause::Drain, HEAL_PERCENT);
+                if self.node(node).is_eligible && self.is_idle(name) && self.is_permitted(request, node) {
+                    let reason = format!("node {} has given a disk away", state.membership().node_name(node));
+                    self.replace_part(name, request, node, reason);
                 }
             }
         }
@@ -166,9 +164,7 @@ impl<'a> Pass<'a> {
                 }
                 let rank = |to: &NodeId| (self.lacks_data(group, *to), self.node(*to).owned);
                 let others = group
-                    .replica_nodes
-                    .iter()
-                    .copied()
+                    .replica_nodes()
                     .filter(|to| self.node(*to).is_eligible && state.master_keys().can_open(*to, group));
                 if let Some(to) = others.min_by_key(rank).filter(|_| self.is_idle(name)) {
                     let reason = format!("node {} is in maintenance", state.membership().node_name(node));
@@ -188,7 +184,7 @@ impl<'a> Pass<'a> {
                 .groups_of(node)
                 .filter(|(_, group)| !state.master_keys().can_open(node, group))
             {
-                if self.node(node).intents >= HANDOVERS_MAX || !self.is_idle(name) {
+                if self.node(node).intents >= HANDOVERS_MAX || !group.spans_nodes() || !self.is_idle(name) {
                     continue;
                 }
                 let reason = format!("node {} lacks its master key", state.membership().node_name(node));
@@ -201,17 +197,17 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Moves a replica of `group` to a node with its master key, which can then own it. Any primary may give way,
+    /// Moves a replica of `group` to a node with its master key, which can then own it. Any replica node may give way,
     /// because the failure domains can restrict that node to the place of one of them.
     fn move_replica_to_key(&mut self, name: &'a Name, group: &'a Group, reason: String) {
         // While nodes start or stop one after the other, the key may be about to return.
-        let down_ms = group.replica_nodes.iter().filter_map(|node| self.seen.down_ms.get(node));
+        let down_ms = group.replica_nodes().filter_map(|node| self.seen.down_ms.get(&node));
         if down_ms.chain(self.seen.up_ms.get(&group.owner)).any(|ms| *ms < self.settings.settle_ms) {
             return;
         }
-        let mut primaries = group.replica_nodes.clone();
-        primaries.sort_by_key(|node| (self.node(*node).is_working, *node != group.owner));
-        for from in primaries {
+        let mut replica_nodes: Vec<_> = group.replica_nodes().collect();
+        replica_nodes.sort_by_key(|node| (self.node(*node).is_working, *node != group.owner));
+        for from in replica_nodes {
             let cause = if self.node(from).is_working { MoveCause::Drain } else { MoveCause::Heal };
             let request = self.request(group, from, cause, HEAL_PERCENT);
             let request = Request { needs_key: true, may_wait: false, ..request };
@@ -224,9 +220,8 @@ impl<'a> Pass<'a> {
 
     /// Returns true if the replica of `node` is being rebuilt, so that an owner there would read remotely.
     pub fn lacks_data(&self, group: &Group, node: NodeId) -> bool {
-        let lacking =
-            group.draining_indexes() | group.usage.incomplete | self.state.lanes().stale_replicas(group);
-        group.replica_index(node).is_none_or(|index| lacking >> index & 1 == 1)
+        let lagging = self.state.placer().lagging_stores(group);
+        group.layout.regular_store(node).is_none_or(|store| lagging >> store.number & 1 == 1)
     }
 
     /// Moves the replicas off the nodes that are being drained.
@@ -249,24 +244,26 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Returns the groups of which `node` takes new chunks, with their size on it in bytes, the smallest first.
+    /// Returns the groups of which `node` takes new chunks, with the size of their first copyset on it in bytes, the
+    /// smallest first.
     pub fn replicas_on(&self, node: NodeId) -> Vec<(u64, &'a Name, &'a Group)> {
-        let state = self.state;
-        let writable = self.movable_groups(node).filter(|(_, group)| group.writable_index(node).is_some());
-        let mut replicas: Vec<_> =
-            writable.map(|(name, it)| (state.catalog().share_bytes(it, node), name, it)).collect();
+        let writable =
+            self.movable_groups(node).filter(|(_, group)| group.layout.regular_store(node).is_some());
+        let mut replicas: Vec<_> = writable
+            .map(|(name, it)| (self.request(it, node, MoveCause::Drain, 0).bytes, name, it))
+            .collect();
         replicas.sort_by_key(|(bytes, ..)| *bytes);
         replicas
     }
 
-    /// Moves replicas off full nodes, and extends those that fit nowhere else.
+    /// Moves replicas off full nodes, and gives the groups that fit nowhere else a further copyset.
     pub fn relieve(&mut self) {
         let state = self.state;
         let lowest = self.eligible().next().map(|(_, view)| view.load.percent());
         let is_full = |node, view: &NodeView| {
             view.is_working
                 && view.load.is_full()
-                && lowest.is_some_and(|lowest| lowest < extension_percent(view.load.percent()))
+                && lowest.is_some_and(|lowest| lowest < relief_percent(view.load.percent()))
                 && !state.membership().is_leaving(node)
         };
         let full = self.nodes_where(is_full);
@@ -275,13 +272,13 @@ impl<'a> Pass<'a> {
             let reason = format!("node {} is {} % full", state.membership().node_name(node), load.percent());
             let mut excess_bytes = load.bytes.saturating_sub(load.bytes_at(FULL_PERCENT));
             let mut replicas = self.replicas_on(node);
-            // A replica that is still arriving spills to extensions, which moves no data twice.
+            // A replica that is still arriving spills to a further copyset, which moves no data twice.
             let is_arriving = |(_, _, group): &mut (u64, &Name, &Group)| {
-                group.replica_index(node).is_some_and(|index| group.draining_indexes() >> index & 1 == 1)
+                group.layout.stores_on(node) & group.layout.receiving_stores() != 0
             };
             for (bytes, name, group) in replicas.extract_if(.., is_arriving).collect::<Vec<_>>() {
                 excess_bytes = excess_bytes.saturating_sub(bytes);
-                self.extend_if_needed(name, group, node, &reason);
+                self.add_copyset_if_needed(name, group, node, &reason);
             }
             excess_bytes = self.relieve_shards(node, excess_bytes, &reason);
             order_by_fit(&mut replicas, excess_bytes);
@@ -304,47 +301,83 @@ impl<'a> Pass<'a> {
                 excess_bytes = excess_bytes.saturating_sub(bytes);
             }
             for (name, group) in immovable.into_iter().filter(|_| excess_bytes > 0) {
-                self.extend_if_needed(name, group, node, &reason);
+                self.add_copyset_if_needed(name, group, node, &reason);
             }
         }
     }
 
-    /// Extends the replica on the full `node`, unless its other holders have space for new chunks and for the
-    /// data that does not fit on `node`.
-    fn extend_if_needed(&mut self, name: &'a Name, group: &'a Group, node: NodeId, reason: &str) {
-        let index = group.replica_index(node).expect("the node is a holder");
-        let load = self.node(node).load;
-        let percent_max = extension_percent(load.percent());
-        let others = group.writable_nodes(index).filter(|other| *other != node);
-        let free_bytes =
-            others.map(|other| self.node(other).free_bytes(percent_max)).fold(0, u64::saturating_add);
+    /// Gives a group that is on the full `node` a further copyset, unless one without `node` has space for new chunks and for
+    /// the data that does not fit on `node`.
+    fn add_copyset_if_needed(&mut self, name: &'a Name, group: &'a Group, node: NodeId, reason: &str) {
+        let (layout, load) = (&group.layout, self.node(node).load);
+        let percent_max = relief_percent(load.percent());
+        let copysets: Vec<Vec<_>> =
+            (0..layout.copysets.len()).map(|at| layout.copyset_nodes(at).collect()).collect();
+        let (with, without): (Vec<_>, Vec<_>) = copysets.iter().partition(|nodes| nodes.contains(&node));
+        let Some(base) =
+            with.into_iter().max_by_key(|nodes| self.room_bytes(nodes.iter().filter(|it| **it != node), 100))
+        else {
+            return;
+        };
+        // Data that moves from `base` to another copyset needs space only on the nodes that `base` lacks.
+        let relief =
+            |nodes: &&Vec<NodeId>| self.room_bytes(nodes.iter().filter(|it| !base.contains(it)), percent_max);
         let overflow_bytes = load.bytes.saturating_sub(load.bytes_at(HEAL_PERCENT));
-        if free_bytes > overflow_bytes.min(self.state.catalog().share_bytes(group, node))
-            || !self.may_change(name)
-        {
+        let needed_bytes = overflow_bytes.min(self.state.catalog().share_bytes(group, node));
+        if without.iter().map(relief).fold(0, u64::saturating_add) > needed_bytes || !self.may_change(name) {
             return;
         }
-        let request = self.request(group, node, MoveCause::Full, percent_max);
-        let request = Request { extends: true, bytes: 0, may_wait: false, ..request };
-        if let Search::Found(to) = self.search(request, |_| true)
-            && (overflow_bytes > 0 || !self.would_prevent_healing(group, index, to))
-        {
-            self.extend(name, index, (node, to), reason.to_owned());
+        // A copyset of nodes that the group has already gains no space. It is worth having only if no other can take new chunks.
+        // The planner would otherwise add one combination of the same nodes after the other.
+        let is_open = |nodes: &Vec<NodeId>| {
+            nodes.iter().all(|it| self.node(*it).is_working && !self.node(*it).load.is_full())
+        };
+        let is_new = |other: NodeId| layout.regular_store(other).is_none();
+        let first_open = match copysets.iter().any(is_open) {
+            true => None,
+            false => self.copyset_without(group, base, node, |_| true).filter(is_open),
+        };
+        if let Some(nodes) = first_open.or_else(|| self.copyset_without(group, base, node, is_new)) {
+            let to = nodes[base.iter().position(|other| *other == node).expect("the copyset has the node")];
+            self.add_copyset(name, nodes, MoveCause::Full, (Some(node), Some(to)), reason.to_owned());
         }
     }
 
-    /// Returns true if extending replica `index` to `node` would take the last place of a replica whose primary does not work.
-    ///
-    /// Suppose that a group is on A, B and C, that A is down but still within its grace period, and that D is the only other
-    /// node. If D became an extension of B, no node could ever replace A, because a node holds only one replica of a group.
-    fn would_prevent_healing(&self, group: &Group, index: usize, node: NodeId) -> bool {
-        let placer = self.state.placer();
-        let Ok(extended) = placer.with_extension(group, index, node) else { return false };
-        group.replica_nodes.iter().filter(|primary| !self.node(**primary).is_working).any(|primary| {
-            let can_heal =
-                |group: &Group, to| placer.with_replacement(group, *primary, to, MoveCause::Heal).is_ok();
-            can_heal(group, node) && !self.eligible().any(|(other, _)| can_heal(&extended, other))
-        })
+    /// Returns the copyset `base` of `group` with a node that `accepts` agrees to in place of the full `node`. The other full
+    /// nodes are replaced too, if possible. The copyset would otherwise be as full as they are.
+    fn copyset_without(
+        &self,
+        group: &Group,
+        base: &[NodeId],
+        node: NodeId,
+        accepts: impl Fn(NodeId) -> bool,
+    ) -> Option<Vec<NodeId>> {
+        let percent_max = relief_percent(self.node(node).load.percent());
+        let (mut nodes, mut positions) = (base.to_vec(), Vec::from_iter(0..base.len()));
+        positions.retain(|at| self.node(base[*at]).load.is_full());
+        positions.sort_by_key(|at| base[*at] != node);
+        for at in positions {
+            let fits = |(other, view): &(NodeId, &NodeView)| {
+                let mut changed = nodes.clone();
+                changed[at] = *other;
+                view.free_bytes(percent_max) > 0
+                    && (base[at] != node || accepts(*other))
+                    && self.state.placer().with_copyset(group, &changed).is_ok()
+            };
+            let found = self.eligible().find(fits).map(|(other, _)| other);
+            match found {
+                Some(other) => nodes[at] = other,
+                None if base[at] == node => return None,
+                None => {}
+            }
+        }
+        Some(nodes).filter(|nodes| !nodes.contains(&node))
+    }
+
+    /// Returns the data that each of `nodes` can take until it has a utilisation of `percent`, in bytes.
+    fn room_bytes<'n>(&self, nodes: impl Iterator<Item = &'n NodeId>, percent: u64) -> u64 {
+        let room = |view: NodeView| if view.is_working { view.free_bytes(percent) } else { 0 };
+        nodes.map(|node| room(self.node(*node))).min().unwrap_or(u64::MAX)
     }
 
     /// Moves each group to the node that it is pinned to or that it follows, with a replica if that has none.
@@ -358,7 +391,8 @@ impl<'a> Pass<'a> {
             else {
                 continue;
             };
-            if !self.may_optimise(name, group)
+            if !group.spans_nodes()
+                || !self.may_optimise(name, group)
                 || self.node(group.owner).intents >= self.settings.moves_per_node
             {
                 continue;
@@ -367,9 +401,9 @@ impl<'a> Pass<'a> {
                 Some(_) => format!("it is pinned to node {}", state.membership().node_name(to)),
                 None => format!("its I/O comes from node {}", state.membership().node_name(to)),
             };
-            if let Some(index) = group.replica_nodes.iter().position(|node| *node == to) {
+            if let Some(store) = group.layout.copyset(0).find(|store| store.node == to) {
                 // A node whose replica does not catch up may have handed the group over for the same reason.
-                if (group.usage.incomplete & !group.draining_indexes()) >> index & 1 == 0 {
+                if (group.usage.incomplete & !group.layout.receiving_stores()) >> store.number & 1 == 0 {
                     self.move_owner(name, to, MoveCause::Locality, reason);
                 }
                 continue;
@@ -381,8 +415,9 @@ impl<'a> Pass<'a> {
                 let request = self.request(group, *from, MoveCause::Locality, SPARE_PERCENT);
                 request.bytes < free_bytes && self.is_permitted(request, to)
             };
-            let mut primaries = [group.owner].into_iter().chain(group.replica_nodes.iter().copied());
-            if let Some(from) = primaries.find(is_possible).filter(|_| !is_busy && self.is_at_rest(group)) {
+            let mut replica_nodes = [group.owner].into_iter().chain(group.replica_nodes());
+            if let Some(from) = replica_nodes.find(is_possible).filter(|_| !is_busy && self.is_at_rest(group))
+            {
                 self.replace(name, (from, to), MoveCause::Locality, reason);
             }
         }
@@ -395,8 +430,8 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// Returns the utilisation below which a node is a useful extension of a node with `percent`.
-fn extension_percent(percent: u64) -> u64 {
+/// Returns the utilisation below which a node can relieve a node with `percent`.
+fn relief_percent(percent: u64) -> u64 {
     percent.saturating_sub(5).clamp(SPARE_PERCENT, HEAL_PERCENT)
 }
 

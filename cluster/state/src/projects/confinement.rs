@@ -116,7 +116,7 @@ impl Tenancy<'_> {
             | Action::MoveGroup { group, .. }
             | Action::OptimizeGroup { group }
             | Action::ProtectGroup { group, .. }
-            | Action::ReplaceHolder { group, cause: MoveCause::Locality, .. }
+            | Action::ReplaceStore { group, cause: MoveCause::Locality, .. }
             | Action::Schedule { group, .. }
             | Action::SetGroupLabels { group, .. }
             | Action::SetGroupPolicy { group, .. }
@@ -191,7 +191,7 @@ impl Tenancy<'_> {
             | Action::CreateToken(_)
             | Action::DrainDevice { .. }
             | Action::DrainNode { .. }
-            | Action::ExtendReplica { .. }
+            | Action::AddCopyset { .. }
             | Action::Import(_)
             | Action::InitCluster(_)
             | Action::JoinNode { .. }
@@ -203,13 +203,11 @@ impl Tenancy<'_> {
             | Action::Project { .. }
             | Action::RaiseClusterVersion { .. }
             | Action::Recovery(_)
-            | Action::ReleaseDraining { .. }
             | Action::ReleaseShards { .. }
-            | Action::ReleaseSpares { .. }
             | Action::RemoveDevice { .. }
             | Action::ReopenDevice { .. }
             | Action::ReopenVolume { .. }
-            | Action::ReplaceHolder { .. }
+            | Action::ReplaceStore { .. }
             | Action::ReplaceNode { .. }
             | Action::ReplaceShard { .. }
             | Action::Report(_)

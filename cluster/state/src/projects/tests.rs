@@ -80,7 +80,13 @@ fn refused(state: &mut State, action: Action, kind: ApiErrorKind) -> ApiError {
 fn measure(state: &State, group: &str, mib: u64) -> Action {
     let group = &state.catalog().groups()[&name(group)];
     let usage = GroupUsage { live_bytes: mib * MIB, held_bytes: Some(mib * MIB), ..GroupUsage::default() };
-    let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
+    let groups = vec![UsageReport {
+        group: group.id,
+        epoch: group.epoch,
+        revision: group.revision,
+        layout_version: group.layout.version,
+        usage,
+    }];
     Action::Report(NodeReport::ReportUsage { capacity_bytes: None, groups })
 }
 

@@ -66,12 +66,12 @@ fn state_round_trips() {
 #[test]
 fn golden_state_hashes() {
     // The hashes cover the version number, which also rises for changes of the peer protocol.
-    const LAST_CHANGED_IN: u16 = 13;
+    const LAST_CHANGED_IN: u16 = 25;
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.limited_to(LAST_CHANGED_IN).hash().to_string()),
         [
-            "d342527eb89125ad36dcac1072421203c1f3afec09a2af5f59bb2640e5db1349",
-            "f4c32ce1631aac34c43bcbb36ab88e5c357125d8c08b07e3b929e6c55f1ab0d6",
+            "eb63eafe0241f278ecd275ac70050544680110756935248eac4511f65117abec",
+            "985fbdaaecd278820580efc5e4b1593b34c3ca0dbaf95cbd609b815941548f13",
         ]
     );
 }
@@ -241,8 +241,21 @@ fn stored_form_does_not_change() {
     assert_eq!(String::from_utf8(shared_sample().encode()).unwrap(), stored);
     assert_eq!(State::decode(stored.as_bytes()).unwrap(), shared_sample());
     for (from, to, cause) in [
-        (r#""replica_nodes":[2,1,3]"#, r#""replica_nodes":[2,1,1]"#, "invalid replica nodes"),
-        (r#""replica_nodes":[2,1,3]"#, r#""replica_nodes":[2,1]"#, "invalid replica nodes"),
+        (r#""number":2,"node":3"#, r#""number":2,"node":1"#, "invalid replica nodes"),
+        (r#""number":2"#, r#""number":200"#, "invalid replica nodes"),
+        (r#""number":2"#, r#""number":1"#, "invalid replica nodes"),
+        (r#""number":2,"node":3"#, r#""number":2,"node":3,"other_nodes":[3]"#, "invalid replica nodes"),
+        (r#""number":2,"node":3"#, r#""number":2,"node":3,"role":"spare""#, "invalid replica nodes"),
+        (r#"[[0,1,2]]"#, r#"[[0,1]]"#, "invalid replica nodes"),
+        (r#"[[0,1,2]]"#, r#"[[0,1,1]]"#, "invalid replica nodes"),
+        (r#"[[0,1,2]]"#, r#"[[0,1,200]]"#, "invalid replica nodes"),
+        (r#"[[0,1,2]]"#, r#"[]"#, "invalid replica nodes"),
+        (r#""last_number":2"#, r#""last_number":255"#, "invalid replica nodes"),
+        (
+            r#""last_number""#,
+            r#""moves":[{"from":99,"to":64,"cause":"heal","bytes":1}],"last_number""#,
+            "invalid replica nodes",
+        ),
         (r#""min_replicas":2"#, r#""min_replicas":4"#, "minimum of 4"),
         (r#""slot":1"#, r#""slot":0"#, "duplicate slot"),
         (r#""incarnations":{"1""#, r#""incarnations":{"3""#, "no member"),

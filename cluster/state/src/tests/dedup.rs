@@ -61,7 +61,7 @@ fn a_block_store_exists_while_its_domain_has_a_participant() {
     create(&mut state, participant("b", 2));
     assert_eq!(maintain(&mut state), 1);
     assert_eq!(state.catalog().block_store_of(&name("b")).unwrap().0, &name("dedup.vms.2"));
-    assert_eq!(store(&state).replica_nodes.len(), 3);
+    assert_eq!(store(&state).first_copyset().len(), 3);
     assert_eq!(state.catalog().block_store_of(&name("dedup.vms")), None);
 
     perform(&mut state, N1, delete("a"));

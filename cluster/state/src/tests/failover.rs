@@ -17,7 +17,7 @@ fn group<'a>(state: &'a State, text: &str) -> &'a Group {
 fn cluster_with_db(nodes: u64) -> State {
     let mut state = storage_cluster_of(nodes);
     perform(&mut state, N1, create("db"));
-    assert_eq!(group(&state, "db").replica_nodes, [N1, N2, N3]);
+    assert_eq!(group(&state, "db").first_copyset(), [N1, N2, N3]);
     state
 }
 
@@ -86,7 +86,7 @@ fn placement_follows_capacity_and_avoids_nodes_that_are_down() {
     assert_eq!([N1, N2, N3, N4].map(|node| state.catalog().stored_group_count(node)), [40, 10, 10, 20]);
     state.end_incarnation(N2);
     perform(&mut state, N1, create("db"));
-    assert!(!group(&state, "db").replica_nodes.contains(&N2));
+    assert!(!group(&state, "db").first_copyset().contains(&N2));
     state.end_incarnation(N3);
     state.end_incarnation(N4);
     assert!(refusal(&mut state, create("late")).contains("only 1 suitable nodes are up"));
@@ -101,12 +101,12 @@ fn labels_separate_replicas_and_cannot_be_changed_to_join_them() {
     let three = NewVolume { replicas: Some(3), ..volume_in_domain("db", "rack") };
     assert!(refusal(&mut state, Action::CreateVolume(three)).ends_with("3 requested, 2 available"));
     perform(&mut state, N1, Action::CreateVolume(volume_in_domain("db", "rack")));
-    assert_eq!(group(&state, "db").replica_nodes, [N1, N3]);
+    assert_eq!(group(&state, "db").first_copyset(), [N1, N3]);
     assert!(refusal(&mut state, label(N3, Some("a"))).contains("have the same rack"));
     assert!(refusal(&mut state, label(N3, None)).contains("has no label rack"));
     perform(&mut state, N1, label(N3, Some("c")));
     perform(&mut state, N1, set(Some(3), None, None));
-    assert_eq!(group(&state, "db").replica_nodes, [N1, N3, N4]);
+    assert_eq!(group(&state, "db").first_copyset(), [N1, N3, N4]);
 }
 
 #[test]
@@ -336,16 +336,19 @@ fn former_single_node_group_is_replicated_and_lowered_again() {
     let revision = state.history().revision();
     perform(&mut state, N1, set(Some(3), None, None));
     let db = group(&state, "db").clone();
-    assert_eq!((&db.replica_nodes[..], db.policy.min_replicas, db.epoch), (&[N2, N1, N3][..], 2, 3));
+    assert_eq!((&db.first_copyset()[..], db.policy.min_replicas, db.epoch), (&[N2, N1, N3][..], 2, 3));
     assert!(db.revision > revision);
 
     perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N3 });
     perform(&mut state, N1, set(Some(2), None, None));
-    assert_eq!((group(&state, "db").owner, &group(&state, "db").replica_nodes[..]), (N2, &[N2, N1][..]));
+    assert_eq!((group(&state, "db").owner, &group(&state, "db").first_copyset()[..]), (N3, &[N2, N3][..]));
+    assert_eq!((group(&state, "db").leaving(), tombstones(&state, N1)), (vec![(N1, 1)], vec![]));
+    let vacated = vacate(&state, "db", 0b10);
+    perform(&mut state, N3, vacated);
     let deletion = vec![Tombstone::Replicas { group: db.id, lanes: 1 }];
-    assert_eq!(tombstones(&state, N3), deletion);
+    assert_eq!(tombstones(&state, N1), deletion);
     assert!(refusal(&mut state, set(Some(3), None, None)).contains("still deleting"));
-    propose(&mut state, N3, Change::ClearTombstones { tombstones: deletion }).unwrap();
+    propose(&mut state, N1, Change::ClearTombstones { tombstones: deletion }).unwrap();
     perform(&mut state, N1, set(Some(3), None, None));
 }
 
@@ -357,6 +360,7 @@ fn unsafe_changes_are_refused() {
     assert!(refusal(&mut state, set(Some(2), Some(3), None)).contains("must be 1 to 2"));
     assert!(refusal(&mut state, Action::CreateVolume(new_volume("db/ram"))).contains("log-structured"));
     state.end_incarnation(N2);
+    state.end_incarnation(N3);
     assert!(refusal(&mut state, set(Some(2), None, None)).contains("n2 would keep its replica"));
     submit(&mut state, N1, set(None, Some(1), None)).unwrap();
     assert_eq!(group(&state, "db").policy.min_replicas, 1, "it takes no intent");
@@ -378,11 +382,11 @@ fn removed_node_is_replaced_only_on_request() {
     let mut state = cluster_with_db(4);
     assert!(refusal(&mut state, Action::ReplaceNode { node: N2 }).contains("still a member"));
     state.remove_node(N1, TIME_MS);
-    assert_eq!((group(&state, "db").owner, group(&state, "db").replica_nodes[0]), (N2, N1));
+    assert_eq!((group(&state, "db").owner, group(&state, "db").first_copyset()[0]), (N2, N1));
     let epoch = group(&state, "db").epoch;
     perform(&mut state, N2, Action::ReplaceNode { node: N1 });
     assert_eq!(
-        (&group(&state, "db").replica_nodes[..], group(&state, "db").epoch),
+        (&group(&state, "db").first_copyset()[..], group(&state, "db").epoch),
         (&[N4, N2, N3][..], epoch + 1)
     );
     assert!(!state.membership().nodes().contains_key(&N1) && state.devices().all().len() == 3);
@@ -394,9 +398,9 @@ fn empty_replica_does_not_make_up_the_minimum() {
     state.end_incarnation(N2);
     state.remove_node(N3, TIME_MS);
     perform(&mut state, N1, Action::ReplaceNode { node: N3 });
-    assert_eq!(group(&state, "db").replica_nodes, [N1, N2, N3]);
+    assert_eq!(group(&state, "db").first_copyset(), [N1, N2, N3]);
     perform(&mut state, N1, set(None, Some(1), None));
-    assert_eq!(group(&state, "db").replica_nodes, [N1, N2, N4]);
+    assert_eq!(group(&state, "db").first_copyset(), [N1, N2, N4]);
 }
 
 #[test]
@@ -405,9 +409,9 @@ fn replica_count_is_not_raised_while_the_group_lacks_its_minimum() {
     let pair = NewVolume { replicas: Some(2), ..volume_in_domain("db", "node") };
     perform(&mut state, N1, Action::CreateVolume(pair));
     perform(&mut state, N1, set(None, Some(2), None));
-    state.end_incarnation(group(&state, "db").replica_nodes[1]);
+    state.end_incarnation(group(&state, "db").first_copyset()[1]);
     assert!(refusal(&mut state, set(Some(3), None, None)).contains("fewer than 2"));
     perform(&mut state, N1, set(None, Some(1), None));
     perform(&mut state, N1, set(Some(3), None, None));
-    assert_eq!(group(&state, "db").replica_nodes.len(), 3);
+    assert_eq!(group(&state, "db").first_copyset().len(), 3);
 }

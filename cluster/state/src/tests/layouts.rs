@@ -31,8 +31,14 @@ fn db(state: &State) -> &Group {
     &state.catalog().groups()[&name("db")]
 }
 
-fn draining(holders: &[Holder]) -> Vec<(NodeId, u8)> {
-    holders.iter().filter(|it| it.role == HolderRole::Draining).map(|it| (it.node, it.index)).collect()
+fn draining(shards: &[DrainingShard]) -> Vec<(NodeId, u8)> {
+    shards.iter().map(|it| (it.node, it.index)).collect()
+}
+
+/// Has the owner report the stores in the bit mask `stores` as vacated.
+fn report_vacated(state: &mut State, stores: u64) {
+    let (owner, report) = (db(state).owner, vacate(state, "db", stores));
+    perform(state, owner, report);
 }
 
 fn refusal(state: &mut State, action: Action) -> String {
@@ -40,7 +46,7 @@ fn refusal(state: &mut State, action: Action) -> String {
 }
 
 #[test]
-fn a_node_that_gains_an_index_must_record_a_new_revision() {
+fn a_node_that_gains_a_store_or_a_shard_must_record_a_new_revision() {
     for (from, to) in [("1", "2"), ("2", "2+1")] {
         let mut state = cluster(from);
         let before = state.history().revision();
@@ -50,28 +56,28 @@ fn a_node_that_gains_an_index_must_record_a_new_revision() {
 }
 
 #[test]
-fn mirrored_group_spreads_and_its_node_deletes_only_the_index_that_left() {
+fn mirrored_group_spreads_and_its_node_deletes_only_the_store_that_left() {
     let mut state = cluster("2");
-    assert_eq!((&db(&state).replica_nodes[..], db(&state).can_fail_over()), (&[N1, N1][..], false));
+    assert_eq!((&db(&state).first_copyset()[..], db(&state).can_fail_over()), (&[N1, N1][..], false));
     perform(&mut state, N1, set("node", "3"));
     let group = db(&state);
-    assert_eq!((&group.replica_nodes[..], draining(&group.holders)), (&[N1, N2, N3][..], vec![(N1, 1)]));
-    assert!(group.is_spreading() && group.policy.min_replicas == 2 && group.replica_indexes(N1) == 0b11);
+    assert_eq!((&group.first_copyset()[..], group.leaving()), (&[N1, N2, N3][..], vec![(N1, 1)]));
+    assert!(group.is_spreading() && group.policy.min_replicas == 2 && group.layout.stores_on(N1) == 0b11);
 
-    perform(&mut state, N1, Action::ReleaseDraining { group: name("db"), index: 1 });
-    assert!(!db(&state).is_spreading() && db(&state).replica_indexes(N1) == 0b1);
+    report_vacated(&mut state, 0b10);
+    assert!(!db(&state).is_spreading() && db(&state).layout.stores_on(N1) == 0b1);
     assert!(state.tombstones().of(N1).eq([&Tombstone::of_replicas(db(&state))]));
 }
 
 #[test]
-fn replacing_a_node_keeps_the_other_index_that_it_drains() {
+fn replacing_a_node_keeps_the_other_store_that_leaves_it() {
     let mut state = cluster("2");
     perform(&mut state, N1, set("node", ""));
-    let replace = |to| Action::ReplaceHolder { group: name("db"), from: N1, to, cause: MoveCause::Drain };
+    let replace = |to| Action::ReplaceStore { group: name("db"), from: N1, to, cause: MoveCause::Drain };
     perform(&mut state, N1, replace(N4));
-    assert_eq!(draining(&db(&state).holders), [(N1, 1), (N1, 0)]);
-    perform(&mut state, N1, Action::ReleaseDraining { group: name("db"), index: 0 });
-    assert_eq!(draining(&db(&state).holders), [(N1, 1)]);
+    assert_eq!(db(&state).leaving(), [(N1, 0), (N1, 1)]);
+    report_vacated(&mut state, 0b1);
+    assert_eq!(db(&state).leaving(), [(N1, 1)]);
 }
 
 #[test]
@@ -80,10 +86,16 @@ fn group_gathers_on_its_owner_and_then_stays_there() {
     perform(&mut state, N1, set("node", "3"));
     perform(&mut state, N1, set("device", ""));
     let group = db(&state);
-    assert_eq!((&group.replica_nodes[..], draining(&group.holders)), (&[N1; 3][..], vec![(N2, 1), (N3, 2)]));
+    assert_eq!((&group.first_copyset()[..], group.leaving()), (&[N1; 3][..], vec![(N2, 1), (N3, 2)]));
     assert_eq!(group.policy.min_replicas, 1);
-    assert!(refusal(&mut state, set("node", "")).contains("an earlier move has not ended"));
-    let replace = Action::ReplaceHolder { group: name("db"), from: N1, to: N4, cause: MoveCause::Balance };
+    let mut reversed = state.clone();
+    perform(&mut reversed, N1, set("node", ""));
+    assert_eq!(
+        db(&reversed).layout.copysets,
+        [[0, 1, 2]],
+        "the stores that were leaving still have the data"
+    );
+    let replace = Action::ReplaceStore { group: name("db"), from: N1, to: N4, cause: MoveCause::Balance };
     assert!(refusal(&mut state, replace).contains("all its data is on node n1"));
 
     assert!(state.complete_rebuilds() && db(&state).nodes().eq([N1]));
@@ -93,15 +105,15 @@ fn group_gathers_on_its_owner_and_then_stays_there() {
 }
 
 #[test]
-fn group_gathers_on_an_owner_whose_replica_is_dropped() {
+fn group_gathers_in_the_store_of_its_owner() {
     let mut state = cluster("1");
     perform(&mut state, N1, set("node", "3"));
     perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N3 });
     perform(&mut state, N3, set("device", "1"));
     let group = db(&state);
     assert_eq!(
-        (group.owner, &group.replica_nodes[..], draining(&group.holders)),
-        (N3, &[N3][..], vec![(N1, 0)])
+        (group.owner, &group.first_copyset()[..], group.leaving()),
+        (N3, &[N3][..], vec![(N1, 0), (N2, 1)])
     );
 }
 
@@ -120,7 +132,7 @@ fn a_spread_can_be_reversed_after_its_destination_has_died() {
     state.end_incarnation(N2);
     perform(&mut state, N1, set("device", ""));
     let group = db(&state);
-    assert_eq!((&group.replica_nodes[..], draining(&group.holders)), (&[N1, N1][..], vec![(N2, 1)]));
+    assert_eq!((&group.first_copyset()[..], group.leaving()), (&[N1, N1][..], vec![(N2, 2)]));
 }
 
 #[test]
@@ -128,11 +140,9 @@ fn replica_count_on_one_node_follows_its_devices() {
     let mut state = cluster("1");
     assert!(refusal(&mut state, set("device", "4")).contains("4 requested, 3 available"));
     perform(&mut state, N1, set("device", "3"));
-    assert_eq!(
-        (&db(&state).replica_nodes[..], state.lanes().stale_replicas(db(&state))),
-        (&[N1; 3][..], 0b110)
-    );
+    assert_eq!((&db(&state).first_copyset()[..], db(&state).usage.incomplete), (&[N1; 3][..], 0b110));
     perform(&mut state, N1, set("device", "2"));
+    report_vacated(&mut state, u64::MAX);
     assert!(refusal(&mut state, set("device", "3")).contains("still deleting"));
 }
 
@@ -154,7 +164,7 @@ fn shards_follow_the_failure_domain() {
         (&group.shard_nodes[..], draining(&group.draining_shards)),
         (&[N1; 3][..], vec![(N2, 1), (N3, 2)])
     );
-    assert_eq!(group.replica_nodes, [N1; 2]);
+    assert_eq!(group.first_copyset(), [N1; 2]);
 }
 
 #[test]
@@ -171,7 +181,7 @@ fn replicas_leave_the_nodes_that_a_label_excludes() {
     }
     perform(&mut state, N1, set("rack", ""));
     let group = db(&state);
-    assert_eq!((&group.replica_nodes[..], draining(&group.holders)), (&[N1, N4, N3][..], vec![(N2, 1)]));
+    assert_eq!((&group.first_copyset()[..], group.leaving()), (&[N1, N3, N4][..], vec![(N2, 1)]));
 }
 
 #[test]

@@ -106,7 +106,7 @@ fn new_devices() -> impl Strategy<Value = Action> {
 }
 
 fn lane_notes() -> impl Strategy<Value = LaneUpdate> {
-    (1u64..5, 1u64..9, prop::collection::vec(1u8..4, 1..4)).prop_map(|(epoch, revision, replicas)| {
+    (1u64..5, 1u64..9, prop::collection::vec(1u64..4, 1..4)).prop_map(|(epoch, revision, replicas)| {
         LaneUpdate::Commit { record: lane_record(epoch, revision, &replicas) }
     })
 }

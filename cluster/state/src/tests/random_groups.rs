@@ -12,25 +12,42 @@ use crate::*;
 
 const NODES: u64 = 5;
 
-/// The owner of a group, its incarnation, and the replica nodes.
-type Ownership = (NodeId, Option<u64>, Vec<NodeId>, Vec<Holder>);
+/// The owner of a group, its incarnation, the replica counts and the failure domain.
+type Ownership = (NodeId, Option<u64>, (u8, u8), FailureDomain);
 
 struct Bench {
     state: State,
     rng: TestRng,
     last_number: u64,
     prepared: BTreeMap<NodeId, Change>,
-    /// The indexes of which each node may have chunks: see [`indexes`].
-    chunks: BTreeMap<(NodeId, GroupId), u64>,
-    /// The only owner, incarnation and replica nodes that each epoch of a group may have.
+    /// The stores and shard indexes of which each node may have chunks: see [`indexes`].
+    chunks: BTreeMap<(NodeId, GroupId), u128>,
+    /// The only owner, incarnation and policy that each epoch of a group may have.
     ownerships: BTreeMap<(GroupId, u64), Ownership>,
     /// The situations that were reached.
     seen: BTreeSet<&'static str>,
 }
 
-/// Returns the shard indexes that belong on `node` in the upper bits, and the replica indexes in the lowest 8.
-fn indexes(group: &Group, node: NodeId) -> u64 {
-    u64::from(group.shard_indexes(node)) << 8 | u64::from(group.replica_indexes(node))
+/// Returns the shard indexes that belong on `node` in the upper 64 bits, and its stores in the lower ones.
+fn indexes(group: &Group, node: NodeId) -> u128 {
+    u128::from(group.shard_indexes(node)) << 64 | u128::from(group.layout.stores_on(node))
+}
+
+/// Checks the change of a group's layout from `before` to `after` in `state`.
+fn verify_layout_change(state: &State, before: &Group, after: &Group) {
+    let (old, new) = (&before.layout, &after.layout);
+    assert!(old.version <= new.version);
+    assert!(old.has_stores_of(new) || (old.version < new.version && before.revision < after.revision));
+    let is_gone = |node| state.membership().nodes().get(&node).is_none_or(|it| it.abandoned);
+    for store in &old.stores {
+        match new.store(store.number) {
+            None => assert!(store.is_leaving() || store.nodes().all(is_gone), "{store:?} was dropped"),
+            Some(now) if now.is_leaving() && !store.is_leaving() => {
+                assert!(matches!(now.role, StoreRole::Leaving { since } if since > old.version));
+            }
+            Some(now) => assert_eq!(now.joined, store.joined),
+        }
+    }
 }
 
 impl Bench {
@@ -70,8 +87,8 @@ impl Bench {
             let ownership = (
                 group.owner,
                 state.membership().incarnation_of(group.owner),
-                group.replica_nodes.clone(),
-                group.holders.clone(),
+                (group.policy.replicas, group.policy.min_replicas),
+                group.failure_domain.clone(),
             );
             assert_eq!(
                 *self.ownerships.entry((group.id, group.epoch)).or_insert(ownership.clone()),
@@ -80,13 +97,28 @@ impl Bench {
             let earlier = before.catalog().group_by_id(group.id).map(|(_, group)| group.epoch);
             assert!(earlier <= Some(group.epoch) && (earlier == Some(group.epoch) || is_named(group.id)));
             let has_candidate =
-                group.replica_nodes.iter().any(|node| state.membership().incarnation_of(*node).is_some());
+                group.replica_nodes().any(|node| state.membership().incarnation_of(node).is_some());
             assert_eq!(state.membership().has_live_owner(group), has_candidate);
-            let mut domains = BTreeMap::new();
-            for node in group.nodes().map(|node| &state.membership().nodes()[&node]).filter(|it| !it.removed)
-            {
-                let Some(index) = group.writable_index(node.node_id) else { continue };
-                assert_eq!(*domains.entry(group.failure_domain.of(node).unwrap()).or_insert(index), index);
+            for nodes in group.all_copysets().into_iter().filter(|_| group.spans_nodes()) {
+                let members =
+                    nodes.iter().map(|node| &state.membership().nodes()[node]).filter(|it| !it.removed);
+                let domains: Vec<_> = members.map(|node| group.failure_domain.of(node).unwrap()).collect();
+                assert_eq!(BTreeSet::from_iter(&domains).len(), domains.len());
+            }
+            assert_eq!(BTreeSet::from_iter(group.layout.copyset_masks()).len(), group.layout.copysets.len());
+            if let Some((_, earlier)) = before.catalog().group_by_id(group.id) {
+                verify_layout_change(state, earlier, group);
+                assert!(earlier.layout.has_stores_of(&group.layout) || is_named(group.id));
+                let is_split = |it: &Store| !it.other_nodes.is_empty();
+                let has_heir =
+                    |it: &Store| earlier.layout.store(it.number).is_some_and(|old| old.node != it.node);
+                let situations = [
+                    ("spare", group.layout.spares().next().is_some()),
+                    ("split store", group.layout.stores.iter().any(is_split)),
+                    ("heir", group.layout.stores.iter().any(has_heir)),
+                    ("merged copysets", group.layout.copysets.len() < earlier.layout.copysets.len()),
+                ];
+                self.seen.extend(situations.iter().filter(|it| it.1).map(|it| it.0));
             }
             for node in group.nodes() {
                 let former = self.chunks.entry((node, group.id)).or_default();
@@ -155,7 +187,7 @@ impl Bench {
         let (other, index) = (NodeId(1 + self.pick(NODES)), self.pick(3) as u8);
         let erasure_code = ["2+1", "2+2", "3+1", "", "", ""][self.pick(6) as usize].parse().ok();
         let count = count.filter(|_| erasure_code.is_none());
-        match self.pick(37) {
+        match self.pick(38) {
             0..=3 => Action::CreateVolume(NewVolume {
                 id: VolumeId(Uuid::from_u128(self.number().into())),
                 replicas: count.filter(|_| self.pick(3) == 0),
@@ -193,10 +225,14 @@ impl Bench {
             }
             15..=18 => {
                 let cause = [MoveCause::Heal, MoveCause::Locality, MoveCause::Balance][usize::from(index)];
-                Action::ReplaceHolder { group, from: other, to: node, cause }
+                Action::ReplaceStore { group, from: other, to: node, cause }
             }
-            19 => Action::ExtendReplica { group, index, node },
-            20 | 21 => Action::ReleaseDraining { group, index },
+            19..=21 => {
+                let count = self.state.catalog().groups().get(&group).map_or(1, |it| it.policy.replicas);
+                let nodes =
+                    (0..u64::from(count)).map(|at| NodeId(1 + (node.0 + at * other.0) % NODES)).collect();
+                Action::AddCopyset { group, nodes }
+            }
             23 => Action::CreateSnapshot { snapshot, id: None },
             24 | 25 => {
                 let id = VolumeId(Uuid::from_u128(self.number().into()));
@@ -217,6 +253,73 @@ impl Bench {
                 failure_domain: Some(if index == 0 { FailureDomain::Device } else { FailureDomain::Node }),
             },
             _ => Action::ReplaceNode { node },
+        }
+    }
+
+    /// Has the owner of a random group report something about its stores.
+    fn report(&mut self) {
+        let text = format!("g{}", self.pick(3));
+        let Some(group) = self.state.catalog().groups().get(&name(&text)).cloned() else { return };
+        let layout_version = group.layout.version.saturating_sub(self.pick(4) / 3);
+        let (stores, node) = (self.rng.next_u64(), NodeId(1 + self.pick(NODES)));
+        let report = match self.pick(4) {
+            0 => NodeReport::UpdateLane { group: group.id, lane: 0, update: LaneUpdate::AddSpare { node } },
+            1 => {
+                let further_copyset_bytes = (0..self.pick(3)).map(|_| self.pick(1 << 40)).collect();
+                let (bytes, rebuild_bytes) = (self.pick(1 << 41), self.pick(2));
+                let usage = GroupUsage {
+                    bytes,
+                    rebuild_bytes,
+                    incomplete: stores,
+                    further_copyset_bytes,
+                    ..GroupUsage::default()
+                };
+                let groups = vec![UsageReport {
+                    group: group.id,
+                    epoch: group.epoch,
+                    revision: 0,
+                    layout_version,
+                    usage,
+                }];
+                NodeReport::ReportUsage { capacity_bytes: None, groups }
+            }
+            _ => NodeReport::VacateStores { group: name(&text), layout_version, stores, lanes: 1 },
+        };
+        self.propose(group.owner, Change::submit(&self.state, Action::Report(report), Placement::default()));
+    }
+
+    /// Moves the devices of a random node to `to`, or has one of them fail and removes it.
+    fn take_disks(&mut self, to: NodeId) {
+        let from = NodeId(1 + self.pick(NODES));
+        let devices: Vec<_> = self.state.devices().of_node(from).map(|device| device.id).collect();
+        for device in devices.into_iter().take(1 + self.pick(3) as usize) {
+            let moved = NewDevice { id: device, ..new_device(&format!("/moved{}", self.number())) };
+            let failure = Action::Report(NodeReport::FailDevice { device, cause: "EIO".into() });
+            let (node, actions) = match self.pick(4) {
+                0 => (from, vec![failure, Action::RemoveDevice { device, force: true }]),
+                _ => (to, vec![Action::AddDevice(moved)]),
+            };
+            for action in actions {
+                self.propose(node, Change::submit(&self.state, action, Placement::default()));
+            }
+        }
+    }
+
+    /// Submits the moves of one pass of the planner. Its further passes must come to an end.
+    fn plan(&mut self, node: NodeId) {
+        let nodes = self.state.membership().nodes().keys();
+        let down_ms = nodes
+            .filter(|it| self.state.membership().incarnation_of(**it).is_none())
+            .map(|it| (*it, u64::MAX));
+        let seen = Observations { down_ms: down_ms.collect(), ..Observations::default() };
+        for step in self.state.plan(&seen, &PlannerSettings::default()) {
+            let placement =
+                Placement { node: None, reachable: (1..=NODES).map(NodeId).collect(), spread: false };
+            self.propose(node, Change::submit(&self.state, step.action, placement));
+        }
+        // A forecast drops the intents, so its copy of the state fails the checks if a group is being created.
+        if self.state.catalog().groups().keys().all(|group| self.state.catalog.has_log_volume(group)) {
+            assert!(self.state.forecast(&Scenario::Lose(node)).map_or(0, |it| it.moves.len()) < 200);
         }
     }
 
@@ -247,7 +350,7 @@ impl Bench {
     fn step(&mut self) {
         let (node, before) = (NodeId(1 + self.pick(NODES)), self.state.clone());
         let is_member = before.membership().nodes().get(&node).is_some_and(|node| !node.removed);
-        let events = match self.pick(100) {
+        let events = match self.pick(116) {
             0..=5 => self.state.end_incarnation(node),
             6..=19 if is_member && before.membership().incarnation_of(node).is_none() => {
                 let number = self.number();
@@ -257,6 +360,14 @@ impl Bench {
             21..=23 => {
                 let Some((&intent, _)) = before.intents().all().first_key_value() else { return };
                 return self.propose(node, Change::Cancel { intent });
+            }
+            100..=111 => return self.report(),
+            112 | 113 => return self.plan(node),
+            114 if self.pick(2) == 0 => return self.take_disks(node),
+            115 if self.pick(2) == 0 => {
+                let device = device_on(node, &format!("/new{}", self.number()));
+                return self
+                    .propose(node, Change::submit(&before, Action::AddDevice(device), Placement::default()));
             }
             24..=59 => {
                 let placement =
@@ -289,7 +400,7 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
             perform(&mut state, node, Action::AddDevice(device_on(node, path)));
         }
         let mut bench = Bench { state, rng, last_number: 0, prepared, chunks, ownerships, seen };
-        (0..800).for_each(|_| bench.step());
+        (0..1000).for_each(|_| bench.step());
         while (1..=NODES).any(|node| bench.work(NodeId(node))) {}
         for node in
             bench.state.membership().nodes().values().filter(|node| !node.removed).map(|node| node.node_id)
@@ -313,9 +424,13 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
         "move_group",
         "set_group_policy",
         "replace_node",
-        "replace_member",
-        "extend_replica",
-        "release_draining",
+        "replace_store",
+        "add_copyset",
+        "vacate_stores",
+        "spare",
+        "split store",
+        "heir",
+        "merged copysets",
         "interrupted intent",
         "gathered",
         "spread",

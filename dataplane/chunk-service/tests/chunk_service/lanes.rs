@@ -4,9 +4,10 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::LaneKey;
+use ashlar_engine::ids::{LaneKey, StoreSet};
 use ashlar_engine::lane::Compression;
-use ashlar_engine::lane_set::{LanePlacement, ReplicaHolder, UnwrittenLane};
+use ashlar_engine::lane_set::{LanePlacement, UnwrittenLane};
+use ashlar_engine::layout::{Layout, StoreRecord};
 use ashlar_engine::log::LocalCoordinator;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::{DiskError, Durability};
@@ -31,8 +32,7 @@ struct Volume<'a> {
     cluster: &'a Cluster,
     coordinator: LocalCoordinator,
     owner: usize,
-    nodes: Vec<u64>,
-    holders: Vec<ReplicaHolder>,
+    layout: Layout,
     values: [u8; BLOCKS],
 }
 
@@ -43,7 +43,8 @@ impl<'a> Volume<'a> {
 
     fn on(cluster: &'a Cluster, nodes: Vec<u64>) -> Self {
         let coordinator = LocalCoordinator::default();
-        let volume = Self { cluster, coordinator, owner: 0, nodes, holders: Vec::new(), values: [0; BLOCKS] };
+        let volume =
+            Self { cluster, coordinator, owner: 0, layout: Layout::on_nodes(nodes), values: [0; BLOCKS] };
         volume.declare();
         volume
     }
@@ -59,12 +60,32 @@ impl<'a> Volume<'a> {
     }
 
     fn declare(&self) {
-        let (nodes, holders) = (self.nodes.clone(), self.holders.clone());
+        let layout = self.layout.clone();
         let coordinator = Rc::new(self.coordinator.clone());
         self.cluster
             .node(self.owner)
             .lanes
-            .declare(KEY, LanePlacement { nodes, holders, shards: Vec::new(), min_replicas: 2, coordinator });
+            .declare(KEY, LanePlacement { layout, shards: Vec::new(), min_replicas: 2, coordinator });
+    }
+
+    /// Gives the place of the store `number` to a new store on `node`, from the next takeover on. Returns the new number.
+    fn replace(&mut self, number: u8, node: u64) -> u8 {
+        let Layout { stores, copysets, .. } = &mut self.layout;
+        let old = stores.iter_mut().find(|store| store.number == number).unwrap();
+        old.is_leaving = true;
+        let new =
+            StoreRecord { domain: old.domain, ..StoreRecord::new(stores.last().unwrap().number + 1, node) };
+        copysets[0] = copysets[0].without(StoreSet::single(number)).with(StoreSet::single(new.number));
+        stores.push(new);
+        stores.last().unwrap().number
+    }
+
+    /// Removes the leaving stores, which the lane must have vacated.
+    async fn release(&mut self) {
+        let lane = self.cluster.node(self.owner).lanes.lane(KEY).unwrap();
+        lane.update_status().await;
+        assert_eq!(lane.replication_status().vacated, self.layout.leaving());
+        self.layout.stores.retain(|store| !store.is_leaving);
     }
 
     fn disk(&self) -> impl Disk + use<> {
@@ -160,9 +181,7 @@ fn a_new_owner_finds_all_writes_and_deposes_the_old_one() {
         volume.write(50).await;
         for index in 0..NODES {
             let chunks = cluster.node(index).pool().list(None);
-            assert!(
-                !chunks.is_empty() && chunks.iter().all(|stat| usize::from(stat.id.replica_index) == index)
-            );
+            assert!(!chunks.is_empty() && chunks.iter().all(|stat| usize::from(stat.id.ordinal) == index));
         }
         let old = volume.disk();
         volume.take_over(2).await;
@@ -223,21 +242,19 @@ fn a_replica_moves_to_the_new_owner() {
             let mut volume = Volume::create_on(cluster, nodes).await;
             volume.write(100).await;
             cluster.set_down(0, is_source_down);
-            volume.nodes[0] = 2;
-            volume.holders.push(ReplicaHolder { node: 0, replica_index: 0, is_draining: true });
+            volume.replace(0, 2);
             volume.take_over(2).await;
             volume.write(10).await;
             let lanes = cluster.node(2).lanes.clone();
             let lane = lanes.lane(KEY).unwrap();
             assert_eq!(lane.replication_status().degraded_segments > 0, is_source_down);
-            assert_eq!(lanes.holder_bytes(KEY)[&0] == 0, is_source_down);
-            assert!(lane.verify_release(0).await.is_err());
+            assert!(lane.replication_status().vacated.is_empty());
             // Without the source, the takeover has already copied the log.
             assert!(volume.rebuild().await > 5 || is_source_down);
-            lane.verify_release(0).await.unwrap();
+            volume.release().await;
 
             cluster.set_down(0, true);
-            volume.holders.clear();
+
             volume.take_over(2).await;
             volume.verify().await;
             assert_eq!(lanes.lane(KEY).unwrap().replication_status().degraded_segments, 0);
@@ -267,10 +284,10 @@ fn two_replicas_on_one_node_survive_the_loss_of_either_device() {
 }
 
 #[test]
-fn a_thick_volume_reserves_space_for_each_active_index_of_a_node() {
+fn a_thick_volume_reserves_space_for_each_regular_store_of_a_node() {
     run(1, async |cluster| {
         let mut volume = Volume::on(cluster, vec![1, 1, 2]);
-        volume.holders.push(ReplicaHolder { node: 2, replica_index: 0, is_draining: true });
+        volume.layout.stores.push(StoreRecord { is_leaving: true, ..StoreRecord::new(3, 2) });
         volume.declare();
         cluster.node(0).lanes.create_thick_volume(KEY, VOLUME, 2 << 20, Compression::None).await.unwrap();
         let reserved = |index| cluster.node(index).pool().reserved_chunks();
@@ -283,20 +300,21 @@ fn replicas_move_from_devices_to_nodes_and_back() {
     for owner in 0..NODES {
         run(1, async move |cluster| {
             let mut volume = Volume::create_on(cluster, vec![0, 0]).await;
+            let mut number = 1;
             for (from, to) in [(0, 1), (1, 0)] {
                 volume.write(60).await;
-                volume.nodes[1] = to;
-                volume.holders = vec![ReplicaHolder { node: from, replica_index: 1, is_draining: true }];
+                let leaving = number;
+                number = volume.replace(leaving, to);
                 volume.take_over(owner).await;
                 volume.write(60).await;
                 assert!(volume.rebuild().await > 0);
-                cluster.node(owner).lanes.lane(KEY).unwrap().verify_release(1).await.unwrap();
+                volume.release().await;
 
-                volume.holders.clear();
                 volume.take_over(owner).await;
-                let pool = cluster.node(from as usize).pool().clone();
-                let released = pool.discard_part(KEY, pool.fence_of(KEY), |id| id.store_index() == 1);
-                assert_eq!(released.await, Ok(true));
+                let pool = cluster.node(from).pool().clone();
+                let mut ids = pool.chunks_of_lane(KEY).await;
+                ids.retain(|id| id.ordinal == leaving);
+                assert_eq!(pool.discard_chunks(&ids, pool.fence_of(KEY)).await, Ok(true));
                 volume.verify().await;
                 let status = cluster.node(owner).lanes.lane(KEY).unwrap().replication_status();
                 assert_eq!((status.degraded_segments, colocated_segments(cluster, 0)), (0, 0));

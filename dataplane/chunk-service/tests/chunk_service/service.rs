@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ashlar_chunk_service::{Clients, Cluster as _, service};
-use ashlar_engine::chunks::{Chunk, Chunks, Indexes, Inventory, Reservation, Seal, StoreError};
+use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Ordinals, Reservation, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::remote::{PeerPools, RemoteChunk, RemoteStore};
 use ashlar_env::buf::PoolPlan;
@@ -23,7 +23,7 @@ const GONE: StoreError = StoreError::Disk(DiskError::Gone);
 /// The reactor of node 1 that has neither the pool nor a device.
 const INTAKE: u16 = 3;
 const FIRST: Epoch = Epoch(1);
-const INDEXES: Indexes = Indexes { active: 1 << 1, draining: 0 };
+const INDEXES: Ordinals = Ordinals { active: 1 << 1, retained: 0 };
 
 fn id(segment: u64) -> ChunkId {
     ChunkId::original(LANE, SegmentId(segment), SegmentKind::Log, 1)
@@ -120,16 +120,16 @@ fn more_reads_than_the_link_has_slots_fail_neither_themselves_nor_an_append() {
 }
 
 #[test]
-fn a_listing_spans_pages_and_shows_only_its_replica_index() {
+fn a_listing_spans_pages_and_shows_only_its_store() {
     run_with_slots(1, 640, async |cluster| {
         let server = cluster.node(1);
-        let ids = (1..=1100)
-            .map(|segment| ChunkId { replica_index: [0, 1, 1][segment as usize % 3], ..id(segment) });
+        let ids =
+            (1..=1100).map(|segment| ChunkId { ordinal: [0, 1, 1][segment as usize % 3], ..id(segment) });
         for id in ids.chain([ChunkId { lane: LaneId { key: LaneKey(8), index: 0 }, ..id(1) }]) {
             server.pool().create(id, FIRST, SegmentSecret::NONE).await.unwrap();
         }
         let mut expected = server.pool().list(Some(LANE.key));
-        expected.retain(|stat| stat.id.replica_index != 0);
+        expected.retain(|stat| stat.id.ordinal != 0);
         assert_eq!(cluster.take_over(0, Epoch(2)).await.list(None), expected);
     });
 }
@@ -558,7 +558,7 @@ fn arbitrary_requests_are_answered_and_leave_other_lanes_intact() {
         let client = cluster.node(2).view.connect(1).unwrap();
         // The tags and lengths of the requests. Small values make most fields valid.
         let io = [([1, 0], 65), ([2, 0], 55), ([0, 0], 2), ([4, 0], 2)];
-        let pool = (1..).zip([2, 63, 43, 38, 30, 26, 13, 33, 12, 13, 3]).map(|(tag, len)| ([3, tag], len));
+        let pool = (1..).zip([2, 71, 43, 38, 30, 34, 13, 41, 12, 13, 3]).map(|(tag, len)| ([3, tag], len));
         let kinds: Vec<([u8; 2], usize)> = io.into_iter().chain(pool).collect();
         for _ in 0..3000 {
             let (tags, len) = kinds[env.random_below(kinds.len() as u64) as usize];

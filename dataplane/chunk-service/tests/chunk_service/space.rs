@@ -6,6 +6,7 @@ use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::Compression;
 use ashlar_engine::lane_set::LanePlacement;
+use ashlar_engine::layout::Layout;
 use ashlar_engine::log::LocalCoordinator;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::{DiskError, Durability};
@@ -23,13 +24,7 @@ async fn create(cluster: &Cluster, owner: usize) -> impl Disk + use<> {
     let (volume, coordinator) = (VolumeId(uuid::Uuid::max()), Rc::new(LocalCoordinator::default()));
     lanes.declare(
         key,
-        LanePlacement {
-            nodes: vec![2],
-            holders: Vec::new(),
-            shards: Vec::new(),
-            min_replicas: 1,
-            coordinator,
-        },
+        LanePlacement { layout: Layout::on_nodes([2]), shards: Vec::new(), min_replicas: 1, coordinator },
     );
     lanes.create_volume(key, volume, 64 << 20, Compression::None).await.unwrap();
     lanes.disk(key, volume, 4096).unwrap()

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::chunks::{Chunk, ChunkStat, Chunks, heap_buffer};
 use crate::encryption::{LaneCipher, XtsKey, has_other_key};
 use crate::format::scan::{ScanResult, scan};
-use crate::ids::{ChunkId, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
+use crate::ids::{ChunkId, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber, StoreSet};
 use crate::lane::{CheckReport, CorruptBlock, LaneConfig, LaneError};
 use crate::lane_set::{LanePlacement, LaneSet, lane_of};
 use crate::log::{Coordinator, LaneRecord, LocalCoordinator};
@@ -107,8 +107,8 @@ impl StoreCheck {
 /// The control state of lanes, which is stored outside their devices.
 #[derive(Clone, Debug, Default)]
 pub struct ControlState {
-    /// The replica count of each lane. For an unlisted lane it is inferred from the chunks.
-    pub replicas: BTreeMap<LaneKey, usize>,
+    /// The stores of each lane. Those of any other lane are the stores that have a chunk.
+    pub stores: BTreeMap<LaneKey, StoreSet>,
     /// The committed record of each lane. For an unlisted lane it is taken from the markers.
     pub records: BTreeMap<LaneId, LaneRecord>,
     /// The keys of the encrypted lanes.
@@ -312,7 +312,7 @@ async fn check_lanes<E: Env, D: Disk>(
     // Disable compaction, which would only fill the in-memory overlay.
     let config = LaneConfig { free_share_min: 0, ..LaneConfig::default() };
     let lane_set = LaneSet::new(env.clone(), cluster, config);
-    let ControlState { replicas, records, keys } = known;
+    let ControlState { stores: known_stores, records, keys } = known;
     let coordinator = LocalCoordinator::with_records(records);
     coordinator.set_keys(keys);
     let coordinator: Rc<dyn Coordinator> = Rc::new(coordinator);
@@ -334,9 +334,11 @@ async fn check_lanes<E: Env, D: Disk>(
             report.notes.push(Finding { key: Some(key), description, ..Finding::default() });
             continue;
         }
-        let replicas =
-            replicas.get(&key).copied().unwrap_or_else(|| lane_set.pool().replica_count(lane_of(key)));
-        lane_set.declare(key, LanePlacement::in_one_pool(replicas, Rc::clone(&coordinator)));
+        let stores =
+            known_stores.get(&key).copied().unwrap_or_else(|| lane_set.pool().stores_of(lane_of(key)));
+        // A node may have only shards of the lane.
+        let stores = if stores.is_empty() { StoreSet::first(1) } else { stores };
+        lane_set.declare(key, LanePlacement::on_stores(stores, Rc::clone(&coordinator)));
         let known = check_lane(&lane_set, key, report).await;
         walk.insert(key, known);
     }

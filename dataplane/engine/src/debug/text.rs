@@ -68,7 +68,7 @@ pub(super) fn content(content: &Content) -> String {
         id.lane.index,
         id.segment.0,
         kind(id.kind),
-        chunk_text(id.replica_index, id.creation),
+        chunk_text(id.ordinal, id.creation),
         label.epoch.0
     )
 }
@@ -108,7 +108,7 @@ pub fn contents(Label { id, secret, .. }: Label, is_sealed: bool, align: usize, 
                 .map(|(total, items)| (total, format!("batch of {} items", items.len()))),
             SegmentKind::Checkpoint => checkpoint_at(secret, bytes, at, align)
                 .and_then(|(total, state)| Some((total, format!("checkpoint {}", state?.sequence)))),
-            SegmentKind::Shard => Some((bytes.len(), format!("shard {} of a stripe", id.replica_index))),
+            SegmentKind::Shard => Some((bytes.len(), format!("shard {} of a stripe", id.ordinal))),
         };
         let Some((total, text)) = found else { break };
         line(&mut out, 1, format!("byte {at:>9}, {total:>8} bytes: {text}"));

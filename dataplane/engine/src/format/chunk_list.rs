@@ -1,69 +1,70 @@
 //! The list of the chunks that store a segment or a stripe. `FORMATS.md` specifies the fields.
 
 use super::wire::{Reader, Writer};
-use crate::ids::{CreationNumber, ReplicaSet};
+use crate::ids::{CreationNumber, StoreSet};
 
 /// Encoded size of a list without copies, in bytes.
-pub const FIXED_BYTES: usize = 8;
+pub const FIXED_BYTES: usize = 12;
 /// Encoded size of the entry of one copy, in bytes.
 const COPY_BYTES: usize = 9;
 
-/// Names at most one chunk for each replica index of a segment, or for each shard index of a stripe.
+/// Names at most one chunk for each store of a segment, or for each shard index of a stripe.
 ///
 /// Every listed chunk has received all bytes of its segment or shard. A chunk that is not listed is garbage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChunkList {
-    /// The bit mask of the indexes that have a chunk.
-    indexes: u32,
-    /// The listed chunks that are not [originals](CreationNumber::ORIGINAL), by ascending index.
+    /// The bit mask of the ordinals that have a chunk.
+    ordinals: u64,
+    /// The listed chunks that are not [originals](CreationNumber::ORIGINAL), by ascending ordinal.
     copies: Vec<(u8, CreationNumber)>,
 }
 
 impl ChunkList {
-    /// Returns the list of the original chunks with the indexes in the bit mask `indexes`.
+    /// Returns the list of the original chunks with the ordinals in the bit mask `ordinals`.
     #[must_use]
-    pub const fn originals(indexes: u32) -> Self {
-        Self { indexes, copies: Vec::new() }
+    pub const fn originals(ordinals: u64) -> Self {
+        Self { ordinals, copies: Vec::new() }
     }
 
-    /// Returns the creation of the chunk that is listed for `index`, if there is one.
+    /// Returns the creation of the chunk that is listed for `ordinal`, if there is one.
     #[must_use]
-    pub fn get(&self, index: u8) -> Option<CreationNumber> {
-        (self.indexes.checked_shr(index.into())? & 1 == 1).then(|| {
-            let copy = self.copies.iter().find(|(other, _)| *other == index);
+    pub fn get(&self, ordinal: u8) -> Option<CreationNumber> {
+        (self.ordinals.checked_shr(ordinal.into())? & 1 == 1).then(|| {
+            let copy = self.copies.iter().find(|(other, _)| *other == ordinal);
             copy.map_or(CreationNumber::ORIGINAL, |(_, creation)| *creation)
         })
     }
 
-    /// Returns the listed chunks, each as its index and its creation, by ascending index.
+    /// Returns the listed chunks, each as its ordinal and its creation, by ascending ordinal.
     pub fn iter(&self) -> impl Iterator<Item = (u8, CreationNumber)> {
-        (0..(u32::BITS - self.indexes.leading_zeros()) as u8)
-            .filter_map(|index| Some((index, self.get(index)?)))
+        (0..(u64::BITS - self.ordinals.leading_zeros()) as u8)
+            .filter_map(|ordinal| Some((ordinal, self.get(ordinal)?)))
     }
 
-    /// Returns the replica indexes that have a chunk.
+    /// Returns the stores that have a chunk.
     #[must_use]
-    pub const fn replica_set(&self) -> ReplicaSet {
-        ReplicaSet(self.indexes as u8)
+    pub const fn store_set(&self) -> StoreSet {
+        StoreSet(self.ordinals)
     }
 
-    /// Lists `creation` for `index`, in place of any other chunk.
+    /// Lists `creation` for `ordinal`, in place of any other chunk.
     ///
     /// # Panics
-    /// If `index` is 32 or more.
-    pub fn insert(&mut self, index: u8, creation: CreationNumber) {
-        let bit = 1_u32.checked_shl(index.into()).expect("a list has 32 places");
+    /// If `ordinal` is 64 or more.
+    pub fn insert(&mut self, ordinal: u8, creation: CreationNumber) {
+        let bit = 1_u64.checked_shl(ordinal.into()).expect("a list has 64 places");
         self.remove(bit);
-        self.indexes |= bit;
+        self.ordinals |= bit;
         if creation != CreationNumber::ORIGINAL {
-            self.copies.insert(self.copies.partition_point(|(other, _)| *other < index), (index, creation));
+            self.copies
+                .insert(self.copies.partition_point(|(other, _)| *other < ordinal), (ordinal, creation));
         }
     }
 
-    /// Removes the chunks with the indexes in the bit mask `indexes`.
-    pub fn remove(&mut self, indexes: u32) {
-        self.indexes &= !indexes;
-        self.copies.retain(|(index, _)| indexes >> index & 1 == 0);
+    /// Removes the chunks with the ordinals in the bit mask `ordinals`.
+    pub fn remove(&mut self, ordinals: u64) {
+        self.ordinals &= !ordinals;
+        self.copies.retain(|(ordinal, _)| ordinals >> ordinal & 1 == 0);
     }
 
     /// Returns the encoded size, in bytes.
@@ -73,21 +74,21 @@ impl ChunkList {
     }
 
     pub(super) fn encode(&self, out: &mut Writer) {
-        out.u32(self.indexes).u32(self.copies.len() as u32);
-        for (index, creation) in &self.copies {
-            out.u8(*index).u64(creation.get());
+        out.u64(self.ordinals).u32(self.copies.len() as u32);
+        for (ordinal, creation) in &self.copies {
+            out.u8(*ordinal).u64(creation.get());
         }
     }
 
-    /// Returns `None` unless the copies have listed indexes, in ascending order.
+    /// Returns `None` unless the copies have listed ordinals, in ascending order.
     pub(super) fn decode(fields: &mut Reader<'_>) -> Option<Self> {
-        let mut list = Self::originals(fields.u32()?);
+        let mut list = Self::originals(fields.u64()?);
         for _ in 0..fields.count(COPY_BYTES)? {
-            let index = fields.u8().filter(|index| list.get(*index).is_some())?;
+            let ordinal = fields.u8().filter(|ordinal| list.get(*ordinal).is_some())?;
             let creation =
                 CreationNumber::checked(fields.u64()?).filter(|it| *it != CreationNumber::ORIGINAL)?;
-            list.copies.last().is_none_or(|(last, _)| *last < index).then_some(())?;
-            list.copies.push((index, creation));
+            list.copies.last().is_none_or(|(last, _)| *last < ordinal).then_some(())?;
+            list.copies.push((ordinal, creation));
         }
         Some(list)
     }
@@ -110,12 +111,12 @@ mod tests {
     #[test]
     fn a_copy_takes_the_place_of_the_chunk_with_its_index() {
         let mut list = ChunkList::originals(0b011);
-        for (index, creation) in [(19, 7), (1, 5), (1, 9)] {
-            list.insert(index, copy(creation));
+        for (ordinal, creation) in [(19, 7), (1, 5), (1, 9)] {
+            list.insert(ordinal, copy(creation));
         }
         list.remove(0b001);
         assert_eq!(list.iter().collect::<Vec<_>>(), [(1, copy(9)), (19, copy(7))]);
-        assert_eq!([0, 2, 32, 255].map(|index| list.get(index)), [None; 4]);
+        assert_eq!([0, 2, 32, 255].map(|ordinal| list.get(ordinal)), [None; 4]);
     }
 
     #[test]
@@ -130,7 +131,7 @@ mod tests {
             bytes[at] = value;
             let Some(decoded) = ChunkList::decode(&mut Reader(&bytes)) else { continue };
             let mut rebuilt = ChunkList::default();
-            decoded.iter().for_each(|(index, creation)| rebuilt.insert(index, creation));
+            decoded.iter().for_each(|(ordinal, creation)| rebuilt.insert(ordinal, creation));
             assert!(bytes.starts_with(&encoded(&rebuilt)), "{value} at {at}");
         }
     }

@@ -5,13 +5,13 @@
 
 use super::applied::Position;
 use super::wire::{Reader, Writer};
-use crate::ids::{Epoch, ReplicaSet, SegmentId};
+use crate::ids::{Epoch, SegmentId, StoreSet};
 
 /// Maximum number of runs in a lane record, so that a marker fits into the header of a log record.
 pub const RUNS_MAX: usize = 1024;
 
 /// Encoded size of a run that has ended, which is the smallest, in bytes.
-const RUN_BYTES_MIN: usize = 24;
+const RUN_BYTES_MIN: usize = 31;
 
 /// Orders the records of a lane. No two of them have the same version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,8 +42,8 @@ pub struct Run {
     pub epoch: Epoch,
     /// Its first segment. A *next* record names each further one.
     pub first: SegmentId,
-    /// The replicas of its segments.
-    pub replicas: ReplicaSet,
+    /// The stores that have the replicas of its segments.
+    pub replicas: StoreSet,
     /// What is known about its end.
     pub end: RunEnd,
 }
@@ -129,7 +129,7 @@ impl LaneRecord {
         };
         out.u32(self.runs.len() as u32);
         for run in &self.runs {
-            out.u64(run.epoch.0).segment(run.first).u8(run.replicas.0);
+            out.u64(run.epoch.0).segment(run.first).u64(run.replicas.0);
             match run.end {
                 RunEnd::Open { floor, limit } => out.u8(0).u64(floor).u64(limit.unwrap_or(0)),
                 RunEnd::Ended { segment, length } => out.u8(1).segment(segment).u32(length),
@@ -161,7 +161,7 @@ impl LaneRecord {
 fn decode_run(fields: &mut Reader<'_>) -> Option<Run> {
     let epoch = Epoch(fields.u64()?);
     let first = fields.segment()?;
-    let replicas = ReplicaSet(fields.u8()?);
+    let replicas = StoreSet(fields.u64()?);
     let end = match fields.u8()? {
         0 => RunEnd::Open { floor: fields.u64()?, limit: Some(fields.u64()?).filter(|limit| *limit > 0) },
         1 => RunEnd::Ended { segment: fields.segment()?, length: fields.u32()? },
@@ -189,7 +189,7 @@ pub(crate) mod tests {
             } else {
                 RunEnd::Ended { segment: SegmentId(first.0 + 5), length: 4096 }
             };
-            Run { epoch: Epoch(6), first, replicas: ReplicaSet(5), end }
+            Run { epoch: Epoch(6), first, replicas: StoreSet(5), end }
         };
         LaneRecord { version: VERSION, root: Some(ROOT), runs: (1..=count).map(run).collect() }
     }

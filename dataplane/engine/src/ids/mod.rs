@@ -1,13 +1,13 @@
 //! The identifiers and units of the engine.
 
-mod replica_set;
 mod secret;
+mod store_set;
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
-pub use replica_set::{REPLICAS_MAX, ReplicaSet, STORES_MAX};
 pub use secret::{ChecksumSeed, SecretGenerator, SegmentSecret, TAG_BYTES, Tag, TagKey, TagPurpose};
+pub use store_set::{REPLICAS_MAX, STORES_MAX, StoreSet};
 
 /// The unit of mapping and checksum, in bytes.
 pub const BLOCK_BYTES: usize = 4096;
@@ -233,7 +233,7 @@ impl CreationNumber {
     }
 }
 
-/// A chunk's ID. The replicas of a segment have indexes 0, 1, ... and are on different stores.
+/// A chunk's ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkId {
     /// The lane.
@@ -242,8 +242,8 @@ pub struct ChunkId {
     pub segment: SegmentId,
     /// The segment's kind.
     pub kind: SegmentKind,
-    /// The replica or shard index.
-    pub replica_index: u8,
+    /// For a replica, the number of its store. For a shard, its index in the stripe.
+    pub ordinal: u8,
     /// Whether the chunk is the original, or which copy it is.
     pub creation: CreationNumber,
 }
@@ -254,14 +254,14 @@ const SHARD_INDEXES: u8 = 32;
 impl ChunkId {
     /// Returns the ID of the original chunk of a replica.
     #[must_use]
-    pub const fn original(lane: LaneId, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Self {
-        Self { lane, segment, kind, replica_index, creation: CreationNumber::ORIGINAL }
+    pub const fn original(lane: LaneId, segment: SegmentId, kind: SegmentKind, store_number: u8) -> Self {
+        Self { lane, segment, kind, ordinal: store_number, creation: CreationNumber::ORIGINAL }
     }
 
     /// Returns the ID of a chunk of shard `index` of a stripe. `lane` is a [`LaneId::shards`].
     #[must_use]
     pub const fn shard(lane: LaneId, stripe: SegmentId, index: u8, creation: CreationNumber) -> Self {
-        Self { lane, segment: stripe, kind: SegmentKind::Shard, replica_index: index, creation }
+        Self { lane, segment: stripe, kind: SegmentKind::Shard, ordinal: index, creation }
     }
 
     /// Returns the IDs of all chunks of a segment or a stripe.
@@ -275,16 +275,15 @@ impl ChunkId {
         Some(*Self::all_of(lane, SegmentId(number.checked_sub(1)?)).end())
     }
 
-    /// Returns the replica index of the store that lists the chunk. A store for shards has index 0.
+    /// Returns the number of the store that lists the chunk. A store for shards has the number 0.
     #[must_use]
-    pub const fn store_index(self) -> u8 {
-        if matches!(self.kind, SegmentKind::Shard) { 0 } else { self.replica_index }
+    pub const fn store_number(self) -> u8 {
+        if matches!(self.kind, SegmentKind::Shard) { 0 } else { self.ordinal }
     }
 
-    /// Returns true if [`Self::replica_index`] is possible for the chunk's kind.
+    /// Returns true if [`Self::ordinal`] is possible for the chunk's kind.
     #[must_use]
     pub const fn is_valid(self) -> bool {
-        self.replica_index
-            < if matches!(self.kind, SegmentKind::Shard) { SHARD_INDEXES } else { STORES_MAX as u8 }
+        self.ordinal < if matches!(self.kind, SegmentKind::Shard) { SHARD_INDEXES } else { STORES_MAX as u8 }
     }
 }

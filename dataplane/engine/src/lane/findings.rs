@@ -39,7 +39,7 @@ pub struct ScrubCorruption {
     pub block: Option<u64>,
     /// The segment.
     pub segment: SegmentId,
-    /// The replica index, starting at 0.
+    /// The number of the store that has the replica.
     pub replica: u8,
     /// The offset in the segment, in bytes.
     pub byte: u32,
@@ -49,7 +49,7 @@ pub struct ScrubCorruption {
     pub what: String,
 }
 
-/// Segment, replica index and byte offset.
+/// Segment, store number and byte offset.
 type CorruptionKey = (SegmentId, u8, u32);
 
 /// The suspect replicas and corrupt segments of a lane.
@@ -61,7 +61,7 @@ pub(crate) struct Findings<E: Env, C: Chunks> {
     /// Wakes the repair task.
     suspected: Rc<WaitList>,
     /// Segments that compaction cannot read, each with the bit mask of the chunks that were tried.
-    excluded: RefCell<BTreeMap<SegmentId, u32>>,
+    excluded: RefCell<BTreeMap<SegmentId, u128>>,
     /// The corruption that scrubbing or verification has found, and that is still present.
     corruptions: RefCell<BTreeMap<CorruptionKey, ScrubCorruption>>,
     repaired: Cell<u64>,
@@ -86,9 +86,9 @@ impl<E: Env, C: Chunks> Findings<E, C> {
     pub(crate) fn suspect(&self, segment: SegmentId, nth: usize) {
         let segments = &self.base.segments;
         if segments.is_replicated()
-            && let Some(replica_index) = segments.replica_index_of(segment, nth)
+            && let Some(store_number) = segments.store_number_of(segment, nth)
         {
-            self.suspect_replica(segment, replica_index);
+            self.suspect_replica(segment, store_number);
         } else if let Some((stripe, _)) = segments.stripes().of(segment).filter(|it| it.0.is_decodable()) {
             segments.stripes().suspect(&stripe);
         }
@@ -165,8 +165,8 @@ impl<E: Env, C: Chunks> Findings<E, C> {
     }
 
     /// Queues a replica for verification and repair.
-    pub(super) fn suspect_replica(&self, segment: SegmentId, replica_index: u8) {
-        self.suspects.borrow_mut().insert((segment, replica_index));
+    pub(super) fn suspect_replica(&self, segment: SegmentId, store_number: u8) {
+        self.suspects.borrow_mut().insert((segment, store_number));
         self.suspected.notify();
     }
 
@@ -182,7 +182,7 @@ impl<E: Env, C: Chunks> Findings<E, C> {
 
     /// Keeps the corrupt `segment` from being a victim, until it is repaired or the lane is reopened, or
     /// [`crate::segment::Segments::reachable_chunks`] has one that was not `tried`.
-    pub(crate) fn exclude(&self, segment: SegmentId, tried: u32) {
+    pub(crate) fn exclude(&self, segment: SegmentId, tried: u128) {
         self.excluded.borrow_mut().insert(segment, tried);
     }
 

@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::chunks::{Chunks, StoreError};
 use crate::dedup::Domains;
-use crate::ids::{ChunkId, LaneId, LaneKey, REPLICAS_MAX, SnapshotNumber};
+use crate::ids::{ChunkId, LaneId, LaneKey, SnapshotNumber};
 use crate::lane::{
     Compression, Lane, LaneConfig, LaneError, LaneReport, RebuildBudget, Recovery, ReplicationStatus,
     ScrubProgress, VolumeDisk,
@@ -34,17 +34,13 @@ use crate::segment::ReplicaError;
 use crate::store::pool::{Pool, PoolError};
 use crate::store::{ChunkStore, reserve_slots};
 use crate::stripe::Code;
-pub use placement::{LanePlacement, ReplicaHolder, ShardNode, ShardRole};
+pub use placement::{LanePlacement, ShardNode, ShardRole};
 pub use unseen::{UnseenReader, UnseenReplica};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
 
 /// A lane in a pool, with one store per replica.
 pub type PoolLane<E, D> = Lane<E, AnyStore<E, D>>;
-
-/// Maximum replica count of a lane.
-pub const LANE_REPLICAS_MAX: usize = 4;
-const _: () = assert!(LANE_REPLICAS_MAX <= REPLICAS_MAX);
 
 /// The lanes of a reactor. Clones share state.
 pub struct LaneSet<E: Env, D: Disk> {

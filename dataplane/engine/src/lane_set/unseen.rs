@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_env::{Disk, Env};
 
 use super::LaneSet;
-use crate::chunks::Indexes;
+use crate::chunks::Ordinals;
 use crate::encryption::{LaneCipher, XtsKey};
 use crate::ids::LaneId;
 use crate::log::recover::{Comparison, compare_with_cut};
@@ -13,7 +13,7 @@ use crate::protocol::BoxedFuture;
 use crate::remote::AnyStore;
 use crate::segment::Cut;
 
-/// The chunks of one replica index on one node, and the cut with which to compare them.
+/// The chunks of one store on one node, and the cut with which to compare them.
 pub struct UnseenReplica {
     /// The lane.
     pub lane: LaneId,
@@ -21,8 +21,8 @@ pub struct UnseenReplica {
     pub key: Option<XtsKey>,
     /// The node.
     pub node: u64,
-    /// The replica index that the node had at the time of the cut.
-    pub replica_index: u8,
+    /// The number of the store that the node had at the time of the cut.
+    pub store_number: u8,
     /// The cut.
     pub cut: Cut,
 }
@@ -45,14 +45,14 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     }
 
     async fn compare(&self, replica: UnseenReplica) -> Option<Comparison> {
-        let UnseenReplica { lane, key, node, replica_index, cut } = replica;
+        let UnseenReplica { lane, key, node, store_number, cut } = replica;
         let cipher = LaneCipher::of(&self.inner.env, lane, key).ok()?;
         let pools = self.inner.peer_pools.borrow().clone()?;
-        let indexes = Indexes { active: 1_u32.checked_shl(replica_index.into())?, draining: 0 };
-        // The lane's own store of that index hides a chunk of this node behind another holder's copy.
-        let store: AnyStore<E, D> = match pools.store(node, lane, replica_index, indexes) {
+        let ordinals = Ordinals { active: 1_u64.checked_shl(store_number.into())?, retained: 0 };
+        // The lane may not be open, or may no longer have that store.
+        let store: AnyStore<E, D> = match pools.store(node, lane, store_number, ordinals) {
             Some(store) => store.into(),
-            None => self.inner.pool.register_lane(lane, indexes, Some(pools.chunk_bytes())).await.pop()?,
+            None => self.inner.pool.store(lane, store_number, ordinals, Some(pools.chunk_bytes())).await,
         };
         Some(compare_with_cut(&store, lane, &cipher, cut).await)
     }

@@ -11,7 +11,7 @@ use super::writer::{Completion, Shared};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::format::applied::{Applied, AppliedOp, BlockLocation, Position};
 use crate::format::record::stored_bytes;
-use crate::ids::{GRANULE_BYTES, ReplicaSet, SegmentId};
+use crate::ids::{GRANULE_BYTES, SegmentId, StoreSet};
 use crate::segment::{Replica, ReplicaError};
 use crate::timeout::pause_tolerant_sleep;
 
@@ -25,11 +25,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Ok(()) => {
                 // The stall that excluded a store must not lengthen its timeout when it returns.
                 if let Some(record) = state.in_flight.iter_mut().find(|record| is_same(record)) {
-                    let replica = ReplicaSet::single(done.replica_index);
+                    let replica = StoreSet::single(done.store_number);
                     record.pending = record.pending.without(replica);
                     record.durable = record.durable.with(replica);
                     let took = self.env.now().since(done.started);
-                    state.latency[usize::from(done.replica_index)].add(took);
+                    state.latency.add(done.store_number, took);
                 }
             }
             Err(StoreError::Fenced { fence }) => {
@@ -39,7 +39,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             // Ignore errors for records no longer in flight: a dropped replica may fail late, and its store
             // may hold a new replica by now.
             Err(error) if state.in_flight.iter().any(is_same) => {
-                let failed = ReplicaError { replica_index: done.replica_index, error };
+                let failed = ReplicaError { store_number: done.store_number, error };
                 match &mut state.proof {
                     Proof::InFlight { failures } => failures.push(failed),
                     _ => state.mark_broken(failed),
@@ -125,11 +125,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         };
         for failed in failures {
             let fails = |replica: &Replica<C::Chunk>| {
-                replica.replica_index == failed.replica_index && replica.chunk.is_failing()
+                replica.store_number == failed.store_number && replica.chunk.is_failing()
             };
             let mut state = self.state.borrow_mut();
             let device_in = |replicas: &[Replica<C::Chunk>]| {
-                let replica = replicas.iter().find(|replica| replica.replica_index == failed.replica_index);
+                let replica = replicas.iter().find(|replica| replica.store_number == failed.store_number);
                 replica.map(|replica| replica.chunk.device())
             };
             // The replica may have moved to another device since.

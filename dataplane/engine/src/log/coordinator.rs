@@ -14,18 +14,19 @@ use super::Planted;
 use crate::chunks::StoreError;
 use crate::encryption::XtsKey;
 use crate::format::lane_record::LaneRecord;
-use crate::ids::{Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SnapshotNumber};
-use crate::segment::{Cut, FenceBug, Fencing, Sites, Spare, Unseen, UnseenHolder};
+use crate::ids::{Epoch, LaneId, LaneKey, SegmentId, SnapshotNumber, StoreSet};
+use crate::layout::Layout;
+use crate::segment::{Cut, FenceBug, Fencing, Sites, Unseen, UnseenStore};
 
 /// What a lane knows about its stores when it asks for a spare.
 #[derive(Clone, Copy, Debug)]
 pub struct SpareRequest {
     /// The stores that work. The spare must be in another failure domain than each of them.
-    pub working: ReplicaSet,
+    pub working: StoreSet,
     /// The stores that do not respond, or return errors.
-    pub failed: ReplicaSet,
+    pub failed: StoreSet,
     /// The spares that respond, but have no space.
-    pub full: ReplicaSet,
+    pub full: StoreSet,
     /// For how long the lane has waited for the `failed` stores.
     pub waited: Duration,
 }
@@ -33,7 +34,7 @@ pub struct SpareRequest {
 /// The answer of the coordinator to a lane that asks for a spare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpareAnswer {
-    /// [`Coordinator::spares`] now has a spare that suits the lane's working stores.
+    /// [`Coordinator::layout`] now has a spare that suits the lane's working stores.
     Granted,
     /// The lane should ask again, unless its stores return.
     Later,
@@ -49,10 +50,10 @@ pub enum Doubt {
         /// The number of replicas that have every acknowledged write.
         min_replicas: usize,
         /// The stores that have lost chunks since, and thus prove nothing.
-        lost: ReplicaSet,
+        lost: StoreSet,
     },
     /// An operator has accepted whatever these stores have. They must all respond.
-    Salvaged(ReplicaSet),
+    Salvaged(StoreSet),
 }
 
 /// Volumes and snapshots of a lane.
@@ -153,29 +154,28 @@ pub trait Coordinator: 'static {
         Box::pin(ready(Ok(())))
     }
 
-    /// Commits that the holders of the `unseen` stores must be compared with `cut`. The writer has already taken the stores
+    /// Commits that the `unseen` stores must be compared with `cut`. The writer has already taken the stores
     /// `in_use` among them into use.
     ///
     /// # Errors
     /// [`CommitError`]; the cut may have been committed nevertheless.
-    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, in_use: ReplicaSet) -> Commit<()> {
+    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: StoreSet, in_use: StoreSet) -> Commit<()> {
         let _ = (lane, cut, unseen, in_use);
         Box::pin(ready(Ok(())))
     }
 
-    /// Returns the holders of `lane` that have a cut.
-    fn unseen_holders(&self, lane: LaneId) -> Vec<UnseenHolder> {
+    /// Returns the stores of `lane` that have a cut.
+    fn unseen_stores(&self, lane: LaneId) -> Vec<UnseenStore> {
         let _ = lane;
         Vec::new()
     }
 
-    /// Compares the unseen holders of a replica index with their cuts, either the draining or the active ones, and commits
-    /// the outcome. A missing device does not delay that.
+    /// Compares a store with its cuts, and commits the outcome. A missing device does not delay that.
     ///
     /// # Errors
-    /// [`CommitError`] if a holder proves a rollback, or if an active holder cannot be read.
-    fn read_unseen(&self, lane: LaneId, replica_index: u8, is_draining: bool) -> Commit<()> {
-        let _ = (lane, replica_index, is_draining);
+    /// [`CommitError`] if the store proves a rollback, or cannot be read.
+    fn read_unseen(&self, lane: LaneId, store_number: u8) -> Commit<()> {
+        let _ = (lane, store_number);
         Box::pin(ready(Ok(())))
     }
 
@@ -185,13 +185,18 @@ pub trait Coordinator: 'static {
         None
     }
 
-    /// Returns the spares of `lane`. Completes only when a recovery from the disks would know them too.
+    /// Returns the [version](Layout::version) of the current layout of `lane`. It is 0 if the layout never changes.
+    fn layout_version(&self, lane: LaneId) -> u64 {
+        let _ = lane;
+        0
+    }
+
+    /// Returns the current layout of `lane`. Completes only when a recovery from the disks would know all its stores too.
     ///
     /// # Errors
-    /// [`CommitError`] if that takes too long.
-    fn spares(&self, lane: LaneId) -> Commit<Vec<Spare>> {
-        let _ = lane;
-        Box::pin(ready(Ok(Vec::new())))
+    /// [`CommitError`] if that takes too long, or if the caller no longer owns the lane.
+    fn layout(&self, lane: LaneId) -> Commit<Layout> {
+        Box::pin(ready(Err(CommitError(format!("{:?} has a fixed layout", lane.key)))))
     }
 
     /// Asks for a spare. If the future is dropped, the spare may be committed nevertheless.
@@ -225,9 +230,9 @@ pub trait Coordinator: 'static {
 pub fn fencing(coordinator: &Rc<dyn Coordinator>, lane: LaneId, epoch: Epoch, planted: Planted) -> Fencing {
     let (source, reader) = (Rc::clone(coordinator), Rc::clone(coordinator));
     let unseen = Unseen {
-        holders: Box::new(move || source.unseen_holders(lane)),
-        read: Box::new(move |replica_index| {
-            let read = reader.read_unseen(lane, replica_index, false);
+        stores: Box::new(move || source.unseen_stores(lane)),
+        read: Box::new(move |store_number| {
+            let read = reader.read_unseen(lane, store_number);
             Box::pin(async move { read.await.is_ok() })
         }),
     };

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::ids::StoreSet;
+
 /// 4 buckets per power of two of microseconds, up to about 1 hour.
 const BUCKETS: usize = 128;
 
@@ -21,6 +23,30 @@ pub(super) struct Latency {
 impl Default for Latency {
     fn default() -> Self {
         Self { counts: [0; BUCKETS], total: 0 }
+    }
+}
+
+/// The latency of each store of the log, with its number.
+#[derive(Default)]
+pub(super) struct Latencies(Vec<(u8, Latency)>);
+
+impl Latencies {
+    /// Returns the latency of a store, unless it has no sample yet.
+    pub fn of(&self, store_number: u8) -> Option<&Latency> {
+        self.0.iter().find(|(number, _)| *number == store_number).map(|(_, latency)| latency)
+    }
+
+    pub fn add(&mut self, store_number: u8, time: Duration) {
+        let at = self.0.iter().position(|(number, _)| *number == store_number).unwrap_or_else(|| {
+            self.0.push((store_number, Latency::default()));
+            self.0.len() - 1
+        });
+        self.0[at].1.add(time);
+    }
+
+    /// Forgets the samples of all but `stores`.
+    pub fn retain(&mut self, stores: StoreSet) {
+        self.0.retain(|(number, _)| stores.contains(*number));
     }
 }
 

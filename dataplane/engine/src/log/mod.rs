@@ -51,8 +51,8 @@ mod reconfigure;
 pub mod recover;
 mod send;
 mod slow_replica;
-mod spares;
 mod state;
+mod stores;
 mod switch;
 mod writer;
 
@@ -68,5 +68,5 @@ pub use coordinator::{
 };
 pub use op::{LogError, Op, Sink};
 pub use recover::{RecoverError, Recovered, recover};
-pub(crate) use spares::{add_known_spares, request_spare};
+pub(crate) use stores::{follow_layout, request_spare};
 pub use writer::{Append, Log};

@@ -9,17 +9,22 @@ use ashlar_env::Env;
 use super::op::Sink;
 use super::send::MARKER_SHARE_DIVISOR;
 use super::state::{OpenSegment, Preallocated};
-use super::switch::is_full;
+
 use super::writer::{Log, Shared};
 use crate::chunks::{Chunks, Reserve, StoreError};
-use crate::ids::{ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{SegmentId, SegmentKind, StoreSet};
 use crate::segment::{ReplicaError, Replicas};
 use crate::timeout::pause_tolerant_sleep;
 
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
-    /// Adds replicas to the log if devices are available for more than the current segment has, or for more homes.
-    /// Returns true
-    /// if the log will switch to the wider segment.
+    /// Returns true if the log would gain by moving to the stores on which a new segment would be placed.
+    pub(crate) fn has_better_stores(&self) -> bool {
+        let current = self.store_set();
+        self.shared().gains_by(current, self.shared().segments.placeable(current))
+    }
+
+    /// Moves the log to better stores, if there are any: more stores, those of a copyset, or a copyset with far more space.
+    /// Returns true if the log will switch to them.
     pub async fn add_replicas(&self) -> bool {
         let shared = self.shared();
         // The log may be waiting for such a store only because it has too few others.
@@ -29,27 +34,25 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             if state.failed.is_some() || state.closed || state.must_reconfigure() {
                 return false;
             }
-            state.current.replica_set()
+            state.current.store_set()
         };
-        let replica_set = shared.segments.placeable(current);
-        let unreachable: ReplicaSet =
+        let store_set = shared.segments.placeable(current);
+        let unreachable: StoreSet =
             current.iter().filter(|at| !shared.segments.store(*at).can_hold(0)).collect();
         if !unreachable.is_empty() {
             // An idle log does not notice that a store is unreachable. The next call drops it.
             shared.segments.suspend(unreachable);
             return false;
         }
-        let keeps_homes = current.and(shared.segments.homes()).without(replica_set).is_empty();
-        if !keeps_homes || !shared.segments.is_improved_by(current, replica_set) {
+        if !shared.gains_by(current, store_set) {
             return false;
         }
-        let Ok((segment, replicas)) = shared.create_segment(replica_set, Reserve::None).await else {
+        let Ok((segment, replicas)) = shared.create_segment(store_set, Reserve::None).await else {
             return false;
         };
         let created = OpenSegment { segment, replicas, end: 0 };
         let mut state = shared.state.borrow_mut();
-        let is_wider =
-            shared.segments.is_improved_by(state.current.replica_set(), replica_set) && state.wider.is_none();
+        let is_wider = shared.gains_by(state.current.store_set(), store_set) && state.wider.is_none();
         // The log may have rolled during the creation, and segment numbers must increase along the log.
         let is_next = segment > state.current.segment;
         if state.failed.is_some() || state.closed || !is_wider || !is_next {
@@ -93,12 +96,12 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 
     /// Returns the stores that hold the current segment.
     #[must_use]
-    pub fn replica_set(&self) -> ReplicaSet {
-        self.shared().state.borrow().current.replica_set()
+    pub fn store_set(&self) -> StoreSet {
+        self.shared().state.borrow().current.store_set()
     }
 
     /// Returns the stores of the current segment that have not failed or timed out.
-    pub(crate) fn healthy_replicas(&self) -> ReplicaSet {
+    pub(crate) fn healthy_replicas(&self) -> StoreSet {
         let state = self.shared().state.borrow();
         // A takeover that has postponed its switch has tried no store yet.
         if state.record.last_run().epoch == self.shared().epoch {
@@ -115,6 +118,10 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 }
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
+    fn gains_by(&self, current: StoreSet, other: StoreSet) -> bool {
+        self.segments.is_improved_by(current, other) || self.segments.has_better_space(other, current)
+    }
+
     /// Starts preallocating the next segment, unless it exists or is being created.
     pub fn preallocate(self: &Rc<Self>) {
         self.preallocate_from(Reserve::None);
@@ -130,17 +137,17 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         state.preallocations += 1;
         let number = state.preallocations;
         state.preallocated = Preallocated::Creating(number);
-        let replica_set = state.healthy();
-        let may_be_pinned = replica_set.len() > 1 && state.is_rolling();
+        let store_set = state.healthy();
+        let may_be_pinned = store_set.len() > 1 && state.is_rolling();
         drop(state);
         let shared = Rc::clone(self);
         self.env.spawn(async move {
-            let mut created = shared.create_segment(replica_set, reserve).await;
+            let mut created = shared.create_segment(store_set, reserve).await;
             let error = created.as_ref().err().map(|failed| &failed.error);
             if may_be_pinned && matches!(error, Some(StoreError::Full | StoreError::NoDevice)) {
                 // The previous segment pins its devices until it is sealed: see `store/pool/placement.rs`.
                 if shared.is_wanted_after_roll(number).await {
-                    created = shared.create_segment(replica_set, reserve).await;
+                    created = shared.create_segment(store_set, reserve).await;
                 }
             }
             if let Some(segment) = shared.finish_preallocation(number, reserve, created) {
@@ -176,15 +183,15 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.preallocate();
     }
 
-    /// Creates a segment on `replica_set`, using the part `reserve` of the stores' reserve. A store that times out
+    /// Creates a segment on `store_set`, using the part `reserve` of the stores' reserve. A store that times out
     /// counts as failed if another one has responded.
     pub async fn create_segment(
         &self,
-        replica_set: ReplicaSet,
+        store_set: StoreSet,
         reserve: Reserve,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
         let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
-        self.segments.create_until(deadline, reserve, SegmentKind::Log, self.epoch, replica_set).await
+        self.segments.create_until(deadline, reserve, SegmentKind::Log, self.epoch, store_set).await
     }
 
     /// Deletes a segment that is not part of the log, in the background.
@@ -215,7 +222,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 state.full = reserved;
                 state.from_reserve.extend(reserved.then_some(segment));
             }
-            Err(failed) if failed.error == StoreError::Full && is_full(&failed) => {
+            Err(failed) if failed.error == StoreError::Full && self.segments.is_full(&failed) => {
                 state.full = true;
                 state.exhausted = reserved.then_some(reserve);
             }
@@ -231,6 +238,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let again =
             matches!(state.preallocated, Preallocated::Missing) && !state.full && !state.must_reconfigure();
         drop(state);
+        if self.segments.has_several_copysets() {
+            // Another copyset may have more space now.
+            self.segments.notify_change();
+        }
         if again && fatal.is_none() {
             self.preallocate();
         }

@@ -11,12 +11,12 @@ use ashlar_env::{DiskError, Env};
 use super::coordinator::SpareAnswer;
 use super::op::{LogError, Op, Sink};
 use super::state::{Item, OpenSegment, Preallocated, Proof};
-use super::switch::{IfFull, NewRun, Switch, is_fatal, is_full};
+use super::switch::{IfFull, NewRun, Switch, is_fatal};
 use super::writer::Shared;
 use crate::chunks::{Chunks, timeout_error};
 use crate::format::applied::Position;
 use crate::format::lane_record::LaneRecord;
-use crate::ids::ReplicaSet;
+use crate::ids::StoreSet;
 use crate::segment::ReplicaError;
 
 /// The time between two attempts on full stores while no operation waits, in retry intervals. Each attempt writes to the
@@ -60,7 +60,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// needs no free slot.
     fn take_prepared_segment(self: &Rc<Self>) -> Option<OpenSegment<C::Chunk>> {
         let mut state = self.state.borrow_mut();
-        let broken = state.broken;
+        let broken = state.broken.with(self.segments.leaving_stores());
         let current = state.current.segment;
         let wider = state.wider.take();
         // Do not wait for a segment that is being created: the broken replica may never respond.
@@ -68,8 +68,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         drop(state);
         let mut prepared = None;
         for mut open in wider.into_iter().chain(next) {
-            open.replicas.retain(|replica| !broken.contains(replica.replica_index));
-            let suffices = self.segments.suffices(open.replica_set())
+            open.replicas.retain(|replica| !broken.contains(replica.store_number));
+            let suffices = self.segments.suffices(open.store_set())
                 || (self.config.planted.continue_below_minimum() && !open.replicas.is_empty());
             // Segment numbers must increase along the log.
             if prepared.is_none() && suffices && open.segment > current && open.failing().is_empty() {
@@ -117,7 +117,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 Ok(run) => return Some((run, tail)),
                 Err(failed) => failed,
             };
-            let is_full = is_full(&failed);
+            let is_full = self.segments.is_full(&failed);
             self.state.borrow_mut().full = is_full;
             if failed.error == timeout_error() {
                 waited += self.config.response_timeout;
@@ -147,7 +147,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Returns the stores that a switch tries last: the broken replicas of the old run, and the other stores among
     /// `failed_stores`, on which this switch has failed. Such a store may accept a fence at once, and then hang again.
-    fn suspects(&self, failed_stores: ReplicaSet) -> ReplicaSet {
+    fn suspects(&self, failed_stores: StoreSet) -> StoreSet {
         let state = self.state.borrow();
         state.broken.with(failed_stores.without(state.healthy()))
     }
@@ -156,7 +156,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     ///
     /// While no operation waits, the log does not switch to fewer replicas than its minimum, nor to a spare. Suppose that
     /// the log is on nodes A and B, and B stops. B stays current, and can open the lane if A is then lost.
-    async fn find_stores(self: &Rc<Self>, suspects: ReplicaSet, waited: &mut Duration) -> usize {
+    async fn find_stores(self: &Rc<Self>, suspects: StoreSet, waited: &mut Duration) -> usize {
         let is_needed = self.state.borrow().has_waiting_operation() || self.sink.is_checkpoint_awaited();
         if !is_needed || self.state.borrow().closed {
             *waited = Duration::ZERO;
@@ -177,7 +177,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         prepared: Option<OpenSegment<C::Chunk>>,
         tail: &[Op],
         min_replicas: usize,
-        failed_stores: &Cell<ReplicaSet>,
+        failed_stores: &Cell<StoreSet>,
     ) -> Result<NewRun<C::Chunk>, ReplicaError> {
         let record = self.state.borrow().record.clone();
         let tail_start = self.state.borrow().applied;
@@ -200,12 +200,19 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
         let mut tried = self.state.borrow().healthy();
         let mut outcome = switch.start_run(tried, IfFull::Fail).await;
-        let unbroken = self.segments.all().without(self.suspects(failed_stores.get()));
+        let suspects = self.suspects(failed_stores.get());
+        let unbroken = self.segments.all().without(suspects);
         for stores in [unbroken, self.segments.all()]
             .into_iter()
             .filter(|_| !self.config.planted.switch_within_old_run())
         {
-            if outcome.as_ref().is_err_and(|it| !is_fatal(it) && !is_full(it)) && stores != tried {
+            // A spare is more promising than a second wait for a store that has just failed.
+            if self.suspects(failed_stores.get()) != suspects {
+                break;
+            }
+            if outcome.as_ref().is_err_and(|it| !is_fatal(it) && !self.segments.is_full(it))
+                && stores != tried
+            {
                 (outcome, tried) = (switch.start_run(stores, IfFull::Skip).await, stores);
             }
         }
@@ -252,10 +259,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             // Checkpoints wait for the seal, which must not wait for a broken replica again.
             self.segments.set_aside(ended.segment, state.broken);
         }
-        for replica_index in std::mem::take(&mut state.broken).iter() {
-            state.latency[usize::from(replica_index)] = Default::default();
-        }
-        state.must_switch = !self.segments.follow_log(run.open.replica_set());
+        let broken = std::mem::take(&mut state.broken);
+        state.latency.retain(run.open.store_set().without(broken));
+        state.must_switch = !self.segments.follow_log(run.open.store_set());
         state.min_replicas = run.min_replicas;
         state.proof =
             if tail.is_empty() { Proof::Complete } else { Proof::Missing { since: self.env.now() } };

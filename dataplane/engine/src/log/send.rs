@@ -9,7 +9,7 @@ use ashlar_env::slots::{SlotId, Slots};
 use smallvec::SmallVec;
 
 use crate::chunks::{Chunks, Reserve};
-use crate::ids::ReplicaSet;
+use crate::ids::StoreSet;
 
 use super::assemble::RecordBuffers;
 use super::op::{LogError, Op, Sink, runs};
@@ -298,7 +298,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let ids = start(state, buffers, slots, attempt);
         let payload_at = offset + size.payload_at(self.align) as u32;
         let end = offset + size.total(self.align) as u32;
-        let replica_set = state.healthy();
+        let store_set = state.healthy();
         let segment = state.current.segment;
         let record = InFlight {
             sequence,
@@ -310,8 +310,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             ops,
             next: None,
             marker: None,
-            durable: ReplicaSet::EMPTY,
-            pending: replica_set,
+            durable: StoreSet::EMPTY,
+            pending: store_set,
             started: self.env.now(),
             restarts: 0,
         };
@@ -380,7 +380,7 @@ fn start<K: Clone, F: Future<Output = Completion>>(
     attempt: &impl Fn(ReplicaAppend<K>) -> F,
 ) -> SmallVec<[SlotId; 4]> {
     let broken = state.broken;
-    let healthy = state.current.replicas.iter().filter(|replica| !broken.contains(replica.replica_index));
+    let healthy = state.current.replicas.iter().filter(|replica| !broken.contains(replica.store_number));
     healthy
         .map(|replica| {
             let (replica, buffers) = (replica.clone(), buffers.clone());

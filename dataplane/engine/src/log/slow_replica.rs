@@ -19,7 +19,7 @@ use ashlar_env::{Env, Instant};
 use super::op::Sink;
 use super::writer::Shared;
 use crate::chunks::{Chunks, StoreError};
-use crate::ids::ReplicaSet;
+use crate::ids::StoreSet;
 use crate::segment::ReplicaError;
 use crate::timeout::STEPS;
 
@@ -65,10 +65,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             return None;
         }
         let pending = state.in_flight.iter().flat_map(|record| {
-            let replica_set = record.pending.and(healthy);
-            replica_set.iter().map(|replica_index| {
-                record.started.plus(self.timeout(&state.latency[usize::from(replica_index)]))
-            })
+            let store_set = record.pending.and(healthy);
+            store_set
+                .iter()
+                .map(|store_number| record.started.plus(self.timeout(state.latency.of(store_number))))
         });
         pending.min()
     }
@@ -81,17 +81,17 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             return;
         }
         let healthy = state.healthy();
-        let mut timed_out = ReplicaSet::EMPTY;
+        let mut timed_out = StoreSet::EMPTY;
         for record in &state.in_flight {
-            for replica_index in record.pending.and(healthy).iter() {
-                if now >= record.started.plus(self.timeout(&state.latency[usize::from(replica_index)])) {
-                    timed_out = timed_out.with(ReplicaSet::single(replica_index));
+            for store_number in record.pending.and(healthy).iter() {
+                if now >= record.started.plus(self.timeout(state.latency.of(store_number))) {
+                    timed_out = timed_out.with(StoreSet::single(store_number));
                 }
             }
         }
         let remaining = healthy.without(timed_out);
-        if !timed_out.is_empty() && !self.segments.can_continue_on(remaining, state.current.replica_set()) {
-            let timeouts = timed_out.iter().map(|index| self.timeout(&state.latency[usize::from(index)]));
+        if !timed_out.is_empty() && !self.segments.can_continue_on(remaining, state.current.store_set()) {
+            let timeouts = timed_out.iter().map(|index| self.timeout(state.latency.of(index)));
             let restarts = state.in_flight.iter().map(|record| record.restarts).max().unwrap_or(0);
             let waited = timeouts.min().unwrap_or_default().saturating_mul(restarts + 1);
             let limit = match remaining.is_empty() {
@@ -107,19 +107,19 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             }
             state.timed_out_after = waited;
         }
-        for replica_index in timed_out.iter() {
-            let timeout = self.timeout(&state.latency[usize::from(replica_index)]);
+        for store_number in timed_out.iter() {
+            let timeout = self.timeout(state.latency.of(store_number));
             let error = StoreError::Disk(DiskError::Medium(format!("append timed out after {timeout:?}")));
-            state.mark_broken(ReplicaError { replica_index, error });
+            state.mark_broken(ReplicaError { store_number, error });
         }
         if !timed_out.is_empty() {
             self.segments.note_lag();
         }
     }
 
-    fn timeout(&self, latency: &super::latency::Latency) -> Duration {
+    fn timeout(&self, latency: Option<&super::latency::Latency>) -> Duration {
         let (floor, limit) =
             (self.config.latency_floor * self.segments.lag_factor(), self.config.response_timeout);
-        latency.timeout(self.config.latency_multiple, floor).min(limit.max(floor))
+        latency.map_or(floor, |it| it.timeout(self.config.latency_multiple, floor)).min(limit.max(floor))
     }
 }

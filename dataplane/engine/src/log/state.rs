@@ -7,11 +7,11 @@ use ashlar_env::Instant;
 use ashlar_env::sync::{CallId, WaitList};
 
 use crate::chunks::{Chunk, Reserve, timeout_error};
-use crate::ids::{ReplicaSet, STORES_MAX, SegmentId, TagKey};
+use crate::ids::{SegmentId, StoreSet, TagKey};
 use crate::segment::{ReplicaError, Replicas};
 
 use super::assemble::Assembler;
-use super::latency::Latency;
+use super::latency::Latencies;
 use super::op::{LogError, Op};
 use super::postponed::PostponedTail;
 use crate::format::applied::Position;
@@ -57,8 +57,8 @@ pub(super) struct InFlight {
     /// The lane record, if this is a marker.
     pub marker: Option<Box<LaneRecord>>,
     /// The replicas that have confirmed the record (`durable`), and those that the log still waits for (`pending`).
-    pub durable: ReplicaSet,
-    pub pending: ReplicaSet,
+    pub durable: StoreSet,
+    pub pending: StoreSet,
     /// The start of the record's timeout.
     pub started: Instant,
     /// The number of times that its timeout has expired while no replica could be dropped.
@@ -97,8 +97,8 @@ pub(super) struct OpenSegment<K> {
 }
 
 impl<K> OpenSegment<K> {
-    pub fn replica_set(&self) -> ReplicaSet {
-        self.replicas.iter().map(|replica| replica.replica_index).collect()
+    pub fn store_set(&self) -> StoreSet {
+        self.replicas.iter().map(|replica| replica.store_number).collect()
     }
 }
 
@@ -109,9 +109,9 @@ impl<K: Chunk> OpenSegment<K> {
     }
 
     /// Returns the replicas whose devices have failed.
-    pub fn failing(&self) -> ReplicaSet {
+    pub fn failing(&self) -> StoreSet {
         let failing = self.replicas.iter().filter(|replica| replica.chunk.is_failing());
-        failing.map(|replica| replica.replica_index).collect()
+        failing.map(|replica| replica.store_number).collect()
     }
 }
 
@@ -164,7 +164,7 @@ pub(super) struct State<K> {
     pub min_replicas: usize,
     pub current: OpenSegment<K>,
     pub preallocated: Preallocated<K>,
-    /// A segment on more stores than the current one, which the log is to switch to.
+    /// A segment on better stores than the current one, which the log is to switch to.
     pub wider: Option<OpenSegment<K>>,
     /// True if no record may be sent in the last run: its replicas do not suffice, or another owner has written it.
     pub must_switch: bool,
@@ -185,7 +185,7 @@ pub(super) struct State<K> {
     /// The latched error. Once it is set, every operation fails.
     pub failed: Option<LogError>,
     /// The failed or slow replicas (`broken`), and the error of the most recent one (`last_error`).
-    pub broken: ReplicaSet,
+    pub broken: StoreSet,
     pub last_error: Option<ReplicaError>,
     /// For how long the log has waited for a replica that it needs, before it has marked that replica as broken.
     pub timed_out_after: Duration,
@@ -196,7 +196,7 @@ pub(super) struct State<K> {
     pub from_reserve: Vec<SegmentId>,
     /// True if the driver should exit once it is idle.
     pub closed: bool,
-    pub latency: [Latency; STORES_MAX],
+    pub latency: Latencies,
     pub assembler: Assembler,
     pub headers: Headers,
     /// Reusable allocations.
@@ -205,8 +205,8 @@ pub(super) struct State<K> {
 
 impl<K> State<K> {
     /// Returns the replicas of the current segment that have not failed.
-    pub fn healthy(&self) -> ReplicaSet {
-        self.current.replica_set().without(self.broken)
+    pub fn healthy(&self) -> StoreSet {
+        self.current.store_set().without(self.broken)
     }
 
     /// Returns true while a segment before the current one has records in flight or is not sealed yet.
@@ -222,20 +222,20 @@ impl<K> State<K> {
     /// Returns true if the log must switch to a segment on other stores, to drop a broken replica or to add a
     /// returning one.
     pub fn must_reconfigure(&self) -> bool {
-        let has_broken = !self.current.replica_set().and(self.broken).is_empty();
+        let has_broken = !self.current.store_set().and(self.broken).is_empty();
         self.failed.is_none()
             && (has_broken || self.must_switch || self.wider.is_some() || self.is_reconfiguring)
     }
 
-    /// Marks replica `failed.replica_index` as broken.
+    /// Marks replica `failed.store_number` as broken.
     pub fn mark_broken(&mut self, failed: ReplicaError) {
-        let wider = self.wider.as_ref().map_or(ReplicaSet::EMPTY, OpenSegment::replica_set);
+        let wider = self.wider.as_ref().map_or(StoreSet::EMPTY, OpenSegment::store_set);
         // Ignore errors from a replica that has already been dropped.
-        let is_member = self.current.replica_set().with(wider).contains(failed.replica_index);
+        let is_member = self.current.store_set().with(wider).contains(failed.store_number);
         // The last healthy replica never times out.
-        let is_last = self.healthy().without(ReplicaSet::single(failed.replica_index)).is_empty();
+        let is_last = self.healthy().without(StoreSet::single(failed.store_number)).is_empty();
         if is_member && !(is_last && failed.error == timeout_error()) {
-            self.broken = self.broken.with(ReplicaSet::single(failed.replica_index));
+            self.broken = self.broken.with(StoreSet::single(failed.store_number));
             self.last_error = Some(failed);
         }
     }

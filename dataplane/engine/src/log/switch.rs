@@ -13,8 +13,8 @@
 
 use std::cell::Cell;
 
+use ashlar_env::Env;
 use ashlar_env::join::join;
-use ashlar_env::{DiskError, Env};
 
 use super::apply::each_applied;
 use super::assemble::{Assembler, RecordBuffers};
@@ -25,7 +25,7 @@ use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
 use crate::format::applied::{AppliedOp, Position};
 use crate::format::lane_record::{LaneRecord, RUNS_MAX, Run, RunEnd};
 use crate::format::record::{Extent, Header, encode_header};
-use crate::ids::{ReplicaSet, SegmentKind};
+use crate::ids::{SegmentKind, StoreSet};
 use crate::segment::{Replica, ReplicaError, Segments};
 
 /// A log that has stopped acknowledging in its last run.
@@ -43,7 +43,7 @@ pub(super) struct Switch<'a, E, C: Chunks> {
     /// The number of replicas that the new run must have.
     pub min_replicas: usize,
     /// Collects the stores on which an attempt has failed.
-    pub failed_stores: &'a Cell<ReplicaSet>,
+    pub failed_stores: &'a Cell<StoreSet>,
 }
 
 /// What [`Switch::start_run`] does about a store without a free slot.
@@ -86,13 +86,6 @@ pub(super) const fn is_fatal(failed: &ReplicaError) -> bool {
     matches!(failed.error, StoreError::Fenced { .. } | StoreError::NoSegmentNumber)
 }
 
-/// Returns true if a home has no free slot, or the storage below its device has no space. A spare that is full has simply
-/// failed, and is replaced.
-pub(super) const fn is_full(failed: &ReplicaError) -> bool {
-    matches!(failed.error, StoreError::Full | StoreError::Disk(DiskError::NoSpace))
-        && !ReplicaSet::SPARES.contains(failed.replica_index)
-}
-
 impl<E: Env, C: Chunks> Switch<'_, E, C> {
     /// Starts a run on as many of the `candidates` as work, and on at least the minimum of replicas.
     ///
@@ -100,13 +93,13 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
     /// The error of the last store that has failed, or [`StoreError::NoDevice`] if there were too few to try.
     pub async fn start_run(
         &self,
-        mut candidates: ReplicaSet,
+        mut candidates: StoreSet,
         if_full: IfFull,
     ) -> Result<NewRun<C::Chunk>, ReplicaError> {
         let segments = self.segments;
-        let mut failed = ReplicaError { replica_index: 0, error: StoreError::NoDevice };
+        let mut failed = ReplicaError { store_number: 0, error: StoreError::NoDevice };
         loop {
-            let stores = segments.placeable_among(candidates, ReplicaSet::EMPTY);
+            let stores = segments.placeable_among(candidates, StoreSet::EMPTY);
             if !segments.reach_minimum(stores, self.min_replicas) {
                 return Err(failed);
             }
@@ -123,12 +116,12 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
             };
             let Err(error) = written else { return written };
             failed = error;
-            let must_report = is_fatal(&failed) || (is_full(&failed) && if_full == IfFull::Fail);
-            if must_report || !candidates.contains(failed.replica_index) {
+            let must_report = is_fatal(&failed) || (segments.is_full(&failed) && if_full == IfFull::Fail);
+            if must_report || !candidates.contains(failed.store_number) {
                 return Err(failed);
             }
-            candidates = candidates.without(ReplicaSet::single(failed.replica_index));
-            self.failed_stores.update(|others| others.with(ReplicaSet::single(failed.replica_index)));
+            candidates = candidates.without(StoreSet::single(failed.store_number));
+            self.failed_stores.update(|others| others.with(StoreSet::single(failed.store_number)));
         }
     }
 
@@ -147,11 +140,13 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
                 records.iter().map(|(offset, buffers)| replica.chunk.append(epoch, *offset, buffers));
             join(appends).await.into_iter().collect::<Result<(), _>>()
         };
-        let appends = run.open.replicas.iter().map(|replica| (replica.replica_index, append_all(replica)));
+        let appends = run.open.replicas.iter().map(|replica| (replica.store_number, append_all(replica)));
         let results = self.segments.join_stores(self.segments.timer(), appends).await.into_iter();
         let failures = results
-            .filter_map(|(replica_index, result)| Some(ReplicaError { replica_index, error: result.err()? }));
-        let Some(failed) = failures.max_by_key(|it| (is_fatal(it), is_full(it))) else { return Ok(run) };
+            .filter_map(|(store_number, result)| Some(ReplicaError { store_number, error: result.err()? }));
+        let Some(failed) = failures.max_by_key(|it| (is_fatal(it), self.segments.is_full(it))) else {
+            return Ok(run);
+        };
         let segments = self.segments.clone();
         let segment = run.open.segment;
         // If the deletion fails, the sweep finds the segment.
@@ -170,7 +165,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
         record.runs.push(Run {
             epoch: segments.epoch(),
             first: open.segment,
-            replicas: open.replica_set(),
+            replicas: open.store_set(),
             end,
         });
         let marker = record.encode();

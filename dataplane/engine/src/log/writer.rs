@@ -11,7 +11,7 @@ use ashlar_env::sync::{Call, CallId, CallTable, WaitList};
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
-use crate::ids::{Epoch, REPLICAS_MAX, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{Epoch, REPLICAS_MAX, SegmentId, SegmentKind, StoreSet};
 use crate::segment::{Replica, Segments};
 
 use super::assemble::{Assembler, RecordBuffers};
@@ -70,7 +70,7 @@ pub(super) struct Completion {
     /// Identifies the record together with `sequence`, which is reused if the record is sent again.
     pub segment: SegmentId,
     pub sequence: u64,
-    pub replica_index: u8,
+    pub store_number: u8,
     pub started: Instant,
     pub result: Result<(), StoreError>,
 }
@@ -116,7 +116,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             _ => failed.into(),
         })?;
         let position = Position::origin(segment);
-        let replicas = replicas.iter().map(|replica| replica.replica_index).collect();
+        let replicas = replicas.iter().map(|replica| replica.store_number).collect();
         let run = Run {
             epoch,
             first: segment,
@@ -164,7 +164,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             in_flight: Default::default(),
             in_doubt: Vec::new(),
             is_switching: false,
-            must_switch: record.last_run().epoch != epoch || !segments.follow_log(open.replica_set()),
+            must_switch: record.last_run().epoch != epoch || !segments.follow_log(open.store_set()),
             record,
             abandoned,
             postponed,
@@ -181,7 +181,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             applied: position,
             proof: if has_tail { Proof::Missing { since: env.now() } } else { Proof::Complete },
             failed: None,
-            broken: ReplicaSet::EMPTY,
+            broken: StoreSet::EMPTY,
             last_error: None,
             timed_out_after: Default::default(),
             unsealed: 0,
@@ -314,7 +314,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     pub fn set_min_replicas(&self, count: u8) {
         let shared = &self.handle.0;
         shared.segments.set_min_replicas(count);
-        let is_narrow = !shared.segments.suffices(self.replica_set());
+        let is_narrow = !shared.segments.suffices(self.store_set());
         shared.state.borrow_mut().must_switch |= is_narrow;
         shared.wake();
     }
@@ -461,9 +461,9 @@ async fn drive<E: Env, C: Chunks, S: Sink>(shared: Rc<Shared<E, C, S>>) {
         let started = env.now();
         async move {
             let ReplicaAppend { segment, sequence, replica, offset, buffers } = attempt;
-            let Replica { replica_index, chunk } = replica;
+            let Replica { store_number, chunk } = replica;
             let append = chunk.append(epoch, offset, &buffers);
-            Completion { segment, sequence, replica_index, started, result: append.await }
+            Completion { segment, sequence, store_number, started, result: append.await }
         }
     };
     let (clock, mut timer) = (shared.env.clone(), None);

@@ -7,14 +7,14 @@ use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{Link, RemoteChunk, RemoteStore};
+use super::{Link, RemoteChunk, RemoteStore, UnionStore};
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Reserve, Seal,
+    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, Reservation, Reserve, Seal,
     StoreError, StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, STORES_MAX, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, ChunkState};
-use crate::span::SpanStore;
+
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 use crate::store::{Driver, LocalChunk};
 
@@ -26,14 +26,14 @@ pub enum AnyPool<E, D> {
     Remote(Rc<Link>, Rc<Driver<E, D>>),
 }
 
-/// The store of one replica index.
+/// Any store of a lane.
 pub enum AnyStore<E, D> {
     /// In the pool of this reactor.
     Local(ReplicaStore<E, D>),
     /// In the pool of another node, or else of another reactor. Then this reactor's driver may have some of its chunks.
     Remote(RemoteStore, Option<Rc<Driver<E, D>>>),
-    /// On several nodes.
-    Span(SpanStore<Self>),
+    /// On several nodes, or on none.
+    Union(UnionStore<Self>),
 }
 
 /// A handle to a chunk of an [`AnyStore`].
@@ -62,20 +62,20 @@ impl<A: Future, B: Future<Output = A::Output>, C: Future<Output = A::Output>> Ei
 }
 
 macro_rules! clones {
-    ($($kind:ident $(+ $span:ident)?),*) => { $(
+    ($($kind:ident $(+ $union:ident)?),*) => { $(
         impl<E, D> Clone for $kind<E, D> {
             fn clone(&self) -> Self {
                 match self {
                     Self::Local(local) => Self::Local(local.clone()),
                     Self::Remote(remote, driver) => Self::Remote(Clone::clone(remote), Clone::clone(driver)),
-                    $(Self::$span(span) => Self::$span(span.clone()),)?
+                    $(Self::$union(union) => Self::$union(union.clone()),)?
                 }
             }
         }
     )* };
 }
 
-clones!(AnyPool, AnyStore + Span, AnyChunk);
+clones!(AnyPool, AnyStore + Union, AnyChunk);
 
 /// Evaluates an expression for any variant of a store.
 macro_rules! query {
@@ -83,7 +83,7 @@ macro_rules! query {
         match $self {
             Self::Local($store) => $expression,
             Self::Remote($store, _) => $expression,
-            Self::Span($store) => $expression,
+            Self::Union($store) => $expression,
         }
     };
 }
@@ -107,7 +107,7 @@ macro_rules! make {
                 let (created, driver) = ($operation, driver.clone());
                 Box::pin(async move { created.await.map(|chunk| AnyChunk::Remote(chunk, driver)) })
             }
-            Self::Span($store) => Box::pin($operation),
+            Self::Union($store) => Box::pin($operation),
         }
     };
 }
@@ -119,27 +119,26 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         Self::Remote(Link::start(env, Rc::<Driver<E, D>>::clone(driver)), Rc::clone(driver))
     }
 
-    /// Returns the stores of a lane that is about to be created or opened, by replica index, up to the highest of its
-    /// `indexes` in this pool. Shards use the first store. See [`ReplicaStore::new`] for `chunk_bytes`.
-    pub async fn register_lane(
+    /// Returns the store `store_number` of a lane that has `ordinals` in this pool. Shards use the store 0. See
+    /// [`ReplicaStore::new`] for `chunk_bytes`.
+    pub async fn store(
         &self,
         lane: LaneId,
-        indexes: Indexes,
+        store_number: u8,
+        ordinals: Ordinals,
         chunk_bytes: Option<u32>,
-    ) -> Vec<AnyStore<E, D>> {
-        let mut stores = Vec::new();
-        for index in 0..(u32::BITS - indexes.held().leading_zeros()).min(STORES_MAX as u32) as u8 {
-            stores.push(match self {
-                Self::Local(pool) => AnyStore::Local(ReplicaStore::new(pool, index, indexes, chunk_bytes)),
-                Self::Remote(link, driver) => {
-                    let store = RemoteStore::new(link, lane, index, indexes, chunk_bytes);
-                    // One page brings the pool's status. After an error the link's task repeats it.
-                    let _ = store.refresh_range(lane.key, 0..=0).await;
-                    AnyStore::Remote(store, Some(Rc::clone(driver)))
-                }
-            });
+    ) -> AnyStore<E, D> {
+        match self {
+            Self::Local(pool) => {
+                AnyStore::Local(ReplicaStore::new(pool, store_number, ordinals, chunk_bytes))
+            }
+            Self::Remote(link, driver) => {
+                let store = RemoteStore::new(link, lane, store_number, ordinals, chunk_bytes);
+                // One page brings the pool's status. After an error the link's task repeats it.
+                let _ = store.refresh_range(lane.key, 0..=0).await;
+                AnyStore::Remote(store, Some(Rc::clone(driver)))
+            }
         }
-        stores
     }
 
     /// Refreshes the cached state of a remote pool.
@@ -168,7 +167,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         query!(self, store => store.is_local())
     }
 
-    fn can_hold(&self, existing: u32) -> bool {
+    fn can_hold(&self, existing: u64) -> bool {
         query!(self, store => store.can_hold(existing))
     }
 
@@ -214,7 +213,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
             Self::Remote(store, driver) => {
                 store.open(id).map(|chunk| AnyChunk::Remote(chunk, driver.clone()))
             }
-            Self::Span(store) => store.open(id),
+            Self::Union(store) => store.open(id),
         }
     }
 
@@ -264,26 +263,6 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         numbers: Numbers,
     ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         begin!(self, store => store.refresh_range(key, numbers))
-    }
-
-    fn has_draining_holders(&self) -> bool {
-        query!(self, store => store.has_draining_holders())
-    }
-
-    fn has_unlisted_holders(&self) -> bool {
-        query!(self, store => store.has_unlisted_holders())
-    }
-
-    fn is_draining(&self, id: ChunkId) -> bool {
-        query!(self, store => store.is_draining(id))
-    }
-
-    fn list_draining(
-        &self,
-        key: LaneKey,
-        first: u64,
-    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        begin!(self, store => store.list_draining(key, first))
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_env::{Disk, Env, Instant};
 
-use crate::chunks::{Chunk, Chunks, Indexes, Inventory, Reservation, StoreError};
+use crate::chunks::{Chunk, Chunks, Inventory, Ordinals, Reservation, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 use crate::protocol::{
     BoxedFuture, ChunkState, Detail, GONE, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus,
@@ -74,16 +74,16 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         }
         match request {
             PoolRequest::Status | PoolRequest::Locate { .. } | PoolRequest::List { .. } => {}
-            PoolRequest::Create { id, epoch, secret, reserve, indexes } => {
-                self.store(indexes).create_reserved(id, epoch, secret, reserve).await?;
+            PoolRequest::Create { id, epoch, secret, reserve, ordinals } => {
+                self.store(ordinals).create_reserved(id, epoch, secret, reserve).await?;
             }
             PoolRequest::Seal { id, epoch, seal } => self.chunk(id)?.seal(epoch, seal).await?,
             PoolRequest::Delete { id, epoch } => self.pool.delete(id, epoch).await?,
-            PoolRequest::Fence { key, epoch, indexes } => self.fence(key, epoch, indexes).await?,
-            PoolRequest::Reserve { lane, epoch, segments, force, indexes } => {
+            PoolRequest::Fence { key, epoch, ordinals } => self.fence(key, epoch, ordinals).await?,
+            PoolRequest::Reserve { lane, epoch, segments, force, ordinals } => {
                 self.admit(lane.key, epoch)?;
                 let reservation = Reservation { segments, replicas: 1 };
-                if let Err(segments) = self.store(indexes).reserve_space(lane, reservation, force).await {
+                if let Err(segments) = self.store(ordinals).reserve_space(lane, reservation, force).await {
                     return Ok(Detail::Refused { segments });
                 }
             }
@@ -97,9 +97,9 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         Ok(Detail::None)
     }
 
-    /// Returns the pool as the store of a lane that has `indexes` here.
-    fn store(&self, indexes: Indexes) -> ReplicaStore<E, D> {
-        ReplicaStore::new(&self.pool, 0, indexes, None)
+    /// Returns the pool as the store of a lane that has `ordinals` here.
+    fn store(&self, ordinals: Ordinals) -> ReplicaStore<E, D> {
+        ReplicaStore::new(&self.pool, 0, ordinals, None)
     }
 
     /// Returns a handle to a chunk. One that may be on a missing device is unreachable, not absent.
@@ -110,7 +110,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         })
     }
 
-    async fn fence(&self, key: LaneKey, epoch: Epoch, indexes: Indexes) -> Result<(), StoreError> {
+    async fn fence(&self, key: LaneKey, epoch: Epoch, ordinals: Ordinals) -> Result<(), StoreError> {
         self.check_epoch(key, epoch)?;
         let started @ (now, generation) = (self.env.now(), self.pool.generation());
         let oldest = {
@@ -125,7 +125,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         if now.since(oldest.0) > FENCE_TIMEOUT {
             return Err(GONE);
         }
-        let fenced = self.store(indexes).fence(key, epoch).await;
+        let fenced = self.store(ordinals).fence(key, epoch).await;
         let mut fences = self.fences.borrow_mut();
         if fences.get(&key) == Some(&started) {
             fences.remove(&key);

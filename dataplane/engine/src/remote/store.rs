@@ -1,4 +1,4 @@
-//! One replica index of one lane in the pool of another reactor or node, with a cached listing of its chunks.
+//! One store of one lane in the pool of another reactor or node, with a cached listing of its chunks.
 //!
 //! Only the lane's owner changes its chunks, so the replies to its own requests keep the cache current. It is
 //! reloaded when the pool's generation changes, and after a change with an unknown outcome.
@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::Link;
 use crate::chunks::{
-    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Reserve,
+    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, Reservation, Reserve,
     Seal, StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentSecret};
@@ -28,16 +28,16 @@ use crate::slices::{self, dispose, drain};
 /// The number of times that a listing starts, if the node's devices keep changing between its pages.
 const LISTING_ATTEMPTS_MAX: usize = 3;
 
-/// The store of one replica index of a lane, on a [`Link`]. Clones refer to the same store.
+/// One store of a lane, on a [`Link`]. Clones refer to the same store.
 #[derive(Clone)]
 pub struct RemoteStore(Rc<Store>);
 
 pub(super) struct Store {
     link: Rc<Link>,
     lane: LaneId,
-    replica_index: u8,
-    /// All indexes of the lane in the pool.
-    indexes: Indexes,
+    store_number: u8,
+    /// All ordinals of the lane in the pool.
+    ordinals: Ordinals,
     chunk_bytes: Option<u32>,
     chunks: RefCell<BTreeMap<ChunkId, Rc<Entry>>>,
     /// The number of cached chunks that are leaving.
@@ -99,22 +99,22 @@ struct Page {
 type Response = Result<(PoolReply, PoolStatus), NoReply>;
 
 impl RemoteStore {
-    /// Creates the store of `replica_index`, which is one of the `indexes` of `lane` in the pool behind `link`. It lists
+    /// Creates the store of `store_number`, which is one of the `ordinals` of `lane` in the pool behind `link`. It lists
     /// no chunk before [`Chunks::refresh_listing`]. See [`ReplicaStore::new`](crate::store::pool::ReplicaStore::new) for
     /// `chunk_bytes`.
     #[must_use]
     pub fn new(
         link: &Rc<Link>,
         lane: LaneId,
-        replica_index: u8,
-        indexes: Indexes,
+        store_number: u8,
+        ordinals: Ordinals,
         chunk_bytes: Option<u32>,
     ) -> Self {
         let store = Rc::new(Store {
             link: Rc::clone(link),
             lane,
-            replica_index,
-            indexes,
+            store_number,
+            ordinals,
             chunk_bytes,
             chunks: RefCell::default(),
             leaving: Cell::new(0),
@@ -138,7 +138,7 @@ impl RemoteStore {
         secret: SegmentSecret,
         reserve: Reserve,
     ) -> Call<Result<RemoteChunk, StoreError>> {
-        let request = PoolRequest::Create { id, epoch, secret, reserve, indexes: self.0.indexes };
+        let request = PoolRequest::Create { id, epoch, secret, reserve, ordinals: self.0.ordinals };
         self.0.request(request, move |store, response| {
             store.apply_change(id, response)?;
             store.open(id).ok_or(GONE)
@@ -174,7 +174,7 @@ impl Store {
 
     /// Returns the info of a pool with `status`, in its own geometry. One that is unreachable has failed and has no slots.
     fn info_of(&self, status: Option<PoolStatus>) -> StoreInfo {
-        let at = self.indexes.replicas() - 1;
+        let at = self.ordinals.replicas() - 1;
         // The lane of another node has no use for a pool that takes no chunks.
         let is_usable = |it: PoolStatus| !it.has_failed && (it.writable_devices > 0 || self.link.is_local());
         StoreInfo {
@@ -286,7 +286,7 @@ impl Store {
                 }
                 return Err(GONE);
             };
-            chunks.retain(|state| state.stat.id.store_index() == store.replica_index);
+            chunks.retain(|state| state.stat.id.store_number() == store.store_number);
             store.apply_page(after, last, &chunks, inventory);
             Ok(Page { generation: status.generation, inventory, fence, last })
         })
@@ -392,7 +392,7 @@ impl Store {
     }
 
     fn fence(self: &Rc<Self>, epoch: Epoch) -> Call<Result<(), StoreError>> {
-        let request = PoolRequest::Fence { key: self.lane.key, epoch, indexes: self.indexes };
+        let request = PoolRequest::Fence { key: self.lane.key, epoch, ordinals: self.ordinals };
         self.request(request, move |store, response| {
             response.map_err(|_| GONE)?.0.error.map_or(Ok(()), Err).inspect(|()| store.epoch.set(epoch))
         })
@@ -403,8 +403,8 @@ impl Store {
             // It cannot be refused, so an unreachable node receives it when it returns.
             self.reserved_segments.set(segments);
         }
-        let (lane, epoch, indexes) = (self.lane, self.epoch.get(), self.indexes);
-        let request = PoolRequest::Reserve { lane, epoch, segments, force, indexes };
+        let (lane, epoch, ordinals) = (self.lane, self.epoch.get(), self.ordinals);
+        let request = PoolRequest::Reserve { lane, epoch, segments, force, ordinals };
         self.request(request, move |store, response| match response.map_err(|_| 0_u32)?.0 {
             PoolReply { detail: Detail::Refused { segments }, .. } => Err(segments),
             PoolReply { error: None, .. } => {
@@ -428,10 +428,10 @@ impl Chunks for RemoteStore {
         self.0.link.is_local()
     }
 
-    fn can_hold(&self, existing: u32) -> bool {
+    fn can_hold(&self, existing: u64) -> bool {
         self.0
             .status()
-            .is_some_and(|status| self.0.indexes.has_device(status.writable_devices.into(), existing))
+            .is_some_and(|status| self.0.ordinals.has_device(status.writable_devices.into(), existing))
     }
 
     fn reserve_space(
@@ -467,9 +467,8 @@ impl Chunks for RemoteStore {
 
     fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
         // A lane receives requests through the pool of its own node.
-        let receives = self.is_local() && self.0.indexes.receives_gc_requests(self.0.replica_index);
         let request =
-            receives.then(|| self.0.link.request(PoolRequest::ListenForGc { lane, response }, drop));
+            self.is_local().then(|| self.0.link.request(PoolRequest::ListenForGc { lane, response }, drop));
         async move {
             match request {
                 Some(request) => request.await,

@@ -12,8 +12,8 @@ use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Clock, Instant};
 
 use super::{Segments, Sites, Timer};
-use crate::chunks::{Chunks, Reservation, StoreError, StoreInfo, timeout_error};
-use crate::ids::{ReplicaSet, SegmentId};
+use crate::chunks::{Chunks, StoreError, StoreInfo, timeout_error};
+use crate::ids::{SegmentId, StoreSet};
 use crate::timeout::pause_tolerant_sleep;
 
 /// An operation on one store.
@@ -68,23 +68,24 @@ impl<C: Chunks> Segments<C> {
         self.inner.min_replicas.get()
     }
 
-    /// Sets [`Self::configured_minimum`], clamped to the number of homes. It also applies to a run with fewer replicas.
+    /// Sets [`Self::configured_minimum`], clamped to the replica count. It also applies to a run with fewer replicas.
     pub(crate) fn set_min_replicas(&self, count: u8) {
-        self.inner.min_replicas.set(usize::from(count).clamp(1, self.stores().len()));
+        self.inner.min_replicas.set(usize::from(count).clamp(1, self.replica_count()));
         self.inner.run_replicas.set(None);
         self.notify_change();
     }
 
     /// Returns true if new data may be acknowledged once `replicas` have it.
-    pub(crate) fn suffices(&self, replicas: ReplicaSet) -> bool {
+    pub(crate) fn suffices(&self, replicas: StoreSet) -> bool {
         self.reach_minimum(replicas, self.min_replicas())
     }
 
     /// Returns true if `replicas` are in at least `min` failure domains, and are not confined to one site while another
     /// is up. The second condition does not apply to a minimum of 1.
-    pub(crate) fn reach_minimum(&self, replicas: ReplicaSet, min: usize) -> bool {
+    pub(crate) fn reach_minimum(&self, replicas: StoreSet, min: usize) -> bool {
         // The site of a spare is not known here, so a spare never counts as being in the other site.
-        let is_confined = || self.inner.site_rule.is_violated_by(self.homes(), replicas.and(self.homes()));
+        let is_confined =
+            || self.inner.site_rule.is_violated_by(self.regular(), replicas.without(self.spares()));
         self.redundancy(replicas) >= min && (min == 1 || !is_confined())
     }
 
@@ -94,8 +95,8 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Records that this owner now writes the log to `replicas`, and returns true if they suffice.
-    pub(crate) fn follow_log(&self, replicas: ReplicaSet) -> bool {
-        self.inner.site_rule.follow_log(self.homes(), replicas);
+    pub(crate) fn follow_log(&self, replicas: StoreSet) -> bool {
+        self.inner.site_rule.follow_log(self.regular(), replicas);
         if self.inner.run_replicas.replace(Some(replicas.len())) != Some(replicas.len()) {
             self.notify_change();
         }
@@ -104,7 +105,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns true if the stores that can hold a new segment do not [suffice](Self::suffices).
     pub(crate) fn lacks_stores(&self) -> bool {
-        !self.suffices(self.placeable(ReplicaSet::EMPTY))
+        !self.suffices(self.placeable(StoreSet::EMPTY))
     }
 
     /// Records that `segment` was continued or sealed with fewer than [`Self::min_replicas`] replicas.
@@ -116,21 +117,31 @@ impl<C: Chunks> Segments<C> {
     /// replicas and have not been rebuilt since. No checkpoint may be written while there is one.
     pub(crate) fn below_minimum(&self) -> Vec<SegmentId> {
         let mut marked = self.inner.below_minimum.borrow_mut();
-        marked.retain(|id| self.contains(*id) && !self.suffices(self.chunk_list(*id).replica_set()));
+        marked.retain(|id| self.contains(*id) && !self.suffices(self.chunk_list(*id).store_set()));
         marked.iter().copied().collect()
     }
 
     /// Returns the state of the stores whose free space limits the lane. The space of an absent or failed
     /// store does not matter, unless there is no other.
     pub(crate) fn infos(&self) -> impl Iterator<Item = StoreInfo> {
-        self.infos_among(self.all())
+        self.limiting_stores().iter().map(|store_number| self.store(store_number).info())
     }
 
-    /// Returns the part of [`Self::infos`] that describes one of `stores`.
-    pub(crate) fn infos_among(&self, stores: ReplicaSet) -> impl Iterator<Item = StoreInfo> {
-        let working = self.placeable(ReplicaSet::EMPTY);
-        let counted = if working.is_empty() { self.homes() } else { working };
-        counted.and(stores).iter().map(|replica_index| self.store(replica_index).info())
+    /// Returns the state of those of `stores` for which the lane must reclaim space. Unlike [`Self::infos`], that includes the
+    /// copysets which take no new segments, because other lanes may need the space of their garbage.
+    pub(crate) fn infos_among(&self, stores: StoreSet) -> impl Iterator<Item = StoreInfo> {
+        let is_usable = |at: &u8| self.has_several_copysets() && self.store(*at).can_hold(0);
+        let further = self.regular().without(self.absent()).iter().filter(is_usable).collect();
+        self.limiting_stores()
+            .with(further)
+            .and(stores)
+            .iter()
+            .map(|store_number| self.store(store_number).info())
+    }
+
+    fn limiting_stores(&self) -> StoreSet {
+        let working = self.placeable(StoreSet::EMPTY);
+        if working.is_empty() { self.regular() } else { working }
     }
 
     /// Returns the number of slots of the smallest store.
@@ -138,25 +149,9 @@ impl<C: Chunks> Segments<C> {
         self.infos().map(|info| info.slots).min().unwrap_or(0)
     }
 
-    /// Reserves `segments` on each home like [`Chunks::reserve_space`], and returns the lowest refusal, or `None` if
-    /// no store has responded. Such a store becomes absent, and gets the reservation when it returns.
-    pub(crate) async fn reserve_space(&self, segments: u32, force: bool) -> Option<Result<(), u32>> {
-        let requests = self.homes().without(self.absent()).iter().map(|replica_index| {
-            let store = self.store(replica_index);
-            let request = store.reserve_space(self.lane(), Reservation { segments, replicas: 1 }, force);
-            (replica_index, async move {
-                let granted = request.await;
-                if granted.is_ok() || store.can_hold(0) { Ok(granted) } else { Err(StoreError::NoDevice) }
-            })
-        });
-        let responses = self.join_stores(self.timer(), requests).await;
-        let granted = responses.into_iter().filter_map(|(_, response)| response.ok());
-        granted.min_by_key(|granted| granted.err().unwrap_or(u32::MAX))
-    }
-
     /// Asks the other lanes on the fullest store to reclaim space: see [`Chunks::request_gc`].
     pub(crate) async fn request_gc(&self) -> bool {
-        let working = self.placeable(ReplicaSet::EMPTY);
+        let working = self.placeable(StoreSet::EMPTY);
         let Some(fullest) = working.iter().min_by_key(|index| self.store(*index).info().free) else {
             return false;
         };
@@ -196,7 +191,7 @@ impl<C: Chunks> Segments<C> {
         self.inner.lag_timeout.borrow().as_ref().map(|lag| (lag.sleep)(lag.time * lag.factor() / divisor))
     }
 
-    /// Runs one operation on each of several stores, and returns the results with their replica indexes. An
+    /// Runs one operation on each of several stores, and returns the results with their store numbers. An
     /// operation times out if it is incomplete at `deadline`, or lags behind [`Self::min_replicas`]
     /// successful ones by the lag timeout. A store that fails or times out becomes absent.
     pub(crate) async fn join_stores<T, F: Future<Output = Result<T, StoreError>>>(
@@ -222,9 +217,9 @@ impl<C: Chunks> Segments<C> {
             }
         };
         let has_success = Cell::new(false);
-        let operations = operations.into_iter().map(|(replica_index, operation)| {
+        let operations = operations.into_iter().map(|(store_number, operation)| {
             let has_success = &has_success;
-            (replica_index, async move { operation.await.inspect(|_| has_success.set(true)) })
+            (store_number, async move { operation.await.inspect(|_| has_success.set(true)) })
         });
         let given_up = async {
             holds(|| has_success.get()).await;
@@ -236,9 +231,9 @@ impl<C: Chunks> Segments<C> {
         };
         let deadline = async { _ = with_deadline(deadline, given_up).await };
         let results = self.join_with_lag(lag, deadline, operations).await;
-        for (replica_index, result) in &results {
+        for (store_number, result) in &results {
             if result.as_ref().is_err_and(StoreError::is_device_error) {
-                self.suspend(ReplicaSet::single(*replica_index));
+                self.suspend(StoreSet::single(*store_number));
             }
         }
         results

@@ -9,7 +9,7 @@ use ashlar_env::timeout::with_deadline;
 
 use super::{Replica, ReplicaError, Replicas, Segments};
 use crate::chunks::{Chunks, Reserve, StoreError};
-use crate::ids::{ChecksumSeed, Epoch, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{ChecksumSeed, Epoch, SegmentId, SegmentKind, StoreSet};
 
 /// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
 const CREATE_ATTEMPTS_MAX: u32 = 64;
@@ -27,7 +27,7 @@ impl<C: Chunks> Segments<C> {
         self.inner.secrets.update(|secrets| secrets.with_checksum_seed(checksum_seed));
     }
 
-    /// Durably creates a segment with a chunk on each store in `replica_set`, and registers it.
+    /// Durably creates a segment with a chunk on each store in `store_set`, and registers it.
     ///
     /// # Errors
     /// The first store error. Chunks created on the other stores are deleted, or left to the next recovery.
@@ -35,13 +35,14 @@ impl<C: Chunks> Segments<C> {
         &self,
         kind: SegmentKind,
         epoch: Epoch,
-        replica_set: ReplicaSet,
+        store_set: StoreSet,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        self.create_until(std::future::pending(), Reserve::of(kind), kind, epoch, replica_set).await
+        self.create_until(std::future::pending(), Reserve::of(kind), kind, epoch, store_set).await
     }
 
-    /// Creates a segment on as many stores in `replica_set` as have a device, and on at least
-    /// [`Self::min_replicas`]. Skips a failed device, but fails if a device is full.
+    /// Creates a segment on as many stores in `store_set` as have a device, and on at least
+    /// [`Self::min_replicas`]. Skips a failed device. Fails if a store is full, unless another copyset can take the
+    /// segment.
     ///
     /// # Errors
     /// As [`Self::create`]. [`StoreError::NoDevice`] if there are too few stores.
@@ -50,18 +51,24 @@ impl<C: Chunks> Segments<C> {
         reserve: Reserve,
         kind: SegmentKind,
         epoch: Epoch,
-        replica_set: ReplicaSet,
+        store_set: StoreSet,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        let mut candidates = replica_set;
+        let mut candidates = store_set;
         loop {
-            let left = self.placeable_among(candidates, ReplicaSet::EMPTY);
+            let left = self.placeable_among(candidates, StoreSet::EMPTY);
             if !self.suffices(left) {
-                let replica_index = self.all().without(left).iter().next().unwrap_or(0);
-                return Err(ReplicaError { replica_index, error: StoreError::NoDevice });
+                let store_number = self.all().without(left).iter().next().unwrap_or(0);
+                return Err(ReplicaError { store_number, error: StoreError::NoDevice });
             }
             match self.create_until(self.timer(), reserve, kind, epoch, left).await {
                 Err(failed) if failed.error.is_device_error() => {
-                    candidates = candidates.without(ReplicaSet::single(failed.replica_index));
+                    candidates = candidates.without(StoreSet::single(failed.store_number));
+                }
+                Err(failed) if failed.error == StoreError::Full => {
+                    candidates = candidates.without(StoreSet::single(failed.store_number));
+                    if !self.is_copyset(self.placeable_among(candidates, StoreSet::EMPTY)) {
+                        return Err(failed);
+                    }
                 }
                 created => return created,
             }
@@ -79,19 +86,19 @@ impl<C: Chunks> Segments<C> {
         reserve: Reserve,
         kind: SegmentKind,
         epoch: Epoch,
-        replica_set: ReplicaSet,
+        store_set: StoreSet,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
         let (mut deadline, mut has_expired) = (pin!(deadline), false);
         let mut last = None;
         for _ in 0..CREATE_ATTEMPTS_MAX {
             let segment =
-                self.allocate_number().await.map_err(|error| ReplicaError { replica_index: 0, error })?;
-            let _creation = self.begin_creation(segment);
+                self.allocate_number().await.map_err(|error| ReplicaError { store_number: 0, error })?;
+            let _creation = self.begin_creation(segment, store_set);
             let deadline = std::future::poll_fn(|cx| {
                 has_expired = has_expired || deadline.as_mut().poll(cx).is_ready();
                 if has_expired { Poll::Ready(()) } else { Poll::Pending }
             });
-            match self.create_as(deadline, reserve, segment, kind, epoch, replica_set).await {
+            match self.create_as(deadline, reserve, segment, kind, epoch, store_set).await {
                 Err(exists @ ReplicaError { error: StoreError::Exists, .. }) => last = Some(exists),
                 Err(error) => return Err(error),
                 Ok(replicas) => {
@@ -110,31 +117,32 @@ impl<C: Chunks> Segments<C> {
         segment: SegmentId,
         kind: SegmentKind,
         epoch: Epoch,
-        replica_set: ReplicaSet,
+        store_set: StoreSet,
     ) -> Result<Replicas<C::Chunk>, ReplicaError> {
-        self.assert_fenced(epoch, replica_set);
+        self.assert_fenced(epoch, store_set);
         let secret = self.inner.secrets.get().secret_of(segment);
-        let create = |replica_index: u8| {
-            let (store, id) = (self.store(replica_index), self.chunk_id(segment, kind, replica_index));
-            (replica_index, async move { store.create_reserved(id, epoch, secret, reserve).await })
+        let create = |store_number: u8| {
+            let (store, id) = (self.store(store_number), self.chunk_id(segment, kind, store_number));
+            (store_number, async move { store.create_reserved(id, epoch, secret, reserve).await })
         };
         let mut replicas = Replicas::new();
         let mut failed = None;
-        for (replica_index, created) in self.join_stores(deadline, replica_set.iter().map(create)).await {
+        for (store_number, created) in self.join_stores(deadline, store_set.iter().map(create)).await {
             match created {
-                Ok(chunk) => replicas.push(Replica { replica_index, chunk }),
-                Err(error @ StoreError::Fenced { .. }) => {
-                    failed = Some(ReplicaError { replica_index, error })
-                }
+                Ok(chunk) => replicas.push(Replica { store_number, chunk }),
+                Err(error @ StoreError::Fenced { .. }) => failed = Some(ReplicaError { store_number, error }),
                 Err(error) => {
-                    failed.get_or_insert(ReplicaError { replica_index, error });
+                    failed.get_or_insert(ReplicaError { store_number, error });
                 }
             }
         }
         let Some(failed) = failed else { return Ok(replicas) };
         let delete = |replica: &Replica<C::Chunk>| {
-            self.store(replica.replica_index)
-                .delete(self.chunk_id(segment, kind, replica.replica_index), epoch)
+            self.start_deletion(
+                replica.store_number,
+                self.chunk_id(segment, kind, replica.store_number),
+                epoch,
+            )
         };
         // If a delete fails, the next recovery finds the unreferenced chunk.
         let deletes = join(replicas.iter().map(delete));

@@ -122,18 +122,18 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns a bit mask of the replicas of `segment`, and the shards of its stripe, whose devices work and respond.
-    pub(crate) fn reachable_chunks(&self, segment: SegmentId) -> u32 {
+    pub(crate) fn reachable_chunks(&self, segment: SegmentId) -> u128 {
         let responds =
             |chunk: &C::Chunk| !chunk.is_failing() && !self.inner.watchdog.is_unresponsive(chunk.device());
-        let mut mask = 0u32;
+        let mut mask = 0u128;
         for replica in self.sources(segment) {
-            let is_reachable = responds(&replica.chunk) && !self.absent().contains(replica.replica_index);
-            mask |= u32::from(is_reachable) << replica.replica_index;
+            let is_reachable = responds(&replica.chunk) && !self.absent().contains(replica.store_number);
+            mask |= u128::from(is_reachable) << replica.store_number;
         }
         if let Some((stripe, _)) = self.inner.stripes.of(segment) {
             for index in stripe.indexes() {
                 let is_reachable = stripe.shard(index).is_some_and(|shard| responds(&shard.chunk));
-                mask |= u32::from(is_reachable) << (STORES_MAX + usize::from(index));
+                mask |= u128::from(is_reachable) << (STORES_MAX + usize::from(index));
             }
         }
         mask

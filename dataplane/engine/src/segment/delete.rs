@@ -6,7 +6,8 @@ use ashlar_env::join::join_until;
 
 use super::{ReplicaError, Segments, Timer};
 use crate::chunks::{ChunkStat, Chunks, StoreError};
-use crate::ids::{ChunkId, Epoch, ReplicaSet, SegmentId};
+use crate::ids::{ChunkId, Epoch, SegmentId, StoreSet};
+use crate::protocol::BoxedFuture;
 use crate::stripe::is_outage;
 
 /// Maximum number of deletions that [`Segments::delete_chunks`] has in flight.
@@ -22,10 +23,20 @@ impl<C: Chunks> Segments<C> {
         self.delete_all([segment], epoch).await
     }
 
-    /// Deletes chunk `id` from the store `replica_index`. Fails if that does not respond in time.
-    pub(crate) async fn delete_chunk(&self, replica_index: u8, id: ChunkId) -> Result<(), StoreError> {
-        self.assert_fenced(self.epoch(), ReplicaSet::single(replica_index));
-        self.with_timeout(self.store(replica_index).delete(id, self.epoch())).await
+    /// Starts to delete chunk `id` from a store. The deletion continues if the future is dropped.
+    pub(super) fn start_deletion(
+        &self,
+        store_number: u8,
+        id: ChunkId,
+        epoch: Epoch,
+    ) -> BoxedFuture<Result<(), StoreError>> {
+        Box::pin(self.store(store_number).delete(id, epoch))
+    }
+
+    /// Deletes chunk `id` from the store `store_number`. Fails if that does not respond in time.
+    pub(crate) async fn delete_chunk(&self, store_number: u8, id: ChunkId) -> Result<(), StoreError> {
+        self.assert_fenced(self.epoch(), StoreSet::single(store_number));
+        self.with_timeout(self.store(store_number).delete(id, self.epoch())).await
     }
 
     /// Deletes unreferenced `chunks`, several at a time. Skips the stores that are absent,
@@ -39,10 +50,10 @@ impl<C: Chunks> Segments<C> {
         epoch: Epoch,
     ) -> Result<(), StoreError> {
         for batch in chunks.chunks(CONCURRENT_DELETES) {
-            let batch = batch.iter().filter(|(replica_index, _)| !self.absent().contains(*replica_index));
+            let batch = batch.iter().filter(|(store_number, _)| !self.absent().contains(*store_number));
             let deletes = batch.map(|(index, stat)| {
-                self.assert_fenced(epoch, ReplicaSet::single(*index));
-                let deleted = self.store(*index).delete(stat.id, epoch);
+                self.assert_fenced(epoch, StoreSet::single(*index));
+                let deleted = self.start_deletion(*index, stat.id, epoch);
                 // A failed device cannot delete its chunks. Its store may have other devices.
                 let is_harmless = |error: &StoreError| error.is_device_error() && !is_outage(error);
                 (*index, async move {
@@ -83,7 +94,7 @@ impl<C: Chunks> Segments<C> {
     pub(crate) async fn delete_unlisted(&self, segments: &[SegmentId]) -> Result<(), ReplicaError> {
         let mut has_timed_out = false;
         for segment in segments {
-            let is_garbage = |replica_index, stat: &ChunkStat| self.is_garbage(replica_index, stat);
+            let is_garbage = |store_number, stat: &ChunkStat| self.is_garbage(store_number, stat);
             self.delete_where(*segment, self.epoch(), &is_garbage, &mut has_timed_out).await?;
         }
         Ok(())
@@ -105,27 +116,27 @@ impl<C: Chunks> Segments<C> {
     ) -> Result<(), ReplicaError> {
         let mut chunk_ids = Vec::new();
         // The chunks on an absent store are deleted when it returns.
-        for replica_index in self.all().without(self.absent()).iter() {
-            let chunks = self.store(replica_index).chunks_of(self.lane(), segment).into_iter();
+        for store_number in self.all().without(self.absent()).iter() {
+            let chunks = self.store(store_number).chunks_of(self.lane(), segment).into_iter();
             chunk_ids.extend(
                 chunks
                     .filter(|stat| {
-                        condition(replica_index, stat) && !self.may_prove_rollback(replica_index, stat)
+                        condition(store_number, stat) && !self.may_prove_rollback(store_number, stat)
                     })
-                    .map(|stat| (replica_index, stat.id)),
+                    .map(|stat| (store_number, stat.id)),
             );
         }
-        self.assert_fenced(epoch, chunk_ids.iter().map(|(replica_index, _)| *replica_index).collect());
+        self.assert_fenced(epoch, chunk_ids.iter().map(|(store_number, _)| *store_number).collect());
         let deadline: Timer = if *has_timed_out { Box::pin(ready(())) } else { self.delete_timer() };
         let deletes =
-            chunk_ids.iter().map(|(replica_index, id)| self.store(*replica_index).delete(*id, epoch));
+            chunk_ids.iter().map(|(store_number, id)| self.start_deletion(*store_number, *id, epoch));
         let deletes = join_until(deadline, deletes).await;
         *has_timed_out |= deletes.iter().any(Option::is_none);
-        for ((replica_index, _), deleted) in chunk_ids.into_iter().zip(deletes) {
+        for ((store_number, _), deleted) in chunk_ids.into_iter().zip(deletes) {
             match deleted {
                 // The sweep finds a chunk that its device has not deleted.
                 Some(Err(error)) if error != StoreError::NotFound && !error.is_device_error() => {
-                    return Err(ReplicaError { replica_index, error });
+                    return Err(ReplicaError { store_number, error });
                 }
                 _ => {}
             }

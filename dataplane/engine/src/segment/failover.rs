@@ -135,11 +135,11 @@ impl<C: Chunks> Segments<C> {
     pub(crate) async fn read_replica_with_timeout(
         &self,
         segment: SegmentId,
-        replica_index: u8,
+        store_number: u8,
         offset: u32,
         buf: BufMut,
     ) -> Result<BufMut, StoreError> {
-        let Some(chunk) = self.chunk_on(segment, replica_index) else { return Err(StoreError::NotFound) };
+        let Some(chunk) = self.chunk_on(segment, store_number) else { return Err(StoreError::NotFound) };
         let unresponsive = chunk.device().filter(|device| self.inner.watchdog.is_unresponsive(Some(*device)));
         if unresponsive.is_some_and(|device| self.inner.has_other_replica(segment, device)) {
             return Err(timeout_error());
@@ -148,9 +148,9 @@ impl<C: Chunks> Segments<C> {
         Ok(self.cipher().decrypted(segment, offset, read.ok_or_else(timeout_error)??))
     }
 
-    /// Returns true if the device that holds replica `replica_index` of `segment` is marked unresponsive.
-    pub(crate) fn is_unresponsive(&self, segment: SegmentId, replica_index: u8) -> bool {
-        self.chunk_on(segment, replica_index)
+    /// Returns true if the device that holds replica `store_number` of `segment` is marked unresponsive.
+    pub(crate) fn is_unresponsive(&self, segment: SegmentId, store_number: u8) -> bool {
+        self.chunk_on(segment, store_number)
             .is_some_and(|chunk| self.inner.watchdog.is_unresponsive(chunk.device()))
     }
 
@@ -190,15 +190,15 @@ impl<C: Chunks> Segments<C> {
         output
     }
 
-    /// Awaits `read` from replica `replica_index` of `segment`. Returns `None` on timeout, even if no other
+    /// Awaits `read` from replica `store_number` of `segment`. Returns `None` on timeout, even if no other
     /// device has the segment. Further calls return `None` immediately until the device responds.
     pub(crate) async fn read_unless_unresponsive<F: Future>(
         &self,
         segment: SegmentId,
-        replica_index: u8,
+        store_number: u8,
         read: F,
     ) -> Option<F::Output> {
-        let chunk = self.chunk_on(segment, replica_index)?;
+        let chunk = self.chunk_on(segment, store_number)?;
         if self.inner.watchdog.is_unresponsive(chunk.device()) {
             return None;
         }

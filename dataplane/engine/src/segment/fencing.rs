@@ -21,7 +21,7 @@ use super::{Segments, Unseen};
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError, heap_buffer, timeout_error};
 use crate::chunks::{ChunkStat, Numbers, select_chunks_from};
 use crate::format::lane_record::Version;
-use crate::ids::{Epoch, LaneId, ReplicaSet, STORES_MAX, SegmentId};
+use crate::ids::{Epoch, LaneId, STORES_MAX, SegmentId, StoreSet};
 use crate::slices::SLICE_ITEMS;
 use crate::stripe::is_outage;
 
@@ -41,8 +41,8 @@ pub enum FenceMode {
     /// None.
     List,
     /// It responds to a read of each open chunk. A pool completes a fence even if one of its devices hangs,
-    /// and recovery would then wait for that device. A pool with several indexes probes its devices itself: with
-    /// an index left out instead of the device, that device could get the only replica of a new segment.
+    /// and recovery would then wait for that device. A pool with several stores probes its devices itself: with
+    /// a store left out instead of the device, that device could get the only replica of a new segment.
     Probe,
 }
 
@@ -63,14 +63,16 @@ pub struct Fencing {
     /// The number of lane records that the writer has made.
     revision: Cell<u64>,
     /// The stores that have ever confirmed the fence of `epoch`. Only [`Segments::assert_fenced`] uses this.
-    confirmed: Cell<ReplicaSet>,
+    confirmed: Cell<StoreSet>,
     /// The stores that have been fenced and then listed.
-    fenced: Cell<ReplicaSet>,
+    fenced: Cell<StoreSet>,
     /// See [`Segments::with_all_devices`].
-    with_all_devices: Cell<ReplicaSet>,
+    with_all_devices: Cell<StoreSet>,
     /// See [`Segments::horizon`].
     horizon: Cell<u64>,
     inventory: Cell<Inventory>,
+    /// See [`Segments::lacks_device`].
+    lacks_device: Cell<bool>,
     /// True once the lane serves hosts, which must not depend on every store that the takeover has reached.
     is_serving: Cell<bool>,
     reserve: ReserveNumbers,
@@ -99,11 +101,12 @@ impl Fencing {
         Self {
             epoch,
             revision: Cell::new(0),
-            confirmed: Cell::new(ReplicaSet::first(if skips_assertions { STORES_MAX } else { 0 })),
+            confirmed: Cell::new(StoreSet::first(if skips_assertions { STORES_MAX } else { 0 })),
             fenced: Cell::default(),
             with_all_devices: Cell::default(),
             horizon: Cell::new(0),
             inventory: Cell::default(),
+            lacks_device: Cell::new(false),
             is_serving: Cell::new(false),
             reserve,
             numbers_end: Cell::default(),
@@ -130,7 +133,7 @@ impl<C: Chunks> Segments<C> {
     /// Asserts that `epoch` is this writer's, and that `stores` have confirmed its fence. An older writer could
     /// otherwise still change the chunks that this writer lists, acknowledges, seals or deletes.
     #[track_caller]
-    pub(crate) fn assert_fenced(&self, epoch: Epoch, stores: ReplicaSet) {
+    pub(crate) fn assert_fenced(&self, epoch: Epoch, stores: StoreSet) {
         let fencing = &self.inner.fencing;
         assert_eq!(epoch, fencing.epoch, "a store is used under the epoch of another writer");
         let unfenced = stores.without(fencing.confirmed.get());
@@ -138,12 +141,17 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the stores whose chunks may be relied on.
-    pub(crate) fn visible(&self) -> ReplicaSet {
+    pub(crate) fn visible(&self) -> StoreSet {
         self.inner.fencing.fenced.get()
     }
 
-    /// Returns the visible stores that lacked no device when [`Self::fence`] listed them. Ignores draining holders.
-    pub(crate) fn with_all_devices(&self) -> ReplicaSet {
+    /// Returns the visible stores that may take new chunks.
+    pub(crate) fn writable(&self) -> StoreSet {
+        self.visible().without(self.leaving_stores())
+    }
+
+    /// Returns the visible stores that lacked no device when [`Self::fence`] listed them.
+    pub(crate) fn with_all_devices(&self) -> StoreSet {
         self.inner.fencing.with_all_devices.get().and(self.visible())
     }
 
@@ -178,15 +186,18 @@ impl<C: Chunks> Segments<C> {
     /// [`Self::begin_serving`], or is the last.
     pub(crate) async fn list_range(&self, numbers: Numbers) -> Result<(), StoreError> {
         let (stores, key) = (self.visible(), self.lane().key);
-        let listings = join(stores.iter().map(|at| self.store(at).refresh_range(key, numbers.clone()))).await;
+        let list = async |at| self.store(at).refresh_range(key, numbers.clone()).await;
+        let listings = join(stores.iter().map(&list)).await;
         for (at, listed) in stores.iter().zip(listings) {
-            let others = self.visible().without(ReplicaSet::single(at));
+            let others = self.visible().without(StoreSet::single(at));
             if listed.is_err() && self.inner.fencing.is_serving.get() && !others.is_empty() {
                 self.restrict_to(others);
                 self.note_inventory(Inventory::Partial);
                 self.notify_change();
             } else {
-                self.note_inventory(listed?);
+                let listed = listed?;
+                self.note_devices(at, listed);
+                self.note_inventory(listed);
             }
         }
         Ok(())
@@ -208,29 +219,48 @@ impl<C: Chunks> Segments<C> {
         self.inner.fencing.inventory.update(|earlier| earlier.max(inventory));
     }
 
+    /// Adds the listing of a store to [`Self::lacks_device`]. A leaving store does not count: a lane whose replica count was
+    /// lowered to 1 must open even if a dropped replica lacks a device.
+    fn note_devices(&self, store_number: u8, listed: Inventory) {
+        if listed == Inventory::Partial && !self.leaving_stores().contains(store_number) {
+            self.inner.fencing.lacks_device.set(true);
+        }
+    }
+
+    /// Returns true if a store that was reached, and is not leaving, has reported a missing device to the lane's recovery.
+    pub(crate) fn lacks_device(&self) -> bool {
+        self.inner.fencing.lacks_device.get()
+    }
+
+    /// Records that `stores` have left the lane. A later store with one of their numbers must be fenced again.
+    pub(super) fn forget_fence(&self, stores: StoreSet) {
+        self.restrict_to(self.visible().without(stores));
+        self.inner.suspended.update(|suspended| suspended.without(stores));
+    }
+
     /// Treats all stores but `retained` as if they had not been reached.
-    pub(crate) fn restrict_to(&self, retained: ReplicaSet) {
+    pub(crate) fn restrict_to(&self, retained: StoreSet) {
         self.inner.fencing.fenced.set(self.visible().and(retained));
     }
 
     /// Returns the stores that are not used until [`Self::fence`] has reached them.
-    pub(crate) fn absent(&self) -> ReplicaSet {
+    pub(crate) fn absent(&self) -> StoreSet {
         self.all().without(self.visible()).with(self.inner.suspended.get())
     }
 
     /// Makes `stores` absent. Their replicas are read only as a last resort.
     ///
     /// Stores that share the pool of this node stay in use. Their errors are those of one device, which says nothing
-    /// about the other chunks of that index, and which the pool avoids by itself.
-    pub(crate) fn suspend(&self, stores: ReplicaSet) {
-        let stores = stores.and(self.all()).without(self.inner.colocated);
+    /// about the other chunks of that store, and which the pool avoids by itself.
+    pub(crate) fn suspend(&self, stores: StoreSet) {
+        let stores = stores.and(self.all()).without(self.colocated());
         self.inner.suspended.set(self.inner.suspended.get().with(stores));
         self.notify_change();
     }
 
     /// Takes the suspended stores into use again if the others do not suffice. Returns them.
-    pub(crate) fn resume_if_needed(&self) -> ReplicaSet {
-        if self.lacks_stores() { self.inner.suspended.replace(ReplicaSet::EMPTY) } else { ReplicaSet::EMPTY }
+    pub(crate) fn resume_if_needed(&self) -> StoreSet {
+        if self.lacks_stores() { self.inner.suspended.replace(StoreSet::EMPTY) } else { StoreSet::EMPTY }
     }
 
     /// Waits until `condition` holds. It is evaluated whenever the stores in use change.
@@ -244,14 +274,14 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Fences and then lists `stores`, and takes those into use that respond before `deadline`. `lag` starts
-    /// once [`Self::min_replicas`] stores have responded, and ends the wait earlier. One of those stores must be a home,
-    /// unless all homes have failed.
+    /// once [`Self::min_replicas`] stores have responded, and ends the wait earlier. One of those stores must not be a
+    /// spare, unless all other stores have failed.
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if a newer writer has taken over.
     pub async fn fence(
         &self,
-        stores: ReplicaSet,
+        stores: StoreSet,
         mode: FenceMode,
         lag: impl Future<Output = ()>,
         deadline: impl Future<Output = ()>,
@@ -262,19 +292,19 @@ impl<C: Chunks> Segments<C> {
     /// The body of [`Self::fence`], which is compiled once for all types of timers.
     async fn fence_until(
         &self,
-        stores: ReplicaSet,
+        stores: StoreSet,
         mode: FenceMode,
         lag: Pin<&mut (dyn Future<Output = ()> + '_)>,
         deadline: Pin<&mut (dyn Future<Output = ()> + '_)>,
     ) -> Result<Listings, StoreError> {
         let (fencing, key) = (&self.inner.fencing, self.lane().key);
-        let fence = |replica_index| async move {
-            let store = self.store(replica_index);
+        let fence = |store_number| async move {
+            let store = self.store(store_number);
             let list = || {
-                self.assert_fenced(fencing.epoch, ReplicaSet::single(replica_index));
+                self.assert_fenced(fencing.epoch, StoreSet::single(store_number));
                 store.refresh_range(key, self.horizon()..=u64::MAX)
             };
-            self.read_if_unseen(replica_index).await?;
+            self.read_if_unseen(store_number).await?;
             if let Some(bug) = fencing.bug.filter(|_| cfg!(feature = "testing")) {
                 let inventory = list().await?;
                 if bug == FenceBug::OnlyLists {
@@ -283,36 +313,39 @@ impl<C: Chunks> Segments<C> {
                 return store.fence(key, fencing.epoch).await.map(|()| inventory);
             }
             store.fence(key, fencing.epoch).await?;
-            fencing.confirmed.update(|others| others.with(ReplicaSet::single(replica_index)));
+            fencing.confirmed.update(|others| others.with(StoreSet::single(store_number)));
             let inventory = list().await?;
-            if mode == FenceMode::Probe && !self.inner.colocated.contains(replica_index) {
-                probe(store, self.lane(), self.horizon()).await?;
+            if mode == FenceMode::Probe && !self.colocated().contains(store_number) {
+                probe(&store, self.lane(), self.horizon()).await?;
             }
             Ok(inventory)
         };
         // Two spares suffice for new writes, but they lack the older segments.
-        let (pending_homes, has_home) = (&Cell::new(stores.and(self.homes())), &Cell::new(false));
-        let fence = |replica_index| async move {
-            let listed = fence(replica_index).await;
-            has_home.update(|has| has || (listed.is_ok() && self.homes().contains(replica_index)));
-            pending_homes.update(|homes| homes.without(ReplicaSet::single(replica_index)));
+        let (pending_others, has_other) = (&Cell::new(stores.without(self.spares())), &Cell::new(false));
+        let fence = |store_number| async move {
+            let listed = fence(store_number).await;
+            has_other.update(|has| has || (listed.is_ok() && !self.spares().contains(store_number)));
+            pending_others.update(|others| others.without(StoreSet::single(store_number)));
             listed
         };
         let lag = async {
-            holds(|| has_home.get() || pending_homes.get().is_empty()).await;
+            holds(|| has_other.get() || pending_others.get().is_empty()).await;
             lag.await;
         };
-        let fences = stores.iter().map(|replica_index| (replica_index, fence(replica_index)));
+        let fences = stores.iter().map(|store_number| (store_number, fence(store_number)));
         let (mut listings, visible_before) = (Listings::default(), self.visible());
-        for (replica_index, listed) in self.join_with_lag(lag, deadline, fences).await {
-            let store = ReplicaSet::single(replica_index);
+        for (store_number, listed) in self.join_with_lag(lag, deadline, fences).await {
+            let store = StoreSet::single(store_number);
             match listed {
                 // Its listing may lack the range that has failed meanwhile.
-                Ok(_) if visible_before.without(self.visible()).contains(replica_index) => {}
+                Ok(_) if visible_before.without(self.visible()).contains(store_number) => {}
+                // It has left the lane meanwhile.
+                Ok(_) if !self.all().contains(store_number) => {}
                 Ok(listed) => {
                     fencing.fenced.set(fencing.fenced.get().with(store));
                     self.inner.suspended.set(self.inner.suspended.get().without(store));
                     listings.inventory = listings.inventory.max(listed);
+                    self.note_devices(store_number, listed);
                     let others = fencing.with_all_devices.get().without(store);
                     fencing.with_all_devices.set(if listed == Inventory::Partial {
                         others
@@ -330,35 +363,6 @@ impl<C: Chunks> Segments<C> {
         }
         self.notify_change();
         Ok(listings)
-    }
-
-    /// Fences and lists the draining holders of those `stores` that are in use, and adds the outcome to
-    /// `listings`. A holder that fails, or has not responded when a `timer` completes, is like a missing
-    /// device: its store remains in use.
-    ///
-    /// # Errors
-    /// [`StoreError::Fenced`] if a newer writer has taken over.
-    pub(crate) async fn list_draining<T: Future<Output = ()>>(
-        &self,
-        stores: ReplicaSet,
-        timer: impl Fn() -> T,
-        listings: &mut Listings,
-    ) -> Result<(), StoreError> {
-        let stores = stores.and(self.with_draining_holders()).without(self.absent());
-        if stores.is_empty() {
-            return Ok(());
-        }
-        let list = |at| with_deadline(timer(), self.store(at).list_draining(self.lane().key, self.horizon()));
-        for listed in join(stores.iter().map(list)).await {
-            listings.has_timed_out |= listed.is_none();
-            let inventory = match listed {
-                Some(Ok(inventory)) => inventory,
-                Some(Err(fenced @ StoreError::Fenced { .. })) => return Err(fenced),
-                Some(Err(_)) | None => Inventory::Partial,
-            };
-            listings.inventory = listings.inventory.max(inventory);
-        }
-        Ok(())
     }
 
     /// Completes once a device of the owner's own node has stopped responding, unless the lane cannot
@@ -408,7 +412,7 @@ impl<C: Chunks> Segments<C> {
 
 /// Reads the start of the newest open chunks of `lane` on `store`, from segment `first` on. Fails only if the store is
 /// unreachable.
-pub(crate) async fn probe<C: Chunks>(store: &C, lane: LaneId, first: u64) -> Result<(), StoreError> {
+async fn probe<C: Chunks>(store: &C, lane: LaneId, first: u64) -> Result<(), StoreError> {
     let open = select_chunks_from(store, lane, first, SLICE_ITEMS, &mut |stat| stat.sealed.is_none())
         .await
         .into_iter()

@@ -4,7 +4,7 @@
 //! every segment in use. [`SegmentWriter`] appends raw bytes to its own segment; the log ([`crate::log`])
 //! appends records.
 //!
-//! Each store of the lane has a replica index, which is part of the IDs of its chunks. Each segment has a list of its chunks
+//! Each store of the lane has a number, which is part of the IDs of its chunks. Each segment has a list of its chunks
 //! (`lists.rs`). Chunks are append-only, so nothing is repaired in place: a sealed copy takes the place of a chunk in
 //! that list.
 //!
@@ -18,10 +18,13 @@ mod delete;
 mod failover;
 mod fencing;
 mod lists;
+mod placement;
 mod redundancy;
+mod reserved;
 mod seal;
 mod sites;
-mod spares;
+mod spread;
+mod stores;
 mod unseen;
 mod writer;
 
@@ -46,26 +49,27 @@ use crate::chunks::{
 use crate::encryption::LaneCipher;
 use crate::format::chunk_list::ChunkList;
 use crate::ids::{
-    ChunkId, CreationNumber, LaneId, REPLICAS_MAX, ReplicaSet, SecretGenerator, SegmentId, SegmentKind,
-    SegmentSecret,
+    ChunkId, CreationNumber, LaneId, REPLICAS_MAX, SecretGenerator, SegmentId, SegmentKind, SegmentSecret,
+    StoreSet,
 };
+use crate::layout::Layout;
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
 use crate::stripe::{ShardStore, Stripes};
-pub(crate) use fencing::{FenceBug, probe};
+pub(crate) use fencing::FenceBug;
 pub use fencing::{FenceMode, Fencing, Listings};
 pub(crate) use lists::Availability;
 pub use sites::Sites;
-pub use spares::{ConnectSpare, Spare};
+pub use stores::Connect;
 pub(crate) use unseen::Unseen;
-pub use unseen::{Cut, UnseenHolder};
+pub use unseen::{Cut, UnseenStore};
 pub use writer::SegmentWriter;
 
-/// A store error and the replica index of that store.
+/// A store error and the number of that store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("store {replica_index}: {error}")]
+#[error("store {store_number}: {error}")]
 pub struct ReplicaError {
-    /// The store's replica index.
-    pub replica_index: u8,
+    /// The store's number.
+    pub store_number: u8,
     /// The store's error.
     pub error: StoreError,
 }
@@ -73,13 +77,13 @@ pub struct ReplicaError {
 /// A replica of a segment.
 #[derive(Clone)]
 pub struct Replica<K> {
-    /// The replica index, which identifies the store.
-    pub replica_index: u8,
+    /// The number of its store.
+    pub store_number: u8,
     /// Its chunk.
     pub chunk: K,
 }
 
-/// The replicas of a segment, ordered by replica index.
+/// The replicas of a segment, ordered by store number.
 pub type Replicas<K> = SmallVec<[Replica<K>; 2]>;
 
 /// A lane's segments. Clones share state.
@@ -90,17 +94,14 @@ pub struct Segments<C: Chunks> {
 struct Inner<C: Chunks> {
     lane: LaneId,
     cipher: LaneCipher,
-    /// The homes, by replica index.
-    stores: Vec<C>,
-    spares: spares::SpareStores<C>,
-    /// The homes and the spares.
-    all: Cell<ReplicaSet>,
-    /// The stores that have draining holders.
-    draining: ReplicaSet,
-    /// The stores in the pool of this node, if there are several.
-    colocated: ReplicaSet,
+    stores: stores::StoreTable<C>,
+    /// The capacity of a segment that fits on every store, and the alignment that suits all stores, in bytes.
+    segment_bytes: u32,
+    align_bytes: u32,
+    /// The division of the space reservation, if the lane has one and has several copysets.
+    reserved: RefCell<Option<Box<reserved::Shares>>>,
     /// The stores that have failed or lagged, and have not been fenced and listed since.
-    suspended: Cell<ReplicaSet>,
+    suspended: Cell<StoreSet>,
     /// Notified when the stores in use, or the minimum number of them, change.
     changed: WaitList,
     /// See [`Segments::configured_minimum`].
@@ -114,8 +115,8 @@ struct Inner<C: Chunks> {
     secrets: Cell<SecretGenerator>,
     next: Cell<u64>,
 
-    /// The segments that are being created, and so are not registered yet.
-    creating: RefCell<Vec<SegmentId>>,
+    /// The segments of which a chunk is being created, and so is not listed yet, each with the stores concerned.
+    creating: RefCell<Vec<(SegmentId, StoreSet)>>,
     registry: RefCell<BTreeMap<SegmentId, SegmentEntry<C::Chunk>>>,
     /// The number of registered segments that have a replica or a fallback.
     count: Cell<usize>,
@@ -146,11 +147,14 @@ impl<C: Chunks> Inner<C> {
         let weight =
             |it: &Option<SegmentEntry<_>>| usize::from(it.as_ref().is_some_and(|it| it.source_count() > 0));
         let (added, mut registry) = (weight(&entry), self.registry.borrow_mut());
+        let stores = |it: &Option<SegmentEntry<_>>| it.as_ref().map_or(StoreSet::EMPTY, SegmentEntry::stores);
+        let after = stores(&entry);
         let previous = match entry {
             Some(entry) => registry.insert(segment, entry),
             None => registry.remove(&segment),
         };
         self.count.update(|count| count + added - weight(&previous));
+        self.stores.count_dependents(stores(&previous), after);
         self.changed_ranges.mark(segment);
         previous
     }
@@ -158,8 +162,9 @@ impl<C: Chunks> Inner<C> {
     /// Changes the entry of `segment`, if it is registered.
     fn update(&self, segment: SegmentId, change: impl FnOnce(&mut SegmentEntry<C::Chunk>)) {
         if let Some(entry) = self.registry.borrow_mut().get_mut(&segment) {
-            let had_any = entry.source_count() > 0;
+            let (had_any, before) = (entry.source_count() > 0, entry.stores());
             change(entry);
+            self.stores.count_dependents(before, entry.stores());
             self.count.update(|count| count + usize::from(entry.source_count() > 0) - usize::from(had_any));
             self.changed_ranges.mark(segment);
         }
@@ -172,12 +177,12 @@ type Timer = Pin<Box<dyn Future<Output = ()>>>;
 type TimerFactory = Rc<dyn Fn(u32) -> Timer>;
 
 /// Lists a segment as one with a chunk that is being created, until it is dropped.
-pub(crate) struct Creation<'a>(&'a RefCell<Vec<SegmentId>>, SegmentId);
+pub(crate) struct Creation<'a>(&'a RefCell<Vec<(SegmentId, StoreSet)>>, (SegmentId, StoreSet));
 
 impl Drop for Creation<'_> {
     fn drop(&mut self) {
         let mut creating = self.0.borrow_mut();
-        if let Some(at) = creating.iter().position(|segment| *segment == self.1) {
+        if let Some(at) = creating.iter().position(|creation| *creation == self.1) {
             creating.swap_remove(at);
         }
     }
@@ -217,24 +222,35 @@ impl<K: Chunk> SegmentEntry<K> {
         }
     }
 
-    /// Replaces the handle on the store `replica_index` by a `replica` or a `fallback`.
-    fn set(&mut self, replica_index: u8, replica: Option<K>, fallback: Option<(CreationNumber, K)>) {
+    /// Replaces the handle on the store `store_number` by a `replica` or a `fallback`.
+    fn set(&mut self, store_number: u8, replica: Option<K>, fallback: Option<(CreationNumber, K)>) {
         assert!(replica.is_none() || fallback.is_none(), "a store has one source of a segment");
-        assert!(replica.is_none() || self.list.get(replica_index).is_some(), "a replica is not listed");
-        self.replicas.retain(|other| other.replica_index != replica_index);
-        self.fallbacks.retain(|other| other.replica.replica_index != replica_index);
-        self.replicas.extend(replica.map(|chunk| Replica { replica_index, chunk }));
-        self.replicas.sort_by_key(|replica| replica.replica_index);
+        assert!(replica.is_none() || self.list.get(store_number).is_some(), "a replica is not listed");
+        self.replicas.retain(|other| other.store_number != store_number);
+        self.fallbacks.retain(|other| other.replica.store_number != store_number);
+        self.replicas.extend(replica.map(|chunk| Replica { store_number, chunk }));
+        self.replicas.sort_by_key(|replica| replica.store_number);
         self.fallbacks.extend(
-            fallback
-                .map(|(creation, chunk)| Fallback { replica: Replica { replica_index, chunk }, creation }),
+            fallback.map(|(creation, chunk)| Fallback { replica: Replica { store_number, chunk }, creation }),
         );
         let secret = self.sources().next().map(|source| source.chunk.secret());
         self.secret = secret.or(self.secret);
     }
 
+    /// Takes `stores` off the list, and drops their handles.
+    fn remove(&mut self, stores: StoreSet) {
+        self.list.remove(stores.0);
+        self.replicas.retain(|it| !stores.contains(it.store_number));
+        self.fallbacks.retain(|it| !stores.contains(it.replica.store_number));
+    }
+
+    /// Returns the stores that are listed, or that have a fallback.
+    fn stores(&self) -> StoreSet {
+        self.list.store_set().with(self.fallbacks.iter().map(|it| it.replica.store_number).collect())
+    }
+
     fn is_listed(&self, fallback: &Fallback<K>) -> bool {
-        self.list.get(fallback.replica.replica_index) == Some(fallback.creation)
+        self.list.get(fallback.replica.store_number) == Some(fallback.creation)
     }
 
     /// Returns the replicas, and then the fallbacks.
@@ -246,12 +262,12 @@ impl<K: Chunk> SegmentEntry<K> {
         self.replicas.len() + self.fallbacks.len()
     }
 
-    fn replica(&self, replica_index: u8) -> Option<&K> {
-        self.replicas.iter().find(|it| it.replica_index == replica_index).map(|it| &it.chunk)
+    fn replica(&self, store_number: u8) -> Option<&K> {
+        self.replicas.iter().find(|it| it.store_number == store_number).map(|it| &it.chunk)
     }
 
-    fn source(&self, replica_index: u8) -> Option<&K> {
-        self.sources().find(|it| it.replica_index == replica_index).map(|it| &it.chunk)
+    fn source(&self, store_number: u8) -> Option<&K> {
+        self.sources().find(|it| it.store_number == store_number).map(|it| &it.chunk)
     }
 
     /// Returns the `nth` source in read order. Those on healthy, responsive devices come first: the local replicas, the
@@ -263,7 +279,7 @@ impl<K: Chunk> SegmentEntry<K> {
         let is_healthy = |replica: &&Replica<K>| {
             !replica.chunk.is_failing()
                 && !lane.watchdog.is_unresponsive(replica.chunk.device())
-                && !lane.suspended.get().contains(replica.replica_index)
+                && !lane.suspended.get().contains(replica.store_number)
         };
         let on = |is_local| self.replicas.iter().filter(move |replica| replica.chunk.is_local() == is_local);
         let fallbacks = self.fallbacks.iter().map(|fallback| &fallback.replica);
@@ -287,14 +303,24 @@ impl<C: Chunks> Segments<C> {
     /// If there is no store, or more than [`REPLICAS_MAX`].
     #[must_use]
     pub fn new(lane: LaneId, stores: Vec<C>, fencing: Fencing, secrets: SecretGenerator) -> Self {
-        Self::with_shards(lane, stores, Vec::new(), fencing, secrets, LaneCipher::default(), BufPool::on_heap)
+        let layout = Layout::on_nodes(stores.iter().map(|_| 0));
+        Self::with_shards(
+            lane,
+            (layout, stores),
+            Vec::new(),
+            fencing,
+            secrets,
+            LaneCipher::default(),
+            BufPool::on_heap,
+        )
     }
 
-    /// Creates a segment table like [`Self::new`], with stores for shards. `make_pool` provides the buffers for
+    /// Creates a segment table like [`Self::new`], with a store for each record of a layout, and with stores for shards.
+    /// `make_pool` provides the buffers for
     /// degraded reads.
     pub(crate) fn with_shards(
         lane: LaneId,
-        stores: Vec<C>,
+        (layout, stores): (Layout, Vec<C>),
         shards: Vec<ShardStore<C>>,
         fencing: Fencing,
         secrets: SecretGenerator,
@@ -302,20 +328,15 @@ impl<C: Chunks> Segments<C> {
         make_pool: impl FnOnce(PoolPlan) -> BufPool,
     ) -> Self {
         let plan = if shards.is_empty() { PoolPlan { limits: [0; 5] } } else { DecodeBuffers::PLAN };
-        assert!((1..=REPLICAS_MAX).contains(&stores.len()), "{} replicas", stores.len());
         let (next, registry) = (Cell::new(1), RefCell::default());
-        let local: ReplicaSet =
-            (0..).zip(&stores).filter(|(_, store)| store.is_local()).map(|(at, _)| at).collect();
-        let draining =
-            (0..).zip(&stores).filter(|(_, store)| store.has_draining_holders()).map(|(at, _)| at).collect();
+        let infos = || stores.iter().map(C::info);
         let inner = Inner {
             lane,
             cipher,
-            all: Cell::new(ReplicaSet::first(stores.len())),
-            stores,
-            spares: Default::default(),
-            draining,
-            colocated: if local.len() > 1 { local } else { ReplicaSet::EMPTY },
+            segment_bytes: infos().map(|info| info.chunk_bytes).min().expect("there is a store"),
+            align_bytes: infos().map(|info| info.align_bytes).max().expect("there is a store"),
+            stores: stores::StoreTable::new(layout, stores),
+            reserved: RefCell::default(),
             suspended: Cell::default(),
             changed: WaitList::default(),
             min_replicas: Cell::new(1),
@@ -384,35 +405,6 @@ impl<C: Chunks> Segments<C> {
         with_deadline(self.timer(), change).await.unwrap_or_else(|| Err(timeout_error()))
     }
 
-    /// Returns true if the lane is configured with more than one replica.
-    #[must_use]
-    pub fn is_replicated(&self) -> bool {
-        self.inner.stores.len() > 1
-    }
-
-    /// Returns the stores for a new segment: the homes that have a device, and as many spares as it then takes to reach
-    /// the [configured minimum](Self::configured_minimum). Prefers those in `first`. Ignores the free space of
-    /// homes.
-    #[must_use]
-    pub fn placeable(&self, first: ReplicaSet) -> ReplicaSet {
-        self.placeable_among(self.all(), first)
-    }
-
-    /// Returns what [`Self::placeable`] would if the lane had only `stores`. One of them may then get the device that
-    /// another index of its pool would have taken.
-    pub(crate) fn placeable_among(&self, stores: ReplicaSet, first: ReplicaSet) -> ReplicaSet {
-        let (stores, mut found) = (stores.without(self.unusable()), ReplicaSet::EMPTY);
-        let in_order = |stores: ReplicaSet| stores.and(first).iter().chain(stores.without(first).iter());
-        for replica_index in in_order(stores.and(self.homes())).chain(in_order(stores.and(self.spares()))) {
-            let is_wanted = self.homes().contains(replica_index)
-                || (found.len() < self.configured_minimum() && self.is_apart(replica_index, found));
-            if is_wanted && self.store(replica_index).can_hold(found.0.into()) {
-                found = found.with(ReplicaSet::single(replica_index));
-            }
-        }
-        found
-    }
-
     /// Returns the lane's ID.
     #[must_use]
     pub fn lane(&self) -> LaneId {
@@ -424,33 +416,21 @@ impl<C: Chunks> Segments<C> {
         &self.inner.cipher
     }
 
-    /// Returns the homes, by replica index.
-    #[must_use]
-    pub fn stores(&self) -> &[C] {
-        &self.inner.stores
-    }
-
     /// Returns the lane's stripes.
     pub(crate) fn stripes(&self) -> &Stripes<C> {
         &self.inner.stripes
     }
 
-    /// Returns the set of all stores: the homes and the spares.
-    #[must_use]
-    pub fn all(&self) -> ReplicaSet {
-        self.inner.all.get()
-    }
-
     /// Returns the capacity of a segment that fits on every store, in bytes.
     #[must_use]
     pub fn segment_bytes(&self) -> u32 {
-        self.inner.stores.iter().map(|store| store.info().chunk_bytes).min().expect("there is a store")
+        self.inner.segment_bytes
     }
 
     /// Returns the alignment of appends and reads that suits all stores, in bytes.
     #[must_use]
     pub fn align_bytes(&self) -> u32 {
-        self.inner.stores.iter().map(|store| store.info().align_bytes).max().expect("there is a store")
+        self.inner.align_bytes
     }
 
     /// Returns the number of the next segment.
@@ -476,37 +456,15 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the ID of the original chunk of a replica.
     #[must_use]
-    pub fn chunk_id(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
-        ChunkId::original(self.inner.lane, segment, kind, replica_index)
-    }
-
-    /// Returns the stores that have draining holders.
-    pub(crate) fn with_draining_holders(&self) -> ReplicaSet {
-        self.inner.draining
-    }
-
-    /// Returns the stores whose replica of the segment is on a draining holder or on a leaving device.
-    pub(crate) fn draining_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        let is_draining =
-            |at: &u8| self.listed_id(segment, *at).is_some_and(|id| self.store(*at).is_draining(id));
-        self.leaving_replicas(segment).with(self.inner.draining.iter().filter(is_draining).collect())
-    }
-
-    /// Returns the store with replica index `replica_index`.
-    ///
-    /// # Panics
-    /// If there is no such store.
-    #[must_use]
-    pub fn store(&self, replica_index: u8) -> &C {
-        let spare = || self.inner.spares.get(replica_index).map(|(store, _)| store);
-        self.inner.stores.get(usize::from(replica_index)).or_else(spare).expect("the lane has that store")
+    pub fn chunk_id(&self, segment: SegmentId, kind: SegmentKind, store_number: u8) -> ChunkId {
+        ChunkId::original(self.inner.lane, segment, kind, store_number)
     }
 
     /// Registers a new segment, whose list is the original chunks `replicas`.
     fn insert(&self, segment: SegmentId, kind: SegmentKind, replicas: Replicas<C::Chunk>) {
-        let stores: ReplicaSet = replicas.iter().map(|replica| replica.replica_index).collect();
-        let mut entry = SegmentEntry::new(kind, None, ChunkList::originals(stores.0.into()));
-        replicas.into_iter().for_each(|replica| entry.set(replica.replica_index, Some(replica.chunk), None));
+        let stores: StoreSet = replicas.iter().map(|replica| replica.store_number).collect();
+        let mut entry = SegmentEntry::new(kind, None, ChunkList::originals(stores.0));
+        replicas.into_iter().for_each(|replica| entry.set(replica.store_number, Some(replica.chunk), None));
         self.inner.set(segment, Some(entry));
     }
 
@@ -553,15 +511,22 @@ impl<C: Chunks> Segments<C> {
     /// Returns a number that changes whenever the state of any number of replicas or shards may have.
     pub(crate) fn revision(&self) -> u64 {
         let key = self.lane().key;
-        let stores = self.all().iter().map(|replica_index| self.store(replica_index));
+        let stores = self.all().iter().map(|store_number| self.store(store_number));
         let stores = stores.flat_map(|store| [store.revision(key), store.may_hide_chunks(key).into()]);
-        let sets = [self.absent(), self.placeable(ReplicaSet::EMPTY)].map(|set| u64::from(set.0));
+        let usable = self
+            .layout()
+            .copysets
+            .iter()
+            .map(|it| self.placeable_around(*it, self.all(), StoreSet::EMPTY))
+            .fold(StoreSet::EMPTY, StoreSet::with);
+        let sets = [self.absent().0, usable.0, self.layout().version];
         revision_of(stores.chain(sets).chain([self.inner.stripes.revision()]))
     }
 
     /// Forgets all segments and stripes. The future frees their memory.
     pub(crate) fn clear(&self) -> impl Future<Output = ()> + use<C> {
         self.inner.count.set(0);
+        self.inner.stores.clear_dependents();
         let (registry, stripes) = (self.inner.registry.take(), self.inner.stripes.clear());
         async move {
             slices::drain(registry).await;
@@ -576,7 +541,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the number of the lane's chunks on the visible stores, including unlisted ones.
     pub(crate) fn chunk_count(&self) -> usize {
-        self.visible().iter().map(|replica_index| self.store(replica_index).chunk_count(self.lane())).sum()
+        self.visible().iter().map(|store_number| self.store(store_number).chunk_count(self.lane())).sum()
     }
 
     /// Returns true if the segment is registered.
@@ -590,18 +555,19 @@ impl<C: Chunks> Segments<C> {
         self.inner.registry.borrow().get(&segment).map(|entry| entry.kind)
     }
 
-    /// Keeps the chunks of `segment` from counting as garbage until the result is dropped.
-    pub(crate) fn begin_creation(&self, segment: SegmentId) -> Creation<'_> {
-        self.inner.creating.borrow_mut().push(segment);
-        Creation(&self.inner.creating, segment)
+    /// Keeps the chunks of `segment` from counting as garbage, and `stores` from counting as vacated, until the result is
+    /// dropped.
+    pub(crate) fn begin_creation(&self, segment: SegmentId, stores: StoreSet) -> Creation<'_> {
+        self.inner.creating.borrow_mut().push((segment, stores));
+        Creation(&self.inner.creating, (segment, stores))
     }
 
     /// Returns the stores that have a replica of the segment.
     #[must_use]
-    pub fn replica_set(&self, segment: SegmentId) -> ReplicaSet {
+    pub fn store_set(&self, segment: SegmentId) -> StoreSet {
         let registry = self.inner.registry.borrow();
-        registry.get(&segment).map_or(ReplicaSet::EMPTY, |entry| {
-            entry.replicas.iter().map(|replica| replica.replica_index).collect()
+        registry.get(&segment).map_or(StoreSet::EMPTY, |entry| {
+            entry.replicas.iter().map(|replica| replica.store_number).collect()
         })
     }
 
@@ -635,8 +601,8 @@ impl<C: Chunks> Segments<C> {
         replicas
     }
 
-    /// Returns the lane's chunks on the visible stores that satisfy `condition`, each with its store's replica
-    /// index. Visits them in slices, and omits those below the horizon of a lane that is not loaded yet.
+    /// Returns the lane's chunks on the visible stores that satisfy `condition`, each with its store's
+    /// number. Visits them in slices, and omits those below the horizon of a lane that is not loaded yet.
     pub async fn list(&self, mut condition: impl FnMut(u8, &ChunkStat) -> bool) -> Vec<(u8, ChunkStat)> {
         self.list_on(self.all(), &mut condition).await
     }
@@ -644,19 +610,14 @@ impl<C: Chunks> Segments<C> {
     /// Returns what [`Self::list`] would if the lane had only `stores`.
     pub(crate) async fn list_on(
         &self,
-        stores: ReplicaSet,
+        stores: StoreSet,
         condition: &mut dyn FnMut(u8, &ChunkStat) -> bool,
     ) -> Vec<(u8, ChunkStat)> {
         let mut all = Vec::new();
         for at in self.visible().and(stores).iter() {
-            let mut condition = |stat: &ChunkStat| condition(at, stat);
-            let chunks = select_chunks_from(
-                self.store(at),
-                self.lane(),
-                self.horizon(),
-                self.slice_items(),
-                &mut condition,
-            );
+            let (store, mut condition) = (self.store(at), |stat: &ChunkStat| condition(at, stat));
+            let chunks =
+                select_chunks_from(&store, self.lane(), self.horizon(), self.slice_items(), &mut condition);
             all.extend(chunks.await.into_iter().map(|stat| (at, stat)));
         }
         all
@@ -712,7 +673,7 @@ impl<C: Chunks> Segments<C> {
     /// Returns the number of values of `nth` with which a caller must try [`Self::read_from`] before it gives up.
     #[must_use]
     pub fn read_attempts(&self, segment: SegmentId) -> usize {
-        self.source_count(segment).max(self.stores().len())
+        self.source_count(segment).max(self.replica_count())
     }
 
     /// Returns the chunk of the first replica in read order, or the healthy data shard of an encoded segment.
@@ -737,29 +698,29 @@ impl<C: Chunks> Segments<C> {
         is_read
     }
 
-    /// Returns the replica index that [`Self::read_from`] uses for `nth`.
+    /// Returns the store that [`Self::read_from`] uses for `nth`.
     #[must_use]
-    pub fn replica_index_of(&self, segment: SegmentId, nth: usize) -> Option<u8> {
-        self.inner.nth(segment, nth).map(|replica| replica.replica_index)
+    pub fn store_number_of(&self, segment: SegmentId, nth: usize) -> Option<u8> {
+        self.inner.nth(segment, nth).map(|replica| replica.store_number)
     }
 
     /// Returns the stores with a replica or a fallback of a segment, in read order.
     #[must_use]
     pub fn read_order(&self, segment: SegmentId) -> SmallVec<[u8; REPLICAS_MAX]> {
-        (0..self.chunks_found(segment)).filter_map(|nth| self.replica_index_of(segment, nth)).collect()
+        (0..self.chunks_found(segment)).filter_map(|nth| self.store_number_of(segment, nth)).collect()
     }
 
-    /// Fills `buf` from byte `offset` of the segment's replica on store `replica_index`.
+    /// Fills `buf` from byte `offset` of the segment's replica on store `store_number`.
     ///
     /// Fails with [`StoreError::NotFound`] if there is no such replica.
     pub fn read_replica(
         &self,
         segment: SegmentId,
-        replica_index: u8,
+        store_number: u8,
         offset: u32,
         buf: BufMut,
     ) -> impl Future<Output = Result<BufMut, StoreError>> + use<C> {
-        let (chunk, cipher) = (self.chunk_on(segment, replica_index), self.cipher().clone());
+        let (chunk, cipher) = (self.chunk_on(segment, store_number), self.cipher().clone());
         async move {
             match chunk {
                 Some(chunk) => Ok(cipher.decrypted(segment, offset, chunk.read(offset, buf).await?)),
@@ -768,8 +729,8 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Returns the segment's replica or fallback on store `replica_index`, if there is one.
-    pub(crate) fn chunk_on(&self, segment: SegmentId, replica_index: u8) -> Option<C::Chunk> {
-        self.inner.registry.borrow().get(&segment)?.source(replica_index).cloned()
+    /// Returns the segment's replica or fallback on store `store_number`, if there is one.
+    pub(crate) fn chunk_on(&self, segment: SegmentId, store_number: u8) -> Option<C::Chunk> {
+        self.inner.registry.borrow().get(&segment)?.source(store_number).cloned()
     }
 }

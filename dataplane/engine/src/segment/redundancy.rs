@@ -8,7 +8,7 @@ use ashlar_env::spawn::yield_now;
 
 use super::Segments;
 use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
-use crate::ids::{Epoch, ReplicaSet, SegmentId};
+use crate::ids::{Epoch, SegmentId, StoreSet};
 use crate::protocol::PAGE_CHUNKS_MAX;
 
 /// Size of each append to a replacement chunk, in bytes.
@@ -25,11 +25,11 @@ const LISTING_TIME_PER_PAGE: Duration = Duration::from_millis(100);
 
 impl<C: Chunks> Segments<C> {
     /// Returns the stores that have a replica of `segment` on a healthy device.
-    pub(crate) fn healthy_replicas(&self, segment: SegmentId) -> ReplicaSet {
+    pub(crate) fn healthy_replicas(&self, segment: SegmentId) -> StoreSet {
         let registry = self.inner.registry.borrow();
         let replicas = registry.get(&segment).into_iter().flat_map(|entry| &entry.replicas);
-        let working: ReplicaSet =
-            replicas.filter(|it| !it.chunk.is_failing()).map(|it| it.replica_index).collect();
+        let working: StoreSet =
+            replicas.filter(|it| !it.chunk.is_failing()).map(|it| it.store_number).collect();
         working.without(self.absent())
     }
 
@@ -38,36 +38,39 @@ impl<C: Chunks> Segments<C> {
         self.replicas(segment).iter().any(|replica| !replica.chunk.is_failing())
     }
 
-    /// Returns the stores whose replica of `segment` needs no rebuild: it is healthy, and neither on a draining
-    /// holder nor on a leaving device.
-    pub(crate) fn placed_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        self.healthy_replicas(segment).without(self.draining_replicas(segment))
+    /// Returns the stores whose chunk of `segment` must move, because that store or its device is leaving.
+    pub(crate) fn moving_replicas(&self, segment: SegmentId) -> StoreSet {
+        self.leaving_replicas(segment).with(self.stores_of(segment).and(self.leaving_stores()))
     }
 
-    /// Returns the stores on which a missing, failed or draining replica of `segment` could be rebuilt. A spare takes a
-    /// copy only if a checkpoint waits for that copy, or in place of a spare's replica that has failed or must move.
-    pub(crate) fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
-        let healthy = self.healthy_replicas(segment);
-        let placed = healthy.without(self.draining_replicas(segment));
+    /// Returns the stores whose replica of `segment` is healthy, and need not move.
+    pub(crate) fn placed_replicas(&self, segment: SegmentId) -> StoreSet {
+        self.healthy_replicas(segment).without(self.moving_replicas(segment))
+    }
+
+    /// Returns the stores to which `segment` should be copied, and can be now. A store outside its copyset takes a copy only
+    /// if a checkpoint waits for that copy, or in place of a spare's replica that has failed or must move.
+    pub(crate) fn missing_replicas(&self, segment: SegmentId) -> StoreSet {
+        let (placed, copyset) = (self.placed_replicas(segment), self.copyset_of(segment));
         let needs_spare = self.inner.below_minimum.borrow().contains(&segment)
-            || !self.spares_of(segment).without(placed).is_empty();
-        let wanted = if needs_spare { self.all() } else { self.homes() };
+            || !placed.includes(self.stores_of(segment).and(self.spares()));
+        let wanted = if needs_spare { self.all() } else { copyset };
         if wanted.without(placed).without(self.absent()).is_empty() || !self.has_complete_chunk(segment) {
-            return ReplicaSet::EMPTY;
+            return StoreSet::EMPTY;
         }
-        self.placeable(healthy).and(wanted).without(placed)
+        self.placeable_around(copyset, wanted, self.healthy_replicas(segment)).without(placed)
     }
 
-    /// Returns false if the lane has only 1 replica, and that one stays where it is.
+    /// Returns false if the lane has only 1 store, and its chunks stay where they are.
     pub(crate) fn may_need_rebuild(&self) -> bool {
-        self.is_replicated() || !self.with_draining_holders().is_empty() || self.has_leaving_chunks()
+        self.has_several_stores() || self.has_leaving_chunks()
     }
 
     /// Returns the stores whose replica or fallback of `segment` is on a leaving device.
-    pub(crate) fn leaving_replicas(&self, segment: SegmentId) -> ReplicaSet {
+    pub(crate) fn leaving_replicas(&self, segment: SegmentId) -> StoreSet {
         let registry = self.inner.registry.borrow();
         let sources = registry.get(&segment).into_iter().flat_map(super::SegmentEntry::sources);
-        sources.filter(|it| it.chunk.is_leaving()).map(|it| it.replica_index).collect()
+        sources.filter(|it| it.chunk.is_leaving()).map(|it| it.store_number).collect()
     }
 
     /// Returns true if a leaving device of a store that is in use has a replica, a shard or garbage of the lane.

@@ -8,7 +8,7 @@ use std::future::Future;
 
 use super::{ReplicaError, Segments};
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
-use crate::ids::{ReplicaSet, SegmentId};
+use crate::ids::{SegmentId, StoreSet};
 
 impl<C: Chunks> Segments<C> {
     /// Ends `segment` at `length` bytes, which each of its listed chunks must have received, and seals its replicas.
@@ -24,37 +24,36 @@ impl<C: Chunks> Segments<C> {
     ) -> Result<Vec<ReplicaError>, ReplicaError> {
         // An earlier owner may have sealed a replica already, possibly after bytes that are no part of the segment.
         let is_open = |at: &u8| self.sealed_on(segment, *at) < Some(length);
-        let open: ReplicaSet = self.replica_set(segment).iter().filter(is_open).collect();
-        if self.suffices(self.replica_set(segment).without(self.absent())) {
+        let open: StoreSet = self.store_set(segment).iter().filter(is_open).collect();
+        if self.suffices(self.store_set(segment).without(self.absent())) {
             self.set_aside(segment, open.and(self.absent()));
         }
         let mut replicas = self.replicas(segment);
-        replicas.retain(|replica| open.contains(replica.replica_index));
+        replicas.retain(|replica| open.contains(replica.store_number));
         self.assert_fenced(self.epoch(), open);
-        let seals =
-            replicas.iter().map(|it| (it.replica_index, it.chunk.seal(self.epoch(), Seal { length })));
+        let seals = replicas.iter().map(|it| (it.store_number, it.chunk.seal(self.epoch(), Seal { length })));
         let mut failures = Vec::new();
-        for (replica_index, sealed) in self.join_stores(deadline, seals).await {
+        for (store_number, sealed) in self.join_stores(deadline, seals).await {
             match sealed {
                 Ok(()) => {}
-                Err(error @ StoreError::Fenced { .. }) => return Err(ReplicaError { replica_index, error }),
-                Err(error) => failures.push(ReplicaError { replica_index, error }),
+                Err(error @ StoreError::Fenced { .. }) => return Err(ReplicaError { store_number, error }),
+                Err(error) => failures.push(ReplicaError { store_number, error }),
             }
         }
-        self.set_aside(segment, failures.iter().map(|failed| failed.replica_index).collect());
+        self.set_aside(segment, failures.iter().map(|failed| failed.store_number).collect());
         self.inner.update(segment, |entry| entry.length = Some(length));
         Ok(failures)
     }
 
-    /// Seals `chunk`, which is on the store `replica_index` and need not be registered. Fails if that store does not
+    /// Seals `chunk`, which is on the store `store_number` and need not be registered. Fails if that store does not
     /// respond in time.
     pub(crate) async fn seal_chunk(
         &self,
-        replica_index: u8,
+        store_number: u8,
         chunk: &C::Chunk,
         seal: Seal,
     ) -> Result<(), StoreError> {
-        self.assert_fenced(self.epoch(), ReplicaSet::single(replica_index));
+        self.assert_fenced(self.epoch(), StoreSet::single(store_number));
         self.with_timeout(chunk.seal(self.epoch(), seal)).await
     }
 }
@@ -78,7 +77,7 @@ mod tests {
                         Segments::new(LANE, vec![store], fencing, SecretGenerator::predictable(LANE.key));
                     let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
                     let chunk =
-                        Chunks::create(segments.store(0), id, EPOCH, SegmentSecret::NONE).await.unwrap();
+                        Chunks::create(&segments.store(0), id, EPOCH, SegmentSecret::NONE).await.unwrap();
                     if is_fenced {
                         segments.fence(segments.all(), FenceMode::List, pending(), pending()).await.unwrap();
                     }

@@ -32,47 +32,44 @@ impl Cut {
     }
 }
 
-/// A holder of a replica index whose devices the owner has not all read since a [`Cut`].
+/// A store whose devices the owner has not all read since a [`Cut`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UnseenHolder {
-    /// The replica index.
-    pub replica_index: u8,
-    /// True if the holder takes no new chunks.
-    pub is_draining: bool,
+pub struct UnseenStore {
+    /// The store's number.
+    pub store_number: u8,
     /// The cut.
     pub cut: Cut,
 }
 
-/// Reads the unseen active holders of a replica index. Returns true if the lane may use them.
-type ReadHolders = Box<dyn Fn(u8) -> Pin<Box<dyn Future<Output = bool>>>>;
+/// Compares a store with its cuts. Returns true if the lane may use the store.
+type ReadStore = Box<dyn Fn(u8) -> Pin<Box<dyn Future<Output = bool>>>>;
 
 /// A writer's access to the cuts, which the coordinator stores.
 pub(crate) struct Unseen {
-    pub holders: Box<dyn Fn() -> Vec<UnseenHolder>>,
-    pub read: ReadHolders,
+    pub stores: Box<dyn Fn() -> Vec<UnseenStore>>,
+    pub read: ReadStore,
 }
 
 impl<C: Chunks> Segments<C> {
-    /// Returns true if `chunk` of the store `replica_index` must not be deleted, because of a cut that is still unchecked.
+    /// Returns true if `chunk` of the store `store_number` must not be deleted, because of a cut that is still unchecked.
     ///
-    /// That applies to the log chunks that may have the proof. A draining holder needs no space for new chunks, so it
+    /// That applies to the log chunks that may have the proof. A leaving store needs no space for new chunks, so it
     /// retains everything from before the cut, and the operator can still choose its history.
-    pub(crate) fn may_prove_rollback(&self, replica_index: u8, chunk: &ChunkStat) -> bool {
-        let needs_chunk = |holder: &UnseenHolder| {
-            holder.replica_index == replica_index
-                && holder.is_draining == self.store(replica_index).is_draining(chunk.id)
-                && (holder.cut.may_be_exceeded_by(chunk)
-                    || (holder.is_draining && chunk.epoch < holder.cut.epoch))
+    pub(crate) fn may_prove_rollback(&self, store_number: u8, chunk: &ChunkStat) -> bool {
+        let needs_chunk = |unseen: &UnseenStore| {
+            unseen.store_number == store_number
+                && (unseen.cut.may_be_exceeded_by(chunk)
+                    || (self.leaving_stores().contains(store_number) && chunk.epoch < unseen.cut.epoch))
         };
         let unseen = self.inner.fencing.unseen.as_ref().filter(|_| chunk.epoch < self.epoch());
-        unseen.is_some_and(|unseen| (unseen.holders)().iter().any(needs_chunk))
+        unseen.is_some_and(|unseen| (unseen.stores)().iter().any(needs_chunk))
     }
 
-    /// Reads the devices that the store `replica_index` has now, if it has a cut. Must precede the use of that store, which
+    /// Reads the devices that the store `store_number` has now, if it has a cut. Must precede the use of that store, which
     /// would destroy the history that it has.
-    pub(super) async fn read_if_unseen(&self, replica_index: u8) -> Result<(), StoreError> {
+    pub(super) async fn read_if_unseen(&self, store_number: u8) -> Result<(), StoreError> {
         match &self.inner.fencing.unseen {
-            Some(unseen) => (unseen.read)(replica_index).await.then_some(()).ok_or(GONE),
+            Some(unseen) => (unseen.read)(store_number).await.then_some(()).ok_or(GONE),
             None => Ok(()),
         }
     }
@@ -93,10 +90,10 @@ mod tests {
 
     /// Returns the fenced segments of the writer that has committed [`CUT`] for `store`, which lasts while `has_cut` is set.
     async fn fenced(store: TestStore, has_cut: Rc<Cell<bool>>, is_readable: bool) -> Segments<TestStore> {
-        let holder = UnseenHolder { replica_index: 0, is_draining: false, cut: CUT };
+        let unseen = UnseenStore { store_number: 0, cut: CUT };
         let mut fencing = Fencing::new(CUT.epoch, Box::new(|_| Box::pin(pending())), None, false);
         fencing.unseen = Some(Unseen {
-            holders: Box::new(move || has_cut.get().then_some(holder).into_iter().collect()),
+            stores: Box::new(move || has_cut.get().then_some(unseen).into_iter().collect()),
             read: Box::new(move |_| Box::pin(ready(is_readable))),
         });
         let segments = Segments::new(LANE, vec![store], fencing, SecretGenerator::predictable(LANE.key));

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::{Replica, ReplicaError, Replicas, Segments};
 use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
-use crate::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind, SegmentSecret};
+use crate::ids::{Epoch, SegmentId, SegmentKind, SegmentSecret, StoreSet};
 
 /// Writes one segment from creation to seal.
 ///
@@ -29,7 +29,7 @@ pub struct SegmentWriter<C: Chunks> {
     epoch: Epoch,
     replicas: Replicas<C::Chunk>,
     /// The replicas that have been dropped.
-    dropped: Rc<Cell<ReplicaSet>>,
+    dropped: Rc<Cell<StoreSet>>,
     end: u32,
     bytes_max: u32,
     align_bytes: u32,
@@ -40,30 +40,30 @@ pub struct SegmentWriter<C: Chunks> {
 fn merge_results<C: Chunks>(
     segments: &Segments<C>,
     (segment, kind): (SegmentId, SegmentKind),
-    dropped: &Cell<ReplicaSet>,
-    all: ReplicaSet,
+    dropped: &Cell<StoreSet>,
+    all: StoreSet,
     results: Vec<(u8, Result<(), StoreError>)>,
 ) -> Result<(), ReplicaError> {
     let mut first = None;
-    let mut failed = ReplicaSet::EMPTY;
-    for (replica_index, result) in results {
+    let mut failed = StoreSet::EMPTY;
+    for (store_number, result) in results {
         match result {
             Ok(()) => {}
             // A chunk that is being written disappears, or is closed to appends, only when its device leaves the pool.
             Err(error)
                 if error.is_device_error() || matches!(error, StoreError::NotFound | StoreError::Sealed) =>
             {
-                failed = failed.with(ReplicaSet::single(replica_index));
-                first.get_or_insert(ReplicaError { replica_index, error });
+                failed = failed.with(StoreSet::single(store_number));
+                first.get_or_insert(ReplicaError { store_number, error });
             }
-            Err(error) => return Err(ReplicaError { replica_index, error }),
+            Err(error) => return Err(ReplicaError { store_number, error }),
         }
     }
     dropped.set(dropped.get().with(failed));
     if all.without(dropped.get()).is_empty() {
         // Every replica has missed some write, though not necessarily this one.
         let lost = StoreError::Disk(ashlar_env::DiskError::Medium("every replica has failed".into()));
-        return Err(first.unwrap_or(ReplicaError { replica_index: 0, error: lost }));
+        return Err(first.unwrap_or(ReplicaError { store_number: 0, error: lost }));
     }
     segments.unlist(segment, failed);
     // A checkpoint segment is not rebuilt: its writer checks the replica count after each record.
@@ -132,21 +132,21 @@ impl<C: Chunks> SegmentWriter<C> {
 
     /// Returns the replicas that have not been dropped.
     #[must_use]
-    pub fn replica_set(&self) -> ReplicaSet {
+    pub fn store_set(&self) -> StoreSet {
         self.all().without(self.dropped.get())
     }
 
     /// Drops the replicas on absent stores if enough others remain, so as not to wait for those stores again.
     fn drop_absent(&self) {
-        let absent = self.replica_set().and(self.segments.absent());
-        if self.segments.suffices(self.replica_set().without(absent)) {
+        let absent = self.store_set().and(self.segments.absent());
+        if self.segments.suffices(self.store_set().without(absent)) {
             self.dropped.set(self.dropped.get().with(absent));
             self.segments.unlist(self.segment, absent);
         }
     }
 
-    fn all(&self) -> ReplicaSet {
-        self.replicas.iter().map(|replica| replica.replica_index).collect()
+    fn all(&self) -> StoreSet {
+        self.replicas.iter().map(|replica| replica.store_number).collect()
     }
 
     /// Appends the buffers in `data`, each a multiple of the stores' alignment, and returns the offset of the
@@ -171,17 +171,17 @@ impl<C: Chunks> SegmentWriter<C> {
             }
             self.drop_absent();
             let dropped = self.dropped.get();
-            let is_active = |replica: &&Replica<C::Chunk>| !dropped.contains(replica.replica_index);
-            for Replica { replica_index, chunk } in self.replicas.iter().filter(is_active).cloned() {
+            let is_active = |replica: &&Replica<C::Chunk>| !dropped.contains(replica.store_number);
+            for Replica { store_number, chunk } in self.replicas.iter().filter(is_active).cloned() {
                 let (epoch, data) = (self.epoch, stored.clone());
-                appends.push((replica_index, async move { chunk.append(epoch, offset, &data).await }));
+                appends.push((store_number, async move { chunk.append(epoch, offset, &data).await }));
             }
         }
         let (segments, dropped) = (self.segments.clone(), Rc::clone(&self.dropped));
         let (segment, all) = ((self.segment, self.kind), self.all());
         async move {
             if !fits {
-                return Err(ReplicaError { replica_index: 0, error: StoreError::OutOfRange });
+                return Err(ReplicaError { store_number: 0, error: StoreError::OutOfRange });
             }
             let results = segments.join_stores(segments.timer(), appends).await;
             merge_results(&segments, segment, &dropped, all, results)?;

@@ -261,7 +261,7 @@ impl<C: Chunks> Stripes<C> {
         self.stores
             .iter()
             .filter(|store| store.is_colocated())
-            .fold(0, |mask, store| mask | store.indexes.active)
+            .fold(0, |mask, store| mask | store.indexes.active as u32)
     }
 
     /// Fences and lists the stores from stripe `first` on: `all`, or only the invisible ones. Waits until `deadline`, or
@@ -499,7 +499,7 @@ impl<C: Chunks> Stripes<C> {
                 store.1.store.chunks_of(self.lane, number).into_iter().map(move |stat| (store, stat))
             });
             let found = chunks.filter_map(|((at, it), ChunkStat { id, sealed, .. })| {
-                sealed.filter(|seal| seal.length == length && id.replica_index == index)?;
+                sealed.filter(|seal| seal.length == length && id.ordinal == index)?;
                 let mut shard = Shard::new(it.store.open(id)?, at, id);
                 if let Some(same) = current.as_ref().filter(|current| current.is_same(&shard)) {
                     shard = Shard { chunk: shard.chunk, ..*same };
@@ -545,7 +545,7 @@ impl<C: Chunks> Stripes<C> {
 
     /// Returns true if a device is available for shard `index` of a stripe that has the shards in the bit mask `others`.
     fn has_device(&self, index: u8, others: u32) -> bool {
-        self.home(index).is_some_and(|home| self.stores[home].store.can_hold(others))
+        self.home(index).is_some_and(|home| self.stores[home].store.can_hold(others.into()))
     }
 
     /// Returns the bit mask of the shards of a new stripe for which there is a device. Ignores free space.

@@ -8,7 +8,7 @@ use std::cell::Cell;
 
 use ashlar_env::disk::DiskError;
 
-use crate::chunks::{ChunkStat, Chunks, Indexes, Inventory, Numbers, StoreError, select_chunks_from};
+use crate::chunks::{ChunkStat, Chunks, Inventory, Numbers, Ordinals, StoreError, select_chunks_from};
 use crate::ids::{Epoch, LaneId};
 
 /// A store for shards. It must list the chunks of [`LaneId::shards`].
@@ -17,7 +17,7 @@ pub struct ShardStore<C> {
     /// The store.
     pub store: C,
     /// The shards that belong on it, and those that it retains until they have been moved or their stripes freed.
-    pub indexes: Indexes,
+    pub indexes: Ordinals,
     /// True if its pool also has a replica of the lane. Only then does a new stripe free space there, and may use
     /// the GC reserve.
     pub has_replica: bool,
@@ -26,7 +26,7 @@ pub struct ShardStore<C> {
 /// A [`ShardStore`] and what the lane knows about it.
 pub(super) struct TrackedStore<C> {
     pub store: C,
-    pub indexes: Indexes,
+    pub indexes: Ordinals,
     pub has_replica: bool,
     /// The epoch whose fence it has ever confirmed. Only [`Self::assert_fenced`] uses this.
     confirmed: Cell<Option<Epoch>>,

@@ -29,7 +29,7 @@ pub(crate) struct Claim<'a, C: Chunks> {
 
 impl<C: Chunks> Drop for Claim<'_, C> {
     fn drop(&mut self) {
-        self.stripes.claimed.borrow_mut().remove(&(self.id.segment, self.id.replica_index));
+        self.stripes.claimed.borrow_mut().remove(&(self.id.segment, self.id.ordinal));
         if self.leaves_garbage {
             self.stripes.note_garbage(self.store);
         }
@@ -60,7 +60,7 @@ impl<C: Chunks> Claim<'_, C> {
     /// Lists the sealed `chunk` as the shard of `stripe`, in place of any other. Returns its ID. The sweep spares the older
     /// chunk until a checkpoint with the new list is committed.
     pub fn replace(mut self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) -> ChunkId {
-        let ChunkId { segment: number, replica_index: index, creation, .. } = self.id;
+        let ChunkId { segment: number, ordinal: index, creation, .. } = self.id;
         let old = stripe.shards.borrow_mut()[usize::from(index)].replace(self.shard(chunk));
         let is_move = old.is_some_and(|old| old.is_usable());
         stripe.list.borrow_mut().insert(index, creation);
@@ -118,9 +118,9 @@ impl<C: Chunks> Stripes<C> {
         let mut by_index = vec![None; record.code.shards()];
         let mut list = ChunkList::default();
         for (mut claim, chunk) in shards {
-            list.insert(claim.id.replica_index, claim.id.creation);
+            list.insert(claim.id.ordinal, claim.id.creation);
             claim.leaves_garbage = sources.is_empty();
-            by_index[usize::from(claim.id.replica_index)] = Some(claim.shard(chunk));
+            by_index[usize::from(claim.id.ordinal)] = Some(claim.shard(chunk));
         }
         let stripe = self.new_stripe(Arc::new(record), list, by_index);
         sources
@@ -223,7 +223,7 @@ impl<C: Chunks> Stripes<C> {
     ///
     /// An unlisted chunk is retained while it may be the only one of its shard, as for replicas.
     fn is_garbage(&self, store: usize, stat: &ChunkStat) -> bool {
-        let (number, index) = (stat.id.segment, stat.id.replica_index);
+        let (number, index) = (stat.id.segment, stat.id.ordinal);
         if self.claimed.borrow().contains(&(number, index)) {
             return false;
         }
@@ -276,7 +276,7 @@ mod tests {
     use std::future::pending;
 
     use super::*;
-    use crate::chunks::Indexes;
+    use crate::chunks::Ordinals;
     use crate::store::testing::{EPOCH, LANE, TestStore, assert_trips, with_store};
     use crate::stripe::ShardStore;
 
@@ -287,7 +287,7 @@ mod tests {
         let id = ChunkId::shard(LANE.shards(), NUMBER, 0, CreationNumber::ORIGINAL);
         let chunk = Chunks::create(&store, id, EPOCH, SegmentSecret::NONE).await.unwrap();
         chunk.seal(EPOCH, Seal { length: 0 }).await.unwrap();
-        let indexes = Indexes { active: 1, draining: 0 };
+        let indexes = Ordinals { active: 1, retained: 0 };
         let stripes = Stripes::new(LANE, vec![ShardStore { store, indexes, has_replica: false }]);
         (stripes, Shard::new(chunk, 0, id))
     }

@@ -19,8 +19,8 @@ use ashlar_engine::format::record::{Extent, Header, MAGIC, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::format::store::{Content, Label, SlotHeader, StateFrame, Superblock};
 use ashlar_engine::ids::{
-    BLOCK_BYTES, Birth, ChecksumSeed, ChunkId, Epoch, ReplicaSet, SecretGenerator, SegmentId, SegmentKind,
-    SnapshotNumber,
+    BLOCK_BYTES, Birth, ChecksumSeed, ChunkId, Epoch, SecretGenerator, SegmentId, SegmentKind,
+    SnapshotNumber, StoreSet,
 };
 use ashlar_engine::map::Address;
 use ashlar_engine::store::pool::Pool;
@@ -131,7 +131,7 @@ impl Knowledge {
             Structure::Record => record(sequence, Extent::Unmap { volume: VICTIM, first: 0, count: 4 }),
             Structure::Marker => {
                 let end = RunEnd::Open { floor: 1, limit: None };
-                let runs = vec![Run { epoch, first: segment, replicas: ReplicaSet::first(1), end }];
+                let runs = vec![Run { epoch, first: segment, replicas: StoreSet::first(1), end }];
                 let marker = LaneRecord { version: Version { epoch, revision: 1 }, root: None, runs };
                 record(1, Extent::Marker(&marker.encode()))
             }

@@ -3,7 +3,7 @@
 use std::future::Future;
 
 use ashlar_engine::chunks::{Chunks, Inventory};
-use ashlar_engine::ids::ReplicaSet;
+use ashlar_engine::ids::StoreSet;
 use ashlar_engine::lane::{LaneConfig, ReplicationStatus};
 use ashlar_engine::log::{Coordinator, Doubt};
 use ashlar_engine::map::Shape;
@@ -277,7 +277,7 @@ fn a_takeover_after_a_recovery_of_the_control_state_reads_only_the_end_of_the_lo
             if is_in_doubt {
                 aged.world
                     .commits
-                    .set_doubt(LANE, Doubt::Outdated { min_replicas: 2, lost: ReplicaSet::EMPTY });
+                    .set_doubt(LANE, Doubt::Outdated { min_replicas: 2, lost: StoreSet::EMPTY });
             }
             aged.world.restart(Crash::Power);
             aged.pool = aged.world.open_pool().await;

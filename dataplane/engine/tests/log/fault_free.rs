@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::format::record::{Extent, control_checksum, decode_header, encode_header};
-use ashlar_engine::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind, SegmentSecret};
+use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind, SegmentSecret, StoreSet};
 use ashlar_engine::log::{
     Applied, AppliedOp, BlockChecksum, Coordinator, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
     RecoverError, Root, RunEnd, Sink,
@@ -124,7 +124,7 @@ async fn create(
 async fn drop_second_replica(log: &TestLog, media: &[Medium]) {
     media[1].set_faults(|faults| faults.failed = true);
     log.append(control("on one")).await.unwrap();
-    assert_eq!(log.replica_set(), ReplicaSet::single(0));
+    assert_eq!(log.store_set(), StoreSet::single(0));
     media[1].set_faults(|faults| faults.failed = false);
 }
 
@@ -467,10 +467,10 @@ fn empty_record_excludes_no_replica_until_an_operation_follows() {
             media[1].set_faults(|faults| (faults.hangs, faults.failed) = (hangs, !hangs));
             env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
             assert_eq!((media[0].appends(), media[1].appends()), (2, 1));
-            assert_eq!((coordinator.record(LANE), log.replica_set().len()), (created, 2));
+            assert_eq!((coordinator.record(LANE), log.store_set().len()), (created, 2));
 
             log.append(control("on one")).await.unwrap();
-            assert_eq!(log.replica_set(), ReplicaSet::single(0));
+            assert_eq!(log.store_set(), StoreSet::single(0));
         });
     }
 }
@@ -684,7 +684,7 @@ fn tail_moves_to_a_store_that_has_a_leftover_with_the_number_of_its_segment() {
         log.stop();
         media[0].erase();
         let id = segments.chunk_id(start.segment, SegmentKind::Log, 0);
-        segments.stores()[0].create(id, Epoch(0), SegmentSecret([9; 16])).await.unwrap();
+        segments.store(0).create(id, Epoch(0), SegmentSecret([9; 16])).await.unwrap();
         let segments = self::segments(&env, &media, &coordinator, 2).await;
         recover(&env, &segments, &coordinator, start, &config, &Seen::default()).await.unwrap();
 
@@ -771,7 +771,14 @@ fn fenced_writer_fails_permanently() {
         assert_eq!(log.append(control("late")).await, Err(LogError::Fenced { fence: 2 }));
         assert_eq!(log.append(control("later")).await, Err(LogError::Fenced { fence: 2 }));
         assert_eq!(log.sealed_position().await, Err(LogError::Fenced { fence: 2 }));
-        let older = take_over(&env, segments.stores().to_vec(), &coordinator, Epoch(1), &config).await;
+        let older = take_over(
+            &env,
+            segments.all().iter().map(|at| segments.store(at)).collect(),
+            &coordinator,
+            Epoch(1),
+            &config,
+        )
+        .await;
         assert_eq!(older.err(), Some(StoreError::Fenced { fence: 2 }));
     });
 }
@@ -797,7 +804,7 @@ fn raw_segments_are_replicated_read_and_deleted() {
         }
         assert!(
             segments.read_from(segment, 2, 0, buf(4096, 0)).await.is_ok(),
-            "the replica index wraps around"
+            "the store number wraps around"
         );
         segments.delete(segment, Epoch(1)).await.unwrap();
         assert!(media.iter().all(|medium| medium.list().is_empty()));
@@ -822,7 +829,7 @@ fn append_that_fails_on_the_last_store_moves_to_another_that_rejoins() {
         assert!(log.add_replicas().await);
         media[0].set_faults(|faults| faults.failed = true);
         slow.await.unwrap();
-        assert_eq!(coordinator.record(LANE).unwrap().last_run().replicas, ReplicaSet::single(1));
+        assert_eq!(coordinator.record(LANE).unwrap().last_run().replicas, StoreSet::single(1));
         drop(log);
 
         // The medium is healthy again after a crash, but lacks the last operation.
@@ -859,6 +866,6 @@ fn segment_numbers_increase_even_if_adding_a_store_is_slow() {
         delay(&media[1], 10..100);
         assert!(log.add_replicas().await);
         log.append(control("on both")).await.unwrap();
-        assert_eq!(log.replica_set().len(), 2);
+        assert_eq!(log.store_set().len(), 2);
     });
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::ids::{Epoch, ReplicaSet, SegmentId, SegmentKind};
+use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind, StoreSet};
 use ashlar_engine::log::{
     Coordinator, LocalCoordinator, Log, LogConfig, LogError, Planted, Position, RecoverError,
 };
@@ -144,8 +144,7 @@ impl World {
         self.model.recovered(epoch.0, &order)?;
         let recording = sink.inner.borrow().clone();
         let read =
-            check_data(&segments, &recording, from.segment, |replica_index| self.may_fail(replica_index))
-                .await;
+            check_data(&segments, &recording, from.segment, |store_number| self.may_fail(store_number)).await;
         // A newer writer moves the tail, and checks the data at its new addresses.
         if self.epoch.get() > epoch.0 {
             return Ok(None);
@@ -264,8 +263,8 @@ impl World {
         done.set(true);
     }
 
-    fn may_fail(&self, replica_index: usize) -> bool {
-        replica_index == self.victim || self.media[replica_index].is_gone()
+    fn may_fail(&self, store_number: usize) -> bool {
+        store_number == self.victim || self.media[store_number].is_gone()
     }
 
     fn some_gone(&self) -> bool {
@@ -400,15 +399,15 @@ impl World {
 
 /// Opens the sealed segments before the `start` of the replay, as a lane would from its checkpoint.
 async fn open_sealed(segments: &Segments<Store>, start: SegmentId) {
-    let mut replica_set: BTreeMap<SegmentId, ReplicaSet> = BTreeMap::new();
-    for (replica_index, stat) in segments.list(|_, stat| stat.id.segment < start).await {
+    let mut store_set: BTreeMap<SegmentId, StoreSet> = BTreeMap::new();
+    for (store_number, stat) in segments.list(|_, stat| stat.id.segment < start).await {
         if stat.sealed.is_some() && !segments.contains(stat.id.segment) {
-            let set = replica_set.entry(stat.id.segment).or_default();
-            *set = set.with(ReplicaSet::single(replica_index));
+            let set = store_set.entry(stat.id.segment).or_default();
+            *set = set.with(StoreSet::single(store_number));
         }
     }
-    for (segment, replica_set) in replica_set {
-        segments.open(segment, SegmentKind::Log, replica_set);
+    for (segment, store_set) in store_set {
+        segments.open(segment, SegmentKind::Log, store_set);
     }
 }
 

@@ -305,17 +305,17 @@ pub async fn check_data(
     may_fail: impl Fn(usize) -> bool,
 ) -> Result<(), String> {
     for (id, (place, checksums)) in sink.places.iter().filter(|(_, (place, _))| place.segment >= since) {
-        let replica_set = segments.replica_set(place.segment);
+        let store_set = segments.store_set(place.segment);
         let mut found = 0;
-        for (nth, replica_index) in replica_set.iter().enumerate() {
+        for (nth, store_number) in store_set.iter().enumerate() {
             match check_one(segments, nth, place, checksums).await {
                 Ok(()) => found += 1,
-                Err(_) if may_fail(usize::from(replica_index)) && replica_set.len() > 1 => {}
-                Err(error) => return Err(format!("operation {id} in {place:?} on {replica_index}: {error}")),
+                Err(_) if may_fail(usize::from(store_number)) && store_set.len() > 1 => {}
+                Err(error) => return Err(format!("operation {id} in {place:?} on {store_number}: {error}")),
             }
         }
         if found == 0 {
-            return Err(format!("operation {id} in {place:?} is on no replica of {replica_set:?}"));
+            return Err(format!("operation {id} in {place:?} is on no replica of {store_set:?}"));
         }
     }
     Ok(())
@@ -359,21 +359,21 @@ pub fn check_replicas(
     let mut compared = 0;
     for segment in numbers {
         let mut first: Option<(Vec<u8>, _)> = None;
-        for replica_index in segments.replica_set(segment).iter() {
-            let id = segments.chunk_id(segment, SegmentKind::Log, replica_index);
-            let Some((bytes, seal)) = media[usize::from(replica_index)].chunk(id) else {
-                return Err(format!("{segment:?} has no replica {replica_index}"));
+        for store_number in segments.store_set(segment).iter() {
+            let id = segments.chunk_id(segment, SegmentKind::Log, store_number);
+            let Some((bytes, seal)) = media[usize::from(store_number)].chunk(id) else {
+                return Err(format!("{segment:?} has no replica {store_number}"));
             };
             let Some(seal) = seal else { continue };
             // A takeover that has not seen this seal may have ended the segment earlier.
             let length = sink.sealed.get(&segment).copied().unwrap_or(seal.length);
             if seal.length < length {
-                return Err(format!("{segment:?} has {length} bytes, but {seal:?} on {replica_index}"));
+                return Err(format!("{segment:?} has {length} bytes, but {seal:?} on {store_number}"));
             }
             let mut bytes = bytes[..length as usize].to_vec();
             if rotten.iter().all(|(of, _)| *of != segment) {
                 check_epochs(segments.secret(segment).expect("it has a replica"), &bytes)
-                    .map_err(|what| format!("{segment:?} on {replica_index}: {what}"))?;
+                    .map_err(|what| format!("{segment:?} on {store_number}: {what}"))?;
             }
             for (_, at) in rotten.iter().filter(|(of, at)| *of == segment && *at < length) {
                 bytes[*at as usize] &= !ROTTEN_BIT;
@@ -384,7 +384,7 @@ pub fn check_replicas(
                     let at = other.0.iter().zip(&bytes).position(|(a, b)| a != b);
                     let seals = (other.1, seal);
                     return Err(format!(
-                        "{segment:?} differs on {replica_index} at byte {at:?}, sealed {seals:?}"
+                        "{segment:?} differs on {store_number} at byte {at:?}, sealed {seals:?}"
                     ));
                 }
                 Some(_) => compared += 1,

@@ -29,8 +29,8 @@ pub(super) fn device(number: usize) -> Uuid {
     Uuid::from_u128(100 + number as u128)
 }
 
-fn chunk_id(segment: u64, replica_index: u8) -> ChunkId {
-    ChunkId { replica_index, ..id(1, segment) }
+fn chunk_id(segment: u64, store_number: u8) -> ChunkId {
+    ChunkId { ordinal: store_number, ..id(1, segment) }
 }
 
 /// A node with several disks that share one operation counter.
@@ -207,8 +207,8 @@ fn a_reservation_with_more_replicas_than_devices_leaves_space_for_other_lanes() 
 
 /// Recovery may find both replicas of the last log segment incomplete, and the next segment's replicas on the
 /// opposite devices.
-fn copy_id(segment: u64, replica_index: u8) -> ChunkId {
-    ChunkId { creation: CreationNumber::of_copy(Epoch(1), 1).unwrap(), ..chunk_id(segment, replica_index) }
+fn copy_id(segment: u64, store_number: u8) -> ChunkId {
+    ChunkId { creation: CreationNumber::of_copy(Epoch(1), 1).unwrap(), ..chunk_id(segment, store_number) }
 }
 
 #[test]

@@ -584,12 +584,11 @@ impl ControlHandle {
             return Err(ApiError::new(ApiErrorKind::Conflict, action.describe(), cause)
                 .hint(format!("run `ashlar group pin {group} --to NODE`, or unpin it first")));
         }
-        let mut sources = current.replica_nodes.clone();
+        let mut sources: Vec<_> = current.replica_nodes().collect();
         sources.sort_by_key(|node| *node != current.owner);
         let mut refusal = None;
-        for from in sources.into_iter().filter(|_| !current.replica_nodes.contains(&to)) {
-            let replace =
-                Action::ReplaceHolder { group: group.clone(), from, to, cause: MoveCause::Locality };
+        for from in sources.into_iter().filter(|_| !current.is_replica_node(to)) {
+            let replace = Action::ReplaceStore { group: group.clone(), from, to, cause: MoveCause::Locality };
             match self.submit(replace).await {
                 Ok(_) => {
                     let impact = "a replica of the group is moving to the node";

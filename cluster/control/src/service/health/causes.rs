@@ -400,7 +400,8 @@ impl<'a> Faults<'a> {
 
 /// Returns true if only one replica node of `group` works, and its writes do not go to a spare as well.
 fn writes_single_copy(state: &State, group: &Group) -> bool {
-    let working = state.placer().working_replicas(group);
+    let regular = group.layout.mask_of(|store| store.role == ashlar_state::StoreRole::Regular);
+    let working = state.placer().working_stores(group) & regular;
     let mut last_runs = group.lanes().filter_map(|lane| state.lanes().record(lane, 0)?.runs.last());
     group.spans_nodes()
         && group.policy.min_replicas == 1

@@ -79,10 +79,10 @@ pub(super) fn decision_finding(state: &State, live: &Live, name: &Name, group: &
     damage_finding(name, fault).or_else(|| {
         // The owner cannot tell a node that is down from one that will never return.
         let redundancy = Redundancy::of(state, live, group);
-        let mut complete = (0..group.replica_nodes.len()).filter(|index| redundancy.is_complete(*index));
-        let is_final = group.nodes().any(is_abandoned)
-            && redundancy.outage() == Some(Outage::NoCurrentReplica)
-            && complete.all(|index| redundancy.replica_nodes(index).any(is_abandoned));
+        let is_lost = |copyset| {
+            redundancy.complete_stores(copyset).all(|store| redundancy.data_nodes(store).any(is_abandoned))
+        };
+        let is_final = group.nodes().any(is_abandoned) && redundancy.unreadable_copysets().any(is_lost);
         let detail = "a node with its latest writes was removed by force";
         damage_finding(name, &is_final.then(|| DataFaultKind::Incomplete.because(detail))?)
     })
@@ -103,7 +103,7 @@ pub(super) fn outage_finding(state: &State, live: &Live, name: &Name, group: &Gr
         let mut finding = unavailable(&redundancy.explain(outage));
         if outage == Outage::BelowMinimum && !group.is_unconfirmed {
             finding = Finding::new(&data::TOO_FEW_REPLICAS, name, finding.cause)
-                .parameter("replicas", redundancy.usable_replicas().count());
+                .parameter("replicas", redundancy.usable_count());
         }
         // The owner may know of a second cause.
         finding.detail = reported.map(ToString::to_string);

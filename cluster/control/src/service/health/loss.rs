@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{has_usable_replicas, listing};
 use crate::service::{DeviceSurvey, DiskContents, DiskSurvey, Live, LiveRedundancy};
 use ashlar_api::{DataLossView, GroupLossView, LossVerdict};
-use ashlar_state::{Device, ErrorCode, Group, Name, NodeId, Reason, State};
+use ashlar_state::{Device, ErrorCode, Group, Name, NodeId, Reason, State, Store, StoreRole};
 
 /// Why a group would lose data, or might. The certain causes come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -138,8 +138,10 @@ fn device_risks<'a>(
         }
         // The node's other devices remain. An owner on another node may still count the chunks on this one.
         let is_counted = group.owner != node || !live.storage.faults.contains_key(&device.id);
-        let counted =
-            usize::from(is_counted) * (1 + group.holders.iter().filter(|it| it.node == node).count());
+        // The regular stores of a node use different devices for a segment, but any other store may use the same one.
+        let is_further = |it: &&Store| it.is_on(node) && (it.node != node || it.role != StoreRole::Regular);
+        let stores = group.replicas_on(node).min(1) + group.layout.stores.iter().filter(is_further).count();
+        let counted = usize::from(is_counted) * stores.max(1);
         let doubted = group.nodes().filter(|it| *it != node && is_in_doubt(state, live, group, *it)).count();
         match reported_redundancy(live, group) {
             Some(it) if group.policy.replicas > 1 && it.replicas_min > counted + doubted => None,
@@ -233,11 +235,11 @@ fn reported_redundancy(live: &Live, group: &Group) -> Option<LiveRedundancy> {
     live.storage.redundancy.get(&group.id).copied().filter(|it| usize::from(it.lanes) >= written_lanes(group))
 }
 
-/// Returns true if the owner of `group` may still count chunks on `holder` that cannot be read.
-fn is_in_doubt(state: &State, live: &Live, group: &Group, holder: NodeId) -> bool {
+/// Returns true if the owner of `group` may still count chunks on `node` that cannot be read.
+fn is_in_doubt(state: &State, live: &Live, group: &Group, node: NodeId) -> bool {
     let has_faulty_device =
-        state.devices().of_node(holder).any(|it| it.is_open() && live.device_fault(it).is_some());
-    !has_usable_replicas(state, live, holder) || holder != group.owner && has_faulty_device
+        state.devices().of_node(node).any(|it| it.is_open() && live.device_fault(it).is_some());
+    !has_usable_replicas(state, live, node) || node != group.owner && has_faulty_device
 }
 
 /// Returns the risk for `group` if all chunks on `node` are lost.
@@ -251,21 +253,31 @@ fn risk_without(state: &State, live: &Live, group: &Group, node: NodeId) -> Opti
     }
     // The control state is no evidence: it does not record that a closed group has lost a replica with an abandoned device.
     let Some(reported) = reported_redundancy(live, group) else { return Some(Risk::Unreported) };
-    let LiveRedundancy {
-        incomplete: mut lacking, incomplete_shards: mut lacking_shards, has_stripes, ..
-    } = reported;
-    for holder in group.nodes() {
-        if holder == node || is_in_doubt(state, live, group, holder) {
-            lacking |= group.replica_indexes(holder);
-            lacking_shards |= group.shard_indexes(holder);
-        }
+    let LiveRedundancy { incomplete, incomplete_shards: mut lacking_shards, has_stripes, .. } = reported;
+    let mut lost = 0;
+    for other in group.nodes().filter(|it| *it == node || is_in_doubt(state, live, group, *it)) {
+        lost |= group.layout.stores_on(other);
+        lacking_shards |= group.shard_indexes(other);
     }
     // The stripes of an earlier code may have a single parity shard.
     let code = group.policy.erasure_code.filter(|_| !live.storage.outdated_stripes.contains_key(&group.id));
     let has_shards =
         !has_stripes || lacking_shards.count_ones() <= code.map_or(1, |code| u32::from(code.parity()));
-    let has_replica = (0..group.replica_nodes.len()).any(|index| lacking >> index & 1 == 0);
+    let has_replica = keeps_replica(group, incomplete, lost, live.storage.moving.contains_key(&group.id));
     (!has_replica || !has_shards).then_some(Risk::NoCompleteCopy)
+}
+
+/// Returns true if each copyset of `group` keeps a complete replica without the stores in the bit mask `lost`. The owner has
+/// reported the `incomplete` stores, and whether any data `is_moving`.
+fn keeps_replica(group: &Group, incomplete: u64, lost: u64, is_moving: bool) -> bool {
+    let layout = &group.layout;
+    let loses_source = |store: &Store| layout.moves_to(store.number).any(|(it, _)| lost >> it.from & 1 == 1);
+    let lacking = incomplete | lost | layout.mask_of(loses_source);
+    // A store that leaves without a successor may be the reason that any one other store counts as complete.
+    let has_successor =
+        |store: &Store| layout.moves.iter().any(|it| it.from == store.number && it.to.is_some());
+    let stand_ins = lost & layout.mask_of(|store| is_moving && store.is_leaving() && !has_successor(store));
+    layout.copyset_masks().all(|copyset| (copyset & !lacking).count_ones() > stand_ins.count_ones())
 }
 
 /// Adds the groups that depend on those with `risks`, and describes all of them. The token is valid only for `subject`.
@@ -331,8 +343,8 @@ mod tests {
         (state, group)
     }
 
-    fn report(group: &Group, incomplete: u8, incomplete_shards: u32) -> Live {
-        let replicas_min = group.replica_nodes.len() - incomplete.count_ones() as usize;
+    fn report(group: &Group, incomplete: u64, incomplete_shards: u32) -> Live {
+        let replicas_min = group.replica_nodes().count() - incomplete.count_ones() as usize;
         let has_stripes = group.policy.erasure_code.is_some();
         let mut live = Live::default();
         let redundancy =
@@ -345,14 +357,14 @@ mod tests {
     fn only_a_complete_replica_on_a_node_that_answers_rules_a_loss_out() {
         let (state, group) = cluster(Some(3), None);
         let verdict = |live: &Live| node_loss(&state, live, N3).verdict;
-        let mut live = report(&group, group.replica_indexes(N1), 0);
+        let mut live = report(&group, group.layout.stores_on(N1), 0);
         assert_eq!(verdict(&live), LossVerdict::None);
         live.unknown.insert(N2, "it is unreachable".into());
         assert_eq!(verdict(&live), LossVerdict::Unknown);
 
         // The owner has not noticed yet that the device with the last complete replica is missing.
         let device = state.devices().of_node(N3).next().unwrap();
-        let mut live = report(&group, 7 & !group.replica_indexes(N3), 0);
+        let mut live = report(&group, 7 & !group.layout.stores_on(N3), 0);
         live.storage.faults.insert(device.id, "it is missing".into());
         assert_eq!(
             device_loss(&state, &live, device, &DeviceSurvey::default()).verdict,

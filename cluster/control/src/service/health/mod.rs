@@ -27,7 +27,7 @@ pub(super) use self::loss::{
 };
 pub(super) use self::nodes::outlook;
 pub use self::paths::sole_paths;
-pub(super) use self::redundancy::Redundancy;
+pub(super) use self::redundancy::{Redundancy, replica_count};
 pub(super) use self::single_points::consequences_of_loss;
 pub(super) use self::single_points::single_points_of_failure;
 pub use self::single_points::sole_relays;

@@ -80,7 +80,7 @@ pub(in crate::service) fn outlook(state: &State, live: &Live, node: NodeId) -> O
     let candidates = state.membership().nodes().values().filter(|it| !it.draining).map(|it| it.node_id);
     let candidates: Vec<_> = candidates.filter(|it| super::has_usable_replicas(state, live, *it)).collect();
     let has_no_place =
-        groups().all(|group| !group.is_moving() && candidates.iter().all(|it| group.is_holder(*it)));
+        groups().all(|group| !group.is_moving() && candidates.iter().all(|it| group.is_placed_on(*it)));
     let lost = match live.healing.as_ref()?.lost_in_ms.get(&node) {
         None => return Some("No replacement of the node is scheduled.".into()),
         Some(0) => "The node counts as lost".to_owned(),

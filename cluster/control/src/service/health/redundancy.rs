@@ -2,12 +2,12 @@
 
 use super::{has_usable_replicas, listing};
 use crate::service::Live;
-use ashlar_state::{Group, NodeId, State};
+use ashlar_state::{Group, NodeId, State, Store, StoreRole, store_mask};
 
 /// Why a group cannot serve all reads and writes, as far as its nodes and devices tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::service) enum Outage {
-    /// Every replica that can be used lacks data.
+    /// In some copyset, every store that can be used lacks data.
     NoCurrentReplica,
     TooFewShards,
     /// A current replica can be used, but writes need more replicas.
@@ -15,17 +15,18 @@ pub(in crate::service) enum Outage {
     NoOwner,
 }
 
-/// The state of the replicas and shards of a group. The masks have one bit per index.
+/// The state of the replicas and shards of a group. The masks, and the copysets that the methods take, have one bit
+/// per store number.
 pub(in crate::service) struct Redundancy<'a> {
     state: &'a State,
     live: &'a Live,
     group: &'a Group,
-    /// The replicas that can be written.
-    usable: u8,
-    /// The replicas that have missed writes to the log.
-    stale: u8,
-    /// The replicas that lack any data.
-    lacking: u8,
+    /// The regular stores that can be written.
+    usable: u64,
+    /// The stores that have missed writes to the log.
+    stale: u64,
+    /// The stores that lack any data.
+    lacking: u64,
     is_open: bool,
 }
 
@@ -39,10 +40,9 @@ impl<'a> Redundancy<'a> {
             && !storage.unavailable.contains_key(&group.id);
         let stale = if is_complete { 0 } else { state.lanes().stale_replicas(group) };
         let lacking = if is_complete { 0 } else { stale | group.usage.incomplete };
-        let is_usable =
-            |index: &usize| group.writable_nodes(*index).all(|it| has_usable_replicas(state, live, it));
-        let usable =
-            (0..group.replica_nodes.len()).filter(is_usable).fold(0, |mask, index| mask | 1 << index);
+        let usable = group
+            .layout
+            .mask_of(|it| it.role == StoreRole::Regular && has_usable_replicas(state, live, it.node));
         Self { state, live, group, usable, stale, lacking, is_open }
     }
 
@@ -50,41 +50,88 @@ impl<'a> Redundancy<'a> {
         has_usable_replicas(self.state, self.live, node)
     }
 
-    /// Returns the replicas that can be written.
-    pub fn usable_replicas(&self) -> impl Iterator<Item = usize> {
-        (0..self.group.replica_nodes.len()).filter(|index| self.usable >> index & 1 == 1)
+    /// Returns the stores of `copyset` that can be written.
+    pub fn usable_stores(&self, copyset: u64) -> impl Iterator<Item = &'a Store> {
+        self.group.layout.stores_in(copyset & self.usable)
     }
 
-    /// Returns the number of failure domains that can take writes: those of the usable replicas, and those of spares.
+    /// Returns the lowest number of stores that can be written in any copyset.
+    pub fn usable_count(&self) -> usize {
+        self.group
+            .layout
+            .copyset_masks()
+            .map(|copyset| self.usable_stores(copyset).count())
+            .min()
+            .unwrap_or(0)
+    }
+
+    /// Returns the number of failure domains that can take writes: those of the usable stores, and those of spares.
     fn writable_count(&self) -> usize {
-        let add = |writable: u8, index: u8| {
-            let is_apart = |node| self.state.placer().same_domain(self.group, node) & writable == 0;
-            let counts =
-                self.group.writable_nodes(index.into()).all(|node| self.can_use(node) && is_apart(node));
-            writable | u8::from(counts) << index
+        let is_usable = |it: &Store| it.role == StoreRole::Spare && it.nodes().all(|node| self.can_use(node));
+        replica_count(self.state, self.group, self.usable | self.group.layout.mask_of(is_usable))
+    }
+
+    /// Returns the nodes without which the regular stores could no longer take writes.
+    pub fn nodes_needed_for_writes(&self) -> impl Iterator<Item = NodeId> {
+        let suffice =
+            |stores| replica_count(self.state, self.group, stores) >= self.group.policy.min_replicas.into();
+        let nodes = self.usable_stores(self.usable).map(|store| store.node);
+        nodes.filter(move |node| {
+            suffice(self.usable) && !suffice(self.usable & self.group.layout.mask_of(|it| it.node != *node))
+        })
+    }
+
+    /// Returns true if `store` has missed writes.
+    pub fn is_stale(&self, store: &Store) -> bool {
+        self.stale >> store.number & 1 == 1
+    }
+
+    /// Returns true unless `store`, together with the stores whose data moves to it, is known to lack data.
+    pub fn is_complete(&self, store: &Store) -> bool {
+        self.lacking >> store.number & 1 == 0
+    }
+
+    /// Returns the stores of `copyset` that are [complete](Self::is_complete), whether or not they can be reached.
+    pub fn complete_stores(&self, copyset: u64) -> impl Iterator<Item = &'a Store> {
+        self.group.layout.stores_in(copyset & !self.lacking)
+    }
+
+    /// Returns the stores of `copyset` that have all data and can be read.
+    pub fn current_stores(&self, copyset: u64) -> impl Iterator<Item = &'a Store> {
+        self.complete_stores(copyset & self.usable).filter(|store| self.is_readable(store))
+    }
+
+    /// Returns the lowest number of [current stores](Self::current_stores) in any copyset, if `without` were lost.
+    pub fn current_count(&self, without: Option<NodeId>) -> usize {
+        let survives = |store: &&Store| self.data_nodes(store).all(|node| Some(node) != without);
+        let count = |copyset| self.current_stores(copyset).filter(survives).count();
+        self.group.layout.copyset_masks().map(count).min().unwrap_or(0)
+    }
+
+    /// Returns the nodes that have the data of `store`: its own, and those from which data moves to it.
+    pub fn data_nodes(&self, store: &Store) -> impl Iterator<Item = NodeId> {
+        store.nodes().chain(self.group.layout.moves_to(store.number).flat_map(|(_, source)| source.nodes()))
+    }
+
+    fn is_readable(&self, store: &Store) -> bool {
+        self.data_nodes(store).all(|node| self.can_use(node))
+    }
+
+    /// Returns the copysets of which some data may be on no store that can be read.
+    pub fn unreadable_copysets(&self) -> impl Iterator<Item = u64> {
+        let is_below_minimum = self.writable_count() < self.group.policy.min_replicas.into();
+        // A store that is being rebuilt counts as incomplete, although the sources of its move have the rest.
+        let is_moving = |store: &Store| {
+            !self.is_stale(store) && self.data_nodes(store).nth(1).is_some() && self.is_readable(store)
         };
-        self.group.spare_indexes().fold(self.usable, add).count_ones() as usize
-    }
-
-    /// Returns true if the replica `index` has missed writes.
-    pub fn is_stale(&self, index: usize) -> bool {
-        self.stale >> index & 1 == 1
-    }
-
-    /// Returns true unless the replica `index`, together with its draining holders, is known to lack data.
-    pub fn is_complete(&self, index: usize) -> bool {
-        self.lacking >> index & 1 == 0
-    }
-
-    /// Returns the replicas that have all data and can be read.
-    pub fn current_replicas(&self) -> impl Iterator<Item = usize> {
-        let is_readable = |index| self.group.draining_nodes(index).all(|node| self.can_use(node));
-        self.usable_replicas().filter(move |index| self.is_complete(*index) && is_readable(*index))
-    }
-
-    /// Returns the nodes that store the replica `index`.
-    pub fn replica_nodes(&self, index: usize) -> impl Iterator<Item = NodeId> {
-        self.group.writable_nodes(index).chain(self.group.draining_nodes(index))
+        self.group.layout.copyset_masks().filter(move |&copyset| {
+            let usable = copyset & self.usable;
+            // Incomplete replicas may complement each other. The owner of an open group knows, and reports it.
+            let may_lack_data = is_below_minimum || usable == 0 || !self.is_open && usable != copyset;
+            may_lack_data
+                && self.current_stores(copyset).next().is_none()
+                && !self.usable_stores(copyset).any(is_moving)
+        })
     }
 
     /// Returns the shards that have all data and can be read.
@@ -98,7 +145,7 @@ impl<'a> Redundancy<'a> {
     /// Returns the nodes that store the shards with `index`.
     pub fn shard_nodes(&self, index: usize) -> impl Iterator<Item = NodeId> {
         let draining = self.group.draining_shards.iter().filter(move |it| usize::from(it.index) == index);
-        draining.map(|holder| holder.node).chain([self.group.shard_nodes[index]])
+        draining.map(|it| it.node).chain([self.group.shard_nodes[index]])
     }
 
     /// Returns the number of shards that a read needs, if the group has stripes.
@@ -109,24 +156,15 @@ impl<'a> Redundancy<'a> {
 
     /// Returns true if every replica and shard can be written.
     pub fn is_full(&self) -> bool {
-        self.usable_replicas().count() >= self.group.policy.replicas.into()
+        self.usable_count() >= self.group.policy.replicas.into()
             && self.group.shard_nodes.iter().all(|node| self.can_use(*node))
     }
 
     pub fn outage(&self) -> Option<Outage> {
-        let usable = self.usable_replicas().count();
         let is_below_minimum = self.writable_count() < self.group.policy.min_replicas.into();
-        // Incomplete replicas may complement each other. The owner of an open group knows, and reports it.
-        let may_lack_data = is_below_minimum || !self.is_open && usable < self.group.replica_nodes.len();
         let has_node = |index: &usize| self.shard_nodes(*index).any(|node| self.can_use(node));
         let shards = (0..self.group.shard_nodes.len()).filter(has_node).count();
-        // A replica that is being rebuilt counts as incomplete, although its draining holders have the rest.
-        let is_moving = |index: usize| {
-            let mut draining = self.group.draining_nodes(index).peekable();
-            !self.is_stale(index) && draining.peek().is_some() && draining.all(|node| self.can_use(node))
-        };
-        if may_lack_data && self.current_replicas().next().is_none() && !self.usable_replicas().any(is_moving)
-        {
+        if self.unreadable_copysets().next().is_some() {
             Some(Outage::NoCurrentReplica)
         } else if self.needed_shards().is_some_and(|needed| shards < needed) {
             Some(Outage::TooFewShards)
@@ -140,7 +178,9 @@ impl<'a> Redundancy<'a> {
     /// Explains `outage` in whole sentences, and names the nodes whose return would end it.
     pub fn explain(&self, outage: Outage) -> String {
         let Self { state, group, .. } = *self;
-        let missing = |nodes: Vec<NodeId>| {
+        let missing = |mut nodes: Vec<NodeId>| {
+            let mut seen = std::collections::BTreeSet::new();
+            nodes.retain(|node| seen.insert(*node));
             let can_return =
                 nodes.into_iter().filter(|it| !self.can_use(*it) && !state.membership().is_removed(*it));
             match can_return.map(|node| state.membership().node_name(node)).collect::<Vec<_>>() {
@@ -148,12 +188,14 @@ impl<'a> Redundancy<'a> {
                 names => format!("The group waits for {}.", listing("node", names)),
             }
         };
-        let replicas = 0..group.replica_nodes.len();
+
         match outage {
             Outage::NoCurrentReplica => {
-                let has_complete = replicas.clone().any(|index| self.is_complete(index));
-                let needed = replicas.filter(|index| self.is_complete(*index) || !has_complete);
-                let missing = missing(needed.flat_map(|index| self.replica_nodes(index)).collect());
+                let needed =
+                    |copyset: u64| Some(copyset & !self.lacking).filter(|it| *it != 0).unwrap_or(copyset);
+                let needed = self.unreadable_copysets().map(needed).fold(0, |all, stores| all | stores);
+                let missing =
+                    missing(group.layout.stores_in(needed).flat_map(|it| self.data_nodes(it)).collect());
                 format!("No reachable replica has all its data. {missing}")
             }
             Outage::TooFewShards => {
@@ -167,9 +209,24 @@ impl<'a> Redundancy<'a> {
                 "Writes need {} replicas, and can reach {}. {}",
                 group.policy.min_replicas,
                 self.writable_count(),
-                missing(replicas.flat_map(|index| group.writable_nodes(index)).collect())
+                missing(
+                    group
+                        .layout
+                        .stores
+                        .iter()
+                        .filter(|it| it.role == StoreRole::Regular)
+                        .map(|it| it.node)
+                        .collect()
+                )
             ),
             Outage::NoOwner => "No node with a lease has taken it over.".to_owned(),
         }
     }
+}
+
+/// Returns the number of replicas that new data of `group` can have on the stores in the bit mask `stores`.
+pub(in crate::service) fn replica_count(state: &State, group: &Group, stores: u64) -> usize {
+    let domains = group.layout.stores_in(stores).map(|store| state.placer().domain_number(group, store));
+    let in_copysets = group.layout.copyset_masks().map(|copyset| copyset & stores);
+    in_copysets.chain([store_mask(domains)]).map(|mask| mask.count_ones() as usize).max().unwrap_or(0)
 }

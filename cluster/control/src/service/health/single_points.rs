@@ -67,30 +67,28 @@ fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Expo
         return [(group.owner, exposure)].into();
     }
     let (redundancy, mut found) = (Redundancy::of(state, live, group), Vec::new());
-    let current: Vec<_> = redundancy.current_replicas().collect();
-    if let Some(first) = current.first() {
+    for copyset in group.layout.copyset_masks() {
+        let current: Vec<_> = redundancy.current_stores(copyset).collect();
+        let Some(first) = current.first() else { continue };
         let is_single = group.policy.replicas == 1;
         let exposure = if is_single { Exposure::OneReplica } else { Exposure::LastCurrentReplica };
         // After a change of the failure domain, one node may still have a part of each replica.
         let has_all =
-            |node: &NodeId| current.iter().all(|it| redundancy.replica_nodes(*it).any(|it| it == *node));
-        found.extend(redundancy.replica_nodes(*first).filter(has_all).map(|node| (node, exposure)));
+            |node: &NodeId| current.iter().all(|it| redundancy.data_nodes(it).any(|it| it == *node));
+        found.extend(redundancy.data_nodes(first).filter(has_all).map(|node| (node, exposure)));
     }
     if redundancy.needed_shards() == Some(redundancy.current_shards().count()) {
         let nodes = redundancy.current_shards().flat_map(|index| redundancy.shard_nodes(index));
         found.extend(nodes.map(|node| (node, Exposure::LastShards)));
     }
-    let primaries = redundancy.usable_replicas().map(|index| group.replica_nodes[index]);
-    if let [node] =
-        primaries.filter(|node| state.master_keys().can_open(*node, group)).collect::<Vec<_>>()[..]
+    let first_copyset = group.layout.copyset_masks().next().unwrap_or(0);
+    let owners = redundancy.usable_stores(first_copyset).map(|store| store.node);
+    if let [node] = owners.filter(|node| state.master_keys().can_open(*node, group)).collect::<Vec<_>>()[..]
         && group.is_encrypted()
     {
         found.push((node, Exposure::MasterKey));
     }
-    if redundancy.usable_replicas().count() == usize::from(group.policy.min_replicas) {
-        let nodes = redundancy.usable_replicas().flat_map(|index| group.writable_nodes(index));
-        found.extend(nodes.map(|node| (node, Exposure::Minimum)));
-    }
+    found.extend(redundancy.nodes_needed_for_writes().map(|node| (node, Exposure::Minimum)));
     // The last entry of a node wins.
     found.into_iter().rev().collect()
 }
@@ -196,9 +194,9 @@ pub(in crate::service) fn consequences_of_loss(
     let risk = |(name, exposures): (&Name, Exposures)| {
         let (group, reason) = (&state.catalog().groups()[name], exposures.get(&node)?.risk().to_owned());
         let redundancy = Redundancy::of(state, live, group);
-        let survives = |index: &usize| redundancy.replica_nodes(*index).all(|it| it != node);
+
         let replicas_left = match group.spans_nodes() {
-            true => redundancy.current_replicas().filter(survives).count() as u8,
+            true => redundancy.current_count(Some(node)) as u8,
             false if group.owner == node => 0,
             false => group.policy.replicas,
         };

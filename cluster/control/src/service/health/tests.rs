@@ -77,7 +77,7 @@ fn with_symptom(state: &State, symptom: IoSymptom, node: NodeId) -> Live {
 /// Continues the log of `db` on the replica of its owner alone.
 fn leave_others_behind(state: &mut State) {
     let group = state.catalog().groups()[&name("db")].clone();
-    let next_replicas = 1 << group.replica_nodes.iter().position(|node| *node == group.owner).unwrap();
+    let next_replicas = group.layout.stores_on(group.owner);
     let record = lane_record(5, 1, &[0b111, next_replicas]);
     for update in [LaneUpdate::IssueEpoch { above: 4 }, LaneUpdate::Commit { record }] {
         let action = Action::Report(NodeReport::UpdateLane { group: group.id, lane: 0, update });
@@ -219,7 +219,13 @@ fn a_missing_device_is_not_also_reported_as_a_lack_of_spare_capacity() {
     let group = state.catalog().groups()[&name("db")].clone();
     let spare = if group.is_stored_on(N2) { N3 } else { N2 };
     let usage = GroupUsage { bytes: 96 << 20, ..GroupUsage::default() };
-    let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
+    let groups = vec![UsageReport {
+        group: group.id,
+        epoch: group.epoch,
+        revision: group.revision,
+        layout_version: group.layout.version,
+        usage,
+    }];
     perform(&mut state, N1, Action::Report(NodeReport::ReportUsage { capacity_bytes: None, groups }));
     perform(
         &mut state,
@@ -330,13 +336,19 @@ fn stripes_with_too_few_shards_are_unavailable() {
     create(&mut state, N1, NewVolume { erasure_code, ..volume_in_domain("db", "node") });
     let group = state.catalog().groups()[&name("db")].clone();
     let usage = GroupUsage { shard_bytes: 1 << 20, ..GroupUsage::default() };
-    let reports = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
+    let reports = vec![UsageReport {
+        group: group.id,
+        epoch: group.epoch,
+        revision: group.revision,
+        layout_version: group.layout.version,
+        usage,
+    }];
     perform(
         &mut state,
         group.owner,
         Action::Report(NodeReport::ReportUsage { capacity_bytes: None, groups: reports }),
     );
-    let mut others = group.shard_nodes.iter().filter(|node| !group.replica_nodes.contains(node));
+    let mut others = group.shard_nodes.iter().filter(|node| !group.is_replica_node(**node));
     state.end_incarnation(*others.next().unwrap());
     assert_eq!(health(&state, &live, "db"), [Health::Degraded; 2]);
     let last = *others.next().unwrap();

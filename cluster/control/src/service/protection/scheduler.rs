@@ -100,7 +100,8 @@ async fn take_snapshot<E: Env>(
     group: &Group,
 ) -> Result<(), String> {
     // An intent for a group that cannot write would delay all other intents of this node.
-    if state.membership().live_replicas(group).count_ones() < group.policy.min_replicas.into() {
+    let regular = group.layout.mask_of(|store| store.role == ashlar_state::StoreRole::Regular);
+    if (state.membership().live_stores(group) & regular).count_ones() < group.policy.min_replicas.into() {
         return Err("too few of its replica nodes are up".to_owned());
     }
     let opened = replica.timeout(OPEN_TIMEOUT, storage.await_group(group.id, group.epoch)).await;

@@ -98,7 +98,13 @@ fn the_control_state_stands_in_after_a_restart() {
     let mut state = cluster(3);
     let group = &state.catalog().groups()[&name("db")];
     let usage = GroupUsage { bytes: 5 * GIB, ..GroupUsage::default() };
-    let groups = vec![UsageReport { group: group.id, epoch: group.epoch, revision: group.revision, usage }];
+    let groups = vec![UsageReport {
+        group: group.id,
+        epoch: group.epoch,
+        revision: group.revision,
+        layout_version: group.layout.version,
+        usage,
+    }];
     perform(
         &mut state,
         N3,

@@ -144,8 +144,8 @@ pub struct LiveRedundancy {
     /// The lowest number of healthy replicas of any segment. A degraded stripe counts as 1 more than its spare shards.
     /// Always 1 for a group with 1 replica.
     pub replicas_min: usize,
-    /// Bit mask of the replica indexes that lack data.
-    pub incomplete: u8,
+    /// Bit mask of the numbers of the regular stores that lack data.
+    pub incomplete: u64,
     /// Bit mask of the shard indexes that lack data.
     pub incomplete_shards: u32,
     /// Whether any data is erasure-coded.

@@ -188,7 +188,7 @@ pub struct LiveStorage {
     pub corruptions: BTreeMap<GroupId, u64>,
     /// The space of each node's pool, for the replica count that runs out of space first.
     pub pools: BTreeMap<NodeId, PoolSpace>,
-    /// Bytes that have all their replicas, but one of them on a draining holder, by group.
+    /// Bytes that have all their replicas, but one of them on a node that it must leave, by group.
     pub moving: BTreeMap<GroupId, u64>,
     /// Stripes that await conversion to the group's erasure code or to replicas, by group.
     pub outdated_stripes: BTreeMap<GroupId, u64>,

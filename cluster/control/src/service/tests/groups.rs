@@ -20,7 +20,7 @@ use ashlar_state::{
 async fn create(cluster: &Cluster, owner: usize) -> Group {
     let applied = cluster.process(owner).control.submit(Action::CreateVolume(log_volume("db"))).await;
     let group = applied.unwrap().state.catalog().groups()[&name("db")].clone();
-    assert_eq!((group.owner, group.replica_nodes.len()), (node_id(cluster, owner), 3));
+    assert_eq!((group.owner, group.replica_nodes().count()), (node_id(cluster, owner), 3));
     group
 }
 
@@ -263,7 +263,7 @@ fn forced_removal_gives_the_replica_to_the_next_node_with_a_device() {
         control.remove_node(lost, true).await.unwrap();
         assert_eq!(health(&control).await, [Health::Degraded; 2]);
         new.add_device("/dev/x".into(), None, false).await.unwrap();
-        assert_eq!(group(&control).replica_nodes[0], node_id(&cluster, 3));
+        assert_eq!(group(&control).replica_nodes().next(), Some(node_id(&cluster, 3)));
         assert_eq!(health(&control).await, [Health::Ok; 2]);
     });
 }

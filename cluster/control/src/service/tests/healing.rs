@@ -72,9 +72,9 @@ fn maintenance_postpones_healing_until_it_expires() {
 
         cluster.crash(2);
         sleep_ms(&cluster.env, 2 * GRACE_MS - 20_000).await;
-        assert!(group().replica_nodes.contains(&node) && voters(&control).await.contains(&node));
+        assert!(group().is_replica_node(node) && voters(&control).await.contains(&node));
         sleep_ms(&cluster.env, 30_000).await;
-        assert!(group().replica_nodes.contains(&spare) && voters(&control).await.contains(&spare));
+        assert!(group().is_replica_node(spare) && voters(&control).await.contains(&spare));
         let state = control.state();
         let rebuild = status_view(&state, &control.live(&state, Scope::Summary).await, None, Phase::Ready)
             .rebuild

@@ -50,25 +50,19 @@ impl<P: Platform> Groups<P> {
         let Some(after) = after.filter(|after| after.epoch != group.epoch) else {
             return Ok(());
         };
-        let lanes = self.host.storage.lanes();
+        if after.policy.replicas == 1 && group.policy.replicas > 1 {
+            self.host.storage.lanes().check_single_replica()?;
+        }
         let released = match action {
-            Action::ReleaseDraining { index, .. } => {
-                self.release_holders(group, lanes.verify_release(group.id, *index)).await
-            }
-            Action::ReleaseShards { indexes, .. } => {
-                self.release_holders(group, lanes.verify_shard_release(group.id, *indexes)).await
-            }
-            Action::ReleaseSpares { .. } => self.release_spares(group).await,
-            Action::ReplaceHolder { cause: MoveCause::Heal | MoveCause::Full, .. } => {
+            Action::ReleaseShards { indexes, .. } => self.release_shards(group, *indexes).await,
+
+            Action::ReplaceStore { cause: MoveCause::Heal | MoveCause::Full, .. } => {
                 self.release_impaired(group).await
-            }
-            _ if after.policy.replicas < group.policy.replicas => {
-                self.release_group(group, CloseMode::CompleteOn(after.policy.replicas)).await
             }
             _ => {
                 // Polled first, so that this move is among those that it starts.
                 let moves = async { match self.moves.start_queued(|id| self.wake(id)).await {} };
-                or(moves, self.release_group(group, CloseMode::Checkpoint)).await
+                or(moves, self.release_group(group)).await
             }
         };
         if released.is_err() {
@@ -77,49 +71,37 @@ impl<P: Platform> Groups<P> {
         released
     }
 
-    async fn release_group(&self, group: &Group, mode: CloseMode) -> Result<(), Reason> {
+    async fn release_group(&self, group: &Group) -> Result<(), Reason> {
         let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
-        if task.is_stalled() && mode == CloseMode::Checkpoint {
+        if task.is_stalled() {
             return self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await;
         }
         if task.is_open() {
-            let prepared = self.moves.prepare_close(group.id, mode);
+            let prepared = self.moves.prepare_close(group.id);
             let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;
-            prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))??;
+            prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))?;
         }
-        self.close_and_hold(&task, group.epoch, mode).await
+        self.close_and_hold(&task, group.epoch, CloseMode::Checkpoint).await
     }
 
     /// Closes a group whose checkpoint may wait for the very change that is to be committed.
     async fn release_impaired(&self, group: &Group) -> Result<(), Reason> {
         let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
         if task.is_open() {
-            let prepared = self.host.storage.lanes().prepare_close(group.id, CloseMode::Checkpoint);
+            let prepared = self.host.storage.lanes().prepare_close(group.id);
             within(&self.host.env, IMPAIRED_CHECKPOINT_TIMEOUT, prepared).await;
         }
         self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await
     }
 
-    /// Closes a group, and verifies that its replicas have all data. An open group could return to a spare at any time.
-    async fn release_spares(&self, group: &Group) -> Result<(), Reason> {
-        let task = self.wake(group.id).filter(|task| task.is_open()).ok_or_else(|| unavailable(NOT_OPEN))?;
-        let prepared = self.host.storage.lanes().prepare_close(group.id, CloseMode::Checkpoint);
-        let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;
-        prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))??;
-        self.close_and_hold(&task, group.epoch, CloseMode::CompleteOn(group.policy.replicas)).await
-    }
-
-    /// Closes a group, once `verified` has shown that it no longer needs the draining nodes to be released.
-    async fn release_holders(
-        &self,
-        group: &Group,
-        verified: impl Future<Output = Result<(), Reason>>,
-    ) -> Result<(), Reason> {
+    /// Closes a group, once its lanes have shown that they no longer need the draining nodes of the shards `indexes`.
+    async fn release_shards(&self, group: &Group, indexes: u32) -> Result<(), Reason> {
         let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
         let opening = task.opening(group.epoch).ok_or_else(|| unavailable(NOT_OPEN))?;
+        let verified = self.host.storage.lanes().verify_shard_release(group.id, indexes);
         let verified = within(&self.host.env, RELEASE_TIMEOUT, verified).await;
         verified.ok_or_else(|| unavailable("the group was not verified in time"))??;
-        // A recovery may write to the draining holders again. The hold prevents any later one in this epoch.
+        // A recovery may write to the draining nodes again. The hold prevents any later one in this epoch.
         if task.opening(group.epoch) != Some(opening) {
             return Err(unavailable("the group was reopened while it was being verified"));
         }
@@ -135,11 +117,7 @@ impl<P: Platform> Groups<P> {
             let closed = within(&self.host.env, RELEASE_TIMEOUT, task.pass()).await;
             closed.ok_or_else(|| unavailable("the group did not close in time"))?;
         }
-        // Only an open group knows which replicas are complete.
-        task.take_released().unwrap_or_else(|| match mode {
-            CloseMode::CompleteOn(_) => Err(unavailable(NOT_OPEN)),
-            CloseMode::Abandon | CloseMode::Checkpoint => Ok(()),
-        })
+        Ok(())
     }
 
     /// Undoes [`Self::release`], after `action` has lost its last chance of being committed.
@@ -159,7 +137,7 @@ impl<P: Platform> Groups<P> {
         if groups.is_empty() {
             return;
         }
-        let nodes = groups.iter().flat_map(|(_, group)| group.replica_nodes.iter().copied());
+        let nodes = groups.iter().flat_map(|(_, group)| group.replica_nodes());
         let unfit = self.unfit_nodes(nodes.filter(|node| *node != state.local_node()).collect()).await;
         let next = Cell::new(0);
         let move_groups = async || {
@@ -200,7 +178,7 @@ impl<P: Platform> Groups<P> {
         join(nodes.into_iter().map(probe)).await.into_iter().flatten().collect()
     }
 
-    /// Returns the other primaries of `group` that are up and not `unfit`, except those that are about to leave if there are others.
+    /// Returns the other replica nodes of `group` that are up and not `unfit`, except those that are about to leave if there are others.
     async fn successors(&self, group: &Group, unfit: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let members =
             self.host.control.cluster_status().await.map(|status| status.members).unwrap_or_default();
@@ -210,7 +188,7 @@ impl<P: Platform> Groups<P> {
                 && !unfit.contains(node)
                 && members.get(node).is_some_and(|it| it.unreachable.is_none())
         };
-        let others = group.replica_nodes.iter().copied().filter(|node| *node != state.local_node());
+        let others = group.replica_nodes().filter(|node| *node != state.local_node());
         let is_staying = |node: &NodeId| {
             state
                 .membership()

@@ -14,7 +14,6 @@
 //! lift holds at any time, even while a recovery or a close hangs. `docs/design/failover.md` has the design.
 
 use ashlar_env::Instant;
-use ashlar_state::Reason;
 
 use super::stalls::Attempts;
 use crate::control::storage::CloseMode;
@@ -39,7 +38,7 @@ enum Phase {
     /// The lanes are open.
     Open { epoch: u64 },
     /// The lanes are being closed. Operations of hosts may still be in flight.
-    Closing { epoch: u64, mode: CloseMode },
+    Closing { epoch: u64 },
 }
 
 /// An order to close a group and leave it closed under one epoch.
@@ -63,13 +62,12 @@ pub(super) enum Event {
     /// The attempt has opened the lanes.
     RecoverySucceeded,
     /// The task begins to stop host I/O and to close the lanes.
-    CloseStarted(CloseMode),
-    /// The lanes and the volumes are closed, even if the result is an error.
-    CloseEnded(Result<(), Reason>),
+    CloseStarted,
+    /// The lanes and the volumes are closed.
+    CloseEnded,
     /// An intent needs the group closed, in order to commit another epoch.
     HoldPlaced { epoch: u64, mode: CloseMode },
-    /// The intent has read the result of the close.
-    CloseResultTaken,
+
     /// The intent can no longer be committed.
     HoldsLifted,
     /// A move that awaits its turn needs the group closed under this epoch, or no longer does.
@@ -88,8 +86,6 @@ pub(super) struct Lifecycle {
     /// The epoch under which the group is closed for a move that awaits its turn. It is separate from `hold`, so that
     /// its end cannot reopen a group whose move is being committed.
     early_hold: Option<u64>,
-    /// The result of closing the group for the latest hold.
-    close_result: Option<Result<(), Reason>>,
     /// True while the group is handed over because it makes no progress.
     is_stalled: bool,
 }
@@ -119,21 +115,9 @@ impl Lifecycle {
             (Phase::Recovering { ownership, .. }, Event::RecoverySucceeded) => {
                 next.phase = Phase::Open { epoch: ownership.epoch };
             }
-            (Phase::Open { epoch }, &Event::CloseStarted(mode)) => {
-                next.phase = Phase::Closing { epoch, mode }
-            }
-            (Phase::Closing { epoch, mode }, Event::CloseEnded(result)) => {
-                next.phase = Phase::Closed;
-                // A close for a shutdown, or for a hold that has timed out, proves nothing about the current hold.
-                if self.hold == Some(Hold { epoch, mode }) {
-                    next.close_result = Some(result.clone());
-                }
-            }
-            (_, &Event::HoldPlaced { epoch, mode }) => {
-                next.hold = Some(Hold { epoch, mode });
-                next.close_result = None;
-            }
-            (_, Event::CloseResultTaken) => next.close_result = None,
+            (Phase::Open { epoch }, Event::CloseStarted) => next.phase = Phase::Closing { epoch },
+            (Phase::Closing { .. }, Event::CloseEnded) => next.phase = Phase::Closed,
+            (_, &Event::HoldPlaced { epoch, mode }) => next.hold = Some(Hold { epoch, mode }),
             (_, Event::HoldsLifted) => {
                 next.hold = None;
                 next.early_hold = None;
@@ -149,7 +133,7 @@ impl Lifecycle {
     /// while operations of hosts are in flight.
     pub fn open_epoch(&self) -> Option<u64> {
         match self.phase {
-            Phase::Open { epoch } | Phase::Closing { epoch, .. } => Some(epoch),
+            Phase::Open { epoch } | Phase::Closing { epoch } => Some(epoch),
             Phase::Closed | Phase::Recovering { .. } | Phase::Retrying { .. } => None,
         }
     }
@@ -179,10 +163,6 @@ impl Lifecycle {
         self.early_hold
     }
 
-    pub fn close_result(&self) -> Option<Result<(), Reason>> {
-        self.close_result.clone()
-    }
-
     pub fn is_stalled(&self) -> bool {
         self.is_stalled
     }
@@ -190,23 +170,17 @@ impl Lifecycle {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_state::ApiErrorKind;
 
     use super::*;
 
     const EPOCHS: [u64; 2] = [1, 2];
-    const MODES: [CloseMode; 4] =
-        [CloseMode::Abandon, CloseMode::Checkpoint, CloseMode::CompleteOn(1), CloseMode::CompleteOn(2)];
+    const MODES: [CloseMode; 2] = [CloseMode::Abandon, CloseMode::Checkpoint];
     const OWNERSHIPS: [Ownership; 3] = [
         Ownership { epoch: 1, incarnation: 7 },
         Ownership { epoch: 1, incarnation: 8 },
         Ownership { epoch: 2, incarnation: 7 },
     ];
     const NOW: Instant = Instant(9);
-
-    fn results() -> [Result<(), Reason>; 2] {
-        [Ok(()), Err(Reason::new(ApiErrorKind::Unavailable, "a replica is incomplete"))]
-    }
 
     fn holds() -> impl Iterator<Item = Hold> {
         EPOCHS.into_iter().flat_map(|epoch| MODES.map(|mode| Hold { epoch, mode }))
@@ -224,15 +198,13 @@ mod tests {
         }));
         phases.extend(OWNERSHIPS.map(|ownership| Phase::Retrying { ownership, attempts }));
         phases.extend(EPOCHS.map(|epoch| Phase::Open { epoch }));
-        phases.extend(holds().map(|Hold { epoch, mode }| Phase::Closing { epoch, mode }));
+        phases.extend(EPOCHS.map(|epoch| Phase::Closing { epoch }));
         let mut states = Vec::new();
         for phase in phases {
             for hold in holds().map(Some).chain([None]) {
                 for early_hold in [None, Some(1), Some(2)] {
-                    for close_result in results().into_iter().map(Some).chain([None]) {
-                        let state = Lifecycle { phase, hold, early_hold, close_result, ..Default::default() };
-                        states.extend([Lifecycle { is_stalled: true, ..state.clone() }, state]);
-                    }
+                    let state = Lifecycle { phase, hold, early_hold, ..Default::default() };
+                    states.extend([Lifecycle { is_stalled: true, ..state.clone() }, state]);
                 }
             }
         }
@@ -245,12 +217,12 @@ mod tests {
             Event::ProgressObserved(Attempts::new(Instant(3))),
             Event::RecoveryFailed { now: NOW },
             Event::RecoverySucceeded,
-            Event::CloseResultTaken,
+            Event::CloseStarted,
+            Event::CloseEnded,
             Event::HoldsLifted,
         ];
         events.extend(OWNERSHIPS.map(|ownership| Event::RecoveryStarted { ownership, now: NOW }));
-        events.extend(MODES.map(Event::CloseStarted));
-        events.extend(results().map(Event::CloseEnded));
+
         events.extend(holds().map(|Hold { epoch, mode }| Event::HoldPlaced { epoch, mode }));
         events.extend([None, Some(1), Some(2)].map(Event::EarlyHoldSet));
         events.extend([false, true].map(Event::StalledSet));
@@ -286,10 +258,9 @@ mod tests {
                 Event::ProgressObserved(_) => ["-", "recovering", "retrying", "-", "-"],
                 Event::RecoveryFailed { .. } => ["-", "retrying", "-", "-", "-"],
                 Event::RecoverySucceeded => ["-", "open", "-", "-", "-"],
-                Event::CloseStarted(_) => ["-", "-", "-", "closing", "-"],
-                Event::CloseEnded(_) => ["-", "-", "-", "-", "closed"],
+                Event::CloseStarted => ["-", "-", "-", "closing", "-"],
+                Event::CloseEnded => ["-", "-", "-", "-", "closed"],
                 Event::HoldPlaced { .. }
-                | Event::CloseResultTaken
                 | Event::HoldsLifted
                 | Event::EarlyHoldSet(_)
                 | Event::StalledSet(_) => PHASES,
@@ -307,7 +278,7 @@ mod tests {
             Event::RecoverySucceeded => {
                 old.open_epoch().is_none() && new.open_epoch() == old.attempts().map(|(of, _)| of.epoch)
             }
-            Event::CloseEnded(_) => old.open_epoch().is_some() && new.open_epoch().is_none(),
+            Event::CloseEnded => old.open_epoch().is_some() && new.open_epoch().is_none(),
             _ => EPOCHS.iter().all(|epoch| new.opening(*epoch) == old.opening(*epoch)),
         });
         check(|old, event, new| {
@@ -338,25 +309,6 @@ mod tests {
             let state = Lifecycle { hold, early_hold, ..Default::default() };
             assert_eq!(EPOCHS.map(|epoch| state.held_mode(epoch)), [Some(CloseMode::Abandon), second]);
         }
-    }
-
-    #[test]
-    fn a_hold_gets_only_the_result_of_a_close_with_its_epoch_and_mode() {
-        check(|old, event, new| {
-            let closing = old.hold.map(|Hold { epoch, mode }| Phase::Closing { epoch, mode });
-            let expected = match event {
-                Event::CloseEnded(result) if closing == Some(old.phase) => Some(result.clone()),
-                Event::HoldPlaced { .. } | Event::CloseResultTaken => None,
-                _ => old.close_result(),
-            };
-            new.close_result() == expected
-        });
-        check(|old, event, new| match (old.phase, event) {
-            (Phase::Open { epoch }, &Event::CloseStarted(mode)) => {
-                new.phase == Phase::Closing { epoch, mode }
-            }
-            _ => true,
-        });
     }
 
     #[test]

@@ -10,7 +10,7 @@
 //! | `task` | the task of one group: opening, serving, retrying and closing |
 //! | `lifecycle` | the state machine of one group: its phase, and the orders to keep it closed |
 //! | `admission` | the order in which groups are recovered |
-//! | `handover` | planned moves, changes of the replicas and holders, and the evacuation at shutdown |
+//! | `handover` | planned moves, changes that need a new epoch, and the evacuation at shutdown |
 //! | `moves` | checkpointing and closing the groups of several moves concurrently |
 //! | `locality` | following hosts to the node from which their I/O comes |
 //! | `stalls` | handing over the groups that this node cannot open, or whose I/O is stuck |
@@ -231,7 +231,7 @@ impl<P: Platform> Groups<P> {
         }
     }
 
-    /// Has the groups with draining holders look for those that have returned, which count as redundancy
+    /// Has the groups with leaving stores look for those that have returned, which count as redundancy
     /// again.
     fn refresh_draining(&self, state: &State) {
         let moving = state.log_groups().filter(|(_, group)| group.is_moving());

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Clock, Spawn};
-use ashlar_state::{Action, Group, GroupId, Intent, MoveCause, Reason, State};
+use ashlar_state::{Action, Group, GroupId, Intent, MoveCause, State};
 use futures_lite::future::or;
 
 use super::task::{Host, Task};
-use crate::control::storage::CloseMode;
+
 use crate::platform::Platform;
 
 /// Maximum number of groups that a node checkpoints and closes for moves at a time. The hosts of the last one
@@ -76,19 +76,13 @@ impl<P: Platform> Moves<P> {
     }
 
     /// Does most of the work of closing a group, or waits for the move that is doing it.
-    ///
-    /// # Errors
-    /// If the close is bound to fail.
-    pub async fn prepare_close(&self, id: GroupId, mode: CloseMode) -> Result<(), Reason> {
+    pub async fn prepare_close(&self, id: GroupId) {
         let stage =
             || self.running.borrow().values().find(|(group, _)| *group == id).map(|(_, stage)| *stage);
-        if mode == CloseMode::Checkpoint {
-            self.changed.wait_until(|| stage().is_none_or(|stage| stage >= Stage::Prepared)).await;
-            if stage() == Some(Stage::Prepared) {
-                return Ok(());
-            }
+        self.changed.wait_until(|| stage().is_none_or(|stage| stage >= Stage::Prepared)).await;
+        if stage() != Some(Stage::Prepared) {
+            self.host.storage.lanes().prepare_close(id).await;
         }
-        self.host.storage.lanes().prepare_close(id, mode).await
     }
 
     fn has_group(&self, id: GroupId) -> bool {
@@ -132,8 +126,7 @@ impl<P: Platform> Moves<P> {
 
     async fn checkpoint(&self, id: GroupId, task: &Task) {
         if task.is_open() {
-            // In this mode, it fails only if the reactors have stopped.
-            let _ = self.host.storage.lanes().prepare_close(id, CloseMode::Checkpoint).await;
+            self.host.storage.lanes().prepare_close(id).await;
         }
     }
 
@@ -151,9 +144,9 @@ impl<P: Platform> Moves<P> {
 /// Returns the group of `intent`, if the intent is valid and only needs that group to be closed with a checkpoint.
 fn moved_group<'a>(state: &'a State, intent: &Intent) -> Option<&'a Group> {
     let name = match &intent.action {
-        Action::ReplaceHolder { cause: MoveCause::Heal | MoveCause::Full, .. } => return None,
+        Action::ReplaceStore { cause: MoveCause::Heal | MoveCause::Full, .. } => return None,
         Action::MoveGroup { group, .. }
-        | Action::ReplaceHolder { group, .. }
+        | Action::ReplaceStore { group, .. }
         | Action::ReplaceShard { group, .. } => group,
         _ => return None,
     };

@@ -14,7 +14,7 @@ use ashlar_env::Clock;
 use ashlar_env::join::join;
 use ashlar_env::timeout::within;
 use ashlar_peer::Routes;
-use ashlar_state::{Group, Name, NodeId, State};
+use ashlar_state::{Group, Name, NodeId, State, StoreRole};
 
 use super::Groups;
 use crate::data::has_peers;
@@ -227,7 +227,7 @@ impl<P: Platform> Groups<P> {
         let (fit, state): (BTreeSet<_>, _) = (fit.map(|(node, _)| *node).collect(), control.state());
         // No replica counts as failed here, because the other nodes that are not fit will resign too.
         let has_spare = |(_, group): (&Name, &Group)| {
-            fit.iter().any(|node| group.replica_index(*node).is_none())
+            fit.iter().any(|node| group.layout.regular_store(*node).is_none())
                 && state.placer().find_spare(group, present(group, &fit), 0).is_some()
         };
         state.log_groups().any(|(_, group)| suffice(&state, group, &fit))
@@ -264,14 +264,15 @@ fn suffice(state: &State, group: &Group, nodes: &BTreeSet<NodeId>) -> bool {
     match group.policy.min_replicas {
         1 => present & !state.lanes().stale_replicas(group) != 0,
         // Each lane has that many current replicas, but not necessarily the same.
-        min => present.count_ones() >= min.into(),
+        min => group.layout.copyset_masks().all(|copyset| (copyset & present).count_ones() >= min.into()),
     }
 }
 
-/// Returns the bit mask of the replica indexes of `group` that `nodes` can write.
-fn present(group: &Group, nodes: &BTreeSet<NodeId>) -> u8 {
-    let is_present = |index: &usize| group.writable_nodes(*index).all(|node| nodes.contains(&node));
-    (0..group.replica_nodes.len()).filter(is_present).fold(0, |mask, index| mask | 1 << index)
+/// Returns the bit mask of the regular stores of `group` that are on `nodes`.
+fn present(group: &Group, nodes: &BTreeSet<NodeId>) -> u64 {
+    group
+        .layout
+        .mask_of(|store| store.role == StoreRole::Regular && store.nodes().all(|node| nodes.contains(&node)))
 }
 
 #[cfg(test)]

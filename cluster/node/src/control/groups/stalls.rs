@@ -265,7 +265,7 @@ fn could_others_serve(state: &State, name: &Name, is_write: bool) -> bool {
     let is_working = |node: NodeId| {
         state.membership().incarnation_of(node).is_some() && state.placer().node_load(node).capacity_bytes > 0
     };
-    let others = group.replica_nodes.iter().filter(|node| **node != group.owner && is_working(**node));
+    let others = group.replica_nodes().filter(|node| *node != group.owner && is_working(*node));
     // The data that a read waits for may be on any node. A write to part of a block reads it too.
     let is_intact = |other: &Name| {
         let other = &state.catalog().groups()[other];
@@ -287,7 +287,7 @@ fn checkpoint_of(state: &State, id: GroupId) -> Option<u64> {
 
 /// Returns the first live replica node after the owner, in cyclic order, that has the keys of the group.
 fn next_owner(state: &State, group: &Group) -> Option<NodeId> {
-    let nodes = &group.replica_nodes;
+    let nodes: Vec<_> = group.replica_nodes().collect();
     let (before, after) = nodes.split_at(nodes.iter().position(|node| *node == group.owner)?);
     after[1..].iter().chain(before).copied().find(|node| {
         state.membership().incarnation_of(*node).is_some() && state.master_keys().can_open(*node, group)

@@ -10,7 +10,7 @@ use ashlar_control::service::{ControlHandle, DataFault, DataFaultKind};
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Instant, Spawn, units};
-use ashlar_state::{GroupId, Reason, VolumeId};
+use ashlar_state::{GroupId, VolumeId};
 use ashlar_volume::Lease;
 
 use super::admission::Admission;
@@ -117,7 +117,7 @@ impl<P: Platform> Host<P> {
         self.lease.borrow().as_ref().is_some_and(|(_, lease)| lease.is_valid(&self.env))
     }
 
-    /// Returns true if this node may propose to move its groups or to change their holders.
+    /// Returns true if this node may propose to move its groups or to change their stores.
     pub fn may_reassign(&self) -> bool {
         self.control.phase() == Phase::Ready && self.has_valid_lease()
     }
@@ -153,12 +153,7 @@ impl<P: Platform> Host<P> {
     }
 
     /// Stops the host I/O of `volumes`, and closes them with the lanes of their group. Hosts wait meanwhile.
-    pub async fn close(
-        &self,
-        id: GroupId,
-        volumes: &BTreeSet<VolumeId>,
-        mode: CloseMode,
-    ) -> Result<(), Reason> {
+    pub async fn close(&self, id: GroupId, volumes: &BTreeSet<VolumeId>, mode: CloseMode) {
         let ids: Vec<_> = volumes.iter().map(|id| units::VolumeId(id.0)).collect();
         self.reactors.withdraw(&ids).await;
         let drain = || within(&self.env, DRAIN_TIMEOUT, self.reactors.drain_volumes(&ids));
@@ -166,7 +161,7 @@ impl<P: Platform> Host<P> {
             drain().await;
         }
         self.storage.lanes().serve_calls(id, None);
-        let closed = self.storage.lanes().close(id, mode).await;
+        self.storage.lanes().close(id, mode).await;
         if mode == CloseMode::Abandon {
             // If the group is reopened under the same epoch, it must load the reservations that these save.
             drain().await;
@@ -174,7 +169,6 @@ impl<P: Platform> Host<P> {
         for volume in volumes {
             self.volumes.close(*volume).await;
         }
-        closed
     }
 
     /// Fails if too few replica nodes are up, and no node can be a spare. A recovery would then only commit another
@@ -182,12 +176,13 @@ impl<P: Platform> Host<P> {
     fn check_nodes(&self, id: GroupId) -> Result<(), DataFault> {
         let state = self.control.state();
         let Some((_, group)) = state.catalog().group_by_id(id) else { return Ok(()) };
-        let (needed, total) = (usize::from(group.policy.min_replicas), group.replica_nodes.len());
-        let live = state.membership().live_replicas(group);
+        let (needed, total) = (usize::from(group.policy.min_replicas), group.policy.replicas);
+        let regular = group.layout.mask_of(|store| store.role == ashlar_state::StoreRole::Regular);
+        let live = state.membership().live_stores(group) & regular;
         if live.count_ones() as usize >= needed || state.placer().find_spare(group, live, 0).is_some() {
             return Ok(());
         }
-        let nodes = (0..total).flat_map(|index| group.writable_nodes(index));
+        let nodes = group.layout.stores_in(regular).flat_map(ashlar_state::Store::nodes);
         let down = nodes.filter(|node| state.membership().incarnation_of(*node).is_none());
         let down: Vec<_> = down.map(|node| state.membership().node_name(node)).collect();
         // After a recovery, only the absent nodes can tell whether the others have the latest writes.
@@ -224,6 +219,8 @@ struct Opening {
     opened_at: Instant,
     /// The volumes that were opened, or have a fault.
     volumes: BTreeSet<VolumeId>,
+    /// The version of the layout of which the lanes were last told.
+    layout_version: u64,
     /// Why the lanes must be reopened.
     failure: Rc<RefCell<Option<String>>>,
 }
@@ -316,13 +313,6 @@ impl Task {
         self.apply(Event::HoldPlaced { epoch, mode });
     }
 
-    /// Returns the result of closing the group for the hold, or `None` if it was not open or closed for another reason.
-    pub fn take_released(&self) -> Option<Result<(), Reason>> {
-        let result = self.lifecycle.borrow().close_result();
-        self.apply(Event::CloseResultTaken);
-        result
-    }
-
     pub fn resume(&self) {
         self.apply(Event::HoldsLifted);
     }
@@ -391,9 +381,9 @@ impl Task {
                 && self.wanted(host).is_some_and(|it| it.0 == open.ownership);
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
             host.set_status(id, failure.map(Status::Reopening));
-            self.apply(Event::CloseStarted(mode));
-            let closed = host.close(id, &open.volumes, mode).await;
-            self.apply(Event::CloseEnded(closed));
+            self.apply(Event::CloseStarted);
+            host.close(id, &open.volumes, mode).await;
+            self.apply(Event::CloseEnded);
             if is_flapping {
                 return false;
             }
@@ -413,13 +403,25 @@ impl Task {
             tracing::info!(group = %describe(host, id), epoch = ownership.epoch, "opened group");
             let (failure, opened_at) = (self.watch_lanes(host), host.env.now());
             self.needs_clean_up.set(true);
-            *opening = Some(Opening { ownership, lease, opened_at, volumes: BTreeSet::new(), failure });
+            *opening = Some(Opening {
+                ownership,
+                lease,
+                opened_at,
+                volumes: BTreeSet::new(),
+                layout_version: 0,
+                failure,
+            });
         }
         // Whatever has changed during the recovery has also requested another pass.
         let Some(open) = opening.as_mut().filter(|open| self.close_mode(host, open).is_none()) else {
             return false;
         };
         lanes.serve_calls(id, Some(&open.lease));
+        let version =
+            host.control.state().catalog().group_by_id(id).map_or(0, |(_, group)| group.layout.version);
+        if std::mem::replace(&mut open.layout_version, version) != version {
+            lanes.notice_layout(id).await;
+        }
         let has_all_volumes = open.update_volumes(host, id).await;
         if self.needs_clean_up.take() && !lanes.clean_up(id).await {
             self.needs_clean_up.set(true);

@@ -14,17 +14,16 @@ use super::placement::GroupLane;
 use crate::data::engine::SharedInventory;
 use crate::ownership;
 
-/// Returns a predicate for the chunks of a lane that do not belong on this node, if others do. The owner does not
-/// list the indexes that the node has had before.
-pub(super) fn lost_part(state: &State, key: LaneKey) -> Option<impl Fn(ChunkId) -> bool + Send + use<>> {
-    let (_, group) = state.catalog().group_of_lane(GroupId(key.0))?;
-    let replicas = u32::from(group.stored_indexes(state.local_node()));
-    let shards = group.shard_indexes(state.local_node());
-    let is_lost = move |id: ChunkId| {
-        let lacks = |mask: u32| mask.checked_shr(id.replica_index.into()).is_none_or(|rest| rest & 1 == 0);
-        (id.lane == lane_of(key) && lacks(replicas)) || (id.lane == lane_of(key).shards() && lacks(shards))
-    };
-    (replicas | shards != 0).then_some(is_lost)
+/// Returns a predicate for the chunks of a lane that belong to no store and no shard index of this node.
+pub(super) fn unassigned(state: &State, key: LaneKey) -> impl Fn(ChunkId) -> bool + use<> {
+    let (group, node) = (state.catalog().group_of_lane(GroupId(key.0)), state.local_node());
+    let (stores, shards) =
+        group.map_or((0, 0), |(_, it)| (it.layout.stores_on(node), it.shard_indexes(node)));
+    move |id| {
+        let lacks = |mask: u64| mask.checked_shr(id.ordinal.into()).is_none_or(|rest| rest & 1 == 0);
+        (id.lane == lane_of(key) && lacks(stores))
+            || (id.lane == lane_of(key).shards() && lacks(shards.into()))
+    }
 }
 
 /// Tells the pool, and through it the owners of its lanes, how complete its listings are.
@@ -64,7 +63,7 @@ impl PoolInventory {
             return Err(cause);
         }
         let is_written = group.unwritten_lanes.len() < group.policy.lanes.into();
-        if is_written && group.replica_nodes == [state.local_node()] && !self.has_all_devices() {
+        if is_written && group.replica_nodes().eq([state.local_node()]) && !self.has_all_devices() {
             return Err("it has 1 replica, and a device is missing; no data was changed".to_owned());
         }
         Ok(())

@@ -10,13 +10,11 @@ use std::time::Duration;
 use ashlar_control::service::{ControlHandle, DataFault, DataFaultKind, LocalBoxFuture};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane_set::{LanePlacement, ReplicaHolder, ShardNode, ShardRole, UnwrittenLane};
+use ashlar_engine::lane_set::{LanePlacement, ShardNode, ShardRole, UnwrittenLane};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_env::units;
-use ashlar_state::{
-    Action, ApiErrorKind, Group, GroupId, Holder, HolderRole, Intent, Name, Reason, State, Volume, VolumeId,
-};
+use ashlar_state::{Action, ApiErrorKind, Group, GroupId, Intent, Name, Reason, State, Volume, VolumeId};
 use ashlar_state::{Backing, Policy};
 use futures_lite::future::or;
 
@@ -27,12 +25,9 @@ use super::inventory::PoolInventory;
 use super::multi_lane;
 use super::placement::GroupLane;
 use super::recorder::Recorder;
-use crate::data::engine::{code_of, compression_of};
-use crate::data::interface::{DynEngine, DynLane};
+use crate::data::engine::{code_of, compression_of, engine_layout};
+use crate::data::interface::DynLane;
 use crate::platform::Platform;
-
-/// How long a request for fewer replicas waits for the verification of the remaining ones.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a request waits for its group to open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,8 +58,6 @@ pub(crate) enum CloseMode {
     Abandon,
     /// With a checkpoint, if possible.
     Checkpoint,
-    /// With a checkpoint, and with an error unless the first so many replicas then hold all data.
-    CompleteOn(u8),
 }
 
 /// Opens and closes the lanes of groups, and tracks which groups are served.
@@ -113,13 +106,7 @@ impl<P: Platform> GroupLanes<P> {
             return Err(Reason::new(ApiErrorKind::Unavailable, "the group was reassigned").hint("retry"));
         };
         self.dispatcher.set_lane_count(id, group.policy.lanes);
-        let nodes: Vec<_> = group.replica_nodes.iter().map(|node| node.0).collect();
-        let holder = |it: &Holder| ReplicaHolder {
-            node: it.node.0,
-            replica_index: it.index,
-            is_draining: it.role == HolderRole::Draining,
-        };
-        let holders: Vec<_> = group.holders.iter().map(holder).collect();
+        let layout = engine_layout(&state, group);
         let homes = (0..).zip(&group.shard_nodes).map(|(index, node)| (node, ShardRole::Home(index)));
         let draining = group.draining_shards.iter().map(|it| (&it.node, ShardRole::Draining(it.index)));
         let shards: Vec<_> =
@@ -128,9 +115,7 @@ impl<P: Platform> GroupLanes<P> {
         let control = self.control.clone();
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
             let coordinator = engine.new_coordinator(control, epoch);
-            engine
-                .lanes()
-                .declare(lane.key, LanePlacement { nodes, holders, shards, min_replicas, coordinator });
+            engine.lanes().declare(lane.key, LanePlacement { layout, shards, min_replicas, coordinator });
         });
         declared.await?;
         Ok(group.clone())
@@ -147,7 +132,7 @@ impl<P: Platform> GroupLanes<P> {
         self.recoveries.borrow_mut().remove(&number);
         self.changed.notify();
         if opened.is_err() {
-            let _ = self.close(id, CloseMode::Abandon).await;
+            self.close(id, CloseMode::Abandon).await;
         }
         opened
     }
@@ -309,63 +294,46 @@ impl<P: Platform> GroupLanes<P> {
         let _ = self.on_lanes(id, async |lane| lane.refresh_replicas().await).await;
     }
 
+    /// Has the lanes of an open group adopt its changed layout.
+    pub async fn notice_layout(&self, id: GroupId) {
+        let _ = self.on_lanes(id, async |lane| lane.notice_layout()).await;
+    }
+
     /// Does most of the work of [`Self::close`] while hosts still use the group.
+    pub async fn prepare_close(&self, id: GroupId) {
+        let _ = self.on_lanes(id, async |lane| lane.prepare_close().await).await;
+    }
+
+    /// Checks that this node could open a group whose only replica is here.
     ///
     /// # Errors
-    /// If the close is bound to fail, or the replicas that `mode` retains are not known to be intact.
-    pub async fn prepare_close(&self, id: GroupId, mode: CloseMode) -> Result<(), Reason> {
-        if mode == CloseMode::CompleteOn(1) {
-            let lacks_device = self.on_lanes(id, async |lane| lane.first_store_lacks_device().await);
-            if lacks_device.await?.contains(&Some(true)) {
-                let cause =
-                    "a device is missing, and a group with 1 replica opens only with all devices of its node";
-                return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                    .hint("first reconnect the device, or give it up with `ashlar device remove --force`"));
-            }
+    /// If a device is missing.
+    pub fn check_single_replica(&self) -> Result<(), Reason> {
+        if self.inventory.has_all_devices() {
+            return Ok(());
         }
-        let is_complete = self.on_lanes(id, async move |lane| {
-            let _ = lane.prepare_close().await;
-            !matches!(mode, CloseMode::CompleteOn(replicas) if !lane.is_complete_on(replicas.into()).await)
-        });
-        if is_complete.await?.contains(&Some(false)) {
-            return Err(incomplete());
-        }
-        let CloseMode::CompleteOn(replicas) = mode else { return Ok(()) };
-        let verified =
-            self.on_lanes(id, async move |lane| lane.verify_remaining(replicas.into(), VERIFY_TIMEOUT).await);
-        let verified = verified.await?;
-        if verified.contains(&Some(Some(false))) {
-            let cause = "a replica that would remain is unreadable or corrupt, so none was dropped";
-            return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                .hint("see `ashlar status` and run `ashlar debug check`, then retry"));
-        }
-        if verified.contains(&Some(None)) {
-            let cause = "the replicas that would remain are still being verified, so none was dropped";
-            return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                .hint("the verification continues in the background; repeat the command within a day"));
-        }
-        if verified.contains(&None) { Err(incomplete()) } else { Ok(()) }
+        let cause = "a device is missing, and a group with 1 replica opens only with all devices of its node";
+        Err(Reason::new(ApiErrorKind::Conflict, cause)
+            .hint("first reconnect the device, or give it up with `ashlar device remove --force`"))
     }
 
-    /// Verifies that no lane of an open group needs the draining holders of replica `index`. That holds until
-    /// the group is opened again.
-    pub async fn verify_release(&self, id: GroupId, index: u8) -> Result<(), Reason> {
-        all_verified(self.on_lanes(id, async move |lane| lane.verify_release(index).await).await?)
-    }
-
-    /// Like [`Self::verify_release`], for the draining nodes of the shards in the bit mask `indexes`.
+    /// Verifies that no lane of an open group needs the draining nodes of the shards in the bit mask `indexes`. That holds
+    /// until the group is opened again.
     pub async fn verify_shard_release(&self, id: GroupId, indexes: u32) -> Result<(), Reason> {
         all_verified(self.on_lanes(id, async move |lane| lane.verify_shard_release(indexes).await).await?)
     }
 
-    /// Closes the lanes of a group, even if it fails.
-    ///
-    /// # Errors
-    /// Only with [`CloseMode::CompleteOn`].
-    pub async fn close(&self, id: GroupId, mode: CloseMode) -> Result<(), Reason> {
-        let closed =
-            self.dispatcher.on_group(id, async move |engine, lane| close_lane(engine, lane.key, mode).await);
-        if closed.await?.contains(&false) { Err(incomplete()) } else { Ok(()) }
+    /// Closes the lanes of a group.
+    pub async fn close(&self, id: GroupId, mode: CloseMode) {
+        let closed = self.dispatcher.on_group(id, async move |engine, lane| {
+            if mode == CloseMode::Checkpoint {
+                // Acknowledged writes are in the log, so a failed checkpoint only lengthens the next recovery.
+                let _ = engine.lanes().close_lane(lane.key).await;
+            }
+            engine.lanes().take_offline(lane.key).await;
+        });
+        // A reactor that has stopped has no open lane.
+        let _ = closed.await;
     }
 
     /// Drops all records of a closed group.
@@ -508,25 +476,6 @@ fn all_verified(results: Vec<Option<Result<(), LaneError>>>) -> Result<(), Reaso
     verified.map_err(|error| Reason::new(ApiErrorKind::Unavailable, error.to_string()))
 }
 
-/// Closes a lane. Returns false if it is not complete as `mode` demands.
-async fn close_lane(engine: &dyn DynEngine, key: LaneKey, mode: CloseMode) -> bool {
-    let lanes = engine.lanes();
-    let is_complete = match (mode, lanes.lane(key)) {
-        (CloseMode::Abandon, _) => true,
-        (CloseMode::Checkpoint, _) => {
-            // Acknowledged writes are in the log, so a failed checkpoint only lengthens the next recovery.
-            let _ = lanes.close_lane(key).await;
-            true
-        }
-        (CloseMode::CompleteOn(replicas), Some(lane)) => {
-            lane.close_complete_on(replicas.into()).await.is_ok()
-        }
-        (CloseMode::CompleteOn(_), None) => lanes.is_open(key),
-    };
-    lanes.take_offline(key).await;
-    is_complete
-}
-
 /// Deletes the volumes and snapshots of `lane` that the control state does not list. Returns false if it has left
 /// them, because an intent may still commit one.
 async fn delete_orphans(lane: &dyn DynLane, control: &ControlHandle, id: GroupId) -> Result<bool, LaneError> {
@@ -554,12 +503,4 @@ async fn delete_orphans(lane: &dyn DynLane, control: &ControlHandle, id: GroupId
 /// Returns the intent that this node may be performing, if it is about the group `name`.
 fn current_intent<'a>(state: &'a State, name: &Name) -> Option<&'a Intent> {
     state.intents().next_of(state.local_node()).filter(|intent| intent.group.as_ref() == Some(name))
-}
-
-fn incomplete() -> Reason {
-    Reason::new(
-        ApiErrorKind::Conflict,
-        "the replicas that would remain are not known to hold all of its data",
-    )
-    .hint("retry when `ashlar group show` reports that the group is healthy")
 }

@@ -22,7 +22,7 @@
 //! | `clones` | flattening clones, and deleting unused bases |
 //! | `operations` | drains, rebuilds, checks and optimizations |
 //! | `monitor` | polling for device failures |
-//! | `healing` | polling for replicas to rebuild, holders to release and usage to report |
+//! | `healing` | polling for replicas to rebuild, stores to give up and usage to report |
 //! | `report`, `findings`, `free_space`, `counters` | status and metrics |
 
 mod audit;
@@ -284,7 +284,7 @@ impl<P: Platform> NodeStorage<P> {
         self.rebuilder.reset_delays(|_| true);
     }
 
-    /// Lets the delayed rebuilds of `lanes` start, because their holders may have changed.
+    /// Lets the delayed rebuilds of `lanes` start, because their stores may have changed.
     pub fn retry_rebuild_of(&self, lanes: &BTreeSet<LaneKey>) {
         self.rebuilder.reset_delays(|key| lanes.contains(&key));
     }
@@ -516,7 +516,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
             let groups = self.devices.groups_on(state, device).await?;
             let node = state.local_node();
             let width = |it: &Group| {
-                it.writable_count(node).max(it.shard_nodes.iter().filter(|it| **it == node).count())
+                it.replicas_on(node).max(it.shard_nodes.iter().filter(|it| **it == node).count())
             };
             let any = state.stored_groups().next().map(|_| 1);
             self.drainer.admit(device, groups.into_iter().map(width).chain(any).max().unwrap_or(0)).await

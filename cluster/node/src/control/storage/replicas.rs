@@ -3,6 +3,10 @@
 //! A tombstone orders the deletion. It misses the chunks on a missing device, and those that the owner creates
 //! before it has closed the group, so a sweep follows. A deposed owner that was paused can create chunks at any later
 //! time, so sweeps also repeat.
+//!
+//! A store can join this node while its group stays open. A sweep therefore lists chunks *before* it asks the control state
+//! about them, and deletes only the listed ones. For example, node C lists a chunk, and then reads a state in which C has no
+//! store. Owner A adds a store on C a moment later. The chunks that A creates there are not in the list, so they stay.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -11,7 +15,7 @@ use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::chunks::StoreError;
-use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_state::{GroupId, State};
@@ -19,7 +23,7 @@ use futures_lite::future::or;
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
-use super::inventory::{PoolInventory, lost_part};
+use super::inventory::{PoolInventory, unassigned};
 use crate::settings::Planted;
 
 /// The delay of a sweep, in which the owner closes a deleted group. It also limits the rate of sweeps.
@@ -78,15 +82,19 @@ impl StoredReplicas {
 
     /// Deletes the `lanes` lanes of a group, as ordered by a tombstone.
     pub async fn delete(&self, group: GroupId, lanes: u8) {
-        let state = self.control.state();
         for key in (0..u64::from(lanes)).map(|index| LaneKey(group.0 + index)) {
-            if state.has_local_cut(GroupId(key.0)) {
+            let ids = self.list(key).await;
+            // A node that has only lost shards may get a store of the group at any time.
+            let may_rejoin = self.control.state().catalog().group_of_lane(group).is_some();
+            let is_current = !may_rejoin || self.control.read_barrier().await.is_ok();
+            let state = self.control.state();
+            if !is_current || state.has_local_cut(GroupId(key.0)) {
                 self.deleted.borrow_mut().insert(key);
             } else if state.stores_lane(GroupId(key.0)) {
-                self.discard_lost_part(key).await;
+                self.discard_unassigned(key).await;
             } else {
                 // The owner may still have chunks open. The sweep retries, and logs a failure that lasts.
-                let _ = self.discard(&state, key).await;
+                let _ = self.discard(&state, key, ids).await;
                 self.deleted.borrow_mut().insert(key);
             }
         }
@@ -157,33 +165,35 @@ impl StoredReplicas {
             }
         };
         let state = self.control.state();
-        let has_lost_part = |key: &LaneKey| {
-            lost_part(&state, *key)
-                .zip(parts.get(key))
-                .is_some_and(|(is_lost, ids)| ids.iter().copied().any(is_lost))
+        let has_unassigned = |key: &LaneKey| {
+            state.stores_lane(GroupId(key.0)) && parts[key].iter().copied().any(unassigned(&state, *key))
         };
-        stored.retain(|key| deleted.contains(key) || is_garbage(&state, key) || has_lost_part(key));
+        stored.retain(|key| deleted.contains(key) || is_garbage(&state, key) || has_unassigned(key));
         let is_careful = !self.planted.delete_on_lagging_state();
         if stored.is_empty() {
             return true;
+        }
+        let mut listings = Vec::new();
+        for key in stored {
+            listings.push((key, self.list(key).await));
         }
         // The owner's state may be ahead of this node's.
         if is_careful && self.control.read_barrier().await.is_err() {
             return false;
         }
         let mut is_complete = true;
-        for key in stored {
+        for (key, ids) in listings {
             let state = self.control.state();
             if is_retained(&state, GroupId(key.0)) && !self.planted.collect_on_recovered_state() {
                 continue;
             }
             if is_garbage(&state, &key) {
-                is_complete &= self.discard(&state, key).await.unwrap_or_else(|error| {
+                is_complete &= self.discard(&state, key, ids).await.unwrap_or_else(|error| {
                     tracing::warn!(group = ?key, "cannot delete a replica of a group, will retry: {error}");
                     false
                 });
-            } else if has_lost_part(&key) {
-                is_complete &= self.discard_lost_part(key).await;
+            } else if has_unassigned(&key) {
+                is_complete &= self.discard_unassigned(key).await;
             } else {
                 is_complete &= state.stores_lane(GroupId(key.0));
             }
@@ -191,19 +201,30 @@ impl StoredReplicas {
         is_complete
     }
 
-    /// Deletes the [`lost_part`] of a lane. Returns false after a failure.
-    async fn discard_lost_part(&self, key: LaneKey) -> bool {
+    /// Returns the chunks of a lane.
+    async fn list(&self, key: LaneKey) -> Vec<ChunkId> {
+        let listing = self.dispatcher.on_pool(async move |pool| pool.chunks().chunks_of_lane(key).await);
+        listing.await.unwrap_or_default()
+    }
+
+    /// Deletes the [`unassigned`] chunks of a lane that has other chunks on this node. Returns false after a failure.
+    async fn discard_unassigned(&self, key: LaneKey) -> bool {
         // The owner still uses this node, so each of its epochs interrupts the deletion.
         for _ in 0..PART_ATTEMPTS {
+            let mut ids = self.list(key).await;
             if self.control.read_barrier().await.is_err() {
                 return false;
             }
             let state = self.control.state();
-            let Some(is_lost) = lost_part(&state, key) else { return true };
+            if !state.stores_lane(GroupId(key.0)) {
+                return true;
+            }
+            let is_unassigned = unassigned(&state, key);
+            ids.retain(|id| is_unassigned(*id));
             let last_epoch = Epoch(state.lanes().writer(GroupId(key.0), 0).epoch);
             let deleted = self
                 .dispatcher
-                .on_pool(async move |pool| pool.chunks().discard_part(key, last_epoch, &is_lost).await);
+                .on_pool(async move |pool| pool.chunks().discard_chunks(&ids, last_epoch).await);
             let Some(deleted) = self.unless_paused(deleted).await else { return false };
             match deleted {
                 Ok(Ok(false)) => {}
@@ -217,13 +238,17 @@ impl StoredReplicas {
         false
     }
 
-    /// Deletes a lane that does not belong on this node in `state`. Returns false while deletions are paused.
-    async fn discard(&self, state: &State, key: LaneKey) -> Result<bool, StoreError> {
+    /// Deletes the chunks `ids` and the fences of a lane that does not belong on this node in `state`.
+    /// Returns false while deletions are paused.
+    async fn discard(&self, state: &State, key: LaneKey, ids: Vec<ChunkId>) -> Result<bool, StoreError> {
         // If the group lives on, a later owner may make this node a replica node again.
         let lane = GroupId(key.0);
         let group = state.catalog().group_of_lane(lane).filter(|_| !self.planted.delete_on_lagging_state());
         let last_epoch = Epoch(group.map_or(u64::MAX, |_| state.lanes().writer(lane, 0).epoch));
-        let deleted = self.dispatcher.on_pool(async move |pool| pool.chunks().discard(key, last_epoch).await);
+        let deleted = self.dispatcher.on_pool(async move |pool| {
+            pool.chunks().discard_chunks(&ids, last_epoch).await?;
+            pool.chunks().forget_lane(key, last_epoch).await
+        });
         let Some(deleted) = self.unless_paused(deleted).await else { return Ok(false) };
         // A stopped reactor needs no retry.
         deleted.unwrap_or(Ok(())).map(|()| true)

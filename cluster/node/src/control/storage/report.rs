@@ -120,7 +120,7 @@ struct LaneStatus {
     scrub: Option<ScrubView>,
     /// The bytes that lack replicas, if any segment does.
     degraded_bytes: Option<u64>,
-    /// The bytes that have all replicas, but one of them on a draining holder.
+    /// The bytes that have all replicas, but one of them on a leaving store.
     moving_bytes: u64,
     redundancy: Option<LiveRedundancy>,
     outdated_stripes: u64,

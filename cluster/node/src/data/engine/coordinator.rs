@@ -8,13 +8,13 @@ use std::time::Duration;
 use ashlar_api::Phase;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::encryption::XtsKey;
-use ashlar_engine::ids::ReplicaSet;
-use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
+use ashlar_engine::ids::{Epoch, LaneId, SegmentId, StoreSet};
 use ashlar_engine::lane_set::UnseenReader;
+use ashlar_engine::layout::Layout;
 use ashlar_engine::log::{
     CommitError, Conversion, Coordinator, Doubt, Inventory, LaneRecord, Objects, SpareAnswer, SpareRequest,
 };
-use ashlar_engine::segment::{Cut, Sites, Spare, UnseenHolder};
+use ashlar_engine::segment::{Cut, Sites, UnseenStore};
 use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
 use ashlar_state::{
@@ -178,9 +178,9 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     fn doubt(&self, lane: LaneId) -> Option<Doubt> {
         Some(match self.control.state().lanes().writer(GroupId(lane.key.0), lane.index).doubt? {
             LaneDoubt::Outdated { min_replicas, lost_replicas } => {
-                Doubt::Outdated { min_replicas: min_replicas.into(), lost: ReplicaSet(lost_replicas) }
+                Doubt::Outdated { min_replicas: min_replicas.into(), lost: StoreSet(lost_replicas) }
             }
-            LaneDoubt::Salvaged { replicas } => Doubt::Salvaged(ReplicaSet(replicas)),
+            LaneDoubt::Salvaged { replicas } => Doubt::Salvaged(StoreSet(replicas)),
         })
     }
 
@@ -188,7 +188,7 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         self.submit(lane, LaneUpdate::EndDoubt { epoch: epoch.0 })
     }
 
-    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: ReplicaSet, in_use: ReplicaSet) -> Commit {
+    fn commit_cut(&self, lane: LaneId, cut: Cut, unseen: StoreSet, in_use: StoreSet) -> Commit {
         // The replicas on one node are rolled back together.
         if self
             .control
@@ -204,26 +204,28 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         self.submit(lane, LaneUpdate::Cut { epoch, replicas, in_use, segment, length, sequence })
     }
 
-    fn unseen_holders(&self, lane: LaneId) -> Vec<UnseenHolder> {
-        unseen::holders(&self.control.state(), lane)
+    fn unseen_stores(&self, lane: LaneId) -> Vec<UnseenStore> {
+        unseen::stores(&self.control.state(), lane)
     }
 
-    fn read_unseen(&self, lane: LaneId, replica_index: u8, is_draining: bool) -> Commit {
-        Box::pin(self.clone().read_holders(lane, replica_index, is_draining))
+    fn read_unseen(&self, lane: LaneId, store_number: u8) -> Commit {
+        Box::pin(self.clone().read_store(lane, store_number))
     }
 
     fn sites(&self, lane: LaneId) -> Option<Sites> {
         let state = self.control.state();
         let (_, group) = state.catalog().group_of_lane(GroupId(lane.key.0))?;
-        let sites: Vec<_> = state.membership().site_masks(group).into_iter().map(ReplicaSet).collect();
-        let site_of = |index: usize| sites.iter().copied().find(|site| site.contains(index as u8));
-        let members = std::array::from_fn(|index| site_of(index).unwrap_or(ReplicaSet::EMPTY));
-        (!sites.is_empty())
-            .then(|| Sites { members, live: ReplicaSet(state.membership().live_replicas(group)) })
+        let members: Vec<_> = state.membership().site_masks(group).into_iter().map(StoreSet).collect();
+        (!members.is_empty())
+            .then(|| Sites { members, live: StoreSet(state.membership().live_stores(group)) })
     }
 
-    fn spares(&self, lane: LaneId) -> Commit<Vec<Spare>> {
-        Box::pin(self.clone().recorded_spares(lane))
+    fn layout_version(&self, lane: LaneId) -> u64 {
+        self.current_group(&self.control.state(), lane).map_or(0, |(_, group)| group.layout.version)
+    }
+
+    fn layout(&self, lane: LaneId) -> Commit<Layout> {
+        Box::pin(self.clone().recorded_layout(lane))
     }
 
     fn request_spare(&self, lane: LaneId, request: SpareRequest) -> LocalBoxFuture<'static, SpareAnswer> {

@@ -1,7 +1,7 @@
 //! Converts a lane record between the types of the engine and of the control state, which do not know each other.
 
 use ashlar_engine::format::lane_record::{LaneRecord, RUNS_MAX, Root, Run, RunEnd, Version};
-use ashlar_engine::ids::{Epoch, ReplicaSet, SegmentId};
+use ashlar_engine::ids::{Epoch, SegmentId, StoreSet};
 use ashlar_state::{LANE_RUNS_MAX, LaneRoot, LaneRun, LaneRunEnd, LaneVersion};
 
 // Each side must accept every record of the other.
@@ -20,7 +20,7 @@ pub fn engine_lane_record(record: &ashlar_state::LaneRecord) -> LaneRecord {
     let runs = record.runs.iter().map(|run| Run {
         epoch: Epoch(run.epoch),
         first: SegmentId(run.first),
-        replicas: ReplicaSet(run.replicas),
+        replicas: StoreSet(run.replicas),
         end: match run.end {
             LaneRunEnd::Open { floor, limit } => RunEnd::Open { floor, limit },
             LaneRunEnd::Ended { segment, length } => RunEnd::Ended { segment: SegmentId(segment), length },

@@ -7,11 +7,12 @@ pub(crate) mod drivers;
 mod exclusive_space;
 mod lane_calls;
 pub(crate) mod lane_record;
+mod layout;
 mod peers;
 pub(super) mod pool;
 mod served;
 mod shared_space;
-mod spares;
+
 mod unseen;
 pub(super) mod verifier;
 
@@ -51,6 +52,7 @@ pub(crate) use crate::data::engine::lane_calls::lane_call_services;
 pub(crate) use crate::data::engine::pool::FENCES_MIN;
 use crate::platform::{DiskAccess, Platform};
 use crate::settings::Settings;
+pub(crate) use layout::engine_layout;
 
 /// Minimum latency at which a replicated lane continues without a device. Rebuilding the device's
 /// replicas is expensive, so the limit is well above the stalls of a busy machine.

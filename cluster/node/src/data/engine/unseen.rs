@@ -7,7 +7,7 @@ use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::lane_set::{UnseenReplica, lane_of};
 use ashlar_engine::log::CommitError;
 use ashlar_engine::log::recover::Comparison;
-use ashlar_engine::segment::{Cut, UnseenHolder};
+use ashlar_engine::segment::{Cut, UnseenStore};
 use ashlar_env::Env;
 use ashlar_env::timeout::within;
 use ashlar_state::{Action, GroupId, LaneCut, LaneUpdate, RecoveryAction, State};
@@ -26,16 +26,14 @@ fn engine_cut(cut: &LaneCut) -> Cut {
     }
 }
 
-/// Returns the cuts of `lane` whose nodes still hold the replica index. Any other node is out of the lane's reach.
-pub(super) fn holders(state: &State, lane: LaneId) -> Vec<UnseenHolder> {
+/// Returns the cuts of `lane` whose nodes still have the store. Any other node is out of the lane's reach.
+pub(super) fn stores(state: &State, lane: LaneId) -> Vec<UnseenStore> {
     let lane = GroupId(lane.key.0);
-    let holder = |cut: &LaneCut| {
-        let (_, group) = state.catalog().group_of_lane(lane)?;
-        let is_draining = group.draining_nodes(cut.index.into()).any(|node| node == cut.node);
-        let is_holder = is_draining || group.writable_nodes(cut.index.into()).any(|node| node == cut.node);
-        is_holder.then(|| UnseenHolder { replica_index: cut.index, is_draining, cut: engine_cut(cut) })
-    };
-    state.lanes().cuts_of(lane).iter().filter_map(holder).collect()
+    let Some((_, group)) = state.catalog().group_of_lane(lane) else { return Vec::new() };
+    let is_current =
+        |cut: &&LaneCut| group.layout.store(cut.store).is_some_and(|store| store.is_on(cut.node));
+    let cuts = state.lanes().cuts_of(lane).iter().filter(is_current);
+    cuts.map(|cut| UnseenStore { store_number: cut.store, cut: engine_cut(cut) }).collect()
 }
 
 impl<E: Env> ControlCoordinator<E> {
@@ -45,26 +43,19 @@ impl<E: Env> ControlCoordinator<E> {
     }
 
     /// Implements [`Coordinator::read_unseen`](ashlar_engine::log::Coordinator::read_unseen).
-    pub(super) async fn read_holders(
-        self,
-        lane: LaneId,
-        index: u8,
-        is_draining: bool,
-    ) -> Result<(), CommitError> {
+    pub(super) async fn read_store(self, lane: LaneId, store_number: u8) -> Result<(), CommitError> {
         let (state, id) = (self.control.state(), GroupId(lane.key.0));
         let Some((_, group)) = state.catalog().group_of_lane(id) else { return Ok(()) };
-        // A node may have left the group since its cut, and rejoined with another index.
-        let is_meant = |cut: &&LaneCut| match is_draining {
-            true => group.draining_nodes(index.into()).any(|node| node == cut.node),
-            false => group.writable_nodes(index.into()).any(|node| node == cut.node),
-        };
+        let Some(store) = group.layout.store(store_number) else { return Ok(()) };
+        // A node may have left the group since its cut, and rejoined with another store.
+        let is_meant = |cut: &&LaneCut| store.is_on(cut.node);
         for &cut @ LaneCut { node, epoch, .. } in state.lanes().cuts_of(id).iter().filter(is_meant) {
             let refusal = |cause| CommitError(format!("node {} {cause}", state.membership().node_name(node)));
             let found = if cut.has_diverged { Comparison::Diverges } else { self.compare(lane, cut).await? };
             match found {
                 Comparison::Diverges => return Err(refusal("has acknowledged writes that the log lacks")),
-                Comparison::Unreachable if !is_draining => return Err(refusal("cannot be read")),
-                Comparison::Incomplete if !is_draining && !cut.is_mixed => {
+                Comparison::Unreachable if !store.is_leaving() => return Err(refusal("cannot be read")),
+                Comparison::Incomplete if !store.is_leaving() && !cut.is_mixed => {
                     self.submit(lane, LaneUpdate::CutRead { node, epoch, is_complete: false }).await?;
                 }
                 Comparison::Agrees | Comparison::Unreachable | Comparison::Incomplete => {}
@@ -75,9 +66,9 @@ impl<E: Env> ControlCoordinator<E> {
 
     /// Reads the node of `cut`. Ends the cut if that node agrees, and stops the group if it diverges.
     async fn compare(&self, lane: LaneId, cut: LaneCut) -> Result<Comparison, CommitError> {
-        let LaneCut { node, epoch, index, .. } = cut;
+        let LaneCut { node, epoch, store, .. } = cut;
         let key = data_key(&self.control, lane).map_err(CommitError)?;
-        let replica = UnseenReplica { lane, key, node: node.0, replica_index: index, cut: engine_cut(&cut) };
+        let replica = UnseenReplica { lane, key, node: node.0, store_number: store, cut: engine_cut(&cut) };
         let found = (self.reader)(replica).await;
         match found {
             // A disk that has moved to the node since the read began has started a group epoch, which refuses this commit.

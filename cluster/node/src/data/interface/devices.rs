@@ -101,9 +101,9 @@ interface! {
         fn fence_of(&self, key: LaneKey) -> Epoch;
         fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey>;
         async fn parts(&self) -> BTreeMap<LaneKey, Vec<ChunkId>>;
-        async fn discard(&self, key: LaneKey, last_epoch: Epoch) -> Result<(), StoreError>;
-        async fn discard_part(&self, key: LaneKey, last_epoch: Epoch, matches: &'a dyn Fn(ChunkId) -> bool)
-            -> Result<bool, StoreError>;
+        async fn chunks_of_lane(&self, key: LaneKey) -> Vec<ChunkId>;
+        async fn discard_chunks(&self, ids: &'a [ChunkId], last_epoch: Epoch) -> Result<bool, StoreError>;
+        async fn forget_lane(&self, key: LaneKey, last_epoch: Epoch) -> Result<(), StoreError>;
     }
 }
 

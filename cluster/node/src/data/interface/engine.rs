@@ -113,7 +113,6 @@ interface! {
         fn report(&self, key: LaneKey) -> Option<LaneReport>;
         async fn reports(&self) -> BTreeMap<LaneKey, LaneReport>;
         async fn replication(&self) -> BTreeMap<LaneKey, ReplicationStatus>;
-        fn holder_bytes(&self, key: LaneKey) -> BTreeMap<u64, u64>;
         fn scrub_totals(&self) -> (u64, u64);
         fn scrubs(&self) -> BTreeMap<LaneKey, ScrubProgress>;
     }
@@ -126,7 +125,6 @@ interface! {
         async fn stopped(&self);
         async fn closed(&self);
         async fn prepare_close(&self);
-        async fn close_complete_on(&self, count: usize) -> LaneResult;
         async fn set_compression(&self, method: Compression) -> LaneResult;
 
         fn number_of(&self, id: VolumeId) -> Option<VolumeNumber>;
@@ -178,10 +176,8 @@ interface! {
             = SnapshotLane::pending_restore(self);
 
         async fn refresh_replicas(&self);
-        async fn first_store_lacks_device(&self) -> bool;
-        async fn is_complete_on(&self, count: usize) -> bool;
-        async fn verify_remaining(&self, count: usize, timeout: Duration) -> Option<bool>;
-        async fn verify_release(&self, replica_index: u8) -> LaneResult;
+        fn notice_layout(&self);
+        fn copyset_segments(&self) -> Vec<u64>;
         async fn verify_shard_release(&self, indexes: u32) -> LaneResult;
         #[cfg(feature = "testing")]
         async fn scrub(&self, bytes_per_second: u64);

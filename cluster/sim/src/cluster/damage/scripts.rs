@@ -20,6 +20,7 @@ use crate::cluster::healing::admin::remove;
 use crate::cluster::healing::checks;
 use crate::cluster::healing::filler::PIECE_BYTES;
 use crate::cluster::healing::scripts::destroy;
+use crate::cluster::stores::await_vacated;
 use crate::host::Tolerance;
 use crate::nodes::Planted;
 use crate::nodes::disks::DiskEvent;
@@ -191,11 +192,11 @@ pub fn stale_intact_replica(test: &str, seed: u64, is_reopened: bool) -> Result<
 /// Returns the first checker failure.
 pub fn corrupt_remaining_replica(test: &str, seed: u64) -> Result<Report, Failure> {
     run(test, seed, Planted::default(), 2, async |script| {
-        let first = script.bed.machine_of(script.group().replica_nodes[0]).expect("the node exists");
-        script.move_to(&first).await;
+        let owner = script.owner();
         let filler = script.filler(1 << 20).await;
-        script.damage_log(&first, Fault::BitRot).await;
+        script.damage_log(&owner, Fault::BitRot).await;
         script.submit(set_replicas(script.tenant.name(), 1, 1)).await;
+        await_vacated(script).await;
         script.bed.await_health().await;
         review(&script.bed);
         let is_repaired = script.bed.damage.entries.borrow().is_empty();
@@ -205,18 +206,17 @@ pub fn corrupt_remaining_replica(test: &str, seed: u64) -> Result<Report, Failur
 }
 
 /// Destroys both copies of the slot headers of the log, and restarts all nodes after a scrub. If `is_lowered`, only
-/// the first replica is damaged, and the count is lowered to 1 instead of the scrub.
+/// the owner's replica is damaged, and the count is lowered to 1 instead of the scrub.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn destroyed_headers(test: &str, seed: u64, is_lowered: bool) -> Result<Report, Failure> {
     run(test, seed, Planted::default(), 2, async move |script| {
-        let first = script.bed.machine_of(script.group().replica_nodes[0]).expect("the node exists");
-        script.move_to(&first).await;
+        let owner = script.owner();
         let (bed, filler) = (&script.bed, script.filler(1 << 20).await);
         let mut chunks: Vec<_> = review(bed).into_values().flatten().collect();
         chunks.retain(|it| {
-            it.id.kind == SegmentKind::Log && it.seal.is_some() && (!is_lowered || it.node == first.name)
+            it.id.kind == SegmentKind::Log && it.seal.is_some() && (!is_lowered || it.node == owner.name)
         });
         script.ensure("script", !chunks.is_empty(), "there is no chunk to damage").await;
         for chunk in chunks {
@@ -226,8 +226,9 @@ pub fn destroyed_headers(test: &str, seed: u64, is_lowered: bool) -> Result<Repo
         }
         if is_lowered {
             script.submit(set_replicas(script.tenant.name(), 1, 1)).await;
+            await_vacated(script).await;
         } else {
-            first.scrub(LaneKey(script.group().id.0)).await;
+            owner.scrub(LaneKey(script.group().id.0)).await;
         }
         script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
         let _disruption = bed.disrupt();

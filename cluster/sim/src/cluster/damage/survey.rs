@@ -9,7 +9,7 @@ use ashlar_engine::ids::{ChunkId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::stripe::Code;
 use ashlar_engine::testing::is_valid_stripe;
 use ashlar_sim::{DiskId, DiskImage};
-use ashlar_state::{GroupId, Name, State};
+use ashlar_state::{GroupId, Name, State, StoreRole, store_mask};
 
 use crate::cluster::testbed::Testbed;
 
@@ -19,7 +19,7 @@ pub const SECTOR_BYTES: u64 = PAGE_BYTES as u64;
 /// Identifies a segment or a stripe.
 pub type Key = (LaneKey, SegmentId, SegmentKind);
 
-/// The replicas of each segment and the shards of each stripe, ordered by their index.
+/// The replicas of each segment and the shards of each stripe, ordered by their ordinal.
 pub type Survey = BTreeMap<Key, Vec<Stored>>;
 
 /// A chunk on a disk.
@@ -60,12 +60,7 @@ impl std::fmt::Debug for Stored {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { id, node, disk, length, .. } = self;
         let state = if self.seal.is_some() { "sealed" } else { "open" };
-        write!(
-            f,
-            "chunk {} of {:?} ({state}, {length} bytes, {node}, {disk:?})",
-            id.replica_index,
-            self.key()
-        )
+        write!(f, "chunk {} of {:?} ({state}, {length} bytes, {node}, {disk:?})", id.ordinal, self.key())
     }
 }
 
@@ -81,7 +76,7 @@ pub fn survey(bed: &Testbed) -> Survey {
             survey.entry(chunk.key()).or_default().push(chunk);
         }
     }
-    survey.values_mut().for_each(|chunks| chunks.sort_by_key(|chunk| chunk.id.replica_index));
+    survey.values_mut().for_each(|chunks| chunks.sort_by_key(|chunk| chunk.id.ordinal));
     survey
 }
 
@@ -114,13 +109,17 @@ pub fn redundancy(state: &State, chunks: &[Stored]) -> Option<u8> {
     let first = &chunks[0];
     let (lane, is_stripe) = (GroupId(first.id.lane.key.0), first.id.kind == SegmentKind::Shard);
     let (_, group) = state.catalog().group_of_lane(lane)?;
+    let layout = &group.layout;
+    let sources = store_mask(layout.moves.iter().filter(|it| it.to.is_some()).map(|it| it.from));
+    let homes = sources | layout.mask_of(|store| store.role == StoreRole::Regular);
     let is_in_place = |(index, chunk): (usize, &Stored)| {
         let Ok(node) = state.membership().find_node(&chunk.node).map(|it| it.node_id) else { return false };
+        let ordinal = chunk.id.ordinal;
         let is_home = match is_stripe {
-            true => group.shard_nodes.get(index) == Some(&node),
-            false => group.replica_index(node) == Some(index),
+            true => group.shard_nodes.get(index) == Some(&node) && usize::from(ordinal) == index,
+            false => (homes & layout.stores_on(node)) >> ordinal & 1 == 1,
         };
-        is_home && usize::from(chunk.id.replica_index) == index && chunk.seal == first.seal
+        is_home && chunks[..index].iter().all(|it| it.id.ordinal != ordinal) && chunk.seal == first.seal
     };
     if first.length < SECTOR_BYTES || !chunks.iter().enumerate().all(is_in_place) {
         return None;

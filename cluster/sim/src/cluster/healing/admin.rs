@@ -10,13 +10,14 @@ use std::time::Duration;
 use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::Crash;
-use ashlar_state::{Action, ApiErrorKind, NodeId, NodeRole, State};
+use ashlar_state::{Action, ApiErrorKind, NodeId, NodeRole, State, store_mask};
 
 use super::checks::{redundancy_problem, replicas_per_domain};
 use super::plan::HealingPlan;
 use crate::agenda::turns;
 use crate::cluster::damage::prepare_loss;
 use crate::cluster::nemesis::Nemesis;
+use crate::cluster::stores::has_replica;
 use crate::cluster::testbed::{Cut, Testbed};
 use crate::nodes::disks::DiskAdmin;
 use crate::nodes::machine::Machine;
@@ -131,9 +132,7 @@ impl<'a> Admin<'a> {
         };
         machines.into_iter().max_by_key(|machine| {
             let node = id_in(&state, machine)?;
-            Some(
-                state.catalog().groups().values().filter(|group| group.replica_nodes.contains(&node)).count(),
-            )
+            Some(state.catalog().groups().values().filter(|group| group.is_replica_node(node)).count())
         })
     }
 
@@ -247,7 +246,7 @@ impl<'a> Admin<'a> {
         self.await_moves(|state| {
             let node = id_in(state, &machine);
             let mut groups = state.catalog().groups().values();
-            groups.all(|group| node.is_none_or(|node| !group.replica_nodes.contains(&node)))
+            groups.all(|group| node.is_none_or(|node| !group.is_replica_node(node)))
         })
         .await;
         self.nemesis.release(&machine);
@@ -292,26 +291,28 @@ impl<'a> Admin<'a> {
         } else {
             machine.crash(Crash::Power);
         }
-        let is_draining = |state: &State| {
+        let is_leaving = |state: &State| {
             let mut groups = state.catalog().groups().values();
             groups.any(|group| {
-                (0..group.replica_nodes.len()).any(|it| group.draining_nodes(it).any(|it| it == node))
-                    || group.draining_shards.iter().any(|holder| holder.node == node)
+                let sources =
+                    store_mask(group.layout.moves.iter().filter(|it| it.to.is_some()).map(|it| it.from));
+                sources & group.layout.stores_on(node) != 0
+                    || group.draining_shards.iter().any(|it| it.node == node)
             })
         };
-        let replaced = self.await_state(|state| is_draining(state).then_some(()));
+        let replaced = self.await_state(|state| is_leaving(state).then_some(()));
         // A script must reach its goal even if the nemesis takes the quorum away meanwhile.
         let wait_max = if self.is_scripted { 5 * WAIT_MAX } else { WAIT_MAX };
         if within(&self.bed.env, wait_max, replaced).await.is_some() {
             if is_long {
-                let released = self.await_state(|state| (!is_draining(state)).then_some(()));
-                within(&self.bed.env, wait_max, released).await;
+                let vacated = self.await_state(|state| (!is_leaving(state)).then_some(()));
+                within(&self.bed.env, wait_max, vacated).await;
             } else if !self.is_scripted {
                 self.bed.sleep_below(Duration::from_secs(2)).await;
             }
-            self.hit(match self.bed.state().is_none_or(|state| is_draining(&state)) {
-                true => "healing: returned while draining",
-                false => "healing: returned after the release",
+            self.hit(match self.bed.state().is_none_or(|state| is_leaving(&state)) {
+                true => "healing: returned during the move",
+                false => "healing: returned after the move",
             });
         }
         if is_cut_off {
@@ -408,8 +409,7 @@ impl<'a> Admin<'a> {
             nodes.push(self.id_of(&machine).await);
         }
         let placed = self.bed.group(&group).filter(|_| self.is_scripted);
-        let outsider =
-            placed.and_then(|it| nodes.iter().copied().find(|node| it.replica_index(*node).is_none()));
+        let outsider = placed.and_then(|it| nodes.iter().copied().find(|node| !has_replica(&it, *node)));
         let node = outsider.or_else(|| self.bed.choose(nodes));
         if self.submit(Action::PinGroup { group, node }).await {
             self.hit("healing: group pinned");

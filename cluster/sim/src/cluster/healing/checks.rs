@@ -12,7 +12,7 @@ use ashlar_engine::stripe::Code;
 use ashlar_engine::testing::is_valid_stripe;
 use ashlar_env::Env;
 use ashlar_sim::{DiskId, Profile};
-use ashlar_state::{FailureDomain, Group, GroupId, NodeRole, State};
+use ashlar_state::{FailureDomain, Group, GroupId, Layout, NodeRole, State, StoreRole, store_mask};
 
 use crate::cluster::testbed::Testbed;
 use crate::nodes::machine::Machine;
@@ -45,26 +45,30 @@ pub async fn await_repair(bed: &Testbed) {
     await_solution(bed, "healing", async || repair_problem(bed).await).await;
 }
 
-/// Waits until, in addition, no group has changed its owner or its holders for [`QUIET_TIME`].
+/// Waits until, in addition, no group has changed its owner or its stores for [`QUIET_TIME`].
 pub async fn await_quiet(bed: &Testbed) {
     await_repair(bed).await;
     let (mut epochs, mut since) = (BTreeMap::new(), bed.now());
     await_solution(bed, "quiet", async || {
         let state = bed.state().expect("the nodes are running");
-        let current: BTreeMap<_, _> =
-            state.catalog().groups().iter().map(|(name, it)| (name.clone(), it.epoch)).collect();
+        let current: BTreeMap<_, _> = state
+            .catalog()
+            .groups()
+            .iter()
+            .map(|(name, it)| (name.clone(), (it.epoch, it.layout.version)))
+            .collect();
         if current != epochs {
             (epochs, since) = (current, bed.now());
         }
         if bed.now() < since.plus(QUIET_TIME) {
-            return Some(format!("groups keep moving, and have reached the epochs {epochs:?}"));
+            return Some(format!("groups keep moving, and have reached the epochs and layouts {epochs:?}"));
         }
         repair_problem(bed).await
     })
     .await;
 }
 
-/// Waits until the disks of all members hold one chunk for each replica of each segment, one for each shard
+/// Waits until the disks of all members hold the chunks of each segment on one copyset, one chunk for each shard
 /// of each stripe, and no other chunk. Recomputes the parity of all stripes.
 pub async fn await_exact_chunks(bed: &Testbed) {
     await_solution(bed, "chunks", async || chunk_problem(bed).await).await;
@@ -77,9 +81,9 @@ async fn repair_problem(bed: &Testbed) -> Option<String> {
     }
     for (name, group) in state.catalog().groups().iter() {
         if let Some(problem) = placement_problem(bed, &state, group) {
-            let Group { owner, replica_nodes, holders, shard_nodes, draining_shards, usage, .. } = group;
+            let Group { owner, layout, shard_nodes, draining_shards, usage, .. } = group;
             return Some(format!(
-                "group {name} {problem}: {owner}, {replica_nodes:?}, {holders:?}, {shard_nodes:?}, \
+                "group {name} {problem}: {owner}, {layout:?}, {shard_nodes:?}, \
                  {draining_shards:?}, {usage:?}"
             ));
         }
@@ -96,16 +100,16 @@ fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'st
         let can_store = |it: &Rc<Machine>| it.is_member() && !it.bays.disks().is_empty();
         bed.machine_of(node).filter(|it| can_store(it) && !state.membership().nodes()[&node].draining)
     };
-    if group.replica_nodes.len() != usize::from(group.policy.replicas) {
+    if group.layout.copysets.iter().any(|copyset| copyset.len() != usize::from(group.policy.replicas)) {
         return Some("has the wrong number of replicas");
     }
     if group.is_moving() {
-        return Some("has a draining holder");
+        return Some("is moving");
     }
     if group.nodes().collect::<BTreeSet<_>>().len() < group.nodes().count() {
         return Some("lists a node twice");
     }
-    let mut domains = BTreeMap::<_, BTreeSet<_>>::new();
+
     let Some(homes) = group.shard_nodes.iter().map(|node| usable(*node)).collect::<Option<Vec<_>>>() else {
         return Some("has shards on a node that is lost or draining");
     };
@@ -113,14 +117,17 @@ fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'st
     if matches!(group.failure_domain, FailureDomain::Label(_)) && labels.len() < homes.len() {
         return Some("has two shards in one failure domain");
     }
-    for node in group.replica_holders() {
-        let Some(machine) = usable(node) else { return Some("uses a node that is lost or draining") };
-        domains.entry(machine.plan.label).or_default().insert(group.replica_index(node));
-    }
-    if matches!(group.failure_domain, FailureDomain::Label(_))
-        && domains.values().any(|indexes| indexes.len() > replicas_per_domain(group.policy.replicas))
-    {
-        return Some("has too many replicas in one failure domain");
+    for position in 0..group.layout.copysets.len() {
+        let mut domains = BTreeMap::<_, usize>::new();
+        for node in group.layout.copyset_nodes(position) {
+            let Some(machine) = usable(node) else { return Some("uses a node that is lost or draining") };
+            *domains.entry(machine.plan.label).or_default() += 1;
+        }
+        if matches!(group.failure_domain, FailureDomain::Label(_))
+            && domains.values().any(|count| *count > replicas_per_domain(group.policy.replicas))
+        {
+            return Some("has too many replicas in one failure domain");
+        }
     }
     let pin = group.pinned.filter(|node| usable(*node).is_some());
     pin.is_some_and(|node| node != group.owner).then_some("is not on the node that it is pinned to")
@@ -145,7 +152,7 @@ pub async fn redundancy_problem(bed: &Testbed) -> Option<String> {
             || storage.degraded.contains_key(&group.id)
             || storage.unavailable.contains_key(&group.id)
     })?;
-    Some(format!("group {name} is not known to be healthy: {:?}, {:?}", group.replica_nodes, group.holders))
+    Some(format!("group {name} is not known to be healthy: {:?}", group.layout))
 }
 
 /// Lists the chunks in the durable contents of the machine's `disks`, with the data of each sealed shard.
@@ -174,26 +181,30 @@ pub async fn chunks_on(bed: &Testbed, machine: &Machine, disks: &[DiskId]) -> Ve
 
 async fn chunk_problem(bed: &Testbed) -> Option<String> {
     let state = bed.state().expect("the nodes are running");
-    let mut segments = BTreeMap::<_, (u8, Vec<_>)>::new();
+    let mut segments = BTreeMap::<_, (&Layout, Vec<_>)>::new();
     let mut stripes = BTreeMap::<_, (Code, Vec<_>)>::new();
     for machine in bed.with_role(NodeRole::Storage) {
         let node = state.membership().find_node(&machine.name).expect("a member has a record").node_id;
         for (chunk, data) in chunks_on(bed, &machine, &machine.bays.disks()).await {
             let group = state.catalog().group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
-            let home = group.filter(|it| it.shard_nodes.get(usize::from(chunk.replica_index)) == Some(&node));
+            let home = group.filter(|it| it.shard_nodes.get(usize::from(chunk.ordinal)) == Some(&node));
             if let Some(code) = home.and_then(|it| it.policy.erasure_code).filter(|_| !data.is_empty()) {
                 let code = Code::new(code.data(), code.parity()).expect("a valid code");
                 let entry = stripes.entry((chunk.lane.key, chunk.segment));
-                entry.or_insert((code, Vec::new())).1.push((chunk.replica_index, data));
+                entry.or_insert((code, Vec::new())).1.push((chunk.ordinal, data));
                 continue;
             }
-            let index = chunk.replica_index;
+            let is_home = |it: &&Group| {
+                it.layout
+                    .store(chunk.ordinal)
+                    .is_some_and(|it| it.node == node && it.role == StoreRole::Regular)
+            };
             let group = group.filter(|_| chunk.kind != SegmentKind::Shard);
-            let Some(group) = group.filter(|it| it.replica_index(node) == Some(index.into())) else {
+            let Some(group) = group.filter(is_home) else {
                 return Some(format!("{} has the orphan {chunk:?}", machine.name));
             };
             let entry = segments.entry((chunk.lane.key, chunk.segment, chunk.kind));
-            entry.or_insert((group.policy.replicas, Vec::new())).1.push(index);
+            entry.or_insert((&group.layout, Vec::new())).1.push(chunk.ordinal);
         }
     }
     for (stripe, (code, mut shards)) in stripes {
@@ -207,13 +218,14 @@ async fn chunk_problem(bed: &Testbed) -> Option<String> {
     }
     let logs = segments.keys().filter(|(.., kind)| *kind == SegmentKind::Log);
     let preallocated: BTreeMap<_, _> = logs.map(|segment| (segment.0, *segment)).collect();
-    segments.into_iter().find_map(|(segment, (replicas, mut indexes))| {
-        indexes.sort_unstable();
+    segments.into_iter().find_map(|(segment, (layout, stores))| {
+        let mask = store_mask(stores.iter().copied());
         // The log replaces its empty next segment only when it needs it.
-        let is_exact = match preallocated.get(&segment.0) == Some(&segment) {
-            true => indexes.is_sorted_by(|one, other| one < other),
-            false => indexes.iter().copied().eq(0..replicas),
-        };
-        (!is_exact).then(|| format!("{segment:?} has chunks of the replicas {indexes:?}, out of {replicas}"))
+        let may_lack_chunks = preallocated.get(&segment.0) == Some(&segment);
+        let is_exact = mask.count_ones() as usize == stores.len()
+            && layout.copyset_masks().any(|it| it == mask || (may_lack_chunks && mask & !it == 0));
+        (!is_exact).then(|| {
+            format!("{segment:?} is in the stores {stores:?}, and not on one of {:?}", layout.copysets)
+        })
     })
 }

@@ -139,20 +139,24 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
     join_all(filler.iter().map(Filler::verify)).await;
 }
 
-/// Records the cause of each change of a group's holders as a mark. Never returns.
+/// Records the cause of each move of a store or a shard as a mark. Never returns.
 async fn mark_moves(bed: &Testbed) {
     let mut previous = Vec::new();
     loop {
         bed.sleep(Duration::from_millis(200)).await;
         let Some(state) = bed.state() else { continue };
         let groups = state.catalog().groups().values();
-        let holders = groups.flat_map(|group| {
-            let shards = group.draining_shards.iter().map(|it| ("shard", it));
-            let all = group.holders.iter().map(|it| ("move", it)).chain(shards);
-            all.map(|(kind, it)| (group.id, it.node, kind, it.cause))
+        let moves = groups.flat_map(|group| {
+            let shards = group.draining_shards.iter().map(|it| (it.node, "shard", it.cause));
+            let stores = group
+                .layout
+                .moves
+                .iter()
+                .filter_map(|it| Some((group.layout.store(it.from)?.node, "move", it.cause)));
+            stores.chain(shards).map(|(node, kind, cause)| (group.id, node, kind, cause))
         });
-        let current: Vec<_> = holders.collect();
-        for (.., kind, cause) in current.iter().filter(|holder| !previous.contains(*holder)) {
+        let current: Vec<_> = moves.collect();
+        for (.., kind, cause) in current.iter().filter(|it| !previous.contains(*it)) {
             bed.env.marks().hit(&format!("{kind}: {cause:?}"));
         }
         previous = current;

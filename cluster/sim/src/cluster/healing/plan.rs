@@ -24,8 +24,8 @@ pub const MARKS: &[&str] = &[
     "healing: node joined",
     "healing: node lost",
     "healing: node removed",
-    "healing: returned after the release",
-    "healing: returned while draining",
+    "healing: returned after the move",
+    "healing: returned during the move",
     "healing: voter lost",
     "layout: racks",
     "layout: separate roles",
@@ -34,7 +34,7 @@ pub const MARKS: &[&str] = &[
     "move: Drain",
     "move: Heal",
     "move: Locality",
-    "nemesis: holder of a moving group hit",
+    "nemesis: node of a moving group hit",
 ];
 
 /// The events with which the first seeds begin. The seed also selects the layout.
@@ -239,12 +239,15 @@ impl HealingPlan {
             ..Repair::default()
         };
         let follow_after = Duration::from_secs([2, 60][rng.index(2)]);
+        // In a third of the runs, the groups gain copysets as they grow.
+        let is_spread = repair.grace.as_secs().is_multiple_of(3);
+        let spread_size = if is_spread { Bytes::from_mib(2) } else { Placement::default().spread_size };
         let node = |&(roles, value, membership): &(&'static [NodeRole], u8, Membership)| NodePlan {
             roles,
             label: layout.label.map(|label| (label, value)),
             membership,
             repair,
-            placement: Placement { follow_after, ..Placement::default() },
+            placement: Placement { follow_after, spread_size, ..Placement::default() },
             devices: rng.between(1, 2) as u8,
             ..NodePlan::without_groups(rng, reactors as u16)
         };

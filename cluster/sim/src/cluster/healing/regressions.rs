@@ -33,7 +33,7 @@ pub enum Case {
     ReturnedDisk,
     /// A node that owns no group loses a disk, and must notice that.
     LossOnIdleNode,
-    /// The disk with the log's next segment is lost. That must not block the release of a draining node.
+    /// The disk with the log's next segment is lost. That must not block the drain of a node.
     DrainAfterDiskLoss,
     /// A disk of the owner fails during compaction. The checkpoints must stay valid.
     FailureDuringCompaction,
@@ -41,8 +41,8 @@ pub enum Case {
     InterruptedRebuild,
     /// The former owner of a block store loses a disk, and must close it.
     LossUnderBlockStore,
-    /// A node gets another replica index while a disk is missing. The chunks of the former index must be deleted.
-    ReturnWithOtherIndex,
+    /// A node gets another store while a disk is missing. The chunks of the former store must be deleted.
+    ReturnWithOtherStore,
     /// A node misses a recovery from one replica, and returns without a disk. It must take writes and be rebuilt.
     ReturnWithoutDisk,
     /// A node with a replica and a shard returns like that. It must keep both, without an operator.
@@ -61,7 +61,7 @@ pub fn run(test: &str, seed: u64, case: Case) -> Result<Report, Failure> {
         }
         for node in nodes {
             (node.devices, node.redundancy, node.lanes.dedup.shares_unique_blocks) = (2, 1, true);
-            if case == Case::ReturnWithOtherIndex {
+            if case == Case::ReturnWithOtherStore {
                 node.placement.rebalance = false;
             }
             if case == Case::ShardHomeWithoutDisk {
@@ -74,7 +74,7 @@ pub fn run(test: &str, seed: u64, case: Case) -> Result<Report, Failure> {
         }
     };
     let nodes = match case {
-        Case::DrainAfterDiskLoss | Case::InterruptedRebuild | Case::ReturnWithOtherIndex => 4,
+        Case::DrainAfterDiskLoss | Case::InterruptedRebuild | Case::ReturnWithOtherStore => 4,
         Case::ShardHomeWithoutDisk => 5,
         _ => 3,
     };
@@ -148,7 +148,7 @@ async fn play(script: &mut Script, case: Case) {
                 owner.start();
             }
             Case::LossUnderBlockStore => lose_disk_under_block_store(script).await,
-            Case::ReturnWithOtherIndex => return_with_other_index(script).await,
+            Case::ReturnWithOtherStore => return_with_other_store(script).await,
             Case::ReturnWithoutDisk => {
                 return_without_disk(script, &mut disks).await;
                 await_repair(bed).await;
@@ -175,16 +175,17 @@ async fn play(script: &mut Script, case: Case) {
     bed.in_time("the script", steps).await;
 }
 
-async fn return_with_other_index(script: &Script) {
+async fn return_with_other_store(script: &Script) {
     let (bed, machine, group) = (&script.bed, script.replicas().remove(0), script.tenant.name().clone());
     let (from, to) = (script.id_of(&machine), script.id_of(&script.outsider()));
-    let disks = machine.bays.disks();
+    let store = || script.group().layout.regular_store(from).map(|store| store.number);
+    let (former, disks) = (store(), machine.bays.disks());
     let disk = if chunks_on(bed, &machine, &disks[..1]).await.is_empty() { disks[1] } else { disks[0] };
     let path = machine.bays.unplug(&bed.control, disk);
     script.fill(&script.owner(), 10).await;
     bed.wait_until(|| machine.bays.stale_handles() == 0).await;
     await_repair(bed).await;
-    script.submit(Action::ReplaceHolder { group: group.clone(), from, to, cause: MoveCause::Balance }).await;
+    script.submit(Action::ReplaceStore { group: group.clone(), from, to, cause: MoveCause::Balance }).await;
     let has_left = |state: &State| {
         state.catalog().stored_group_count(from) == 0 && state.tombstones().of(from).next().is_none()
     };
@@ -198,9 +199,10 @@ async fn return_with_other_index(script: &Script) {
         failure_domain: None,
     };
     script.submit(add_replica).await;
-    bed.wait_until(|| script.group().replica_index(from) == Some(3)).await;
+    bed.wait_until(|| store().is_some()).await;
+    script.ensure("script", store() != former, "the new store has the number of the former one").await;
     machine.bays.plug(&path, disk);
-    let has_former = chunks_on(bed, &machine, &[disk]).await.iter().any(|(id, _)| id.replica_index != 3);
+    let has_former = chunks_on(bed, &machine, &[disk]).await.iter().any(|(id, _)| Some(id.ordinal) == former);
     script.ensure("script", has_former, "the disk has no chunk of the former replica").await;
     bed.await_health().await;
 }
@@ -271,7 +273,7 @@ async fn lose_disk_under_block_store(script: &Script) {
     optimize(bed, tenant.name()).await;
     let state = bed.state().expect("the nodes are running");
     let (name, store) = state.catalog().block_store_of(tenant.name()).expect("the group was optimized");
-    let to = *store.replica_nodes.iter().find(|node| **node != store.owner).expect("there are 3");
+    let to = store.replica_nodes().find(|node| *node != store.owner).expect("there are 3");
     script.submit(Action::MoveGroup { group: name.clone(), to }).await;
     let former = bed.machine_of(store.owner).expect("the node exists");
     former.bays.unplug(&bed.control, bed.choose(former.bays.disks()).expect("it has disks"));

@@ -11,6 +11,7 @@ use super::admin::id_in;
 use super::checks::{await_exact_chunks, await_quiet, await_repair};
 use super::filler::{Filler, PIECE_BYTES};
 use crate::cluster::directed::{Loss, Measured, Script, run_adjusted};
+use crate::cluster::stores::has_replica;
 use crate::cluster::testbed::Cut;
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
@@ -60,10 +61,10 @@ impl Script {
         self.bed.state().and_then(|state| id_in(&state, machine)).expect("the node is in the cluster")
     }
 
-    /// Returns a storage node that is not a holder of the group.
+    /// Returns a storage node that has no replica of the group.
     pub(super) fn outsider(&self) -> Rc<Machine> {
         let mut nodes = self.bed.with_role(NodeRole::Storage).into_iter();
-        nodes.find(|it| self.group().replica_index(self.id_of(it)).is_none()).expect("a node is left")
+        nodes.find(|it| !has_replica(&self.group(), self.id_of(it))).expect("a node is left")
     }
 
     async fn await_owner(&self, machine: &Machine) {
@@ -88,7 +89,7 @@ pub fn lost_voter(test: &str, seed: u64) -> Measured {
         let bed = &script.bed;
         let filler = script.filler(2 << 20).await;
         let mut victims = bed.voters().await.expect("the cluster is healthy");
-        victims.retain(|voter| script.group().replica_index(script.id_of(voter)).is_some());
+        victims.retain(|voter| has_replica(&script.group(), script.id_of(voter)));
         victims.truncate(2);
         let probes = script.probes(&script.all_but(&victims)).await;
         let losses = async {
@@ -155,11 +156,12 @@ pub fn pin(test: &str, seed: u64) -> Measured {
         script.submit(Action::PinGroup { group: group.clone(), node: Some(script.id_of(&home)) }).await;
         script.await_owner(&home).await;
         await_repair(bed).await;
-        let (gateway, epoch) = (script.replicas().remove(0), script.group().epoch);
+        let placement = || (script.group().epoch, script.group().layout.copysets);
+        let (gateway, before) = (script.replicas().remove(0), placement());
         let probes = script.probes(std::slice::from_ref(&gateway)).await;
         let steps = async {
             bed.sleep(4 * FOLLOW_AFTER).await;
-            script.ensure("pin", script.group().epoch == epoch, "the pinned group has moved").await;
+            script.ensure("pin", placement() == before, "the pinned group has moved").await;
             script.lose(&home, Loss::Power).await;
             script.await_owner(&home).await;
             script.submit(Action::PinGroup { group: group.clone(), node: None }).await;
@@ -260,7 +262,7 @@ async fn overfill(script: &Script) -> Duration {
 }
 
 /// Runs `during` while the only replica of a group with 4 MiB moves off a draining node, at 512 KiB/s. Then
-/// destroys that node once it has been released, and reads the data.
+/// destroys that node once its store has been removed, and reads the data.
 fn slow_drain(
     test: &str,
     seed: u64,
@@ -278,7 +280,7 @@ fn slow_drain(
         script.submit(Action::DrainNode { node, draining: true }).await;
         bed.in_time("the handover", bed.wait_until(|| script.owner().id != drained.id)).await;
         during(script, &drained).await;
-        bed.in_time("the drain", bed.wait_until(|| script.group().replica_index(node).is_none())).await;
+        bed.in_time("the drain", bed.wait_until(|| !has_replica(&script.group(), node))).await;
         destroy(&drained);
         filler.verify().await;
         Duration::ZERO
@@ -286,11 +288,11 @@ fn slow_drain(
     measured.map(|(report, _)| report)
 }
 
-/// Drains the only replica of a group, which must be complete when the node is released.
+/// Drains the only replica of a group, which must be complete when the former store is removed.
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn release(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+pub fn drain_of_only_replica(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
     slow_drain(test, seed, planted, async |_, _| {})
 }
 

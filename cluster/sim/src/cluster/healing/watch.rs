@@ -12,7 +12,7 @@ use ashlar_config::Bytes;
 use ashlar_engine::ids::SegmentKind;
 use ashlar_env::Clock;
 use ashlar_sim::Crash;
-use ashlar_state::{Action, NodeRole};
+use ashlar_state::{Action, GroupId, NodeRole, State, StoreRole, store_mask};
 
 use super::scripts::destroy;
 use crate::cluster::damage::survey::{Stored, Survey, survey};
@@ -59,25 +59,33 @@ async fn watch(bed: &Testbed, is_done: IsDone) {
 /// Watches the status, and fails the run if a replica or shard was missing when the watch ended.
 pub(in crate::cluster) async fn check_watch(bed: &Testbed, is_done: IsDone) {
     watch(bed, is_done).await;
-    let at_end = survey(bed);
+    let (at_end, state) = (survey(bed), bed.state().expect("the nodes are running"));
     bed.sleep(REBUILD_DELAY).await;
-    if let Some(chunk) = survey(bed).values().flatten().find(|chunk| was_missing(&at_end, chunk)) {
+    if let Some(chunk) = survey(bed).values().flatten().find(|chunk| was_missing(&state, &at_end, chunk)) {
         let message =
             format!("{chunk:?} was rebuilt after the watch had ended with {:?}", at_end[&chunk.key()]);
         bed.fail::<()>("watch", message).await;
     }
 }
 
-/// Returns true if the segment of `chunk` was sealed in `earlier`, but had no such replica or shard.
-fn was_missing(earlier: &Survey, chunk: &Stored) -> bool {
+/// Returns true if the segment of `chunk` was sealed in `earlier`, but lacked it. A replica that has only moved to
+/// another store was not lacking. `state` is as old as `earlier`.
+fn was_missing(state: &State, earlier: &Survey, chunk: &Stored) -> bool {
     let Some(chunks) = earlier.get(&chunk.key()) else { return false };
     let is_shard = chunk.id.kind == SegmentKind::Shard;
     let was_sealed = chunks.iter().any(|it| it.seal.is_some() && (is_shard || it.seal == chunk.seal));
     // Only the log makes its data durable on all replicas before it seals any.
     let is_whole = |it: &Stored| chunk.id.kind != SegmentKind::Log || it.length >= chunk.length;
+    let had_all_replicas =
+        state.catalog().group_of_lane(GroupId(chunk.id.lane.key.0)).is_some_and(|(_, group)| {
+            let whole = store_mask(chunks.iter().filter(|it| is_whole(it)).map(|it| it.id.ordinal));
+            let replicas = whole & group.layout.mask_of(|store| store.role != StoreRole::Spare);
+            !is_shard && replicas.count_ones() >= group.policy.replicas.into()
+        });
     chunk.length > 0
         && was_sealed
-        && !chunks.iter().any(|it| it.id.replica_index == chunk.id.replica_index && is_whole(it))
+        && !had_all_replicas
+        && !chunks.iter().any(|it| it.id.ordinal == chunk.id.ordinal && is_whole(it))
 }
 
 /// Takes each replica node in turn through a maintenance during which it misses writes. When the last watch ends,
@@ -122,7 +130,7 @@ pub fn rolling_maintenance(test: &str, seed: u64, is_done: IsDone) -> Measured {
         let survivor = &bed.machines[2];
         bed.await_finding(survivor, &codes::cluster::NEEDED_NODE_DOWN).await;
         let is_alone =
-            || bed.state().is_some_and(|it| it.membership().live_replicas(&script.group()).count_ones() == 1);
+            || bed.state().is_some_and(|it| it.membership().live_stores(&script.group()).count_ones() == 1);
         bed.in_time("the takeover", bed.wait_until(|| is_alone() && script.owner().id == survivor.id)).await;
         let remedy =
             bed.why(script.tenant.name()).await_remedy(survivor, &codes::data::TOO_FEW_REPLICAS, 1).await;

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use ashlar_api::codes;
 use ashlar_sim::{Crash, DiskGeometry, Failure, Report};
-use ashlar_state::{Action, ErasureCode};
+use ashlar_state::ErasureCode;
 
 use crate::cluster::directed::{Measured, run_adjusted};
 use crate::cluster::healing::checks::{await_exact_chunks, await_repair};
 use crate::cluster::healing::scripts::destroy;
+use crate::cluster::stores::{add_copyset, has_replica};
 use crate::nodes::Planted;
 use crate::nodes::plan::{GroupPlan, Membership, NodePlan, SLOT_BYTES};
 
@@ -69,8 +70,8 @@ pub enum Outage {
     OneIsReplaced,
     /// One replica node and one other of the 5 nodes of a 3+2 group. They return.
     TwoReturn,
-    /// Like [`Self::TwoReturn`], but a surviving replica has just been extended to the second of those nodes.
-    TwoReturnWithExtension,
+    /// Like [`Self::TwoReturn`], but the group has just got a copyset with the second of those nodes.
+    TwoReturnWithCopyset,
 }
 
 /// Overwrites more of a group than fits as replicas while m nodes are down, and then follows the advice of the
@@ -81,7 +82,7 @@ pub enum Outage {
 pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
     let code = code(match outage {
         Outage::OneReturns | Outage::OneIsReplaced => "2+1",
-        Outage::TwoReturn | Outage::TwoReturnWithExtension => "3+2",
+        Outage::TwoReturn | Outage::TwoReturnWithCopyset => "3+2",
     });
     let (width, data_bytes) = (usize::from(code.shards()), SHARD_BYTES * u64::from(code.data()));
     let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
@@ -100,11 +101,12 @@ pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
         let homes: Vec<_> = script.group().shard_nodes.iter().filter_map(|it| bed.machine_of(*it)).collect();
         let mut down = vec![Rc::clone(&homes[(seed % 3) as usize])];
         down.extend(homes.get(3).cloned());
-        if outage == Outage::TwoReturnWithExtension {
-            let (group, node) = (script.tenant.name().clone(), script.id_of(&down[1]));
+        if outage == Outage::TwoReturnWithCopyset {
+            let (group, node) = (script.group(), script.id_of(&down[1]));
             // The planner may have chosen the same node for a full replica.
-            if script.group().replica_index(node).is_none() {
-                script.submit(Action::ExtendReplica { group, index: ((seed + 1) % 3) as u8, node }).await;
+            if !has_replica(&group, node) {
+                let survivor = group.replica_nodes().nth(((seed + 1) % 3) as usize).expect("there are 3");
+                add_copyset(script, survivor, node).await;
             }
         }
         down.iter().for_each(|machine| machine.crash(Crash::Power));

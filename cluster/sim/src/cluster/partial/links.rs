@@ -182,8 +182,8 @@ pub fn bad_link_to_shared_blocks(test: &str, seed: u64, relays: bool) -> Measure
     };
     run_adjusted(test, seed, 3, Planted::default(), adjust, async move |script| {
         let reader = script.arrange(Victim::Replica).await;
-        let holder = script.owner();
-        script.fill(&holder, 60).await;
+        let store_owner = script.owner();
+        script.fill(&store_owner, 60).await;
         let (clone_group, clone) = script.tenant.clone_into_new_group().await;
         let (script, bed) = (&*script, &script.bed);
         let mut participant = bed.tenant("d", group_plan(3, 2, 1), Tolerance::default()).with_dedup();
@@ -200,7 +200,7 @@ pub fn bad_link_to_shared_blocks(test: &str, seed: u64, relays: bool) -> Measure
         let store: Name =
             state.catalog().block_store_of(participant.name()).expect("the group is a participant").0.clone();
         for (group, machine) in
-            [(clone_group, &reader), (participant.name().clone(), &reader), (store, &holder)]
+            [(clone_group, &reader), (participant.name().clone(), &reader), (store, &store_owner)]
         {
             let to = machine.state().expect("the node is up").local_node();
             if bed.group(&group).is_some_and(|it| it.owner != to) {
@@ -233,8 +233,13 @@ pub fn bad_link_to_shared_blocks(test: &str, seed: u64, relays: bool) -> Measure
         };
         let faults = async {
             progress().await;
-            break_and_repair(script, (&reader, &[Rc::clone(&holder)]), (Fault::of(seed), relays), progress())
-                .await;
+            break_and_repair(
+                script,
+                (&reader, &[Rc::clone(&store_owner)]),
+                (Fault::of(seed), relays),
+                progress(),
+            )
+            .await;
         };
         or(async { drop(hosts.await) }, faults).await;
         longest.get()

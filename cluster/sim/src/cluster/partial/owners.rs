@@ -454,7 +454,7 @@ pub fn halves_drop_large_packets(test: &str, seed: u64) -> Measured {
         let mut losers = script.all_but(&voters);
         losers.push(Rc::clone(&voters[(seed % 3) as usize]));
         let winners = script.all_but(&losers);
-        let has_replica = |machine: &&Rc<Machine>| script.group().replica_index(node_id(machine)).is_some();
+        let has_replica = |machine: &&Rc<Machine>| script.group().is_replica_node(node_id(machine));
         script.move_to(losers.iter().find(has_replica).expect("only one node has no replica")).await;
         script.fill(&winners[0], 10).await;
         let leases = |half: &[Rc<Machine>]| {
@@ -473,7 +473,7 @@ pub fn halves_drop_large_packets(test: &str, seed: u64) -> Measured {
             within(&bed.env, RESUMPTION_MAX, bed.wait_until(|| leases(&losers) == [None; 2])).await;
         script.ensure("liveness", has_resigned.is_some(), "the weaker half keeps its leases").await;
         let (state, group) = (winners[0].state().expect("the node is up"), script.group());
-        let lost = losers.iter().fold(0, |mask, it| mask | state.placer().same_domain(&group, node_id(it)));
+        let lost = losers.iter().fold(0, |mask, it| mask | group.layout.stores_on(node_id(it)));
         let mut records = group.lanes().filter_map(|lane| state.lanes().record(lane, 0));
         let winners_have_log = records.all(|record| record.runs.iter().all(|run| run.replicas & !lost != 0));
         if winners_have_log {

@@ -8,11 +8,12 @@ use std::time::Duration;
 use ashlar_config::Bytes;
 use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, Failure, LinkFault, Report};
-use ashlar_state::{Action, NodeRole, REPLICAS_MAX, SnapshotName, State};
+use ashlar_state::{Action, NodeRole, SnapshotName, State, StoreRole};
 use futures_lite::future::{or, zip};
 
 use crate::cluster::directed::{Loss, Measured, Script, run, run_adjusted};
 use crate::cluster::lifecycle::{await_empty, volume_name};
+use crate::cluster::stores::add_copyset;
 use crate::host::{Answer, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
@@ -40,23 +41,31 @@ impl Script {
         [owner, replica, third]
     }
 
-    fn is_primary(&self, machine: &Machine) -> bool {
-        let nodes = self.group().replica_nodes;
-        nodes.into_iter().filter_map(|node| self.bed.machine_of(node)).any(|it| it.id == machine.id)
+    fn is_replica_node(&self, machine: &Machine) -> bool {
+        self.group()
+            .replica_nodes()
+            .filter_map(|node| self.bed.machine_of(node))
+            .any(|it| it.id == machine.id)
     }
 
     fn has_spare(&self) -> bool {
-        !self.group().spares.is_empty()
+        self.group().layout.spares().next().is_some()
     }
 
-    /// Checks that a lane has moved its log to a spare, and that none has continued on one replica.
-    async fn ensure_on_spare(&self, witness: &Machine) {
-        let state = witness.state().expect("the node is up");
-        let records = self.group().lanes().filter_map(|lane| state.lanes().record(lane, 0));
+    /// Checks that a lane has moved its log to one of the stores in the bit mask `wanted`, and that none has continued on
+    /// one replica.
+    async fn ensure_log_on(&self, witness: &Machine, wanted: u64) {
+        let (state, group) = (witness.state().expect("the node is up"), self.group());
+        let records = group.lanes().filter_map(|lane| state.lanes().record(lane, 0));
         let runs: Vec<_> = records.filter_map(|record| Some(record.runs.last()?.replicas)).collect();
-        let is_safe =
-            runs.iter().all(|it| it.count_ones() >= 2) && runs.iter().any(|it| it >> REPLICAS_MAX != 0);
-        self.ensure("spare", is_safe, format!("the logs are on the replica indexes {runs:x?}")).await;
+        let is_safe = runs.iter().all(|it| it.count_ones() >= 2) && runs.iter().any(|it| it & wanted != 0);
+        self.ensure("spare", is_safe, format!("the logs are on the stores {runs:x?} of {:?}", group.layout))
+            .await;
+    }
+
+    async fn ensure_on_spare(&self, witness: &Machine) {
+        self.ensure_log_on(witness, self.group().layout.mask_of(|store| store.role == StoreRole::Spare))
+            .await;
     }
 
     /// Writes and reads through `gateway`, regardless of errors, until `is_over`.
@@ -162,7 +171,7 @@ pub fn spare_for_a_lost_node(test: &str, seed: u64) -> Measured {
 }
 
 /// Loses the owner of a default group with 2 replicas, so that the recovery commits a cut. The lost node must keep it,
-/// although its replica index has gone to another node, which has been read.
+/// although its place has gone to another node, which has been read.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -176,7 +185,7 @@ pub fn cut_with_a_spare(test: &str, seed: u64) -> Result<Report, Failure> {
         owner.crash(Crash::Power);
         script.audit().await;
         bed.in_time("writing after the loss", script.tenant.probe()).await;
-        bed.in_time("the heal", bed.wait_until(|| script.is_primary(&third))).await;
+        bed.in_time("the heal", bed.wait_until(|| script.is_replica_node(&third))).await;
         let is_only_lost = |state: &State| {
             state.unchecked_cuts().map(|(_, cut)| cut.node).collect::<BTreeSet<_>>() == [lost].into()
         };
@@ -271,14 +280,14 @@ pub fn short_outage(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 3, Planted::default(), two_replicas, async |script| {
         let (bed, [owner, replica, third]) = (&script.bed, script.roles());
         let filler = script.filler(1 << 20).await;
-        let primaries = script.group().replica_nodes;
+        let copysets = script.group().layout.copysets;
         replica.crash(Crash::Power);
         script.fill(&owner, 40).await;
         script.ensure_on_spare(&owner).await;
         replica.start();
         bed.await_health().await;
-        bed.in_time("releasing the spare", bed.wait_until(|| !script.has_spare())).await;
-        script.ensure("spare", script.group().replica_nodes == primaries, "a replica has moved").await;
+        bed.in_time("vacating the spare", bed.wait_until(|| !script.has_spare())).await;
+        script.ensure("spare", script.group().layout.copysets == copysets, "a replica has moved").await;
         await_empty(script, &third).await;
         script.tolerate_errors();
         let _disruption = bed.disrupt();
@@ -305,7 +314,7 @@ pub fn loss_during_a_heal(test: &str, seed: u64) -> Measured {
         let filler = script.filler(1 << 20).await;
         replica.crash(Crash::Power);
         script.fill(&owner, 5).await;
-        bed.in_time("the heal", bed.wait_until(|| script.is_primary(&third))).await;
+        bed.in_time("the heal", bed.wait_until(|| script.is_replica_node(&third))).await;
         script.fill(&owner, 5).await;
         script.tolerate_errors();
         let _disruption = bed.disrupt();
@@ -394,21 +403,26 @@ pub fn three_failures(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Hangs the disks of the primary of a replica that has an extension, and that its group needs.
+/// Hangs the disks of the other replica node of a group with two copysets, and then those of the node that has taken
+/// its place. The log must continue on the second copyset, and only then on a spare.
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn spare_for_an_extended_replica(test: &str, seed: u64) -> Measured {
+pub fn spare_after_a_further_copyset(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 4, Planted::default(), two_replicas, async move |script| {
-        let [owner, replica, extension] = script.roles();
-        let index = script.group().replica_index(script.id_of(&replica)).expect("it has a replica") as u8;
-        let (group, node) = (script.tenant.name().clone(), script.id_of(&extension));
-        script.submit(Action::ExtendReplica { group, index, node }).await;
+        let [owner, replica, third] = script.roles();
+        let node = script.id_of(&third);
+        add_copyset(script, script.id_of(&replica), node).await;
         script.bed.await_health().await;
         let probes = script.probes(std::slice::from_ref(&owner)).await;
-        let outage = async {
-            replica.bays.disks().into_iter().for_each(|disk| script.bed.control.set_disk_hung(disk, true));
+        let hang = async |machine: &Machine| {
+            machine.bays.disks().into_iter().for_each(|disk| script.bed.control.set_disk_hung(disk, true));
             probes.progress().await;
+        };
+        let outage = async {
+            hang(&replica).await;
+            script.ensure_log_on(&owner, script.group().layout.stores_on(node)).await;
+            hang(&third).await;
             script.ensure_on_spare(&owner).await;
         };
         probes.during(outage).await
@@ -425,18 +439,27 @@ pub fn superseded_takeover(test: &str, seed: u64) -> Measured {
     run_adjusted(test, seed, 5, Planted::default(), two_replicas, async move |script| {
         let (bed, [owner, replica, _]) = (&script.bed, script.roles());
         script.fill(&owner, 5).await;
-        let others = script.all_but(&[Rc::clone(&owner), Rc::clone(&replica)]);
-        let index = script.group().replica_index(script.id_of(&owner)).expect("it has a replica") as u8;
-        let start_epoch = async |extension: &Machine| {
-            let (group, node) = (script.tenant.name().clone(), script.id_of(extension));
-            script.submit(Action::ExtendReplica { group, index, node }).await;
+        // A change of only the minimum starts an epoch without waiting for the owner.
+        let start_epoch = async |min_replicas: u8| {
+            let epoch = script.group().epoch;
+            script
+                .submit(Action::SetGroupPolicy {
+                    group: script.tenant.name().clone(),
+                    compression: None,
+                    replicas: None,
+                    erasure_code: None,
+                    min_replicas: Some(min_replicas),
+                    failure_domain: None,
+                })
+                .await;
+            script.ensure("script", script.group().epoch > epoch, "no epoch has begun").await;
         };
         script.tolerate_errors();
         let _disruption = bed.disrupt();
         replica.bays.disks().into_iter().for_each(|disk| bed.control.set_disk_hung(disk, true));
-        start_epoch(&others[0]).await;
+        start_epoch(2).await;
         bed.sleep(Duration::from_millis(200)).await;
-        start_epoch(&others[1]).await;
+        start_epoch(1).await;
         let began = bed.now();
         bed.in_time("writing", script.write_eventually(&owner)).await;
         bed.now().since(began)

@@ -145,7 +145,7 @@ pub fn slow_planner(test: &str, seed: u64) -> Measured {
         let (before, first_pass) = (incarnations(script, &others), passes());
         let healing = async {
             destroy(&victim);
-            bed.in_time("healing", bed.wait_until(|| !script.group().replica_nodes.contains(&lost))).await;
+            bed.in_time("healing", bed.wait_until(|| !script.group().is_replica_node(lost))).await;
         };
         let gap = script.probes(&others).await.during(healing).await;
         script.ensure("planner", passes() > first_pass, "the planner has run on the control reactor").await;

@@ -263,7 +263,7 @@ pub fn last_replica(test: &str, seed: u64, is_stale: bool) -> Measured {
             let Some(state) = survivor.state() else { return false };
             let group = &state.catalog().groups()[name];
             group.owner == state.local_node()
-                && state.membership().live_replicas(group).count_ones() == 1
+                && state.membership().live_stores(group).count_ones() == 1
                 && state.membership().has_live_owner(group)
         };
         bed.in_time("the takeover", bed.wait_until(has_taken_over)).await;

@@ -24,11 +24,11 @@ use crate::nodes::plan::{DEFAULT_MINIMUM, GroupPlan, NodePlan};
 /// The state in which the node with the later writes returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Return {
-    /// It lacks the master key, and is still the primary of its replica index.
+    /// It lacks the master key, and its store is still in the copyset.
     WithoutKey,
     /// It lacks the master key, and has left the group.
-    WithoutKeyAfterRelease,
-    /// It is a draining holder, and returns without the disk that has the proof, which follows later.
+    WithoutKeyAfterRemoval,
+    /// Its store is leaving, and it returns without the disk that has the proof, which follows later.
     DiskByDisk,
     /// It takes writes without the disk that has the proof, which returns later.
     WithoutProof,
@@ -40,8 +40,8 @@ pub enum Return {
 /// # Errors
 /// Returns the first checker failure.
 pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
-    let lacks_key = matches!(case, Return::WithoutKey | Return::WithoutKeyAfterRelease);
-    let has_third_store = matches!(case, Return::WithoutKeyAfterRelease | Return::DiskByDisk);
+    let lacks_key = matches!(case, Return::WithoutKey | Return::WithoutKeyAfterRemoval);
+    let has_third_store = matches!(case, Return::WithoutKeyAfterRemoval | Return::DiskByDisk);
     let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
         (group.replicas, group.min_replicas, group.lanes, group.is_thin) = (2, DEFAULT_MINIMUM, 1, true);
         for node in &mut *nodes {
@@ -65,7 +65,7 @@ pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
         let LaneCut { segment, .. } = cut().expect("it was awaited");
         if has_third_store {
             let is_replaced = || match case {
-                Return::DiskByDisk => !script.group().replica_nodes.contains(&node),
+                Return::DiskByDisk => !script.group().is_replica_node(node),
                 _ => !script.group().is_stored_on(node),
             };
             bed.in_time("replacing the absent node", bed.wait_until(is_replaced)).await;
@@ -91,7 +91,7 @@ pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
                 script.move_to(&third).await;
                 let after = chunks_on(bed, &intact, &intact.bays.disks()).await;
                 let is_retained = before.iter().all(|it| after.contains(it));
-                script.ensure("script", script.group().is_stored_on(node), "the node was released").await;
+                script.ensure("script", script.group().is_stored_on(node), "the store was removed").await;
                 script.ensure("cut", is_retained, "the node has lost chunks of its history").await;
             } else {
                 await_repair(bed).await;

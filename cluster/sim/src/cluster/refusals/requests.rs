@@ -89,7 +89,10 @@ pub(super) struct Requests<'a> {
 
 impl<'a> Requests<'a> {
     pub fn new(script: &'a Script) -> Self {
-        Self { script, node: script.bed.choose(script.group().replica_nodes).expect("the group spans nodes") }
+        Self {
+            script,
+            node: script.bed.choose(script.group().replica_nodes()).expect("the group spans nodes"),
+        }
     }
 
     fn new_id(&self) -> VolumeId {

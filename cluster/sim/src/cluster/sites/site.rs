@@ -341,9 +341,9 @@ impl<'a> Site<'a> {
         }
         self.bed.sleep_below(Duration::from_millis(10)).await;
         if let Some(found) = self.bed.group(group)
-            && let Some(to) = self.bed.choose(found.replica_nodes.iter().filter(|node| **node != found.owner))
+            && let Some(to) = self.bed.choose(found.replica_nodes().filter(|node| *node != found.owner))
         {
-            self.bed.submit(Action::MoveGroup { group: group.clone(), to: *to }).await;
+            self.bed.submit(Action::MoveGroup { group: group.clone(), to }).await;
         }
         std::future::pending().await
     }

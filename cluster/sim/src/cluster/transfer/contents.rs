@@ -185,8 +185,7 @@ impl Model<'_> {
                 bed.env.marks().hit("transfer: restored");
             }
             _ => {
-                let Some(&to) = bed.choose(group.replica_nodes.iter().filter(|it| **it != group.owner))
-                else {
+                let Some(to) = bed.choose(group.replica_nodes().filter(|it| *it != group.owner)) else {
                     return;
                 };
                 bed.await_health().await;

@@ -39,6 +39,8 @@ fn run(
             node.devices = u8::from(index != small);
             node.lanes.checkpoint_bytes = MIB;
             node.lanes.free_share_min = 8;
+            // Without a limit, a rebuild would use up the reserve of such a small pool between two checks, which are 2 ms apart.
+            node.repair.bandwidth = Some(ashlar_config::Bytes::from_mib(32));
             node.placement.rebalance = false;
             node.placement.follow_hosts = false;
         }

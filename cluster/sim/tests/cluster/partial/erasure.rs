@@ -36,6 +36,6 @@ fn overwrites_continue_with_two_nodes_down() {
 }
 
 #[test]
-fn overwrites_continue_with_an_extension_down() {
-    assert_overwrites("overwrites_continue_with_an_extension_down", Outage::TwoReturnWithExtension);
+fn overwrites_continue_with_a_further_copyset_down() {
+    assert_overwrites("overwrites_continue_with_a_further_copyset_down", Outage::TwoReturnWithCopyset);
 }

@@ -60,9 +60,9 @@ fn a_restore_continues_on_a_spare() {
 }
 
 #[test]
-fn a_spare_replaces_an_extended_replica() {
+fn a_spare_follows_a_further_copyset() {
     assert_pair_within(Duration::from_secs(5), |seed| {
-        scripts::spare_for_an_extended_replica("an_extended_replica", seed)
+        scripts::spare_after_a_further_copyset("a_further_copyset", seed)
     });
 }
 

@@ -8,8 +8,8 @@ use uuid::Uuid;
 use crate::model::codec::{from_json, to_json};
 use crate::model::storage::group::FIRST_EPOCH;
 use crate::{
-    Group, GroupId, GroupUsage, HOLDERS_MAX, Holder, LANES_MAX, Labels, Map, Name, NodeId, REPLICAS_MAX,
-    SHARDS_MAX, Spare, VolumeId,
+    DrainingShard, Group, GroupId, GroupUsage, LANES_MAX, Labels, Layout, Map, Name, NodeId, REPLICAS_MAX,
+    SHARDS_MAX, VolumeId,
 };
 
 /// Maximum length of an encoded [`DescribedGroup`], in bytes. A slot header has no space for more.
@@ -90,11 +90,9 @@ impl DescribedGroup {
         (1..=u64::MAX - u64::from(LANES_MAX)).contains(&group.id.0)
             && (1..=LANES_MAX).contains(&group.policy.lanes)
             && (1..=REPLICAS_MAX).contains(&group.policy.replicas)
-            && group.replica_nodes.len() == usize::from(group.policy.replicas)
+            && group.layout.is_well_formed(group.policy.replicas)
             && group.shard_nodes.len() <= usize::from(SHARDS_MAX)
-            && group.holders.len() <= HOLDERS_MAX
-            && group.holders.iter().all(|holder| holder.index < group.policy.replicas)
-            && group.has_valid_spares() && group.draining_shards.iter().all(|holder| holder.index < SHARDS_MAX)
+            && group.draining_shards.iter().all(|it| it.index < SHARDS_MAX)
             // A key that no master key wraps must never reach a device, nor be believed from one.
             && group.is_encrypted() == group.master_key().is_some()
             && group.described_part(Some).as_ref() == Some(group)
@@ -108,22 +106,17 @@ impl Group {
     /// returns. A failover or a report does not change that part.
     pub(crate) fn described_part(&self, translate: impl Fn(NodeId) -> Option<NodeId>) -> Option<Self> {
         let nodes = |nodes: &[NodeId]| nodes.iter().map(|node| translate(*node)).collect::<Option<Vec<_>>>();
-        let holder = |it: &Holder| Some(Holder { node: translate(it.node)?, bytes: 0, ..*it });
+        let draining =
+            |it: &DrainingShard| Some(DrainingShard { node: translate(it.node)?, bytes: 0, ..*it });
         Some(Self {
             id: self.id,
             ana_group_id: 1,
-            owner: translate(*self.replica_nodes.first()?)?,
+            owner: translate(self.replica_nodes().next()?)?,
             epoch: FIRST_EPOCH,
             failure_domain: self.failure_domain.clone(),
-            replica_nodes: nodes(&self.replica_nodes)?,
-            holders: self.holders.iter().map(holder).collect::<Option<_>>()?,
-            spares: self
-                .spares
-                .iter()
-                .map(|it| Some(Spare { node: translate(it.node)?, ..*it }))
-                .collect::<Option<_>>()?,
+            layout: Layout { moves: Vec::new(), ..self.layout.with_nodes(&translate)? },
             shard_nodes: nodes(&self.shard_nodes)?,
-            draining_shards: self.draining_shards.iter().map(holder).collect::<Option<_>>()?,
+            draining_shards: self.draining_shards.iter().map(draining).collect::<Option<_>>()?,
             pinned: None,
             follows: None,
             usage: GroupUsage::default(),

@@ -117,8 +117,8 @@ pub enum RecoveryAction {
         group: Name,
         /// For a group that has diverged, a node of the history to continue.
         keep: Option<NodeId>,
-        /// For any other, the bit mask of the replicas to continue from. It waits for them all.
-        replicas: u8,
+        /// For any other, the bit mask of the stores to continue from. It waits for them all.
+        replicas: u64,
     },
 }
 

@@ -47,12 +47,10 @@ impl Action {
                 | Self::Report(NodeReport::LoseDevice { .. })
                 | Self::Report(NodeReport::LoseVolume { .. })
                 | Self::MoveGroup { .. }
-                | Self::ReleaseDraining { .. }
                 | Self::ReleaseShards { .. }
-                | Self::ReleaseSpares { .. }
                 | Self::ReopenDevice { .. }
                 | Self::ReopenVolume { .. }
-                | Self::ReplaceHolder { .. }
+                | Self::ReplaceStore { .. }
                 | Self::ReplaceShard { .. }
                 | Self::ResizeVolume { .. }
                 | Self::RestoreSnapshot { .. }
@@ -67,10 +65,8 @@ impl Action {
     pub fn reassigned_group(&self) -> Option<&Name> {
         match self {
             Self::MoveGroup { group, .. }
-            | Self::ReleaseDraining { group, .. }
             | Self::ReleaseShards { group, .. }
-            | Self::ReleaseSpares { group }
-            | Self::ReplaceHolder { group, .. }
+            | Self::ReplaceStore { group, .. }
             | Self::ReplaceShard { group, .. }
             | Self::SetGroupPolicy { group, .. } => Some(group),
             _ => None,

@@ -38,7 +38,7 @@ pub enum Tombstone {
         /// The volume.
         volume: VolumeId,
     },
-    /// Delete the chunks of the replica indexes that the node no longer has, and the fences if it has no part left.
+    /// Delete the chunks of the stores that the node no longer has, and the fences if it has no part left.
     Replicas {
         /// The group, which may have been deleted.
         group: GroupId,

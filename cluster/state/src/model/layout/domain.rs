@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::object::parsed_text;
 use crate::{ApiErrorKind, Reason};
-use crate::{Group, Name, NameError, Node, NodeId, REPLICAS_MAX};
+use crate::{Group, Name, NameError, Node, NodeId, REPLICAS_MAX, StoreRole};
 
 /// The unit of failure that no two replicas of a group have in common.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,51 +67,44 @@ impl Group {
         Err(Reason::new(ApiErrorKind::Conflict, format!("all its data is on node {owner}")).hint(hint))
     }
 
-    /// Checks that the writable nodes of different replicas, apart from removed ones, are in distinct failure
-    /// domains; or that no site has more than 2 replicas, and no replica more than one site.
+    /// Checks [`Self::check_copyset`] for each copyset.
     pub(crate) fn check_domains<'a>(&self, record: impl Fn(NodeId) -> &'a Node) -> Result<(), String> {
+        let mut positions = 0..self.layout.copysets.len();
+        positions
+            .try_for_each(|position| self.check_copyset(self.layout.copyset_nodes(position).map(&record)))
+    }
+
+    /// Checks that `nodes`, apart from removed ones, are in distinct failure domains; or that they are distinct, and no site
+    /// has more than 2 of them.
+    pub(crate) fn check_copyset<'a>(&self, nodes: impl Iterator<Item = &'a Node>) -> Result<(), String> {
         if !self.spans_nodes() {
             return Ok(());
         }
         let domain = &self.failure_domain;
         let limit = domain.replicas_per_domain(self.policy.replicas);
-        let mut seen: BTreeMap<&str, Vec<(usize, &Name)>> = BTreeMap::new();
-        for index in 0..self.replica_nodes.len() {
-            let mut site = None;
-            for node in self.writable_nodes(index).map(&record).filter(|node| !node.removed) {
-                let own =
-                    domain.of(node).ok_or_else(|| format!("node {} has no label {domain}", node.name))?;
-                if *site.get_or_insert(own) != own && limit > 1 {
-                    return Err(format!(
-                        "node {} has another {domain} than the rest of its replica",
-                        node.name
-                    ));
-                }
-                let replicas = seen.entry(own).or_default();
-                if replicas.last().is_none_or(|(other, _)| *other != index) {
-                    replicas.push((index, &node.name));
-                }
-                if replicas.len() > limit {
-                    let others: Vec<_> = replicas[..limit].iter().map(|(_, name)| name.as_str()).collect();
-                    return Err(format!(
-                        "nodes {} and {} have the same {domain}",
-                        others.join(", "),
-                        node.name
-                    ));
-                }
+        let mut seen: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for node in nodes.filter(|node| !node.removed) {
+            let own = domain.of(node).ok_or_else(|| format!("node {} has no label {domain}", node.name))?;
+            let others = seen.entry(own).or_default();
+            if others.len() >= limit || others.contains(&node.name.as_str()) {
+                return Err(format!("nodes {} and {} have the same {domain}", others.join(", "), node.name));
             }
+            others.push(node.name.as_str());
         }
         Ok(())
     }
 
     /// Implements [`Membership::site_masks`](crate::Membership::site_masks) for the given node records.
-    pub(crate) fn site_masks<'a>(&self, record: impl Fn(NodeId) -> &'a Node) -> Vec<u8> {
-        let mut sites: BTreeMap<_, u8> = BTreeMap::new();
-        for (index, node) in self.replica_nodes.iter().enumerate() {
-            *sites.entry(self.failure_domain.of(record(*node))).or_default() |= 1 << index;
+    pub(crate) fn site_masks<'a>(&self, record: impl Fn(NodeId) -> &'a Node) -> Vec<u64> {
+        if self.failure_domain.replicas_per_domain(self.policy.replicas) == 1 {
+            return Vec::new();
         }
-        let has_sites = self.failure_domain.replicas_per_domain(self.policy.replicas) > 1
-            && sites.len() < self.replica_nodes.len();
+        let mut sites: BTreeMap<_, u64> = BTreeMap::new();
+        for store in self.layout.stores.iter().filter(|store| store.role != StoreRole::Spare) {
+            *sites.entry(self.failure_domain.of(record(store.node))).or_default() |= 1 << store.number;
+        }
+        let shares_site = |copyset: u64| sites.values().any(|site| (site & copyset).count_ones() > 1);
+        let has_sites = self.layout.copyset_masks().any(shares_site);
         let mut masks: Vec<_> = sites.into_values().filter(|_| has_sites).collect();
         masks.sort_unstable();
         masks

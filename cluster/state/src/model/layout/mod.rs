@@ -2,7 +2,7 @@
 
 pub(crate) mod dependencies;
 pub(crate) mod domain;
-pub(crate) mod holders;
+pub(crate) mod moves;
 pub(crate) mod shards;
-pub(crate) mod spares;
+pub(crate) mod stores;
 pub(crate) mod usage;

@@ -6,8 +6,27 @@
 
 use std::collections::BTreeMap;
 
-use super::holders::distinct;
-use crate::{ErasureCode, Group, HOLDERS_MAX, Holder, HolderRole, MoveCause, Node, NodeId, SHARDS_MAX};
+use serde::{Deserialize, Serialize};
+
+use super::stores::distinct;
+use crate::{ErasureCode, Group, MoveCause, Node, NodeId, SHARDS_MAX};
+
+/// Maximum number of former homes of a group, apart from those that a narrower code has left without a successor.
+pub(crate) const DRAINING_SHARDS_MAX: usize = 32;
+
+/// A node that retains the shards with one index until they have been rebuilt on their home.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DrainingShard {
+    /// The node.
+    pub node: NodeId,
+    /// The shard index.
+    pub index: u8,
+    /// Why the shards move.
+    pub cause: MoveCause,
+    /// Their estimated size when they began to move, in bytes.
+    pub bytes: u64,
+}
 
 impl Group {
     /// Returns each node that stores shards once: the homes by index, then the draining ones.
@@ -35,14 +54,14 @@ impl Group {
         self.draining_shards.iter().fold(0, |mask, it| mask | 1_u32.checked_shl(it.index.into()).unwrap_or(0))
     }
 
-    /// Returns true if a replica or a shard has a draining node.
+    /// Returns true if replicas or shards must go to another node.
     pub fn is_moving(&self) -> bool {
-        self.draining_indexes() != 0 || !self.draining_shards.is_empty()
+        self.layout.is_moving() || !self.draining_shards.is_empty()
     }
 
     /// Returns every pair of a node and a shard index that it stores, those of the homes first.
     fn shard_places(&self) -> impl Iterator<Item = (NodeId, usize)> + Clone {
-        let draining = self.draining_shards.iter().map(|holder| (holder.node, holder.index.into()));
+        let draining = self.draining_shards.iter().map(|it| (it.node, it.index.into()));
         self.shard_nodes.iter().copied().zip(0..).chain(draining)
     }
 
@@ -58,7 +77,34 @@ impl Group {
 
     /// Records that `node`, which was the home of shard `index`, is draining.
     pub(crate) fn drain_shard(&mut self, node: NodeId, index: usize, cause: MoveCause) {
-        self.draining_shards.push(Holder::draining(node, index, cause, self.usage.shard_bytes));
+        self.draining_shards.push(DrainingShard {
+            node,
+            index: index as u8,
+            cause,
+            bytes: self.usage.shard_bytes,
+        });
+    }
+
+    /// Has node `to`, which has got a disk of node `from`, drain each shard index of `from` that it does not store yet.
+    pub(super) fn share_shards(&mut self, from: NodeId, to: NodeId) {
+        let cause = if self.shard_index(to).is_some() { MoveCause::Convert } else { MoveCause::Drain };
+        let shared = self.shard_indexes(from) & !self.shard_indexes(to);
+        let indexes = (0..SHARDS_MAX).filter(|index| shared >> index & 1 == 1);
+        self.draining_shards.extend(indexes.map(|index| DrainingShard { node: to, index, cause, bytes: 0 }));
+    }
+
+    /// Returns the group after node `to` has got the last device of node `from`. `to` becomes the home of the shards of
+    /// `from`, unless it is the home of others already.
+    pub(crate) fn with_shard_heir(&self, from: NodeId, to: NodeId) -> Self {
+        let mut after = self.clone();
+        after.draining_shards.retain(|it| it.node != from);
+        for index in (0..self.shard_nodes.len()).filter(|at| self.shard_nodes[*at] == from) {
+            if !self.spans_nodes() || !self.shard_nodes.contains(&to) {
+                after.draining_shards.retain(|it| (it.node, usize::from(it.index)) != (to, index));
+                after.shard_nodes[index] = to;
+            }
+        }
+        after
     }
 
     /// Returns true if the shard nodes suit the policy.
@@ -69,8 +115,8 @@ impl Group {
         };
         self.shard_nodes.len() == usize::from(self.policy.erasure_code.map_or(0, ErasureCode::shards))
             && is_placed
-            && self.draining_shards.len() <= HOLDERS_MAX + usize::from(SHARDS_MAX)
-            && self.draining_shards.iter().all(|it| it.index < SHARDS_MAX && it.role == HolderRole::Draining)
+            && self.draining_shards.len() <= DRAINING_SHARDS_MAX + usize::from(SHARDS_MAX)
+            && self.draining_shards.iter().all(|it| it.index < SHARDS_MAX)
             && distinct(self.shard_places()).count() == self.shard_places().count()
     }
 

@@ -1,11 +1,9 @@
 //! Coarse usage of groups and nodes, which the planner works from. It is a hint: no safety rule depends on it.
 //! Quotas depend on [`GroupUsage::held_bytes`], which errs only upwards.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
-use crate::{Group, GroupId, HolderRole, NodeId, Snapshot};
+use crate::{Group, GroupId, NodeId, Snapshot};
 
 /// Maximum number of groups in one [`NodeReport::ReportUsage`](crate::NodeReport::ReportUsage).
 pub const USAGE_REPORTS_MAX: usize = 1024;
@@ -31,15 +29,15 @@ pub struct GroupUsage {
     /// until it is first known, and in a cluster without projects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_bytes: Option<u64>,
-    /// Bit mask of the replica indexes that lack data. Chunks on a reachable draining holder are not lacking.
+    /// Bit mask of the regular stores that lack data. A chunk that a reachable leaving store has is not lacking.
     #[serde(skip_serializing_if = "is_default")]
-    pub incomplete: u8,
+    pub incomplete: u64,
     /// The data that has yet to be copied, over all replicas, in bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub rebuild_bytes: u64,
-    /// The part of `bytes` that is on each extension. The primary has the rest.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub extension_bytes: BTreeMap<NodeId, u64>,
+    /// The part of `bytes` that belongs on each copyset after the first. The first copyset has the rest.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub further_copyset_bytes: Vec<u64>,
     /// The space that the shards with one index need after compaction, in bytes. It is not part of `bytes`.
     #[serde(skip_serializing_if = "is_default")]
     pub shard_bytes: u64,
@@ -73,8 +71,7 @@ impl GroupUsage {
         let exceeds = |one: u64, other: u64, fraction: u64| {
             one.abs_diff(other) > CHANGE_BYTES_MIN.max(committed.bytes.max(committed.shard_bytes) / fraction)
         };
-        let on = |usage: &Self, node: &NodeId| usage.extension_bytes.get(node).copied().unwrap_or(0);
-        let mut extensions = self.extension_bytes.keys().chain(committed.extension_bytes.keys());
+        let mut copysets = self.further_copyset_bytes.iter().zip(&committed.further_copyset_bytes);
         let holds_less = match (self.held_bytes, committed.held_bytes) {
             (Some(0), Some(before)) => before > 0,
             (Some(now), Some(before)) => before.saturating_sub(now) > CHANGE_BYTES_MIN.max(before / 32),
@@ -91,7 +88,7 @@ impl GroupUsage {
             || self.live_bytes.abs_diff(committed.live_bytes)
                 > CHANGE_BYTES_MIN.max(committed.live_bytes / 32)
             || exceeds(self.rebuild_bytes, committed.rebuild_bytes, 8)
-            || (self.rebuild_bytes == 0 && extensions.any(|it| exceeds(on(self, it), on(committed, it), 32)))
+            || (self.rebuild_bytes == 0 && copysets.any(|(now, before)| exceeds(*now, *before, 32)))
     }
 }
 
@@ -106,6 +103,9 @@ pub struct UsageReport {
     /// The [revision](Group::revision) that the group had before it was measured.
     #[serde(default, skip_serializing_if = "is_default")]
     pub revision: u64,
+    /// The [version](crate::Layout::version) of the layout that all lanes had.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub layout_version: u64,
     /// The usage.
     pub usage: GroupUsage,
 }
@@ -117,7 +117,7 @@ pub struct NodeLoad {
     pub capacity_bytes: u64,
     /// The live data that it has once the moves in flight have ended, in bytes. Thick volumes count in full.
     pub bytes: u64,
-    /// The data that it still has as a draining holder, in bytes.
+    /// The data that is moving away from it, in bytes.
     pub draining_bytes: u64,
 }
 
@@ -157,18 +157,23 @@ impl Group {
         }
     }
 
-    /// Returns the part of the replica `index`, which has `replica_bytes`, that is on its holder `node`.
-    pub(crate) fn part_bytes(&self, replica_bytes: u64, node: NodeId, index: usize) -> u64 {
-        let on = |node: NodeId| self.usage.extension_bytes.get(&node).copied().unwrap_or(0);
-        match self.holder(node, index) {
-            Some(holder) if holder.role == HolderRole::Draining => holder.bytes,
-            Some(_) => on(node),
-            None => self.extensions(index).map(on).fold(replica_bytes, u64::saturating_sub),
+    /// Returns the part of a replica of `replica_bytes` that belongs on the copyset at `position`.
+    pub(crate) fn copyset_bytes(&self, replica_bytes: u64, position: usize) -> u64 {
+        let further = &self.usage.further_copyset_bytes;
+        match position.checked_sub(1) {
+            Some(at) => further.get(at).copied().unwrap_or(0),
+            None => further.iter().copied().fold(replica_bytes, u64::saturating_sub),
         }
     }
 
-    /// Returns the part of a replica of `replica_bytes` that is on `node`, for its first replica index.
+    /// Returns the part of a replica of `replica_bytes` that belongs on `node`, or else the part that is leaving `node`.
     pub(crate) fn share_bytes(&self, replica_bytes: u64, node: NodeId) -> u64 {
-        self.replica_index(node).map_or(0, |index| self.part_bytes(replica_bytes, node, index))
+        let layout = &self.layout;
+        let Some(store) = layout.regular_store(node) else {
+            let is_own = |number: u8| layout.store(number).is_some_and(|store| store.node == node);
+            return layout.moves.iter().filter(|it| is_own(it.from)).map(|it| it.bytes).max().unwrap_or(0);
+        };
+        let positions = (0..layout.copysets.len()).filter(|at| layout.copysets[*at].contains(&store.number));
+        positions.map(|position| self.copyset_bytes(replica_bytes, position)).fold(0, u64::saturating_add)
     }
 }

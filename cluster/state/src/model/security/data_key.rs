@@ -10,7 +10,7 @@ use zeroize::Zeroize;
 
 use crate::{Group, KeyId, SecretValue};
 
-/// The number of primaries that should be able to open an encrypted group, so that it can fail over.
+/// The number of replica nodes that should be able to open an encrypted group, so that it can fail over.
 pub(crate) const KEY_HOLDERS_MIN: usize = 2;
 
 /// The random key from which the cipher of a group is derived. `Debug` redacts it.

@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::model::layout::usage::is_default;
 use crate::{
-    ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Holder, Labels, Map,
-    Name, NodeId, Reason, Schedule, Secret, Snapshot, Spare, VolumeId,
+    ApiErrorKind, Backing, DataKey, DedupRole, DrainingShard, ErasureCode, FailureDomain, GroupUsage, Labels,
+    Layout, Map, Name, NodeId, Reason, Schedule, Secret, Snapshot, VolumeId,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -183,22 +183,15 @@ pub struct Group {
     /// The unit of failure that no two replicas have in common.
     #[serde(default, skip_serializing_if = "FailureDomain::is_device")]
     pub failure_domain: FailureDomain,
-    /// The primary of each replica index, including the owner. With the failure domain `device`, they are all
-    /// the owner. Empty unless the group [has lanes](Self::has_lanes).
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub replica_nodes: Vec<NodeId>,
-    /// The further nodes that store its chunks; at most [`HOLDERS_MAX`](crate::HOLDERS_MAX).
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub holders: Vec<Holder>,
-    /// The nodes that take new segments while too few of the replicas work. They are added without a new epoch.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub spares: Vec<Spare>,
+    /// The stores and the copysets of its replicas. They change without a new epoch.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub layout: Layout,
     /// The home of each shard index. Empty unless the group is erasure-coded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shard_nodes: Vec<NodeId>,
     /// The former homes, whose shards have yet to be moved or converted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub draining_shards: Vec<Holder>,
+    pub draining_shards: Vec<DrainingShard>,
     /// The node that an operator wants to own it. It may have left the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned: Option<NodeId>,
@@ -256,7 +249,7 @@ impl Group {
     /// Returns true if the group has log-structured volumes, or is being created with one. Any other group has
     /// pass-through, memory or null volumes, which have no replicas and stay on their node.
     pub fn has_lanes(&self) -> bool {
-        !self.replica_nodes.is_empty()
+        !self.layout.stores.is_empty()
     }
 
     /// Returns true if the replicas are placed on different nodes, rather than on the devices of the owner.
@@ -266,14 +259,13 @@ impl Group {
 
     /// Returns true if a node other than the owner has a replica with which it could serve the group.
     pub fn can_fail_over(&self) -> bool {
-        self.replica_nodes.iter().any(|node| *node != self.owner)
+        self.replica_nodes().any(|node| node != self.owner)
     }
 
     /// Returns true if both groups write their data to the same nodes, under the same rules.
     pub(crate) fn has_placement_of(&self, other: &Self) -> bool {
-        (&self.replica_nodes, &self.holders, self.policy)
-            == (&other.replica_nodes, &other.holders, other.policy)
-            && self.spares == other.spares
+        self.layout.has_stores_of(&other.layout)
+            && self.policy == other.policy
             && (&self.shard_nodes, &self.draining_shards) == (&other.shard_nodes, &other.draining_shards)
     }
 

@@ -19,8 +19,8 @@ pub struct LaneWriter {
     pub epoch: u64,
     /// The end of the last range of segment numbers that was reserved.
     pub segments_end: u64,
-    /// Bit mask of the replicas that the log was last known to lack. Only a hint for the choice of an owner.
-    pub stale_replicas: u8,
+    /// Bit mask of the stores that the log was last known to lack. Only a hint for the choice of an owner.
+    pub stale_replicas: u64,
     /// Present while the next writer must take the [`LaneRecord`] from the markers on the devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub doubt: Option<LaneDoubt>,
@@ -34,13 +34,13 @@ pub enum LaneDoubt {
     Outdated {
         /// The number of replicas that have every acknowledged write.
         min_replicas: u8,
-        /// Bit mask of the replicas that have lost a device or a node since, and thus prove nothing.
-        lost_replicas: u8,
+        /// Bit mask of the stores that have lost a device or a node since, and thus prove nothing.
+        lost_replicas: u64,
     },
-    /// An operator has accepted whatever the replicas in this bit mask have.
+    /// An operator has accepted whatever the stores in this bit mask have.
     Salvaged {
         /// The bit mask.
-        replicas: u8,
+        replicas: u64,
     },
 }
 
@@ -51,8 +51,8 @@ pub enum LaneDoubt {
 pub struct LaneCut {
     /// The node whose chunks the owner has yet to compare with the cut.
     pub node: NodeId,
-    /// The replica index that it had.
-    pub index: u8,
+    /// The number of the store that it had.
+    pub store: u8,
     /// The epoch of the recovery.
     pub epoch: u64,
     /// The last segment of the log.
@@ -101,8 +101,8 @@ pub struct LaneRun {
     pub epoch: u64,
     /// Its first segment.
     pub first: u64,
-    /// Bit mask of its replicas.
-    pub replicas: u8,
+    /// Bit mask of its stores.
+    pub replicas: u64,
     /// What is known about its end.
     pub end: LaneRunEnd,
 }
@@ -182,7 +182,7 @@ pub enum LaneUpdate {
         /// The lowest acceptable number.
         first: u64,
     },
-    /// Make a node a [`Spare`](crate::Spare) of the lane's group, unless it is one. The group's epoch continues.
+    /// Make a node a [spare](crate::StoreRole::Spare) of the lane's group, unless it is one. The group's epoch continues.
     AddSpare {
         /// The node.
         node: NodeId,
@@ -194,14 +194,14 @@ pub enum LaneUpdate {
         /// The writer's epoch.
         epoch: u64,
     },
-    /// Record a [`LaneCut`] for the nodes of some replicas.
+    /// Record a [`LaneCut`] for the nodes of some stores.
     Cut {
         /// The writer's epoch.
         epoch: u64,
-        /// Bit mask of the replicas that were not seen.
-        replicas: u8,
+        /// Bit mask of the stores that were not seen.
+        replicas: u64,
         /// Bit mask of those among them that the writer has reached, and uses already.
-        in_use: u8,
+        in_use: u64,
         /// See [`LaneCut::segment`].
         segment: u64,
         /// See [`LaneCut::length`].

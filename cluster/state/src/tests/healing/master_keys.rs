@@ -226,7 +226,7 @@ fn encrypted_groups_are_owned_by_nodes_with_the_key() {
     protect(&mut world.state, &holders);
     world.run(encrypted(volume_in_domain("db", "node")));
     let replicas = |world: &World| -> (Vec<NodeId>, Vec<NodeId>) {
-        world.group("db").replica_nodes.iter().copied().partition(|node| holders.contains(node))
+        world.group("db").replica_nodes().partition(|node| holders.contains(node))
     };
     let ((with, without), first) = (replicas(&world), world.group("db").owner);
     assert!(with.len() == 2 && with.contains(&first));
@@ -250,38 +250,38 @@ fn encrypted_groups_are_owned_by_nodes_with_the_key() {
 }
 
 #[test]
-fn a_replica_moves_to_the_key_if_no_primary_has_it() {
+fn a_replica_moves_to_the_key_if_no_replica_node_has_it() {
     let mut world = World::of(&[100; 6]);
     protect(&mut world.state, &(1..=6).map(NodeId).collect::<Vec<_>>());
     world.run(encrypted(volume_in_domain("db", "node")));
-    let primaries = world.group("db").replica_nodes.clone();
+    let replica_nodes = world.group("db").first_copyset();
     (1..=6).for_each(|node| report(&mut world.state, NodeId(node), &[9]));
     world.settle();
-    assert_eq!(world.group("db").replica_nodes, primaries);
+    assert_eq!(world.group("db").first_copyset(), replica_nodes);
 
-    let outsider = (1..=6).map(NodeId).find(|node| !primaries.contains(node)).unwrap();
+    let outsider = (1..=6).map(NodeId).find(|node| !replica_nodes.contains(node)).unwrap();
     report(&mut world.state, outsider, &[1]);
     world.settle();
     assert_eq!(world.group("db").owner, outsider);
 }
 
 #[test]
-fn a_node_with_the_key_replaces_the_primary_that_is_down_first() {
+fn a_node_with_the_key_replaces_the_replica_node_that_is_down_first() {
     let mut world = World::of(&[100; 4]);
     protect(&mut world.state, &(1..=4).map(NodeId).collect::<Vec<_>>());
     world.run(encrypted(volume_in_domain("db", "node")));
-    let primaries = world.group("db").replica_nodes.clone();
-    let (down, keyless) = primaries.split_last().unwrap();
+    let replica_nodes = world.group("db").first_copyset();
+    let (down, keyless) = replica_nodes.split_last().unwrap();
     keyless.iter().for_each(|node| report(&mut world.state, *node, &[9]));
     world.stop(*down, 1_000);
     world.settle();
-    assert_eq!(world.group("db").replica_nodes, primaries, "the node may be restarting");
+    assert_eq!(world.group("db").first_copyset(), replica_nodes, "the node may be restarting");
 
     world.stop(*down, 10_000);
     world.settle();
     let group = world.group("db");
-    assert!(world.state.master_keys().can_open(group.owner, group) && !primaries.contains(&group.owner));
-    assert!(keyless.iter().all(|node| group.replica_nodes.contains(node)));
+    assert!(world.state.master_keys().can_open(group.owner, group) && !replica_nodes.contains(&group.owner));
+    assert!(keyless.iter().all(|node| group.first_copyset().contains(node)));
 }
 
 #[test]
@@ -292,9 +292,9 @@ fn balancing_keeps_a_replica_on_a_node_whose_key_source_has_failed() {
     world.run(encrypted(volume_in_domain("db", "node")));
     let group = world.group("db").clone();
     let from = holders.into_iter().find(|node| *node != group.owner).unwrap();
-    let to = (1..=4).map(NodeId).find(|node| !group.replica_nodes.contains(node)).unwrap();
+    let to = (1..=4).map(NodeId).find(|node| !group.first_copyset().contains(node)).unwrap();
     report(&mut world.state, from, &[9]);
-    let action = Action::ReplaceHolder { group: name("db"), from, to, cause: MoveCause::Balance };
+    let action = Action::ReplaceStore { group: name("db"), from, to, cause: MoveCause::Balance };
     assert_refused(&mut world.state, action, "master key");
 }
 

@@ -1,7 +1,7 @@
-//! Tests of the holders of groups, and of the planner.
+//! Tests of the stores of groups, and of the planner.
 
-mod holders;
 mod master_keys;
 mod planner;
 mod shards;
 mod spares;
+mod stores;

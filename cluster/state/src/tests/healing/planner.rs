@@ -28,7 +28,7 @@ impl World {
         world
     }
 
-    fn add_device(&mut self, node: NodeId, gib: u64) {
+    pub fn add_device(&mut self, node: NodeId, gib: u64) {
         if gib > 0 {
             let device = NewDevice { size_bytes: Some(gib * GIB), ..device_on(node, "/d") };
             perform(&mut self.state, node, Action::AddDevice(device));
@@ -79,7 +79,13 @@ impl World {
 
     pub fn report(&mut self, text: &str, usage: GroupUsage) -> Vec<Event> {
         let Group { id, epoch, owner, .. } = *self.group(text);
-        let groups = vec![UsageReport { group: id, epoch, revision: 0, usage }];
+        let groups = vec![UsageReport {
+            group: id,
+            epoch,
+            revision: 0,
+            layout_version: self.group(text).layout.version,
+            usage,
+        }];
         perform(
             &mut self.state,
             owner,
@@ -92,7 +98,7 @@ impl World {
         self.seen.down_ms.insert(node, down_ms);
     }
 
-    fn plan(&self) -> Vec<Move> {
+    pub fn plan(&self) -> Vec<Move> {
         self.state.plan(&self.seen, &PlannerSettings::default())
     }
 
@@ -103,7 +109,17 @@ impl World {
             submit(&mut self.state, leader, step.action.clone())
                 .unwrap_or_else(|e| panic!("{step:?}: {e:?}"));
         }
-        assert!(self.plan().iter().all(|again| moves.iter().all(|step| step.action != again.action)));
+        let is_queued = |step: &Move| self.state.intents().all().values().any(|it| it.action == step.action);
+        assert!(!self.plan().iter().any(is_queued));
+        // A node is replaced in one copyset after the other, so only such a step may be proposed again.
+        let may_repeat = |step: &Move| {
+            step.group.as_ref().is_some_and(|it| self.group(it.as_str()).layout.copysets.len() > 1)
+        };
+        assert!(
+            self.plan()
+                .iter()
+                .all(|again| may_repeat(again) || moves.iter().all(|step| step.action != again.action))
+        );
         let events = finish_all(&mut self.state);
         assert!(
             !events.iter().any(|it| matches!(it, Event::IntentEnded { error: Some(_), .. })),
@@ -179,7 +195,7 @@ proptest! {
         prop_assert!(world.state.catalog().groups_of(new).count() >= 5, "ownership follows");
         let mut left = BTreeSet::new();
         for step in &world.moves[start..] {
-            if let Action::ReplaceHolder { group, from, to, .. } = &step.action {
+            if let Action::ReplaceStore { group, from, to, .. } = &step.action {
                 left.insert((group, from));
                 prop_assert!(!left.contains(&(group, to)), "{step:?} undoes a move");
             }
@@ -212,6 +228,9 @@ proptest! {
         world.stop(NodeId(lost), GRACE_MS);
         world.run(Action::DrainNode { node: NodeId(drained), draining: true });
         world.settle();
+        for group in world.state.catalog().groups().values() {
+            prop_assert!(group.layout.copysets.len() <= capacities.len(), "{:?}", group.all_copysets());
+        }
     }
 }
 
@@ -228,7 +247,7 @@ fn healing_waits_for_the_grace_period_unless_no_redundancy_is_left() {
         (1, MoveCause::Heal, "node n2 is down")
     );
     world.step();
-    assert_eq!(world.group("db").replica_nodes, [N1, NodeId(4), NodeId(5)]);
+    assert_eq!(world.group("db").first_copyset(), [N1, NodeId(4), NodeId(5)]);
 }
 
 #[test]
@@ -240,14 +259,14 @@ fn removed_nodes_are_not_replaced_while_the_remaining_replica_may_be_stale() {
         world.state.remove_node(node, 0);
     }
     world.settle();
-    assert_eq!(world.group("db").replica_nodes, [N1, N2, N3]);
+    assert_eq!(world.group("db").first_copyset(), [N1, N2, N3]);
 }
 
 #[test]
 fn destination_of_a_queued_move_may_leave_the_cluster() {
     let (mut world, to) = (World::of(&[100; 4]), NodeId(4));
     world.create(N1, "db", THREE, GIB);
-    world.run(Action::DrainNode { node: N2, draining: true });
+    world.run(Action::DrainNode { node: N1, draining: true });
     let [step] = &world.plan()[..] else { panic!("{:?}", world.plan()) };
     submit(&mut world.state, N1, step.action.clone()).unwrap();
     submit(&mut world.state, N1, Action::DrainNode { node: to, draining: true }).unwrap();
@@ -274,7 +293,7 @@ fn most_endangered_groups_heal_first_within_the_limit_of_moves() {
 
 #[test]
 fn returning_node_gets_its_replica_back_only_if_little_was_rebuilt() {
-    for (rebuild_bytes, primary) in [(7 * GIB, N2), (3 * GIB, NodeId(4))] {
+    for (rebuild_bytes, second) in [(7 * GIB, N2), (3 * GIB, NodeId(4))] {
         let mut world = World::of(&[1000; 4]);
         world.create(N1, "db", THREE, 10 * GIB);
         world.stop(N2, GRACE_MS);
@@ -282,7 +301,10 @@ fn returning_node_gets_its_replica_back_only_if_little_was_rebuilt() {
         world.report("db", GroupUsage { bytes: 10 * GIB, rebuild_bytes, ..GroupUsage::default() });
         world.state.begin_incarnation(N2, 2);
         assert_eq!(world.settle(), 0);
-        assert_eq!((world.group("db").replica_nodes[1], &world.group("db").holders), (primary, &vec![]));
+        assert_eq!(
+            (world.group("db").first_copyset()[1], world.group("db").layout.stores.len()),
+            (second, 3)
+        );
     }
 }
 
@@ -294,7 +316,7 @@ fn node_in_maintenance_hands_over_and_is_healed_only_after_the_expiry() {
     world.run(Action::SetMaintenance { node: N1, until_ms: Some(1000) });
     assert!(world.state.check_maintenance(N2).unwrap_err().cause.contains("group db would have 1"));
     world.create(N1, "new", THREE, GIB);
-    assert_eq!(world.group("new").replica_index(N1), None);
+    assert!(!world.group("new").is_stored_on(N1));
     world.settle();
     assert_ne!(world.group("db").owner, N1);
     world.stop(N1, GRACE_MS);
@@ -310,63 +332,90 @@ fn loss_of_a_site_is_not_healed_into_the_other() {
     world.create(N1, "db", ("site", 4), GIB);
     assert_eq!(world.state.membership().site_masks(world.group("db")), [0b0101, 0b1010]);
     world.stop(NodeId(5), GRACE_MS);
-    assert_eq!((world.settle(), world.group("db").replica_nodes[1]), (GIB, NodeId(7)));
+    assert_eq!((world.settle(), world.group("db").first_copyset()[1]), (GIB, NodeId(7)));
     world.stop(NodeId(6), GRACE_MS);
     world.stop(NodeId(7), GRACE_MS);
-    assert_eq!((world.settle(), world.state.membership().live_replicas(world.group("db"))), (0, 0b0101));
+    assert_eq!((world.settle(), world.state.membership().live_stores(world.group("db"))), (0, 0b0101));
 }
 
 #[test]
-fn replica_larger_than_any_node_is_extended_and_healed() {
+fn replica_larger_than_any_node_gets_copysets_and_is_healed() {
     let mut world = World::of(&[100; 10]);
     world.create(N1, "db", ("node", 2), 220 * GIB);
     assert_eq!(world.settle(), 0);
-    for index in 0..2 {
-        assert_eq!(world.group("db").writable_nodes(index).count(), 3);
-    }
+    assert_eq!((world.group("db").layout.copysets.len(), world.group("db").nodes().count()), (3, 6));
     // A node that is larger than any spare is replaced by several.
     let mut world = World::of(&[300, 300, 0, 0, 0]);
     world.create(N1, "db", ("node", 2), 200 * GIB);
     (3..=5).for_each(|node| world.add_device(NodeId(node), 100));
     world.stop(N2, GRACE_MS);
-    assert_eq!((world.settle(), world.group("db").writable_nodes(1).count()), (200 * GIB, 3));
+    assert_eq!((world.settle(), world.group("db").layout.copysets.len()), (200 * GIB, 3));
     assert!((3..=5).all(|node| !world.state.placer().node_load(NodeId(node)).is_full()));
 }
 
 #[test]
-fn extension_leaves_the_last_node_to_healing_until_the_full_node_is_about_to_overflow() {
-    for (node_count, gib, is_extended, is_healed) in
-        [(4, 90, false, true), (5, 90, true, true), (4, 97, true, false)]
-    {
+fn further_copyset_does_not_take_the_last_node_from_healing() {
+    for (node_count, gib) in [(4, 90), (5, 90), (4, 97)] {
         let mut world = World::of(&[200, 100, 200, 0, 0][..node_count]);
         world.create(N1, "db", THREE, gib * GIB);
         world.stop(N3, 0);
         // The replica fits on a further node only beyond the utilisation that a relief accepts.
         (4..=node_count as u64).for_each(|node| world.add_device(NodeId(node), 105));
         world.settle();
-        let is_extension = |node| world.group("db").holders.iter().any(|it| it.node == NodeId(node));
-        assert_eq!((4..=5).any(is_extension), is_extended, "{node_count} nodes, {gib} GiB");
+        assert_eq!(world.group("db").layout.copysets.len(), 2, "{node_count} nodes, {gib} GiB");
         world.stop(N3, GRACE_MS);
         world.settle();
-        assert_eq!(world.group("db").replica_index(N3).is_none(), is_healed, "{node_count} nodes, {gib} GiB");
+        assert!(!world.group("db").is_stored_on(N3), "{node_count} nodes, {gib} GiB");
     }
 }
 
 #[test]
-fn empty_extension_that_is_down_is_given_up_at_once_if_no_redundancy_is_left() {
-    let extension = NodeId(4);
-    for (extension_bytes, writable) in [(0, vec![N1]), (GIB, vec![N1, extension])] {
+fn two_copysets_on_four_nodes_heal_into_one() {
+    const N4: NodeId = NodeId(4);
+    for lost in [N1, N2, N3, N4] {
         let mut world = World::of(&[100; 4]);
-        world.create(N1, "db", THREE, 10 * GIB);
-        world.run(Action::ExtendReplica { group: name("db"), index: 0, node: extension });
-        let extension_bytes = [(extension, extension_bytes)].into();
-        world.report("db", GroupUsage { bytes: 10 * GIB, extension_bytes, ..GroupUsage::default() });
-        world.stop(extension, 0);
-        assert_eq!(world.plan(), []);
-        world.stop(N2, 0);
-        world.step();
-        assert_eq!(Vec::from_iter(world.group("db").writable_nodes(0)), writable);
+        world.create(N1, "db", THREE, 0);
+        world.run(Action::AddCopyset { group: name("db"), nodes: vec![N4, N2, N3] });
+        let further_copyset_bytes = vec![4 * GIB];
+        world.report("db", GroupUsage { bytes: 10 * GIB, further_copyset_bytes, ..GroupUsage::default() });
+        let lost_bytes = world.state.placer().node_load(lost).bytes;
+        let forecast = world.state.forecast(&Scenario::Lose(lost)).unwrap();
+        world.stop(lost, GRACE_MS);
+        assert_eq!((world.settle(), forecast.bytes), (lost_bytes, lost_bytes), "node {lost}");
+        let group = world.group("db");
+        assert!(group.layout.copysets.len() == 1 && !group.is_stored_on(lost) && forecast.at_risk.is_empty());
+        assert!(group.nodes().all(|node| world.state.placer().node_load(node).bytes == 10 * GIB));
     }
+}
+
+#[test]
+fn full_nodes_do_not_lead_to_ever_more_copysets() {
+    for (replicas, free_nodes, gib) in (1..=3)
+        .flat_map(|replicas| (0..=6).flat_map(move |free| [90, 99, 150].map(|gib| (replicas, free, gib))))
+    {
+        let mut world = World::of(&[vec![100; replicas], vec![0; free_nodes]].concat());
+        world.create(N1, "db", ("node", replicas as u8), gib * GIB);
+        (1..=free_nodes).for_each(|node| world.add_device(NodeId((replicas + node) as u64), 50));
+        world.settle();
+        let copysets = world.group("db").all_copysets();
+        assert!(
+            copysets.len() <= 1 + replicas.max(free_nodes),
+            "{replicas} + {free_nodes} nodes, {gib} GiB: {copysets:?}"
+        );
+        assert_eq!(copysets.len() > 1, free_nodes > 0);
+    }
+}
+
+#[test]
+fn copyset_without_redundancy_is_healed_before_the_grace_period_ends() {
+    let (mut world, further) = (World::of(&[100; 4]), NodeId(4));
+    world.create(N1, "db", THREE, 10 * GIB);
+    world.run(Action::AddCopyset { group: name("db"), nodes: vec![further, N2, N3] });
+    world.stop(further, 5000);
+    assert_eq!(world.plan(), []);
+    world.stop(N2, 5000);
+    world.settle();
+    assert_eq!(world.group("db").all_copysets(), [[N1, N2, N3]]);
 }
 
 #[test]
@@ -375,7 +424,7 @@ fn node_that_lost_devices_is_relieved_and_one_without_any_is_healed() {
     world.fill(THREE, [5 * GIB; 15]);
     world.report_capacity(N1, 30 * GIB);
     world.create(N1, "new", THREE, 0);
-    assert_eq!(world.group("new").replica_index(N1), None);
+    assert!(!world.group("new").is_stored_on(N1));
     assert_eq!(world.step()[0].cause, MoveCause::Full);
     world.settle();
     assert!(!world.state.placer().node_load(N1).is_full());
@@ -430,7 +479,7 @@ fn move_to_a_node_without_a_replica_ends_the_following() {
         N1,
         Action::Report(NodeReport::FollowHost { group: name("db"), node: Some(N1) }),
     );
-    world.run(Action::ReplaceHolder { group: name("db"), from: N2, to, cause: MoveCause::Locality });
+    world.run(Action::ReplaceStore { group: name("db"), from: N2, to, cause: MoveCause::Locality });
     world.settle();
     assert_eq!((world.group("db").owner, world.group("db").follows), (to, None));
 }

@@ -55,7 +55,7 @@ fn a_code_that_cannot_be_placed_is_refused_with_what_it_needs() {
 fn a_shared_group_with_one_parity_shard_has_three_replicas() {
     let counts = |world: &World| {
         let group = world.group("db");
-        (group.policy.replicas, group.policy.min_replicas, group.replica_nodes.len())
+        (group.policy.replicas, group.policy.min_replicas, group.first_copyset().len())
     };
     let mut world = World::of(&[100; 3]);
     world.run(create("2+1", "node"));
@@ -132,10 +132,11 @@ fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
     world.run(convert(None, code("2+1")));
     assert_eq!(world.group("db").shard_nodes, wide.shard_nodes[..3]);
     assert_eq!(world.group("db").draining_shard_indexes(), 0b11_1000);
-    assert_eq!(world.group("db").replica_nodes, wide.replica_nodes);
+    assert_eq!(world.group("db").first_copyset(), wide.first_copyset());
     world.run(convert(Some(2), None));
+    world.run(vacate(&world.state, "db", u64::MAX));
     // It has lost its replica, but keeps its shards.
-    let tombstones: Vec<_> = world.state.tombstones().of(wide.replica_nodes[2]).copied().collect();
+    let tombstones: Vec<_> = world.state.tombstones().of(wide.first_copyset()[2]).copied().collect();
     assert!(tombstones.iter().all(|it| matches!(it, Tombstone::Replicas { .. })));
     world.run(convert(None, code("4+2")));
     assert_eq!((&world.group("db").shard_nodes, world.group("db").is_moving()), (&wide.shard_nodes, false));
@@ -193,7 +194,7 @@ fn shards_leave_full_and_uneven_nodes() {
 }
 
 #[test]
-fn an_abandoned_node_is_replaced_without_a_draining_holder() {
+fn an_abandoned_node_is_replaced_without_draining_shards() {
     let mut world = filled(&[100; 7]);
     let lost = world.group("db").shard_nodes[2];
     world.state.remove_node(lost, TIME_MS);

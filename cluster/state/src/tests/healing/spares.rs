@@ -1,19 +1,19 @@
 //! The default minimum of groups with 2 replicas, and the choice of spares.
 
 use super::planner::{GIB, World};
-use crate::testing::{name, propose};
-use crate::{Action, Change, LaneUpdate, NodeId, NodeReport, Placement, Spare, Tombstone};
+use crate::testing::{name, propose, vacate};
+use crate::{Action, Change, LaneUpdate, NodeId, NodeReport, Placement, StoreRole, Tombstone};
 
 /// Returns a cluster with the group `db`, whose replicas are on the nodes 1 and 2.
 fn world(capacities: &[u64]) -> World {
     let mut world = World::of(capacities);
     world.create(NodeId(1), "db", ("node", 2), 10 * GIB);
-    assert_eq!(world.group("db").replica_nodes, [NodeId(1), NodeId(2)]);
+    assert_eq!(world.group("db").first_copyset(), [NodeId(1), NodeId(2)]);
     world
 }
 
 /// Commits a spare for a lane with the bit masks of `working` and `failed` stores, if there is one, and returns it.
-fn add_spare(world: &mut World, working: u8, failed: u8) -> Option<NodeId> {
+fn add_spare(world: &mut World, working: u64, failed: u64) -> Option<NodeId> {
     let group = world.group("db").clone();
     let node = world.state.placer().find_spare(&group, working, failed)?;
     let update = LaneUpdate::AddSpare { node };
@@ -54,12 +54,18 @@ fn a_spare_joins_within_the_epoch_and_leaves_with_a_tombstone() {
     // A second lane gets the same spare.
     assert_eq!(add_spare(&mut world, 0b01, 0b10), Some(NodeId(3)));
     let group = world.group("db").clone();
-    assert_eq!(group.spares, [Spare { node: NodeId(3), index: 4 }]);
+    assert!(group.layout.spares().map(|it| (it.node, it.number)).eq([(NodeId(3), 2)]));
     assert!(group.epoch == before.epoch && group.revision > before.revision);
     assert!(world.state.check_removal(NodeId(3)).is_err());
     assert_eq!(world.state.check(), Ok(()));
 
-    world.run(Action::ReleaseSpares { group: name("db") });
+    world.run(vacate(&world.state, "db", 0b100));
+    assert_eq!(
+        (world.group("db").leaving(), world.state.tombstones().of(NodeId(3)).count()),
+        (vec![(NodeId(3), 2)], 0)
+    );
+    world.run(vacate(&world.state, "db", 0b100));
+    assert_eq!(world.group("db").epoch, before.epoch);
     assert!(world.state.tombstones.contains(&NodeId(3), &Tombstone::of_replicas(&group)));
     assert_eq!(add_spare(&mut world, 0b01, 0b10), None, "the node would delete its new chunks");
 }
@@ -70,9 +76,9 @@ fn a_spare_needs_a_working_store_and_at_most_one_that_does_not_respond() {
     world.create(NodeId(1), "db", ("node", 3), GIB);
     assert_eq!(add_spare(&mut world, 0, 0b111), None);
     assert_eq!(add_spare(&mut world, 0b001, 0b110), None);
-    world.stop(world.group("db").replica_nodes[1], 0);
+    world.stop(world.group("db").first_copyset()[1], 0);
     let first = add_spare(&mut world, 0b001, 0b110);
-    let second = add_spare(&mut world, 0b001, 0b1_0110);
+    let second = add_spare(&mut world, 0b001, 0b1110);
     assert!(first.is_some() && second.is_some() && first != second);
 }
 
@@ -84,18 +90,29 @@ fn a_spare_is_in_another_failure_domain_than_the_working_stores() {
         let nodes = [NodeId(1), NodeId(2)];
         (3..=racks.len() as u64).for_each(|node| world.stop(NodeId(node), 0));
         world.create(NodeId(1), "db", ("site", 2), GIB);
-        assert_eq!(world.group("db").replica_nodes, nodes);
+        assert_eq!(world.group("db").first_copyset(), nodes);
         (3..=racks.len() as u64).for_each(|node| drop(world.state.begin_incarnation(NodeId(node), 2)));
         assert_eq!(add_spare(&mut world, 0b01, 0b10), spare, "{racks}");
     }
 }
 
 #[test]
-fn a_draining_holder_can_be_a_spare() {
+fn a_store_that_has_been_a_spare_since_it_was_vacated_stays() {
     let mut world = world(&[100; 3]);
     let (from, to, cause) = (NodeId(2), NodeId(3), crate::MoveCause::Drain);
-    world.run(Action::ReplaceHolder { group: name("db"), from, to, cause });
-    world.stop(NodeId(1), 0);
-    assert_eq!(add_spare(&mut world, 0b10, 0b01), Some(from));
-    assert_eq!(world.group("db").stored_indexes(from), 0b1_0010);
+    world.run(Action::ReplaceStore { group: name("db"), from, to, cause });
+    let late = vacate(&world.state, "db", 0b10);
+    assert_eq!(add_spare(&mut world, 0b1, 0b100), Some(from));
+    assert_eq!(world.group("db").layout.stores_on(from), 0b10);
+    assert_eq!(world.group("db").layout.store(1).unwrap().role, StoreRole::Spare);
+    // The first delivery finds a spare, and the second a store that has begun to leave after the report was made.
+    for _ in 0..2 {
+        world.run(late.clone());
+        assert_eq!(
+            (world.group("db").leaving(), world.state.tombstones().of(from).count()),
+            (vec![(from, 1)], 0)
+        );
+    }
+    world.run(vacate(&world.state, "db", 0b10));
+    assert!(!world.group("db").is_stored_on(from) && !world.group("db").is_moving());
 }

@@ -76,7 +76,7 @@ fn the_newest_description_is_listed_in_doubt_and_a_deleted_group_is_not() {
         let (found, group) = state.catalog().group_by_id(second.id()).unwrap();
         let wal = state.catalog().volume(&volume_name(&format!("{found}/wal"))).unwrap();
         assert_eq!((wal.block_size_bytes, group.is_unconfirmed), (4096, true));
-        assert_eq!(group.replica_nodes, [N1, N2, N3].map(|node| id_of_former(&state, node)));
+        assert_eq!(group.first_copyset(), [N1, N2, N3].map(|node| id_of_former(&state, node)));
         let doubt = state.lanes().writer(group.id, 0).doubt;
         assert_eq!(doubt, Some(LaneDoubt::Outdated { min_replicas: 2, lost_replicas: 0 }));
         assert!(state.history().unlisted_lanes().is_empty() && !state.history().has_found_groups());
@@ -145,7 +145,7 @@ fn a_group_on_a_node_that_the_state_lacks_is_listed_without_the_evidence_of_that
     let description = describe(&new, "db");
     let mut state = recovered(&storage_cluster_of(2), std::slice::from_ref(&description));
     let group = state.catalog().group_by_id(description.id()).unwrap().1.clone();
-    let unknown = &state.membership().nodes()[&group.replica_nodes[2]];
+    let unknown = &state.membership().nodes()[&group.first_copyset()[2]];
     assert!(unknown.removed && !unknown.abandoned && unknown.name.as_str().starts_with("lost-found-"));
     let doubt = state.lanes().writer(group.id, 0).doubt;
     assert_eq!(doubt, Some(LaneDoubt::Outdated { min_replicas: 2, lost_replicas: 0b100 }));

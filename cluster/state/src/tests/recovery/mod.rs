@@ -85,7 +85,7 @@ fn recovery_waits_for_all_devices_and_the_newest_copy_wins() {
     }
     let state = State::decode(&state.encode()).unwrap();
     assert!(!state.history().is_recovering() && state.history().includes(&new.position()));
-    assert_eq!((&db(&state).replica_nodes[..], state.catalog().groups().len()), (&NEW[..], 2));
+    assert_eq!((&db(&state).first_copyset()[..], state.catalog().groups().len()), (&NEW[..], 2));
     assert_eq!(state.history().cluster(), old.history().cluster());
     let writer = state.lanes().writer(db(&state).id, 0);
     // The engine takes a lane with an epoch of 2^31 or more for corrupt.
@@ -184,7 +184,7 @@ fn reinstalled_node_takes_its_place_once_that_has_no_lease() {
     assert!(join(&mut state.clone(), N1, foreign).is_err());
     join(&mut state, N1, reinstalled(N2, NEW[1])).unwrap();
     assert_eq!(
-        (&db(&state).replica_nodes[..], state.lanes().stale_replicas(db(&state))),
+        (&db(&state).first_copyset()[..], state.lanes().stale_replicas(db(&state))),
         (&[N1, NEW[1], N3][..], 0)
     );
     assert_eq!((state.devices().of_node(NEW[1]).count(), state.membership().nodes().len()), (1, 3));
@@ -225,7 +225,7 @@ fn moved_disk_keeps_its_secret() {
 }
 
 #[test]
-fn moved_disk_makes_its_new_node_a_holder() {
+fn stores_follow_a_moved_disk() {
     const N4: NodeId = NodeId(4);
     let mut state = storage_cluster_of(4);
     perform(&mut state, N1, create("db"));
@@ -237,17 +237,24 @@ fn moved_disk_makes_its_new_node_a_holder() {
         let group = &state.catalog().groups()[&name(text)];
         (
             group.owner,
-            group.replica_nodes.clone(),
-            Vec::from_iter(group.holders.iter().map(|it| (it.node, it.index))),
+            group.first_copyset(),
+            Vec::from_iter(
+                group
+                    .layout
+                    .stores
+                    .iter()
+                    .flat_map(|it| it.other_nodes.iter().map(|node| (*node, it.number)))
+                    .chain(group.leaving()),
+            ),
         )
     };
-    for (to, owner, primary, holders) in [(N4, N4, N4, vec![]), (N2, N1, N1, vec![(N2, 0)])] {
+    for (to, owner, first, others) in [(N4, N4, N4, vec![]), (N2, N1, N1, vec![(N2, 0)])] {
         let mut state = state.clone();
         perform(&mut state, to, moved("/d"));
         assert_eq!(places(&state, "db"), (N1, vec![N1, N2, N3], vec![(to, 0)]));
         assert_eq!(places(&state, "local"), (N1, vec![N1], vec![(to, 0)]));
         perform(&mut state, to, moved("/e"));
-        assert_eq!(places(&state, "db"), (owner, vec![primary, N2, N3], holders));
+        assert_eq!(places(&state, "db"), (owner, vec![first, N2, N3], others));
         assert_eq!(places(&state, "local"), (to, vec![to], vec![]));
         assert_eq!((state.devices().of_node(to).count(), state.lanes().stale_replicas(db(&state))), (3, 0));
     }
@@ -386,22 +393,26 @@ fn cuts_after(state: &mut State, update: LaneUpdate) -> Vec<(NodeId, u64, bool)>
     state.unchecked_cuts().map(|(_, cut)| (cut.node, cut.epoch, cut.is_mixed)).collect()
 }
 
-fn cut(epoch: u64, replicas: u8, in_use: u8) -> LaneUpdate {
+fn cut(epoch: u64, replicas: u64, in_use: u64) -> LaneUpdate {
     LaneUpdate::Cut { epoch, replicas, in_use, segment: 3, length: 512, sequence: 9 }
 }
 
 #[test]
-fn cut_stays_for_each_holder_until_that_is_read() {
+fn cut_stays_for_each_store_until_that_is_read() {
     const N4: NodeId = NodeId(4);
     let mut state = storage_cluster_of(4);
     perform(&mut state, N1, create("db"));
-    let replace = Action::ReplaceHolder { group: name("db"), from: N2, to: N4, cause: MoveCause::Drain };
+    let replace = Action::ReplaceStore { group: name("db"), from: N2, to: N4, cause: MoveCause::Drain };
     perform(&mut state, N1, replace);
-    assert_eq!(cuts_after(&mut state, cut(5, 0b110, 0b010)), [(N4, 5, true), (N2, 5, false), (N3, 5, false)]);
+    assert_eq!(
+        cuts_after(&mut state, cut(5, 0b1110, 0b1010)),
+        [(N2, 5, false), (N3, 5, false), (N4, 5, true)]
+    );
     let read = |node, epoch| LaneUpdate::CutRead { node, epoch, is_complete: true };
     assert_eq!(cuts_after(&mut state, read(N4, 4)).len(), 3);
     assert_eq!(cuts_after(&mut state, read(N4, 5)), [(N2, 5, false), (N3, 5, false)]);
-    perform(&mut state, N1, Action::ReleaseDraining { group: name("db"), index: 1 });
+    let vacated = vacate(&state, "db", 0b10);
+    perform(&mut state, N1, vacated);
     state.set_local_node(N2);
     assert!(!db(&state).is_stored_on(N2) && state.has_local_cut(db(&state).id));
 }

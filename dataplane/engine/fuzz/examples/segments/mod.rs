@@ -18,7 +18,7 @@ use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::Target;
 use ashlar_engine::format::{delta, map_page};
 use ashlar_engine::ids::{
-    Birth, CreationNumber, Epoch, GRANULE_BYTES, ReplicaSet, SegmentId, SegmentKind, SnapshotNumber,
+    Birth, CreationNumber, Epoch, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber, StoreSet,
 };
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockLocation, Position};
@@ -113,7 +113,7 @@ fn data() -> Vec<u8> {
 }
 
 fn lane_record() -> LaneRecord {
-    let run = |first, end| Run { epoch: Epoch(5), first, replicas: ReplicaSet(3), end };
+    let run = |first, end| Run { epoch: Epoch(5), first, replicas: StoreSet(3), end };
     let replay_start = SegmentId(1);
     LaneRecord {
         version: Version { epoch: Epoch(5), revision: 2 },

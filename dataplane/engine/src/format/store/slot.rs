@@ -140,7 +140,7 @@ pub(super) struct LabelLayout {
 impl LabelLayout {
     pub fn encode(&self, bytes: &mut [u8], Label { id, epoch, secret }: Label) {
         bytes[self.kind] = id.kind as u8;
-        bytes[self.replica] = id.replica_index;
+        bytes[self.replica] = id.ordinal;
         put(bytes, self.lane_index, id.lane.index.to_le_bytes());
         put(bytes, self.key, id.lane.key.0.to_le_bytes());
         put(bytes, self.segment, id.segment.0.to_le_bytes());
@@ -157,7 +157,7 @@ impl LabelLayout {
             SegmentSecret(*bytes[self.secret..].first_chunk().expect("the structure has room for a secret"));
         let creation =
             CreationNumber::checked(u64_at(bytes, self.creation)).ok_or(DecodeError::Field("creation"))?;
-        let id = ChunkId { lane, segment, kind, replica_index: u8_at(bytes, self.replica), creation };
+        let id = ChunkId { lane, segment, kind, ordinal: u8_at(bytes, self.replica), creation };
         valid(id.is_valid(), "replica")?;
         Ok(Label { id, epoch: Epoch(u64_at(bytes, self.epoch)), secret })
     }
@@ -188,10 +188,10 @@ pub(super) mod tests {
             0..crate::ids::STORES_MAX as u8,
             creation,
         );
-        fields.prop_map(|((key, lane, epoch, secret), segment, kind, replica_index, creation)| {
+        fields.prop_map(|((key, lane, epoch, secret), segment, kind, ordinal, creation)| {
             let lane = LaneId { key: LaneKey(key), index: lane };
             Label {
-                id: ChunkId { lane, segment: SegmentId(segment), kind, replica_index, creation },
+                id: ChunkId { lane, segment: SegmentId(segment), kind, ordinal, creation },
                 epoch: Epoch(epoch),
                 secret: SegmentSecret(secret),
             }

@@ -1,11 +1,10 @@
 //! The methods of a lane that report, verify and restore the redundancy of its data.
 
 use std::cell::RefCell;
-use std::time::Duration;
 
 use ashlar_env::Env;
 
-use crate::chunks::{Chunks, Inventory};
+use crate::chunks::Chunks;
 use crate::lane::integrity::health::ReplicationStatus;
 use crate::lane::integrity::offline_check::{CheckReport, MapReport};
 use crate::lane::integrity::scrub::ScrubProgress;
@@ -70,8 +69,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.rebuild_within(&RebuildBudget::default(), progress).await
     }
 
-    /// Rebuilds every replica and shard that is missing, has failed, or is on a draining holder or a leaving device, if a device
-    /// is available for it. Starts with the data that survives the fewest failures. Calls `progress` with the
+    /// Rebuilds every replica and shard that is missing, has failed or must move, if a device is available for it, and
+    /// drops the surplus replicas. Starts with the data that survives the fewest failures. Calls `progress` with the
     /// bytes copied and their expected total, which shrinks when a replica is skipped. Returns the number of
     /// replicas rebuilt. The future may be dropped at any time.
     ///
@@ -87,29 +86,26 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.rebuilder.rebuild_within(budget, &mut progress).await
     }
 
-    /// Verifies that the lane does not depend on the draining holders of `replica_index`, whether or not they
-    /// are reachable: the other holders have a valid replica of every segment, and recovery replays only log
-    /// segments that were created on them. That holds until the lane is opened again, so the caller may commit
-    /// the release of those holders under the lane's present ownership.
-    ///
-    /// # Errors
-    /// [`LaneError::Unavailable`] if the rebuild is not finished, or the error of a checkpoint.
-    pub async fn verify_release(&self, replica_index: u8) -> Result<(), LaneError> {
-        self.loaded().await?;
-        self.0.rebuilder.verify_release(replica_index).await
+    /// Has the lane adopt the layout of its coordinator in the background, if that layout has changed.
+    pub fn notice_layout(&self) {
+        if self.0.base.log().has_outdated_layout() {
+            self.0.base.segments.notify_change();
+        }
     }
 
-    /// Verifies the replicas on the first `count` stores, and repairs them from all stores. Returns whether they are
-    /// intact, or `None` after `timeout`. The verification then continues, and a later call uses its findings.
-    pub async fn verify_remaining(&self, count: usize, timeout: Duration) -> Option<bool> {
-        self.loaded().await.ok()?;
-        self.0.scrubber.verify_remaining(count, timeout).await
+    /// Returns the number of segments that belong on each copyset, as far as that is known. The result is empty if the lane
+    /// has only one copyset.
+    #[must_use]
+    pub fn copyset_segments(&self) -> Vec<u64> {
+        self.0.census.current().map(|summary| summary.copyset_segments).unwrap_or_default()
     }
 
     /// Catches up with the changes of the segments and stores, while other tasks run. After an opening or a failure,
     /// [`Self::replication_status`] and [`Self::lost_segments`] would otherwise be unknown.
     pub async fn update_status(&self) {
+        self.notice_layout();
         self.0.stores.follow_changes().await;
+        self.0.stores.plan_spread().await;
         self.0.census.update().await;
     }
 
@@ -120,27 +116,26 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.census.forget();
     }
 
+    /// Returns the stores that each unsealed map or relocation segment lists.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    #[doc(hidden)]
+    pub fn open_stream_stores(&self) -> Vec<crate::ids::StoreSet> {
+        let (state, segments) = (self.0.base.state(), &self.0.base.segments);
+        let entries = state.table().after(None);
+        let open = entries.filter(|(_, it)| it.kind != crate::ids::SegmentKind::Log && it.sealed.is_none());
+        open.map(|(id, _)| segments.chunk_list(id).store_set()).collect()
+    }
+
     /// Returns the replication status, as far as it is known without device I/O. See [`Self::update_status`].
     #[must_use]
     pub fn replication_status(&self) -> ReplicationStatus {
         self.0.health.replication_status()
     }
 
-    /// Sets the number of replicas that new data must have, clamped to the number of stores.
+    /// Sets the number of replicas that new data must have, clamped to the replica count.
     pub fn set_min_replicas(&self, count: u8) {
         self.0.base.log().set_min_replicas(count);
-    }
-
-    /// Returns true if the first store reports that a device is missing. The lane could not open on that store alone.
-    pub async fn first_store_lacks_device(&self) -> bool {
-        let (segments, key) = (&self.0.base.segments, self.0.base.id.key);
-        segments.with_timeout(segments.store(0).refresh_listing(key)).await == Ok(Inventory::Partial)
-    }
-
-    /// Returns true if each of the first `count` stores has a healthy replica of every segment, so that the
-    /// lane would lose no redundancy but that of the other stores if it were reopened without them.
-    pub async fn is_complete_on(&self, count: usize) -> bool {
-        self.loaded().await.is_ok() && self.0.health.is_complete_on(count).await
     }
 
     /// Returns the number of segments with live data that only a node or a device has which may return, or 0 while the

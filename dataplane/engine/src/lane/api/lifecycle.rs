@@ -57,13 +57,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             this.spawn_once_loaded(async |lane| lane.shards.maintain().await);
             this.spawn_once_loaded(async |lane| lane.shards.list_periodically().await);
         }
-        if base.segments.is_replicated() {
-            this.spawn(async |lane| lane.stores.watch_spares().await);
-        }
-        for replica_index in base.segments.homes().iter() {
-            this.spawn(async move |lane| lane.stores.watch_store(replica_index).await);
-            this.spawn(async move |lane| lane.space.serve_gc_requests(replica_index).await);
-        }
+        this.spawn(async |lane| lane.stores.follow_layout().await);
+        this.spawn(async |lane| lane.space.serve_gc_requests().await);
         this
     }
 
@@ -159,7 +154,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             ) => cause,
             _ => return false,
         };
-        self.stores().iter().all(|store| match &cause {
+        let segments = &self.0.base.segments;
+        segments.regular().iter().map(|at| segments.store(at)).all(|store| match &cause {
             _ if !store.is_local() => false,
             StoreError::Disk(DiskError::Gone) => false,
             StoreError::Full | StoreError::Disk(DiskError::NoSpace) => store.info().free == 0,
@@ -190,26 +186,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.write_lock.unlock_exclusive();
     }
 
-    /// Closes the lane like [`Self::close`]. On success, it may next be opened with only its first `count`
-    /// stores, and without spares.
-    ///
-    /// # Errors
-    /// As [`Self::close`], and [`LaneError::Unavailable`] if those stores may lack data. The lane is closed
-    /// nevertheless, and must be opened with all stores again.
-    pub async fn close_complete_on(&self, count: usize) -> Result<(), LaneError> {
-        let lane = &*self.0;
-        let _paused = self.pause_defragmentation();
-        self.refresh_replicas().await;
-        let saved = lane.requests.final_checkpoint().await;
-        let is_log_settled = lane.base.log().stop();
-        self.abandon().await;
-        saved?;
-        if is_log_settled && lane.committer.is_committed() && self.is_complete_on(count).await {
-            return Ok(());
-        }
-        Err(LaneError::Unavailable(format!("the first {count} replicas of the group are not complete")))
-    }
-
     /// Returns the name and amount of each resource that operations currently hold.
     #[doc(hidden)]
     #[must_use]
@@ -231,10 +207,5 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.0.base.epoch
-    }
-
-    /// Returns the lane's stores, by replica index.
-    pub(crate) fn stores(&self) -> &[C] {
-        self.0.base.segments.stores()
     }
 }

@@ -216,7 +216,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             shard_bytes: shards * segment_bytes,
             parity_bytes: parity * segment_bytes,
             reclaimable_bytes: reclaimable_chunks * segment_bytes,
-            replicas: base.segments.stores().len() as u8,
+            replicas: base.segments.replica_count() as u8,
             reserved_segments: reservation.segments(),
             known_segments: state.table().len(),
             logged_bytes: base.shared.logged_bytes.get(),
@@ -230,8 +230,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// lane's own reservation do not count.
     fn reclaimable_chunks(&self, chunks: u64, garbage: Garbage) -> u64 {
         let released = self.0.health.reclaimable_segments(garbage);
-        let reserved = u64::from(self.0.reservation.segments()) * self.0.base.segments.stores().len() as u64;
-        (released * self.0.base.log().replica_set().len() as u64).min(chunks.saturating_sub(reserved))
+        let reserved = u64::from(self.0.reservation.segments()) * self.0.base.segments.replica_count() as u64;
+        (released * self.0.base.log().store_set().len() as u64).min(chunks.saturating_sub(reserved))
     }
 
     /// Returns the snapshot numbers in ascending order, and whether their exclusive space may change although their

@@ -97,7 +97,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         }
         let appended = writer.append(&pieces).await;
         let lacks_space = appended.as_ref().is_err_and(|failed| failed.error == DiskError::NoSpace.into());
-        if !lacks_space && !self.base.segments.suffices(writer.replica_set()) {
+        if !lacks_space && !self.base.segments.suffices(writer.store_set()) {
             // The record must not be committed. The next one starts a new segment.
             segments.old.push(writer.segment());
             segments.writer = None;

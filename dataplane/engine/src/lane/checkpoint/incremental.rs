@@ -21,7 +21,7 @@ use ashlar_env::Env;
 use super::CheckpointSegments;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
-use crate::ids::{ReplicaSet, SegmentId};
+use crate::ids::{SegmentId, StoreSet};
 use crate::lane::LaneError;
 use crate::lane::checkpoint::Checkpointer;
 use crate::log::Position;
@@ -117,7 +117,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         if !self.base.segments.is_replicated() {
             return false;
         }
-        let placeable = self.base.segments.placeable(ReplicaSet::EMPTY);
+        let placeable = self.base.segments.placeable(StoreSet::EMPTY);
         let segments = self.records.borrow();
         let mut needed = segments.iter().flat_map(CheckpointSegments::needed);
         needed.any(|segment| {

@@ -8,7 +8,7 @@ use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
 use crate::format::batch::ITEM_BYTES;
-use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SegmentId, SegmentKind, StoreSet};
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::Encoder;
@@ -170,11 +170,12 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         let share_min =
             if choice == Victims::Due { self.space.garbage_share_min() } else { Some(GARBAGE_SHARE_MIN) };
         let Some(share_min) = share_min else { return };
-        let placeable = self.base.segments.placeable(ReplicaSet::EMPTY);
-        // Only a segment that awaits a rebuild has a threshold of its own.
+        let placeable = self.base.segments.placeable(StoreSet::EMPTY);
+        // A segment has a threshold of its own if it awaits a rebuild, or is on one of several copysets.
         let share_min_of = |id, live| {
-            let stores = self.base.segments.replica_set(id);
-            match choice == Victims::Due && live > 0 && !placeable.without(stores).is_empty() {
+            let stores = self.base.segments.store_set(id);
+            let differs = !stores.includes(placeable) || self.base.segments.has_several_copysets();
+            match choice == Victims::Due && live > 0 && differs {
                 true => self.space.garbage_share_min_on(stores),
                 false => Some(share_min),
             }

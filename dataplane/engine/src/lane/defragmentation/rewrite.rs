@@ -10,7 +10,7 @@ use ashlar_env::sync::{LockMode, LockRange};
 
 use super::hints::RangeId;
 use crate::chunks::Chunks;
-use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, ReplicaSet};
+use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, StoreSet};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::fetch::{Fetcher, Form};
@@ -72,11 +72,11 @@ impl<E: Env, C: Chunks> Rewriter<E, C> {
 
     /// Returns false during a pause, and while rewritten blocks would get fewer replicas than they may have now.
     pub(super) fn may_rewrite(&self) -> bool {
-        let all = self.base.segments.homes();
+        let segments = &self.base.segments;
         self.pauses.get() == 0
             && self.base.check().is_ok()
-            && self.base.log().healthy_replicas() == all
-            && self.base.segments.placeable(ReplicaSet::EMPTY) == all
+            && segments.is_copyset(self.base.log().healthy_replicas())
+            && segments.is_copyset(segments.placeable(StoreSet::EMPTY))
     }
 
     /// Returns the entries of a range, with holes for all but its exclusive blocks, if their rewrite saves a device read

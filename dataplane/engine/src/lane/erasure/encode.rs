@@ -129,7 +129,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 && state.table().has_chunks(*id)
                 && state.table().live_in(*id) >= live_min
                 && segments.stripes().of(*id).is_none()
-                && !segments.replica_set(*id).is_empty()
+                && !segments.store_set(*id).is_empty()
                 && failures.get(id).is_none_or(|count| *count < READ_FAILURES_MAX)
         };
         let mut left = count;
@@ -292,11 +292,11 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let mut piece = pool.alloc(len).await;
         if stored > 0 {
             let nth = self.read_failures.borrow().get(&segment).copied().unwrap_or(0);
-            let replica_index = segments.replica_index_of(segment, nth)?;
+            let store_number = segments.store_number_of(segment, nth)?;
             let aligned = stored.next_multiple_of(self.base.align_bytes);
             let read = async |buf| {
-                let read = segments.read_replica(segment, replica_index, offset, buf);
-                segments.read_unless_unresponsive(segment, replica_index, read).await
+                let read = segments.read_replica(segment, store_number, offset, buf);
+                segments.read_unless_unresponsive(segment, store_number, read).await
             };
             let read = if aligned == len {
                 read(piece).await?

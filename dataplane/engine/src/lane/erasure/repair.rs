@@ -226,7 +226,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
 
     fn give_up(&self, stripe: &Stripe<C::Chunk>, id: ChunkId) {
         stripe.set_beyond_repair(id);
-        self.findings.record_corrupt_shard(id.segment, id.replica_index);
+        self.findings.record_corrupt_shard(id.segment, id.ordinal);
     }
 
     /// Returns the verified contents of a shard, decoded from the others if necessary.

@@ -14,7 +14,7 @@ use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreError};
-use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChecksumSeed, GRANULE_BYTES};
+use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, ChecksumSeed, GRANULE_BYTES, REPLICAS_MAX};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::compression::decompress;
@@ -132,8 +132,9 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     pub(super) fn attempts_to_confirm(&self, fault: &Fault) -> usize {
         match fault {
             Fault::Store(StoreError::NotFound) => ATTEMPTS_MAX,
-            _ if !self.base.segments.is_replicated() => 1,
-            _ => 2 * self.base.segments.all().len(),
+            _ if !self.base.segments.has_several_stores() => 1,
+            // A segment that moves has up to twice its replicas.
+            _ => 2 * self.base.segments.all().len().min(2 * REPLICAS_MAX),
         }
     }
 
@@ -180,7 +181,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// older segments. Device A catches up soon, so hosts should see a delay and no error.
     pub(super) async fn await_slow_devices(&self) -> bool {
         let base = &self.base;
-        let is_catching_up = base.segments.is_replicated() && base.env.now() < self.catch_up_deadline;
+        let is_catching_up = base.segments.has_several_stores() && base.env.now() < self.catch_up_deadline;
         is_catching_up && !base.is_opening() && base.unless_stopped(base.sleep(CATCH_UP_INTERVAL)).await
     }
 

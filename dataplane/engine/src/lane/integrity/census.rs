@@ -13,7 +13,7 @@ use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
-use crate::ids::{ReplicaSet, SegmentId};
+use crate::ids::{SegmentId, StoreSet};
 use crate::lane::base::Base;
 use crate::lane::compaction::victims::{Garbage, VictimSelector};
 use crate::lane::integrity::rebuild::Rebuilder;
@@ -22,20 +22,18 @@ use crate::slices::{self, SegmentRange};
 use crate::stripe::ShardStatus;
 
 /// The state of some segments and stripes. [`super::health::ReplicationStatus`] describes the fields of the same names.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub degraded_segments: u64,
     pub degraded_bytes: u64,
-    pub incomplete: ReplicaSet,
+    pub incomplete: StoreSet,
     /// The highest number of replicas that any segment lacks.
     pub lacking_max: usize,
     pub rebuild_bytes: u64,
     pub moving_bytes: u64,
     pub rebuildable_segments: u64,
-    /// The stores whose active holders lack a valid replica of some segment.
-    pub unreleasable: ReplicaSet,
-    /// True if a segment depends on a spare.
-    pub needs_spares: bool,
+    /// See [`crate::lane::Lane::copyset_segments`].
+    pub copyset_segments: Vec<u64>,
     /// True if a segment lacks replicas although compaction has emptied it.
     pub has_degraded_victim: bool,
     /// True if a replicated segment has no replica.
@@ -57,8 +55,8 @@ impl Summary {
         self.rebuild_bytes += other.rebuild_bytes;
         self.moving_bytes += other.moving_bytes;
         self.rebuildable_segments += other.rebuildable_segments;
-        self.unreleasable = self.unreleasable.with(other.unreleasable);
-        self.needs_spares |= other.needs_spares;
+        self.copyset_segments.resize(self.copyset_segments.len().max(other.copyset_segments.len()), 0);
+        self.copyset_segments.iter_mut().zip(&other.copyset_segments).for_each(|(sum, count)| *sum += count);
         self.has_degraded_victim |= other.has_degraded_victim;
         self.has_unstored_segment |= other.has_unstored_segment;
         self.lost_segments += other.lost_segments;
@@ -80,7 +78,7 @@ pub(crate) struct Census<E: Env, C: Chunks> {
     summaries: RefCell<BTreeMap<SegmentRange, Summary>>,
     outdated: RefCell<BTreeSet<SegmentRange>>,
     /// The sum of `summaries`, unless one has changed since.
-    total: Cell<Option<Summary>>,
+    total: RefCell<Option<Summary>>,
     revision: Cell<u64>,
     /// The range that was sampled last.
     sampled: Cell<Option<SegmentRange>>,
@@ -204,36 +202,43 @@ impl<E: Env, C: Chunks> Census<E, C> {
         self.base.activity.update(|activity| activity.summarized += count as u64);
         self.outdated.borrow_mut().remove(&range);
         let mut summaries = self.summaries.borrow_mut();
-        let previous = if count == 0 { summaries.remove(&range) } else { summaries.insert(range, summary) };
+        let previous =
+            if count == 0 { summaries.remove(&range) } else { summaries.insert(range, summary.clone()) };
         if previous != Some(summary) {
-            self.total.set(None);
+            self.total.take();
         }
         count
     }
 
     fn total(&self) -> Summary {
-        let total = self.total.get().unwrap_or_else(|| {
+        let sum = || {
             let mut total = Summary::default();
             self.summaries.borrow().values().for_each(|summary| total.add(summary));
             total
-        });
-        self.total.set(Some(total));
-        total
+        };
+        self.total.borrow_mut().get_or_insert_with(sum).clone()
     }
 
     /// Adds the state of the replicas of the registered segment `id` to `summary`.
     fn add_replicas(&self, summary: &mut Summary, id: SegmentId) {
         let segments = &self.base.segments;
-        let healthy = segments.healthy_replicas(id);
-        let moving = healthy.and(segments.draining_replicas(id)).len();
-        let lacking = segments.homes().without(healthy);
-        let is_on_spare = !segments.spares_of(id).is_empty();
-        if lacking.is_empty() && moving == 0 && !is_on_spare {
+        let (healthy, copyset) = (segments.healthy_replicas(id), segments.copyset_of(id));
+        if segments.has_several_copysets() {
+            let copysets = &segments.layout().copysets;
+            summary.copyset_segments.resize(copysets.len(), 0);
+            copysets
+                .iter()
+                .position(|it| *it == copyset)
+                .into_iter()
+                .for_each(|at| summary.copyset_segments[at] += 1);
+        }
+        let copies = copyset.without(segments.placed_replicas(id)).len();
+        if copies == 0 && segments.surplus_of(id).is_empty() {
             return;
         }
-        let unreleasable = segments.homes().iter().filter(|at| self.rebuilder.lacks_active_replica(id, *at));
-        summary.unreleasable = summary.unreleasable.with(unreleasable.collect());
-        summary.needs_spares |= is_on_spare && !self.rebuilder.is_dead_or_lost(id);
+        let lacking = segments.lacking_replicas(id);
+        // A segment that only has surplus chunks is read once.
+        let moving = copies.max(1) - lacking.len();
         let state = self.base.state();
         let table = state.table();
         let segment = table.get(id);
@@ -250,8 +255,9 @@ impl<E: Env, C: Chunks> Census<E, C> {
         }
         // A lane opens without any replica of a dead segment.
         if is_stored || (segment.is_some() && !table.is_empty(id)) {
-            summary.lacking_max =
-                summary.lacking_max.max(segments.homes().len().saturating_sub(segments.redundancy(healthy)));
+            summary.lacking_max = summary
+                .lacking_max
+                .max(segments.replica_count().saturating_sub(segments.redundancy(healthy)));
         }
         // The last checkpoint may still need a segment that compaction has emptied, but it is never rebuilt.
         let Some(segment) = segment.filter(|it| it.has_chunks()) else {
@@ -262,7 +268,9 @@ impl<E: Env, C: Chunks> Census<E, C> {
         summary.moving_bytes += len * moving as u64;
         summary.rebuild_bytes += len * (lacking.len() + moving) as u64;
         let is_rebuildable = segment.sealed.is_some()
-            && (!segments.missing_replicas(id).is_empty() || segments.may_leave_spares(id));
+            && (!segments.missing_replicas(id).is_empty()
+                || segments.may_drop_surplus(id)
+                || !self.rebuilder.useless_stores(id).is_empty());
         summary.rebuildable_segments += u64::from(is_rebuildable);
     }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
-use crate::ids::ReplicaSet;
+use crate::ids::StoreSet;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::compaction::victims::Garbage;
@@ -28,15 +28,15 @@ pub struct ReplicationStatus {
     pub writable: usize,
     /// True if writes wait although `writable` suffices, because those replicas are all in one site.
     pub lacks_site: bool,
-    /// The homes that are not in use, because they have failed or did not respond.
-    pub absent: ReplicaSet,
+    /// The regular stores that are not in use, because they have failed or did not respond.
+    pub absent: StoreSet,
     /// The number of under-replicated segments.
     pub degraded_segments: u64,
     /// The size of the under-replicated segments, in bytes.
     pub degraded_bytes: u64,
-    /// The homes that are absent or lack a healthy replica of some segment.
-    pub incomplete: ReplicaSet,
-    /// The lowest number of healthy replicas of any segment. Those on draining holders and on spares count.
+    /// The regular stores that are absent, or that lack a replica which no leaving store has instead.
+    pub incomplete: StoreSet,
+    /// The lowest number of healthy replicas of any segment. Those on leaving stores and on spares count.
     pub replicas_min: usize,
     /// The space that one complete replica occupies, in bytes.
     pub replica_bytes: u64,
@@ -48,14 +48,13 @@ pub struct ReplicationStatus {
     pub has_snapshots: bool,
     /// The size of the replicas that are missing, have failed or must move, in bytes.
     pub rebuild_bytes: u64,
-    /// The part of `rebuild_bytes` that is healthy on draining holders or leaving devices.
+    /// The part of `rebuild_bytes` that is healthy, and only has to move.
     pub moving_bytes: u64,
-    /// The stores that appear complete without their draining holders: see
-    /// [`crate::lane::Lane::verify_release`].
-    pub releasable: ReplicaSet,
-    /// True if every home appears to have all data, and no segment depends on a spare. The spares may leave once
-    /// [`crate::lane::Lane::close_complete_on`] has confirmed that.
-    pub is_complete_without_spares: bool,
+    /// The [version](crate::layout::Layout::version) of the layout to which the sets of stores refer.
+    pub layout_version: u64,
+    /// The spares and the leaving stores of which no recovery needs anything. The coordinator may remove such a store if it
+    /// has been leaving ever since `layout_version`.
+    pub vacated: StoreSet,
     /// The segments that the rebuild can copy now, because a device is available.
     pub rebuildable_segments: u64,
     /// Replicas rebuilt since the lane was opened.
@@ -122,17 +121,18 @@ impl<E: Env, C: Chunks> Health<E, C> {
     /// Returns the replication status, as far as it is known without device I/O.
     pub(crate) fn replication_status(&self) -> ReplicationStatus {
         let segments = &self.base.segments;
-        let (wanted, known) = (segments.stores().len(), self.census.current());
-        let summary = known.unwrap_or_default();
-        let absent = segments.absent().and(segments.homes());
+        let (wanted, known) = (segments.replica_count(), self.census.current());
+        let (is_known, summary) = (known.is_some(), known.unwrap_or_default());
+        let absent = segments.absent().and(segments.regular());
         let live_bytes = self.base.state().live_bytes();
         let has_snapshots = !self.base.state().snapshots().is_empty();
         let mut status = ReplicationStatus {
             wanted,
+            layout_version: segments.layout().version,
             live_bytes,
             has_snapshots,
             min_replicas: if self.rebuilder.preserves_absent_replica() { 1 } else { segments.min_replicas() },
-            writable: segments.placeable(ReplicaSet::EMPTY).len(),
+            writable: segments.placeable(StoreSet::EMPTY).len(),
             absent,
             incomplete: absent,
             repaired: self.findings.repaired(),
@@ -145,10 +145,10 @@ impl<E: Env, C: Chunks> Health<E, C> {
             ..ReplicationStatus::default()
         };
         status.lacks_site = status.writable >= segments.min_replicas() && segments.lacks_stores();
-        if known.is_none() {
+        if !is_known {
             return ReplicationStatus {
                 is_unknown: true,
-                incomplete: segments.homes(),
+                incomplete: segments.regular(),
                 degraded_segments: 1,
                 ..status
             };
@@ -163,8 +163,8 @@ impl<E: Env, C: Chunks> Health<E, C> {
         status.replicas_min = wanted - summary.lacking_max;
         // Checkpoint segments are not in the segment table.
         let records = self.checkpointer.record_segments().into_iter();
-        let lacking = records.map(|segment| segments.homes().without(segments.healthy_replicas(segment)));
-        let lacking = lacking.fold(ReplicaSet::EMPTY, ReplicaSet::with);
+        let lacking = records.map(|segment| segments.lacking_replicas(segment));
+        let lacking = lacking.fold(StoreSet::EMPTY, StoreSet::with);
         // A copy counts once a committed checkpoint lists it.
         status.degraded_segments += u64::from(!lacking.is_empty() || segments.uncommitted().has_repairs());
         status.incomplete = status.incomplete.with(lacking);
@@ -172,17 +172,14 @@ impl<E: Env, C: Chunks> Health<E, C> {
         let needs_checkpoint = self.rebuilder.has_under_replicated_stream()
             || segments.has_leaving_chunks()
             || segments.uncommitted().has_copies()
+            || self.rebuilder.awaits_commit_to_vacate()
             || summary.has_degraded_victim
             || (summary.has_unstored_segment && !self.rebuilder.has_dropped_obsolete());
         status.rebuildable_segments = summary.rebuildable_segments + u64::from(needs_checkpoint);
-        let complete = segments.homes().without(absent).without(summary.unreleasable);
-        status.is_complete_without_spares =
-            complete == segments.homes() && !summary.needs_spares && !needs_checkpoint;
-        status.releasable =
-            segments.with_draining_holders().and(match self.base.config.planted.release_early() {
-                true => segments.all(),
-                false => complete,
-            });
+        status.vacated = match self.base.config.planted.vacate_early() {
+            true => segments.leaving_stores(),
+            false => segments.vacated_stores(),
+        };
         self.add_shard_status(&mut status, &summary);
         status.rebuildable_segments *= u64::from(!self.rebuilder.is_postponed());
         status
@@ -192,18 +189,5 @@ impl<E: Env, C: Chunks> Health<E, C> {
     pub(crate) fn reclaimable_segments(&self, garbage: Garbage) -> u64 {
         garbage.replica_bytes / u64::from(self.base.segments.segment_bytes())
             + self.base.state().dead_segment_count() as u64
-    }
-
-    /// Returns true if each of the first `count` stores has a healthy replica of every segment, so that the
-    /// lane would lose no redundancy but that of the other stores if it were reopened without them.
-    pub(crate) async fn is_complete_on(&self, count: usize) -> bool {
-        let segments = &self.base.segments;
-        let kept = ReplicaSet::first(count.min(segments.stores().len()));
-        // A segment that is lost already does not depend on the other stores.
-        let is_complete =
-            |id| segments.placed_replicas(id).and(kept) == kept || self.rebuilder.is_dead_or_lost(id);
-        !segments.any(|id| !is_complete(id)).await
-            && segments.absent().and(kept).is_empty()
-            && !segments.uncommitted().has_copies()
     }
 }

@@ -9,7 +9,6 @@ pub(super) mod health;
 
 pub(super) mod offline_check;
 pub(super) mod rebuild;
-pub(super) mod remaining;
 pub(super) mod repair;
 pub(super) mod scrub;
 pub(super) mod stores;

@@ -1,8 +1,10 @@
-//! The rebuild: copies every replica that is missing, has failed, or is on a draining holder or a leaving device.
+//! The rebuild: copies each segment to those stores of its copyset that lack a healthy replica, and then takes the
+//! surplus chunks off its list. It thus heals, empties leaving stores and devices, and changes the replica count.
 //!
 //! Each call derives its work from the chunk lists, and commits a checkpoint with the new lists after each batch of
-//! copies. A crash thus costs at most one batch. A replica is streamed from the nearest healthy one in large reads, and verified before it is sealed.
-//! If that source turns out to be corrupt, `repair` assembles the segment from all replicas instead.
+//! copies. A crash thus costs at most one batch. A replica is streamed from the nearest healthy one in large reads, and
+//! verified before it is sealed. If that source turns out to be corrupt, `repair` assembles the segment from all replicas
+//! instead.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,7 +18,7 @@ use ashlar_env::sync::WaitList;
 
 use super::repair::MissingReplica;
 use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::ids::{REPLICAS_MAX, ReplicaSet, STORES_MAX, SegmentId, SegmentKind};
+use crate::ids::{REPLICAS_MAX, STORES_MAX, SegmentId, SegmentKind, StoreSet};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
@@ -40,9 +42,10 @@ const BATCH_COPIES_MIN: u32 = 8;
 const BATCH_COPIES_MAX: u32 = 256;
 const SLOTS_PER_BATCHED_COPY: u32 = 16;
 
-/// A chunk to rebuild.
+/// A chunk to rebuild, or a segment whose surplus chunks are to be dropped.
 enum Work<K> {
     Replica(MissingReplica),
+    Surplus { segment: SegmentId, len: u32 },
     Shard(ShardRef<K>),
 }
 
@@ -50,14 +53,16 @@ impl<K: Chunk> Work<K> {
     fn bytes(&self) -> u64 {
         match self {
             Self::Replica(replica) => replica.len.into(),
+            Self::Surplus { len, .. } => (*len).into(),
             Self::Shard((stripe, _)) => stripe.record().length.into(),
         }
     }
 
     /// Returns a bit that identifies the store to which the chunk goes.
-    fn store_bit(&self) -> u32 {
+    fn store_bit(&self) -> u128 {
         match self {
-            Self::Replica(replica) => 1 << replica.replica_index,
+            Self::Surplus { .. } => 0,
+            Self::Replica(replica) => 1 << replica.store_number,
             Self::Shard((_, index)) => 1 << (STORES_MAX + usize::from(*index)),
         }
     }
@@ -120,14 +125,14 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         if !segments.may_need_rebuild() || self.is_postponed() {
             return Ok(0);
         }
-        self.stores.list_draining(segments.all()).await;
+
         self.roll_degraded_streams().await?;
         segments.locate_all(segments.all()).await;
         self.stores.sweep(segments.all()).await;
         if !segments.stripes().is_empty() || segments.stripes().has_leaving_chunks() {
             self.shards.refresh_stores(true).await;
         }
-        let replicas = self.to_rebuild().await.into_iter().map(|(rank, it)| (rank, Work::Replica(it)));
+        let replicas = self.to_rebuild().await.into_iter();
         let shards =
             self.shards.shards_to_rebuild().await.into_iter().map(|(rank, it)| (rank, Work::Shard(it)));
         // Replicas come first within a rank: they include the maps, without which no stripe can be read.
@@ -144,7 +149,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             streams_changed.wait_until(|| has_ended.get() || stream < budget.lane_streams()).await;
             queue.borrow_mut().next().filter(|_| !has_ended.get())
         };
-        let (done, rebuilt_count, full) = (Cell::new(0u64), Cell::new(0u64), Cell::new(0u32));
+        let (done, rebuilt_count, full) = (Cell::new(0u64), Cell::new(0u64), Cell::new(0u128));
         let batch_copies =
             (segments.slots() / SLOTS_PER_BATCHED_COPY).clamp(BATCH_COPIES_MIN, BATCH_COPIES_MAX);
         let copy_all = async |stream| {
@@ -157,11 +162,12 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                 if let (Work::Replica(replica), false) = (&work, is_full())
                     && may_wait
                 {
-                    self.space.wait_for_rebuild_space(replica.replica_index).await;
+                    self.space.wait_for_rebuild_space(replica.store_number).await;
                 }
                 let copied = match &work {
                     _ if is_full() => Ok(false),
-                    Work::Replica(replica) => self.repair.copy_replica(*replica, budget).await,
+                    Work::Replica(replica) => self.move_replica(*replica, budget).await,
+                    Work::Surplus { segment, .. } => self.repair.drop_surplus(*segment, budget).await,
                     Work::Shard(shard) => self.shards.rebuild_shard(shard, budget).await,
                 };
                 let bytes = work.bytes();
@@ -199,25 +205,59 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             self.requests.submit_copies();
         }
         copied?;
-        self.leave_spares().await;
+        self.drop_useless_stores().await;
         self.requests.commit_copies().await?;
+        if self.awaits_commit_to_vacate() {
+            self.requests.execute_optional(Request::Log).await?;
+        }
         if full.get() == 0 { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
     }
 
-    /// Takes the spares off the lists of the segments that every home has. A run is the list of its segments, and stays
-    /// as it is until a checkpoint drops it.
-    async fn leave_spares(&self) {
+    /// Makes a copy, and drops the surplus chunks of its segment if that was the last copy. Returns true if it has made it.
+    async fn move_replica(&self, replica: MissingReplica, budget: &RebuildBudget) -> Result<bool, LaneError> {
+        let is_copied = self.repair.copy_replica(replica, budget).await?;
+        if is_copied && self.base.segments.may_drop_surplus(replica.segment) {
+            self.repair.drop_surplus(replica.segment, budget).await?;
+        }
+        Ok(is_copied)
+    }
+
+    /// Returns the spares and the leaving stores that segment `id` lists, if that segment cannot be copied, and no store that
+    /// returns would make a copy necessary and possible. Such a segment must not keep a store from leaving.
+    pub(super) fn useless_stores(&self, id: SegmentId) -> StoreSet {
         let segments = &self.base.segments;
-        let leave = |_: &Table, segment, entry: &Segment| {
+        let stores = segments.stores_of(id).without(segments.regular());
+        let is_useless = !stores.is_empty()
+            && match segments.availability(id) {
+                Availability::Readable => false,
+                Availability::Unreachable => self.base.state().table().is_empty(id),
+                Availability::Lost => true,
+            };
+        if is_useless { stores } else { StoreSet::EMPTY }
+    }
+
+    /// Takes the [useless stores](Self::useless_stores) off all lists. A run is the list of its segments, and stays as it is
+    /// until a checkpoint drops it.
+    async fn drop_useless_stores(&self) {
+        let segments = &self.base.segments;
+        let drop_useless = |_: &Table, segment, entry: &Segment| {
             let is_in_run = entry.kind == SegmentKind::Log && segment >= self.committer.replay_start();
-            if !is_in_run && segments.may_leave_spares(segment) {
-                segments.leave_spares(segment);
+            let useless = self.useless_stores(segment);
+            if entry.sealed.is_some() && !is_in_run && !useless.is_empty() {
+                segments.drop_surplus(segment, useless);
             }
             None::<()>
         };
-        if !segments.spares().is_empty() {
-            self.base.select_segments(leave).await;
+        if segments.all() != segments.regular() {
+            self.base.select_segments(drop_useless).await;
         }
+    }
+
+    /// Returns true if a store would be vacated after the next checkpoint.
+    pub(super) fn awaits_commit_to_vacate(&self) -> bool {
+        let segments = &self.base.segments;
+        let unneeded = segments.all().without(segments.regular()).without(segments.needed_stores());
+        segments.vacated_stores() != unneeded && !segments.lacks_stores()
     }
 
     /// Returns true if the lane lacks its second replica, and will continue without it once an operation waits.
@@ -230,56 +270,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     /// Returns true if a rebuild has nowhere to copy to, and its checkpoints would make the absent replica stale.
     pub(super) fn is_postponed(&self) -> bool {
         self.preserves_absent_replica()
-            && self.base.segments.with_draining_holders().is_empty()
+            && self.base.segments.leaving_stores().is_empty()
             && !self.base.segments.has_leaving_chunks()
-    }
-
-    /// Verifies that the lane does not depend on the draining holders of `replica_index`, whether or not they
-    /// are reachable: the other holders have a valid replica of every segment, and recovery replays only log
-    /// segments that were created on them. See [`crate::lane::Lane::verify_release`].
-    pub(crate) async fn verify_release(&self, replica_index: u8) -> Result<(), LaneError> {
-        let current = self.base.log().segment();
-        self.stores.refresh_replicas().await;
-        // The runs that were written to the draining holders must leave the lane record.
-        let replays_older =
-            || self.committer.replay_start() < current || self.base.log().is_switch_postponed();
-        if replays_older() && self.is_complete_without_draining(replica_index).await {
-            self.requests.execute(Request::Log).await?;
-        }
-        self.base.check()?;
-        if self.is_complete_without_draining(replica_index).await && !replays_older() {
-            // The committed checkpoint may still list the chunks that the copies have replaced.
-            return self.requests.commit_copies().await;
-        }
-        Err(LaneError::Unavailable(format!("replica {replica_index} of the group is not complete yet")))
-    }
-
-    /// Returns true if the active holders of `replica_index` have a valid replica of every segment, including
-    /// the open ones and those with checkpoints.
-    async fn is_complete_without_draining(&self, replica_index: u8) -> bool {
-        let segments = &self.base.segments;
-        self.base.config.planted.release_early()
-            || (!segments.any(|id| self.lacks_active_replica(id, replica_index)).await
-                && segments.all().without(segments.absent()).contains(replica_index))
-    }
-
-    /// Returns true if segment `id` is needed, and no active holder of `replica_index` has a valid replica of it.
-    pub(super) fn lacks_active_replica(&self, id: SegmentId, replica_index: u8) -> bool {
-        let segments = &self.base.segments;
-        let is_valid = segments.placed_replicas(id).contains(replica_index);
-        // The log's next segment is empty and on active holders. It is never rebuilt, and an idle log keeps
-        // it.
-        let is_preallocated = id > self.base.log().segment() && segments.kind(id) == Some(SegmentKind::Log);
-        !is_valid && !is_preallocated && !self.is_dead_or_lost(id)
-    }
-
-    /// Returns true if segment `id` cannot be copied, and no store that returns would make that necessary and possible.
-    pub(super) fn is_dead_or_lost(&self, id: SegmentId) -> bool {
-        match self.base.segments.availability(id) {
-            Availability::Readable => false,
-            Availability::Unreachable => self.base.state().table().is_empty(id),
-            Availability::Lost => true,
-        }
     }
 
     /// Prepares for a checkpoint: rebuilds the segments that were written with too few replicas, and leaves
@@ -304,10 +296,9 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         for segment in segments.below_minimum() {
             let unreadable = || StoreError::Disk(DiskError::Gone).into();
             let (kind, len) = self.base.sealed_at(segment).ok_or_else(unreadable)?;
-            for replica_index in segments.missing_replicas(segment).iter() {
+            for store_number in segments.missing_replicas(segment).iter() {
                 let unrepaired = self.findings.unrepaired();
-                match self.repair.rebuild_replica(MissingReplica { segment, kind, len, replica_index }).await
-                {
+                match self.repair.rebuild_replica(MissingReplica { segment, kind, len, store_number }).await {
                     Ok(false) if self.findings.unrepaired() > unrepaired => return Err(unreadable()),
                     Ok(_) => {}
                     Err(LaneError::Store(error)) if error.is_device_error() => {}
@@ -330,13 +321,14 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                 self.requests.execute(Request::Checkpoint).await?;
             }
         }
-        let has_run_on_spare = self
-            .base
-            .segments
-            .any(|id| id >= self.committer.replay_start() && self.base.segments.may_leave_spares(id));
-        if has_run_on_spare.await
-            || self.to_rebuild().await.iter().any(|(_, replica)| self.repair.is_in_run(*replica))
-        {
+        let is_in_run =
+            |id| id >= self.committer.replay_start() && self.base.segments.kind(id) == Some(SegmentKind::Log);
+        let has_work = |id| {
+            self.base.sealed_at(id).is_some()
+                && (!self.base.segments.missing_replicas(id).is_empty()
+                    || self.base.segments.may_drop_surplus(id))
+        };
+        if self.base.segments.any(|id| is_in_run(id) && has_work(id)).await {
             self.requests.execute(Request::Log).await?;
         }
         if self.has_obsolete_degraded_segment().await {
@@ -354,7 +346,9 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         let is_obsolete = |id| match self.base.state().table().get(id).map(Segment::has_chunks) {
             Some(true) => segments.chunks_found(id) == 0 && !self.has_dropped_obsolete.get(),
             None if !self.base.state().awaits_deletion(id) => false,
-            Some(false) | None => segments.placed_replicas(id) != segments.homes(),
+            Some(false) | None => {
+                !segments.is_copyset(segments.placed_replicas(id)) || !segments.surplus_of(id).is_empty()
+            }
         };
         segments.any(is_obsolete).await
     }
@@ -368,7 +362,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     async fn add_log_replicas(&self) {
         let log = self.base.log();
         let healthy = self.base.segments.healthy_replicas(log.segment());
-        if !healthy.is_empty() && !log.replica_set().without(healthy).is_empty() {
+        if !healthy.is_empty() && !log.store_set().without(healthy).is_empty() {
             // A device failed while the log was idle, which the log only notices when it writes. The next
             // call retries a failure here.
             let _ = log.roll().await;
@@ -404,27 +398,34 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         all
     }
 
-    /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
+    /// Returns true if an open segment or a checkpoint segment would have better stores if it was created now.
     pub(super) fn has_under_replicated_stream(&self) -> bool {
-        let (segments, placeable) = (&self.base.segments, self.base.segments.placeable(ReplicaSet::EMPTY));
-        self.open_segments()
-            .into_iter()
-            .any(|segment| segments.is_improved_by(segments.placed_replicas(segment), placeable))
+        let (segments, placeable) = (&self.base.segments, self.base.segments.placeable(StoreSet::EMPTY));
+        self.open_segments().into_iter().any(|segment| {
+            let staying = segments.healthy_replicas(segment).without(segments.leaving_replicas(segment));
+            segments.is_improved_by(staying, placeable)
+                || (segments.is_copyset(placeable)
+                    && !segments.regular().includes(segments.stores_of(segment)))
+        })
     }
 
-    /// Returns the replicas to rebuild for which a device is available, each with its rank. Lower is more urgent.
-    async fn to_rebuild(&self) -> Vec<(usize, MissingReplica)> {
-        let mut to_rebuild = Vec::new();
+    /// Returns the work on replicas that is possible now, each item with its rank. Lower is more urgent.
+    async fn to_rebuild(&self) -> Vec<(usize, Work<C::Chunk>)> {
+        let (segments, mut to_rebuild) = (&self.base.segments, Vec::new());
         let collect = |_: &Table, segment, entry: &Segment| {
             let (kind, len) = (entry.kind, entry.sealed.filter(|_| entry.has_chunks())?);
-            let missing = self.base.segments.missing_replicas(segment);
-            let healthy = self.base.segments.healthy_replicas(segment);
-            // Each copy ranks by the number of replicas that the segment has before it. Moves add none.
-            let lacking = (healthy.len()..).zip(missing.without(healthy).iter());
-            let moving = missing.and(healthy).iter().map(|replica_index| (REPLICAS_MAX, replica_index));
-            let replica =
-                |(rank, replica_index)| (rank, MissingReplica { segment, kind, len, replica_index });
-            to_rebuild.extend(lacking.chain(moving).map(replica));
+            let healthy = segments.healthy_replicas(segment);
+            let mut replicas = segments.redundancy(healthy);
+            for store_number in segments.missing_replicas(segment).iter() {
+                // Each copy ranks by the number of replicas that the segment has before it. Moves add none.
+                let is_move = healthy.contains(store_number) || replicas >= segments.replica_count();
+                let work = Work::Replica(MissingReplica { segment, kind, len, store_number });
+                to_rebuild.push((if is_move { REPLICAS_MAX } else { replicas }, work));
+                replicas += usize::from(!is_move);
+            }
+            if segments.may_drop_surplus(segment) {
+                to_rebuild.push((REPLICAS_MAX, Work::Surplus { segment, len }));
+            }
             None::<()>
         };
         self.base.select_segments(collect).await;

@@ -19,7 +19,7 @@ use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
-use crate::ids::{ChunkId, ReplicaSet, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, SegmentId, SegmentKind, StoreSet};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
@@ -56,7 +56,7 @@ pub(super) struct MissingReplica {
     pub segment: SegmentId,
     pub kind: SegmentKind,
     pub len: u32,
-    pub replica_index: u8,
+    pub store_number: u8,
 }
 
 /// Replaces single replicas that are corrupt or missing.
@@ -104,29 +104,29 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     ///
     /// The list promises that the chunk has all bytes. But a device that has lost writes, or was rolled back, has an open
     /// chunk too. That chunk stays a fallback until the rebuild has replaced it.
-    pub(crate) async fn seal_fallback(&self, segment: SegmentId, replica_index: u8) -> bool {
+    pub(crate) async fn seal_fallback(&self, segment: SegmentId, store_number: u8) -> bool {
         let segments = &self.base.segments;
         let is_unsealed = || {
             self.base.check().is_ok()
                 && self.base.may_sweep()
-                && segments.unsealed_replicas(segment).contains(replica_index)
+                && segments.unsealed_replicas(segment).contains(store_number)
         };
         let Some((kind, length)) = self.base.sealed_at(segment).filter(|_| is_unsealed()) else {
             return false;
         };
         // Nothing could replace the only chunk, whatever its verification found.
-        if segments.is_replicated() {
-            let verified = self.segment_reader.verified_end(segment, kind, replica_index, length);
-            if segments.read_unless_unresponsive(segment, replica_index, verified).await != Some(length) {
+        if segments.is_replicated() || segments.chunks_found(segment) > 1 {
+            let verified = self.segment_reader.verified_end(segment, kind, store_number, length);
+            if segments.read_unless_unresponsive(segment, store_number, verified).await != Some(length) {
                 return false;
             }
         }
-        if let Some(chunk) = segments.chunk_on(segment, replica_index).filter(|_| is_unsealed()) {
+        if let Some(chunk) = segments.chunk_on(segment, store_number).filter(|_| is_unsealed()) {
             // After an error, the chunk stays a fallback.
-            let _ = self.base.check_fence(segments.seal_chunk(replica_index, &chunk, Seal { length }).await);
+            let _ = self.base.check_fence(segments.seal_chunk(store_number, &chunk, Seal { length }).await);
         }
-        segments.locate_again(segment, ReplicaSet::single(replica_index));
-        let is_sealed = segments.replica_set(segment).contains(replica_index);
+        segments.locate_again(segment, StoreSet::single(store_number));
+        let is_sealed = segments.store_set(segment).contains(store_number);
         if is_sealed {
             self.findings.include(segment);
         }
@@ -134,12 +134,12 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     }
 
     /// Runs [`Self::seal_fallback`] on `stores`, for each segment that satisfies `condition`.
-    pub(crate) async fn seal_fallbacks(&self, stores: ReplicaSet, condition: impl Fn(SegmentId) -> bool) {
+    pub(crate) async fn seal_fallbacks(&self, stores: StoreSet, condition: impl Fn(SegmentId) -> bool) {
         let segments = &self.base.segments;
         let is_due =
             |segment| !segments.unsealed_replicas(segment).and(stores).is_empty() && condition(segment);
         for segment in segments.select(|segment| is_due(segment).then_some(segment)).await {
-            join(stores.iter().map(|replica_index| self.seal_fallback(segment, replica_index))).await;
+            join(stores.iter().map(|store_number| self.seal_fallback(segment, store_number))).await;
         }
     }
 
@@ -159,9 +159,9 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     }
 
     /// Returns the exclusive right to write a replica, unless another task has it.
-    fn claim(&self, segment: SegmentId, replica_index: u8) -> Option<Claim<'_>> {
-        let is_free = self.claimed.borrow_mut().insert((segment, replica_index));
-        is_free.then(|| Claim(&self.claimed, (segment, replica_index)))
+    fn claim(&self, segment: SegmentId, store_number: u8) -> Option<Claim<'_>> {
+        let is_free = self.claimed.borrow_mut().insert((segment, store_number));
+        is_free.then(|| Claim(&self.claimed, (segment, store_number)))
     }
 
     /// Verifies and repairs suspect replicas, until the lane is closed or has failed.
@@ -171,8 +171,8 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             if self.base.check().is_err() {
                 return;
             }
-            if let Some((segment, replica_index)) = self.findings.take_suspect() {
-                self.verify_and_repair(segment, replica_index).await;
+            if let Some((segment, store_number)) = self.findings.take_suspect() {
+                self.verify_and_repair(segment, store_number).await;
             }
             yield_now().await;
         }
@@ -180,37 +180,37 @@ impl<E: Env, C: Chunks> Repair<E, C> {
 
     /// Verifies a replica and rebuilds it if it is corrupt. If that fails, the next read or scrub finds it
     /// again.
-    async fn verify_and_repair(&self, segment: SegmentId, replica_index: u8) {
+    async fn verify_and_repair(&self, segment: SegmentId, store_number: u8) {
         let segments = &self.base.segments;
         let Some((kind, len)) = self.base.sealed_at(segment) else { return };
         // The rebuild handles a store that is unreachable or has lost the device.
-        let is_unreachable = !segments.healthy_replicas(segment).contains(replica_index);
+        let is_unreachable = !segments.healthy_replicas(segment).contains(store_number);
         if is_unreachable
-            || !segments.replica_set(segment).contains(replica_index)
-            || self.segment_reader.verified_end(segment, kind, replica_index, len).await == len
+            || !segments.store_set(segment).contains(store_number)
+            || self.segment_reader.verified_end(segment, kind, store_number, len).await == len
             // The device is unresponsive: its contents are unknown, and it would not accept a new chunk.
-            || segments.is_unresponsive(segment, replica_index)
+            || segments.is_unresponsive(segment, store_number)
         {
             return;
         }
-        self.repair(MissingReplica { segment, kind, len, replica_index }).await;
+        self.repair(MissingReplica { segment, kind, len, store_number }).await;
     }
 
-    /// Rebuilds the corrupt replica of `segment` on `replica_index`. Returns true on success.
-    pub(super) async fn repair_replica(&self, segment: SegmentId, replica_index: u8) -> bool {
+    /// Rebuilds the corrupt replica of `segment` on `store_number`. Returns true on success.
+    pub(super) async fn repair_replica(&self, segment: SegmentId, store_number: u8) -> bool {
         let segments = &self.base.segments;
         if !segments.contains(segment) {
             return self.shards.repair_encoded(segment).await;
         }
         let healthy = segments.healthy_replicas(segment);
         let has_device =
-            healthy.contains(replica_index) || segments.placeable(healthy).contains(replica_index);
-        if !segments.is_replicated() || !has_device {
+            healthy.contains(store_number) || segments.missing_replicas(segment).contains(store_number);
+        if !segments.has_several_stores() || !has_device {
             return false;
         }
         self.close(segment).await;
         let Some((kind, len)) = self.base.sealed_at(segment) else { return false };
-        self.repair(MissingReplica { segment, kind, len, replica_index }).await
+        self.repair(MissingReplica { segment, kind, len, store_number }).await
     }
 
     /// Continues in a new segment if `segment` is still being written, and waits for its seal. After an error it stays open.
@@ -237,10 +237,11 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.
     pub(super) async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
         let segments = &self.base.segments;
-        let MissingReplica { segment, kind, len, replica_index } = what;
+        let MissingReplica { segment, kind, len, store_number } = what;
         let mut bytes = self.segment_reader.assemble(segment, kind, len, false, Vec::new()).await;
-        // Replacing one damaged replica by another would gain nothing.
-        let must_move = !segments.placed_replicas(segment).contains(replica_index);
+        // Replacing one damaged replica by another would gain nothing, unless a surplus replica is about to be dropped.
+        let must_move =
+            !segments.placed_replicas(segment).contains(store_number) || segments.may_drop_surplus(segment);
         // A header of the log has a copy, so its damage in all replicas can be repaired.
         if bytes.is_none()
             && (kind == SegmentKind::Log || (must_move && kind != SegmentKind::Checkpoint))
@@ -254,7 +255,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             bytes = Some(merged);
         }
         let Some(bytes) = bytes else {
-            if segments.all().iter().any(|replica_index| segments.is_unresponsive(segment, replica_index)) {
+            if segments.all().iter().any(|store_number| segments.is_unresponsive(segment, store_number)) {
                 return Err(timeout_error().into());
             }
             if self.base.sealed_at(segment).is_some() && segments.contains(segment) {
@@ -269,26 +270,28 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     /// Writes a copy from `source`, and lists it in place of the old chunk. Returns true if it has done so.
     async fn replace_replica(&self, what: MissingReplica, source: Source<'_>) -> Result<bool, LaneError> {
         let segments = &self.base.segments;
-        let MissingReplica { segment, kind, replica_index, .. } = what;
-        let Some(_claim) = self.claim(segment, replica_index).filter(|_| !self.is_in_run(what)) else {
+        let MissingReplica { segment, kind, store_number, .. } = what;
+        let may_write =
+            !self.is_in_run(what) && segments.regular().with(segments.spares()).contains(store_number);
+        let Some(_claim) = self.claim(segment, store_number).filter(|_| may_write) else {
             return Ok(false);
         };
         // Keeps a concurrent sweep from deleting the copy, which is not listed yet.
-        let _creation = segments.begin_creation(segment);
+        let _creation = segments.begin_creation(segment, StoreSet::single(store_number));
         let Some(creation) = self.base.new_creation(segment) else { return Ok(false) };
-        let id = ChunkId { creation, ..segments.chunk_id(segment, kind, replica_index) };
+        let id = ChunkId { creation, ..segments.chunk_id(segment, kind, store_number) };
         let written = self.write_copy(what, id, source).await;
         // Compaction or encoding may have freed the segment, and deleted the copy with it.
         let is_needed = self.base.sealed_at(segment).is_some() && segments.contains(segment);
         let outcome = match written {
             Ok(Some(chunk)) if is_needed => {
-                let old = segments.listed_id(segment, replica_index);
+                let old = segments.listed_id(segment, store_number);
                 segments.list_copy(id, chunk);
                 if let Some(old) = old.filter(|_| self.base.config.planted.sweep_before_commit()) {
-                    let _ = segments.delete_chunk(replica_index, old).await;
+                    let _ = segments.delete_chunk(store_number, old).await;
                 }
                 self.findings.include(segment);
-                self.findings.forget_corruptions(segment, replica_index);
+                self.findings.forget_corruptions(segment, store_number);
                 self.findings.count_repaired();
                 return Ok(true);
             }
@@ -298,14 +301,14 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             Err(StoreError::Full) => Err(LaneError::Full),
             Err(error) => {
                 if error.is_device_error() {
-                    segments.suspend(ReplicaSet::single(replica_index));
+                    segments.suspend(StoreSet::single(store_number));
                 }
                 // The sweep deletes the copy once its device responds.
                 return Err(error.into());
             }
         };
-        if segments.store(replica_index).stat(id).is_some() {
-            let _ = segments.delete_chunk(replica_index, id).await;
+        if segments.store(store_number).stat(id).is_some() {
+            let _ = segments.delete_chunk(store_number, id).await;
         }
         outcome
     }
@@ -318,16 +321,16 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         source: Source<'_>,
     ) -> Result<Option<C::Chunk>, StoreError> {
         let segments = &self.base.segments;
-        let replica_index = what.replica_index;
+        let store_number = what.store_number;
         let secret = segments.secret(what.segment).ok_or(StoreError::NotFound)?;
         let chunk =
-            segments.with_timeout(segments.store(replica_index).create(id, self.base.epoch, secret)).await?;
+            segments.with_timeout(segments.store(store_number).create(id, self.base.epoch, secret)).await?;
         if self.base.config.planted.list_before_copy() {
             return Ok(Some(chunk));
         }
         // A drain must not trade a good replica, possibly the only one, for a copy that its new device has corrupted.
         let mut written =
-            segments.leaving_replicas(what.segment).contains(replica_index).then(DataChecksum::default);
+            segments.leaving_replicas(what.segment).contains(store_number).then(DataChecksum::default);
         let mut note_written = |piece: &[u8]| written.iter_mut().for_each(|checksum| checksum.update(piece));
         match source {
             Source::Assembled(bytes) => {
@@ -347,8 +350,50 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         {
             return Ok(None);
         }
-        segments.seal_chunk(replica_index, &chunk, Seal { length: what.len }).await?;
+        segments.seal_chunk(store_number, &chunk, Seal { length: what.len }).await?;
         Ok(Some(chunk))
+    }
+
+    /// Takes the surplus chunks off the list of the sealed `segment`, if each store of its copyset has a replica. Returns true
+    /// if it has done so.
+    ///
+    /// Suppose that the replica count is lowered, so that a segment on A and B is to stay only on A. The chunk on A may have
+    /// decayed since the last scrub. Unless this owner has just made a verified copy, the replicas that stay are therefore
+    /// read first, and repaired from all chunks.
+    pub(super) async fn drop_surplus(
+        &self,
+        segment: SegmentId,
+        budget: &RebuildBudget,
+    ) -> Result<bool, LaneError> {
+        let segments = &self.base.segments;
+        let Some((kind, len)) = self.base.sealed_at(segment) else { return Ok(false) };
+        let copyset = segments.copyset_of(segment);
+        let replica = |store_number| MissingReplica { segment, kind, len, store_number };
+        let may_drop = || {
+            !self.is_in_run(replica(0))
+                && segments.may_drop_surplus(segment)
+                && segments.copyset_of(segment) == copyset
+        };
+        for store_number in copyset.iter() {
+            if !may_drop() || segments.has_verified_copy(segment) {
+                break;
+            }
+            budget.acquire(&self.base.env, len).await;
+            let verified = self.segment_reader.verified_end(segment, kind, store_number, len);
+            let is_intact = match segments.read_unless_unresponsive(segment, store_number, verified).await {
+                Some(end) if end == len => self.restore_header(segment, store_number).await,
+                Some(_) => may_drop() && self.rebuild_replica(replica(store_number)).await?,
+                None => false,
+            };
+            if !is_intact {
+                return Ok(false);
+            }
+        }
+        let may_drop = may_drop();
+        if may_drop {
+            segments.drop_surplus(segment, segments.surplus_of(segment));
+        }
+        Ok(may_drop)
     }
 
     /// Rebuilds a replica, by streaming if possible. Returns true if it was rebuilt.
@@ -358,12 +403,12 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         budget: &RebuildBudget,
     ) -> Result<bool, LaneError> {
         // Check again: the intended device may have become unresponsive.
-        if !self.base.segments.missing_replicas(what.segment).contains(what.replica_index) {
+        if !self.base.segments.missing_replicas(what.segment).contains(what.store_number) {
             return Ok(false);
         }
         // A chunk that has only missed its seal needs no copy, unless it must move.
-        let is_sealed = self.seal_fallback(what.segment, what.replica_index).await;
-        if is_sealed && self.base.segments.placed_replicas(what.segment).contains(what.replica_index) {
+        let is_sealed = self.seal_fallback(what.segment, what.store_number).await;
+        if is_sealed && self.base.segments.placed_replicas(what.segment).contains(what.store_number) {
             return Ok(true);
         }
         if self.is_in_run(what) {
@@ -372,7 +417,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         if self.replace_replica(what, Source::Nearest(budget)).await? {
             return Ok(true);
         }
-        if !self.base.segments.missing_replicas(what.segment).contains(what.replica_index) {
+        if !self.base.segments.missing_replicas(what.segment).contains(what.store_number) {
             return Ok(false);
         }
         self.base.check()?;
@@ -391,7 +436,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         observe: &mut dyn FnMut(&[u8]),
     ) -> Result<bool, StoreError> {
         let (segments, MissingReplica { segment, len, .. }) = (&self.base.segments, what);
-        let Some(source) = segments.replica_index_of(segment, 0) else { return Ok(false) };
+        let Some(source) = segments.store_number_of(segment, 0) else { return Ok(false) };
         // A slow target must not hold the lane's buffers, which compaction needs.
         let buffers = self.base.env.pool(PoolPlan { limits: [2; CLASS_BYTES.len()] });
         let env = &self.base.env;
@@ -436,16 +481,16 @@ impl<E: Env, C: Chunks> Repair<E, C> {
 
     /// Has the store verify and repair the slot header of a sealed replica. Returns false if it cannot. The header of
     /// an open replica is rewritten when it is sealed.
-    pub(super) async fn restore_header(&self, segment: SegmentId, replica_index: u8) -> bool {
+    pub(super) async fn restore_header(&self, segment: SegmentId, store_number: u8) -> bool {
         let segments = &self.base.segments;
-        if self.base.check().is_err() || segments.is_unresponsive(segment, replica_index) {
+        if self.base.check().is_err() || segments.is_unresponsive(segment, store_number) {
             return false;
         }
-        let store = segments.store(replica_index);
-        let Some(id) = segments.listed_id(segment, replica_index) else { return false };
+        let store = segments.store(store_number);
+        let Some(id) = segments.listed_id(segment, store_number) else { return false };
         let Some((stat, chunk)) = store.stat(id).zip(store.open(id)) else { return false };
         match stat.sealed {
-            Some(seal) => segments.seal_chunk(replica_index, &chunk, seal).await.is_ok(),
+            Some(seal) => segments.seal_chunk(store_number, &chunk, seal).await.is_ok(),
             None => true,
         }
     }

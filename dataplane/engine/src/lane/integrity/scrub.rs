@@ -36,7 +36,6 @@ use crate::lane::checkpoint::Checkpointer;
 use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::findings::{Findings, ScrubCorruption};
 use crate::lane::integrity::rebuild::Rebuilder;
-use crate::lane::integrity::remaining::Verification;
 use crate::lane::integrity::repair::Repair;
 use crate::lane::maps::Maps;
 use crate::lane::pacing::pace::Pace;
@@ -134,7 +133,6 @@ pub(crate) struct Scrubber<E: Env, C: Chunks> {
 
     counters: RefCell<Counters>,
     cursor: Cell<ScrubCursor>,
-    pub(super) remaining: Verification,
 }
 
 impl<E: Env, C: Chunks> Scrubber<E, C> {
@@ -164,7 +162,6 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
             rebuilder: Rc::clone(rebuilder),
             counters: RefCell::default(),
             cursor: Cell::new(base.state().scrub_cursor()),
-            remaining: Verification::default(),
         }
     }
 
@@ -234,22 +231,13 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
             Item::Segment(kind, len) => (*kind, *len),
         };
         let Some(secret) = self.base.segments.secret(number) else { return };
-        for replica_index in self.base.segments.replica_set(number).iter() {
+        for store_number in self.base.segments.store_set(number).iter() {
             let pace = RefCell::default();
-            Pass {
-                scrubber: self,
-                segment: number,
-                secret,
-                kind,
-                len,
-                replica_index,
-                bytes_per_second,
-                pace,
-            }
-            .run()
-            .await;
+            Pass { scrubber: self, segment: number, secret, kind, len, store_number, bytes_per_second, pace }
+                .run()
+                .await;
             // After a failure, the next pass retries.
-            self.repair.restore_header(number, replica_index).await;
+            self.repair.restore_header(number, store_number).await;
         }
     }
 
@@ -316,7 +304,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
         let open = self.durable();
         let durable = |_: &Table, id, segment: &Segment| {
             let len = segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| segment.has_chunks())?;
-            let replicas = self.base.segments.replica_set(id).len() as u64;
+            let replicas = self.base.segments.store_set(id).len() as u64;
             Some((id, segment.kind, len as usize, replicas * u64::from(len)))
         };
         self.base.select_segments(durable).await
@@ -355,7 +343,7 @@ struct Pass<'a, E: Env, C: Chunks> {
     secret: SegmentSecret,
     kind: SegmentKind,
     len: usize,
-    replica_index: u8,
+    store_number: u8,
     bytes_per_second: u64,
     pace: RefCell<Pace>,
 }
@@ -389,7 +377,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         // too, because a rebuild can copy only a segment that is intact throughout.
         let repaired = is_corrupt && self.repair_replica().await;
         let found = if repaired { Vec::new() } else { found };
-        self.scrubber.findings.forget_corruptions(self.segment, self.replica_index);
+        self.scrubber.findings.forget_corruptions(self.segment, self.store_number);
         for corruption in found {
             self.scrubber.findings.record_corruption(corruption);
         }
@@ -404,7 +392,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         if scrubber.base.segments.is_replicated() && is_open() && scrubber.rebuilder.roll().await.is_err() {
             return false;
         }
-        scrubber.repair.repair_replica(self.segment, self.replica_index).await
+        scrubber.repair.repair_replica(self.segment, self.store_number).await
     }
 
     fn align(&self) -> usize {
@@ -476,7 +464,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let read = scrubber
             .base
             .segments
-            .read_replica_with_timeout(self.segment, self.replica_index, from as u32, buf)
+            .read_replica_with_timeout(self.segment, self.store_number, from as u32, buf)
             .await;
         scrubber.pause(&self.pace, self.bytes_per_second, len, scrubber.base.env.now().since(began)).await;
         if scrubber.base.check().is_err() || !scrubber.base.state().table().has_chunks(self.segment) {
@@ -540,7 +528,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             number: range.volume,
             block: range.block,
             segment: self.segment,
-            replica: self.replica_index,
+            replica: self.store_number,
             byte: range.byte,
             other_copies: match self.scrubber.base.segments.is_replicated() {
                 true => OtherCopies::Unverified,

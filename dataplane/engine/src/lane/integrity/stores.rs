@@ -1,5 +1,5 @@
-//! Takes the stores that were unreachable into use again, and reconciles their chunks with the lane's
-//! segments.
+//! Follows the lane's layout, takes the stores that were unreachable into use again, and reconciles their chunks with the
+//! lane's segments.
 
 use std::cell::Cell;
 use std::future::pending;
@@ -10,13 +10,14 @@ use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 
 use crate::chunks::{Chunks, StoreError, timeout_error};
-use crate::ids::ReplicaSet;
+use crate::ids::{SegmentKind, StoreSet};
 use crate::lane::LaneConfig;
 use crate::lane::base::Base;
 use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::integrity::repair::Repair;
 use crate::lane::reservation::SpaceReservation;
-use crate::segment::{FenceMode, Listings};
+use crate::protocol::BoxedFuture;
+use crate::segment::FenceMode;
 use crate::timeout::pause_tolerant_sleep;
 
 /// Maximum interval between attempts to use a store again, in retry intervals. Each attempt with a store that
@@ -57,28 +58,30 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     pub(crate) async fn refresh_replicas(&self) {
         let segments = &self.base.segments;
         let present = segments.all().without(segments.absent());
-        let list = |at| segments.store(at).refresh_listing(self.base.id.key);
+        let list = |at| -> BoxedFuture<_> { Box::pin(segments.store(at).refresh_listing(self.base.id.key)) };
         if !segments.listing_time().is_zero() {
             // A long listing must not pass for a store that lags. The next one is short.
             with_deadline(self.base.sleep(segments.listing_time()), join(present.iter().map(list))).await;
         }
         segments.join_stores(segments.timer(), present.iter().map(|at| (at, list(at)))).await;
-        self.list_draining(present).await;
+
         segments.locate_all(present).await;
         self.shards.refresh_stores(true).await;
     }
 
-    /// Takes a store into use again whenever it is absent or the log lacks it, until the lane is closed or
+    /// Takes a store into use again whenever it is absent, or the log lacks it although it is in the log's copyset,
+    /// until the lane is closed or
     /// has failed.
-    pub(crate) async fn watch_store(&self, replica_index: u8) {
-        let (segments, store) = (&self.base.segments, ReplicaSet::single(replica_index));
+    async fn watch_store(&self, store_number: u8) {
+        let (segments, store) = (&self.base.segments, StoreSet::single(store_number));
         let interval = self.base.config.log.create_retry_interval;
         let sleep = |intervals: u32| self.base.sleep(interval * intervals);
-        // The log is meant to use a spare only for a time.
-        let in_use = || self.base.log().replica_set().with(segments.spares()).without(segments.absent());
-        let is_unused = || !in_use().contains(replica_index);
+        let is_unused = || {
+            let log = self.base.log().store_set();
+            segments.absent().with(segments.nearest_copyset(log).without(log)).contains(store_number)
+        };
         let (mut backoff, mut last_attempt) = (1, self.base.env.now());
-        while self.base.unless_stopped(self.sweep_until(replica_index, is_unused)).await {
+        while self.base.unless_stopped(self.sweep_until(store_number, is_unused)).await {
             if self.base.env.now().since(last_attempt) > interval * STABLE_INTERVALS {
                 backoff = 1;
             }
@@ -88,17 +91,16 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                 return;
             }
             // The parts of the table that are loaded already would not know the chunks of a further store.
-            if !segments.visible().contains(replica_index) && self.base.loaded().await.is_err() {
+            if !segments.visible().contains(store_number) && self.base.loaded().await.is_err() {
                 return;
             }
-            let has_returned = self.fence_if_returned(replica_index).await;
-            if segments.absent().contains(replica_index) {
+            let has_returned = self.fence_if_returned(store_number).await;
+            if segments.absent().contains(store_number) {
                 self.base.unless_stopped(self.base.log().widen_to_spare()).await;
             } else {
                 self.base.log().add_replicas().await;
             }
             if has_returned && self.base.is_loaded() {
-                self.list_draining(store).await;
                 self.reconcile_chunks(store).await;
             }
             if !self.base.unless_stopped(sleep(1)).await {
@@ -108,21 +110,78 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
         }
     }
 
-    /// Starts [`Self::watch_store`] for each spare that the lane has or gets, until the lane is closed or has failed.
-    pub(crate) async fn watch_spares(self: &Rc<Self>) {
-        let (segments, mut watched) = (&self.base.segments, ReplicaSet::EMPTY);
-        while self.base.unless_stopped(segments.wait_until(|| segments.spares() != watched)).await {
-            for replica_index in segments.spares().without(watched).iter() {
+    /// Adopts each new layout, starts [`Self::watch_store`] for each store, and moves the log when it has better stores. Runs
+    /// until the lane is closed or has failed.
+    pub(crate) async fn follow_layout(self: &Rc<Self>) {
+        let (segments, log) = (&self.base.segments, self.base.log());
+        let (mut watched, interval) = (StoreSet::EMPTY, self.base.config.log.create_retry_interval);
+        // A store that the log's copyset lacks is left to `watch_store`, which backs off if that store keeps failing.
+        let must_move = || {
+            let copyset = segments.nearest_copyset(log.store_set());
+            (segments.has_several_copysets() || !copyset.includes(log.store_set()))
+                && log.has_better_stores()
+                && copyset.without(log.store_set()).and(segments.placeable(log.store_set())).is_empty()
+        };
+        loop {
+            for store_number in segments.all().without(watched).iter() {
                 let this = Rc::clone(self);
-                self.base.env.spawn(async move { this.watch_store(replica_index).await });
+                self.base.env.spawn(async move { this.watch_store(store_number).await });
             }
-            watched = segments.spares();
+            watched = watched.with(segments.all());
+            let has_work = || !watched.includes(segments.all()) || log.has_outdated_layout() || must_move();
+            if !self.base.unless_stopped(segments.wait_until(has_work)).await {
+                return;
+            }
+            if log.has_outdated_layout() && !self.base.unless_stopped(self.adopt_layout()).await {
+                return;
+            }
+            if must_move() {
+                log.add_replicas().await;
+            }
+            // The coordinator may not answer, and the better stores may fail again and again.
+            if watched.includes(segments.all()) && !self.base.unless_stopped(self.base.sleep(interval)).await
+            {
+                return;
+            }
+        }
+    }
+
+    /// Divides the segments among the copysets. Maps are left alone, because they are soon replaced.
+    pub(crate) async fn plan_spread(&self) {
+        let is_data = |kind| matches!(kind, SegmentKind::Log | SegmentKind::Relocated);
+        let is_movable = |segment| {
+            let state = self.base.state();
+            state
+                .table()
+                .get(segment)
+                .is_some_and(|it| is_data(it.kind) && it.sealed.is_some() && it.has_chunks())
+                && !state.table().is_empty(segment)
+        };
+        if self.base.is_loaded() {
+            self.base.segments.plan_spread(self.base.log().store_set(), is_movable).await;
+        }
+    }
+
+    /// Adopts the coordinator's layout, unless the coordinator fails. The new stores are fenced first if they respond
+    /// promptly, so that no new segment lacks a replica meanwhile.
+    async fn adopt_layout(&self) {
+        let segments = &self.base.segments;
+        let Ok(layout) = self.base.log().current_layout().await else { return };
+        let fence = |added| async move {
+            let deadline = pause_tolerant_sleep(self.base.env.clone(), self.base.config.log.fence_timeout);
+            if let Err(fenced) = segments.fence(added, FenceMode::List, pending(), deadline).await {
+                self.base.fail(fenced.into());
+            }
+        };
+        segments.adopt_layout(layout, fence).await;
+        if self.reservation.is_active() {
+            self.reservation.renew().await;
         }
     }
 
     /// Deletes the unneeded chunks of a store at intervals, until `condition` holds. A create or a delete whose
     /// connection is lost can leave a chunk behind, although the store never becomes absent.
-    async fn sweep_until(&self, replica_index: u8, condition: impl Fn() -> bool) {
+    async fn sweep_until(&self, store_number: u8, condition: impl Fn() -> bool) {
         let segments = &self.base.segments;
         loop {
             let due = self.base.sleep(segments.sweep_interval());
@@ -130,42 +189,34 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                 return;
             }
             if self.base.is_loaded()
+                && segments.all().contains(store_number)
                 && segments
-                    .with_timeout(segments.store(replica_index).refresh_listing(self.base.id.key))
+                    .with_timeout(segments.store(store_number).refresh_listing(self.base.id.key))
                     .await
                     .is_ok()
             {
-                self.reconcile_chunks(ReplicaSet::single(replica_index)).await;
+                self.reconcile_chunks(StoreSet::single(store_number)).await;
             }
         }
     }
 
     /// Fences and lists a store if it is absent but appears to be reachable. Returns true if that has taken
     /// it into use again.
-    async fn fence_if_returned(&self, replica_index: u8) -> bool {
-        let (segments, store) = (&self.base.segments, ReplicaSet::single(replica_index));
-        if !segments.absent().contains(replica_index) || !segments.store(replica_index).can_hold(0) {
+    async fn fence_if_returned(&self, store_number: u8) -> bool {
+        let (segments, store) = (&self.base.segments, StoreSet::single(store_number));
+        if !segments.absent().contains(store_number) || !segments.store(store_number).can_hold(0) {
             return false;
         }
         let deadline = self.base.listing_deadline(|| fence_deadline(&self.base.env, &self.base.config));
         if let Err(fenced) = segments.fence(store, FenceMode::List, pending(), deadline).await {
             self.base.fail(fenced.into());
         }
-        if segments.absent().contains(replica_index) {
+        if segments.absent().contains(store_number) {
             return false;
         }
         segments.locate_all(store).await;
         self.reservation.renew().await;
         true
-    }
-
-    /// Makes the draining holders of `stores` visible if they respond promptly.
-    pub(super) async fn list_draining(&self, stores: ReplicaSet) {
-        let lag = || pause_tolerant_sleep(self.base.env.clone(), self.base.config.log.fence_timeout);
-        let lag = || self.base.listing_deadline(lag);
-        if let Err(fenced) = self.base.segments.list_draining(stores, lag, &mut Listings::default()).await {
-            self.base.fail(fenced.into());
-        }
     }
 
     /// Locates the chunks again if a device or a node has left or returned since the last call.
@@ -180,26 +231,26 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     }
 
     /// Locates the listed chunks on `stores`, seals those that have missed their seal, and deletes the garbage.
-    pub(crate) async fn reconcile_chunks(&self, stores: ReplicaSet) {
+    pub(crate) async fn reconcile_chunks(&self, stores: StoreSet) {
         self.base.segments.locate_all(stores).await;
         self.sweep(stores).await;
         self.repair.seal_fallbacks(stores, |_| true).await;
     }
 
     /// Deletes the garbage on `stores`, one chunk at a time.
-    pub(super) async fn sweep(&self, stores: ReplicaSet) {
+    pub(super) async fn sweep(&self, stores: StoreSet) {
         assert!(self.base.is_loaded(), "the chunks of a segment that is not loaded pass for garbage");
         if !self.base.may_sweep() {
             return;
         }
         let segments = &self.base.segments;
         let chunks = segments.list_on(stores, &mut |at, stat| segments.is_garbage(at, stat)).await;
-        for (replica_index, stat) in chunks {
-            let is_reachable = stores.without(segments.absent()).contains(replica_index);
-            if self.base.check().is_err() || !is_reachable || !segments.is_garbage(replica_index, &stat) {
+        for (store_number, stat) in chunks {
+            let is_reachable = stores.without(segments.absent()).contains(store_number);
+            if self.base.check().is_err() || !is_reachable || !segments.is_garbage(store_number, &stat) {
                 continue;
             }
-            match segments.delete_chunk(replica_index, stat.id).await {
+            match segments.delete_chunk(store_number, stat.id).await {
                 Ok(()) | Err(StoreError::NotFound) => {}
                 Err(fenced @ StoreError::Fenced { .. }) => return drop(self.base.fail(fenced.into())),
                 // A drain of a failed device waits for an attempt to delete each of its unlisted chunks.

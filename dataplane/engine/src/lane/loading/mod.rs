@@ -12,7 +12,7 @@ use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
 
-use self::records::record_at;
+use self::records::{open_record_segment, record_at};
 use crate::chunks::{Chunks, Numbers};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord, TablePart};
 use crate::ids::{SegmentId, SegmentKind};
@@ -100,6 +100,21 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
     /// Loads the entries of all segments that [`crate::segment::Segments::list`] shows.
     pub(crate) async fn load_listed(&self) -> Result<(), LaneError> {
         self.load(self.base.segments.horizon()..=u64::MAX).await
+    }
+
+    /// Fails if no device that is present has the checkpoint segment of some part. Reads no part.
+    pub(crate) async fn check_parts_are_reachable(&self) -> Result<(), LaneError> {
+        let Some(source) = self.source.borrow().clone() else { return Ok(()) };
+        let segments = &self.base.segments;
+        let mut ids: Vec<_> = source.parts.iter().filter_map(|part| Some(part.stored?.address.0)).collect();
+        ids.dedup();
+        for id in ids {
+            open_record_segment(segments, id).await?;
+            if segments.sources(id).is_empty() {
+                return Err(LaneError::Unreachable);
+            }
+        }
+        Ok(())
     }
 
     /// Lists all chunks, and completes the table.

@@ -12,7 +12,7 @@ use ashlar_env::timeout::with_deadline;
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::encryption::has_other_key;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::SegmentId;
 use crate::lane::LaneError;
 use crate::protocol::GONE;
 use crate::salvage::read_skipping_bad_sectors;
@@ -33,7 +33,7 @@ pub(crate) async fn open_record_segment<C: Chunks>(
         if segment.0 < segments.horizon() {
             segments.list_range(segment.0..=segment.0).await?;
         }
-        segments.open(segment, SegmentKind::Checkpoint, segments.all());
+        segments.open_checkpoint(segment);
     }
     Ok(segments.nearest_replicas(segment))
 }

@@ -3,7 +3,7 @@
 
 use super::stored::{StoredLane, no_checkpoint, read_checkpoint};
 use crate::chunks::Chunks;
-use crate::ids::{Epoch, ReplicaSet, SegmentKind};
+use crate::ids::{Epoch, SegmentKind, StoreSet};
 use crate::lane::LaneError;
 use crate::lane::loading::records::check_key;
 use crate::log::recover::{MarkerSearch, RecoverError, salvage_log};
@@ -40,8 +40,8 @@ pub(super) async fn read_newest<C: Chunks>(
 
 /// Fails if the lane was written with another key, which makes all its markers unreadable.
 async fn check_keys<C: Chunks>(segments: &Segments<C>) -> Result<(), LaneError> {
-    for (replica_index, stat) in segments.list(|_, stat| stat.id.kind == SegmentKind::Checkpoint).await {
-        if let Some(chunk) = segments.store(replica_index).open(stat.id) {
+    for (store_number, stat) in segments.list(|_, stat| stat.id.kind == SegmentKind::Checkpoint).await {
+        if let Some(chunk) = segments.store(store_number).open(stat.id) {
             check_key(segments, &chunk, stat.id.segment).await?;
         }
     }
@@ -52,18 +52,17 @@ async fn check_keys<C: Chunks>(segments: &Segments<C>) -> Result<(), LaneError> 
 pub(super) async fn check_answers<C: Chunks>(
     segments: &Segments<C>,
     min_replicas: usize,
-    lost: ReplicaSet,
+    lost: StoreSet,
 ) -> Result<(), LaneError> {
     let mut answers = 0;
     for store in segments.visible().without(lost).iter().map(|at| segments.store(at)) {
         let inventory = segments
             .with_timeout(store.refresh_range(segments.lane().key, segments.horizon()..=u64::MAX))
             .await;
-        answers +=
-            usize::from(inventory.is_ok_and(|it| it != Inventory::Partial) && !store.has_unlisted_holders());
+        answers += usize::from(inventory.is_ok_and(|it| it != Inventory::Partial));
     }
-    // A spare that has been abandoned is no store of the lane any more, but may have had the newest writes.
-    let all = segments.all().with(lost.and(ReplicaSet::SPARES)).len();
+    // A store that has been abandoned is no longer in the layout, but may have had the newest writes.
+    let all = segments.all().with(lost).len();
     let needed = (all + 1).saturating_sub(min_replicas);
     if answers >= needed {
         return Ok(());
@@ -82,7 +81,7 @@ pub(super) async fn check_answers<C: Chunks>(
 pub(super) async fn salvage<C: Chunks>(
     segments: &Segments<C>,
     coordinator: &dyn Coordinator,
-    accepted: ReplicaSet,
+    accepted: StoreSet,
 ) -> Result<(), LaneError> {
     segments.restrict_to(accepted);
     // The salvage would otherwise lose more than the operator has accepted.

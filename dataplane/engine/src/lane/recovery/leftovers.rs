@@ -18,12 +18,12 @@ pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
     let chunks = segments.list(|_, _| true).await;
     // For the first open log segment of each epoch, whether any replica could be read. It would name the next one.
     let mut first_segments = BTreeMap::new();
-    for (replica_index, stat) in &chunks {
+    for (store_number, stat) in &chunks {
         let (segment, kind) = (stat.id.segment, stat.id.kind);
         match (kind, stat.sealed) {
             (SegmentKind::Log, Some(seal)) if seal.length == 0 => {}
             (SegmentKind::Log, _) | (SegmentKind::Checkpoint, None) => {
-                let has_record = has_record(segments, *replica_index, stat).await;
+                let has_record = has_record(segments, *store_number, stat).await;
                 if has_record == Some(true) {
                     return true;
                 }
@@ -48,8 +48,8 @@ pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
 /// other log replicas are retained as the proof for the next [`may_hold_data`]. The open lane deletes them.
 pub(super) async fn delete_remains<C: Chunks>(segments: &Segments<C>) -> Result<(), StoreError> {
     let mut chunks = segments.list(|_, _| true).await;
-    let is_stuck = |(replica_index, stat): &&(u8, ChunkStat)| {
-        let chunk = segments.store(*replica_index).open(stat.id);
+    let is_stuck = |(store_number, stat): &&(u8, ChunkStat)| {
+        let chunk = segments.store(*store_number).open(stat.id);
         stat.id.kind == SegmentKind::Log && chunk.is_none_or(|chunk| chunk.is_failing())
     };
     let retained: BTreeSet<_> = chunks.iter().filter(is_stuck).map(|(_, stat)| stat.id.segment).collect();
@@ -59,8 +59,8 @@ pub(super) async fn delete_remains<C: Chunks>(segments: &Segments<C>) -> Result<
 
 /// Returns true if a chunk has a log record that no creation writes, or has another key. Returns `None` if it is open and
 /// cannot be read.
-async fn has_record<C: Chunks>(segments: &Segments<C>, replica_index: u8, stat: &ChunkStat) -> Option<bool> {
-    let chunk = segments.store(replica_index).open(stat.id)?;
+async fn has_record<C: Chunks>(segments: &Segments<C>, store_number: u8, stat: &ChunkStat) -> Option<bool> {
+    let chunk = segments.store(store_number).open(stat.id)?;
     let length = stat.sealed.map_or(segments.segment_bytes(), |seal| seal.length) as usize;
     let buf = heap_buffer(length.min(2 * HEADER_BYTES_MAX)).await;
     let Ok(read) = segments.with_timeout(chunk.read(0, buf)).await else { return stat.sealed.map(|_| true) };

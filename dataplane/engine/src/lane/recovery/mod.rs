@@ -36,15 +36,16 @@ use self::leftovers::{delete_remains, may_hold_data};
 use self::opening::Fenced;
 use self::takeover::take_over;
 use crate::chunks::{Chunks, StoreError, timeout_error};
-use crate::ids::{LaneId, ReplicaSet, SegmentKind};
+use crate::ids::{LaneId, SegmentKind, StoreSet};
 use crate::lane::base::Base;
 use crate::lane::committer::{commit_failed, committed_checkpoint};
 use crate::lane::handle::components::Components;
 use crate::lane::state::LaneState;
 use crate::lane::{Lane, LaneConfig, LaneError};
+use crate::layout::Layout;
 use crate::log::recover::RecoverError;
 use crate::log::{Coordinator, Doubt, Inventory, LocalCoordinator, Log, LogError};
-use crate::segment::{ConnectSpare, ReplicaError, Segments};
+use crate::segment::{Connect, ReplicaError, Segments};
 use crate::stripe::ShardStore;
 use crate::timeout::pause_tolerant_sleep;
 
@@ -57,17 +58,20 @@ const TAKEOVERS_MAX: u32 = 3;
 /// The stores of a lane.
 #[derive(Clone)]
 pub struct Stores<C> {
-    /// The store of each replica index.
+    /// The layout with which the lane begins.
+    pub layout: Layout,
+    /// One store for each record of `layout`.
     pub replicas: Vec<C>,
     /// The stores for shards. A lane that has any must have at least 2 replicas.
     pub shards: Vec<ShardStore<C>>,
-    /// The way to the spares that the coordinator names. Without it, the lane uses none.
-    pub connect_spare: Option<ConnectSpare<C>>,
+    /// The way to the stores of later layouts. Without it, the lane retains `layout`.
+    pub connect: Option<Connect<C>>,
 }
 
 impl<C> From<Vec<C>> for Stores<C> {
     fn from(replicas: Vec<C>) -> Self {
-        Self { replicas, shards: Vec::new(), connect_spare: None }
+        let layout = Layout::on_nodes(replicas.iter().map(|_| 0));
+        Self { layout, replicas, shards: Vec::new(), connect: None }
     }
 }
 
@@ -159,9 +163,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
         let epoch = segments.epoch();
-        if segments.redundancy(segments.visible()) < segments.min_replicas() {
+        if segments.redundancy(segments.writable()) < segments.min_replicas() {
             // The takeover has found no spare, and the coordinator permits a first run on one replica.
-            segments.follow_log(segments.placeable(ReplicaSet::EMPTY));
+            segments.follow_log(segments.placeable(StoreSet::EMPTY));
         }
         let base = Base::new(env.clone(), config, segments.clone(), LaneState::new(config.shape));
         // An earlier creator may have left a checkpoint.
@@ -359,7 +363,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let segments = fenced.segments.clone();
         let is_in_doubt = fenced.doubt.is_some();
         let is_partial = || segments.recovery_inventory() == Inventory::Partial;
-        if is_partial() && !segments.is_replicated() {
+        if segments.lacks_device() && !segments.is_replicated() {
             return Err(only_replica_incomplete());
         }
         if is_partial()

@@ -98,7 +98,7 @@ impl<E: Env, C: Chunks> Fenced<E, C> {
             }
         };
         // No other node would notice that the control state of a single node was replaced by an older copy.
-        let may_be_outdated = segments.stores().iter().all(C::is_local)
+        let may_be_outdated = segments.is_local()
             && match &committed {
                 Ok(stored) => {
                     stored.log.may_have_newer_marker() && segments.recovery_inventory() != Inventory::Partial
@@ -141,10 +141,14 @@ impl<E: Env, C: Chunks> Read<E, C> {
         if base.is_loaded() {
             recoverer.load_segment_table().await?;
         } else {
+            // The lane would stop while it loads, but its log would have switched to the devices that are present.
+            if segments.recovery_inventory() == Inventory::Partial {
+                components.loader.check_parts_are_reachable().await?;
+            }
             components.loader.load_listed().await?;
         }
         // A later listing may have been less complete than the first.
-        if !segments.is_replicated() && segments.recovery_inventory() == Inventory::Partial {
+        if !segments.is_replicated() && segments.lacks_device() {
             return Err(only_replica_incomplete());
         }
         recoverer.apply_deltas(deltas).await?;

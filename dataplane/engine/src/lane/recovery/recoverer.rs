@@ -181,12 +181,12 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         }
         let segments = &self.base.segments;
         // A segment that has a replica can leave its other chunks to the rebuild.
-        self.repair.seal_fallbacks(segments.all(), |segment| segments.replica_set(segment).is_empty()).await;
+        self.repair.seal_fallbacks(segments.all(), |segment| segments.store_set(segment).is_empty()).await;
         self.base.check()?;
         let sweeps_last_copy = self.base.config.planted.sweep_last_copy();
-        let is_garbage = |replica_index, stat: &ChunkStat| {
-            segments.is_garbage(replica_index, stat)
-                || (sweeps_last_copy && segments.listed_id(stat.id.segment, replica_index) != Some(stat.id))
+        let is_garbage = |store_number, stat: &ChunkStat| {
+            segments.is_garbage(store_number, stat)
+                || (sweeps_last_copy && segments.listed_id(stat.id.segment, store_number) != Some(stat.id))
         };
         let garbage = segments.list(is_garbage).await;
         segments.delete_chunks(&garbage, self.base.epoch).await?;

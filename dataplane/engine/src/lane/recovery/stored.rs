@@ -6,7 +6,7 @@ use crate::chunks::{Chunk, Chunks};
 use crate::format::applied::Event;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::format::delta::DeltaEvent;
-use crate::ids::ReplicaSet;
+use crate::ids::StoreSet;
 use crate::lane::LaneError;
 use crate::lane::loading::records::{open_record_segment, read_record, record_at};
 use crate::log::recover::{ReadLog, read_log};
@@ -80,7 +80,7 @@ async fn read_root<C: Chunks>(segments: &Segments<C>, root: Root) -> Result<Chec
                     .into_iter()
                     .chain(other.err())
                     .min_by_key(|it| matches!(it, LaneError::Corrupt(_)));
-                segments.set_aside(root.segment, ReplicaSet::single(replica.replica_index));
+                segments.set_aside(root.segment, StoreSet::single(replica.store_number));
             }
         }
     }

@@ -10,11 +10,11 @@ use ashlar_env::Env;
 use super::Stores;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::encryption::LaneCipher;
-use crate::ids::{ChecksumSeed, Epoch, LaneId, ReplicaSet, SecretGenerator};
+use crate::ids::{ChecksumSeed, Epoch, LaneId, SecretGenerator, StoreSet};
 use crate::lane::committer::committed_checkpoint;
 use crate::lane::integrity::stores::fence_deadline;
 use crate::lane::{LaneConfig, LaneError};
-use crate::log::{Coordinator, Inventory, SpareAnswer, add_known_spares, fencing, request_spare};
+use crate::log::{Coordinator, Inventory, SpareAnswer, fencing, follow_layout, request_spare};
 use crate::segment::{FenceMode, Fencing, Listings, Segments};
 use crate::timeout::pause_tolerant_sleep;
 
@@ -52,12 +52,12 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         segments.set_horizon(replay_start.saturating_sub(config.recent_segments));
         let source = Rc::clone(coordinator);
         segments.set_sites(move || source.sites(lane));
-        // The previous owner may have added a spare until this one has obtained its epoch.
-        add_known_spares(&segments, &**coordinator)
+        // The previous owner may have used a newer layout until this one has obtained its epoch.
+        follow_layout(&segments, &**coordinator)
             .await
-            .map_err(|error| LaneError::Unavailable(format!("its spares are not recorded: {error}")))?;
+            .map_err(|error| LaneError::Unavailable(format!("its stores are not recorded: {error}")))?;
         let is_predecessor = || {
-            (stores.replicas.iter().all(C::is_local) || coordinator.doubt(lane).is_some())
+            (segments.is_local() || coordinator.doubt(lane).is_some())
                 && coordinator.newest_epoch(lane) <= Some(epoch)
         };
         match fence_and_list(env, &segments, &**coordinator, config).await {
@@ -87,11 +87,16 @@ fn segments_of<E: Env, C: Chunks>(
         true => SecretGenerator::predictable(lane.key),
         false => SecretGenerator::random(env),
     };
-    let segments =
-        Segments::with_shards(lane, stores.replicas, stores.shards, fencing, secrets, cipher, |plan| {
-            env.pool(plan)
-        });
-    stores.connect_spare.into_iter().for_each(|connect| segments.set_spare_connector(connect));
+    let segments = Segments::with_shards(
+        lane,
+        (stores.layout, stores.replicas),
+        stores.shards,
+        fencing,
+        secrets,
+        cipher,
+        |plan| env.pool(plan),
+    );
+    stores.connect.into_iter().for_each(|connect| segments.set_connector(connect));
     if config.planted.unseeded_checksums() {
         segments.adopt_checksum_seed(ChecksumSeed(0));
     }
@@ -109,7 +114,7 @@ fn segments_of<E: Env, C: Chunks>(
     segments
 }
 
-/// Fences and lists the stores of the replicas, their draining holders, and the stores for shards.
+/// Fences and lists the stores of the replicas, and the stores for shards.
 async fn fence_and_list<E: Env, C: Chunks>(
     env: &E,
     segments: &Segments<C>,
@@ -117,12 +122,6 @@ async fn fence_and_list<E: Env, C: Chunks>(
     config: &LaneConfig,
 ) -> Result<Listings, LaneError> {
     let mut listings = fence_enough(env, segments, coordinator, config).await?;
-    // A lane with 1 replica cannot do without its draining holders.
-    let timeout =
-        if segments.is_replicated() { config.log.fence_timeout } else { config.log.response_timeout };
-    segments
-        .list_draining(segments.all(), || pause_tolerant_sleep(env.clone(), timeout), &mut listings)
-        .await?;
     let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
     listings.has_timed_out |= segments
         .stripes()
@@ -136,7 +135,7 @@ async fn fence_and_list<E: Env, C: Chunks>(
         return Err(StoreError::Fenced { fence: stat.epoch.0 }.into());
     }
     // The control state of a single node may be an old copy, which does not know the numbers on a missing device.
-    if listings.inventory != Inventory::Complete && segments.stores().iter().all(C::is_local) {
+    if listings.inventory != Inventory::Complete && segments.is_local() {
         segments.skip_to(segments.next_number().saturating_add(UNSEEN_SEGMENTS_MAX));
     }
     segments.note_inventory(listings.inventory);
@@ -159,11 +158,11 @@ async fn fence_enough<E: Env, C: Chunks>(
             [log.fence_timeout, timeout].map(|time| pause_tolerant_sleep(env.clone(), time));
         let asked = segments.all();
         let listings = segments.fence(asked, FenceMode::Probe, lag, deadline).await?;
-        let reachable = segments.visible();
+        let reachable = segments.writable();
         if segments.suffices(reachable) {
             return Ok(listings);
         }
-        if let Some(failure) = listings.failure.clone().filter(|_| reachable.is_empty()) {
+        if let Some(failure) = listings.failure.clone().filter(|_| segments.visible().is_empty()) {
             return Err(failure.into());
         }
         if listings.has_timed_out {
@@ -171,7 +170,7 @@ async fn fence_enough<E: Env, C: Chunks>(
         }
         let count = segments.redundancy(reachable);
         let answer = match (1..needed).contains(&count) {
-            true => Some(request_spare(segments, coordinator, reachable, ReplicaSet::EMPTY, waited).await),
+            true => Some(request_spare(segments, coordinator, reachable, StoreSet::EMPTY, waited).await),
             false => None,
         };
 
@@ -181,7 +180,7 @@ async fn fence_enough<E: Env, C: Chunks>(
                 let spares = segments.all().without(asked);
                 let deadline = pause_tolerant_sleep(env.clone(), timeout);
                 segments.fence(spares, FenceMode::Probe, pending(), deadline).await?;
-                if segments.suffices(segments.visible()) {
+                if segments.suffices(segments.writable()) {
                     return Ok(listings);
                 }
                 continue;

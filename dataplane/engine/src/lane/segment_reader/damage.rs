@@ -58,7 +58,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         // Misdirected reads return zeros, or other bytes each time. A move would delete the intact data behind them.
         let segments = &self.base.segments;
         let is_implausible = !has_valid_header
-            && !segments.leaving_replicas(segment).with(segments.draining_replicas(segment)).is_empty()
+            && !segments.moving_replicas(segment).is_empty()
             && (copies.len() > segments.chunks_found(segment) || bytes.iter().all(|byte| *byte == 0));
         (!is_implausible).then_some((bytes, is_intact))
     }
@@ -66,9 +66,10 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Returns the distinct results of reading the replicas of `segment`, with zeros in place of unreadable sectors.
     async fn read_replicas(&self, segment: SegmentId, len: u32) -> Option<Vec<Vec<u8>>> {
         let (segments, mut copies) = (&self.base.segments, Vec::new());
-        for store in segments.stores() {
+        let stores = segments.stores_of(segment).with(segments.copyset_of(segment));
+        for store in stores.iter().map(|at| segments.store(at)) {
             let inventory = segments.with_timeout(store.refresh_listing(self.base.id.key)).await.ok()?;
-            (inventory != Inventory::Partial && !store.has_unlisted_holders()).then_some(())?;
+            (inventory != Inventory::Partial).then_some(())?;
         }
         let (align, cipher) = (segments.align_bytes(), (segments.cipher(), segment));
         let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
@@ -79,7 +80,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
                 let range = (at, (len - at).min(PIECE_BYTES as u32).next_multiple_of(align));
                 let read = read_skipping_bad_sectors(&replica.chunk, cipher, &pool, range, align, &mut copy);
                 let unreadable_bytes =
-                    segments.read_unless_unresponsive(segment, replica.replica_index, read).await?.ok()?;
+                    segments.read_unless_unresponsive(segment, replica.store_number, read).await?.ok()?;
                 has_read_any |= unreadable_bytes < range.1;
             }
             if !copies.contains(&copy) {

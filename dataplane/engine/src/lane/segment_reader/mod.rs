@@ -14,7 +14,7 @@ use crate::chunks::Chunks;
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
-use crate::ids::{GRANULE_BYTES, STORES_MAX, SegmentId, SegmentKind, SegmentSecret};
+use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::base::Base;
 use crate::lane::findings::Findings;
 use crate::lane::pools::Pools;
@@ -162,19 +162,19 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         let secret = self.base.segments.secret(segment)?;
         bytes.clear();
         bytes.reserve_exact(len as usize);
-        let mut ahead: [ReadAhead; STORES_MAX] = Default::default();
+        let mut ahead = std::collections::BTreeMap::<u8, ReadAhead>::new();
         while bytes.len() < len as usize {
             let at = bytes.len();
-            for (nth, replica_index) in self.base.segments.read_order(segment).into_iter().enumerate() {
-                let ahead = &mut ahead[usize::from(replica_index)];
+            for (nth, store_number) in self.base.segments.read_order(segment).into_iter().enumerate() {
+                let ahead = ahead.entry(store_number).or_default();
                 let unit =
-                    self.read_unit((segment, replica_index), secret, kind, at as u32..len, ahead, &mut bytes);
+                    self.read_unit((segment, store_number), secret, kind, at as u32..len, ahead, &mut bytes);
                 let found = match suspects {
                     true => unit.await,
                     false => self
                         .base
                         .segments
-                        .read_unless_unresponsive(segment, replica_index, unit)
+                        .read_unless_unresponsive(segment, store_number, unit)
                         .await
                         .flatten(),
                 };
@@ -198,12 +198,12 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         &self,
         segment: SegmentId,
         kind: SegmentKind,
-        replica_index: u8,
+        store_number: u8,
         limit: u32,
     ) -> u32 {
         let Some(secret) = self.base.segments.secret(segment) else { return 0 };
         let (mut at, mut ahead) = (0, ReadAhead::default());
-        let (replica, mut unit) = ((segment, replica_index), Vec::new());
+        let (replica, mut unit) = ((segment, store_number), Vec::new());
         while at < limit
             && self.read_unit(replica, secret, kind, at..limit, &mut ahead, &mut unit).await.is_some()
         {
@@ -281,7 +281,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Appends at least the bytes `from..end` of the replica to `bytes`.
     async fn read_at_least(
         &self,
-        (segment, replica_index): (SegmentId, u8),
+        (segment, store_number): (SegmentId, u8),
         Range { start: mut from, end }: Range<usize>,
         limit: u32,
         bytes: &mut Vec<u8>,
@@ -291,7 +291,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         let align = segments.align_bytes() as usize;
         let read = async |from: usize, len| {
             let buf = self.pools.read_ahead_buffer(len);
-            segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await.ok()
+            segments.read_replica_with_timeout(segment, store_number, from as u32, buf).await.ok()
         };
         while from < end {
             let left = (limit as usize - from).next_multiple_of(align);

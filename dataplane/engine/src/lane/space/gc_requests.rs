@@ -7,13 +7,32 @@ use crate::lane::requests::Request;
 use crate::lane::space::watermarks::FreeSpace;
 
 impl<E: Env, C: Chunks> FreeSpace<E, C> {
-    /// Reclaims space at the request of the other lanes on a store, until this lane is closed or has failed.
-    pub(crate) async fn serve_gc_requests(&self, replica_index: u8) {
-        let store = self.base.segments.store(replica_index);
+    /// Reclaims space at the request of the other lanes on this node, until this lane is closed or has failed.
+    ///
+    /// A pool has one listener for each lane, and only the pool of the lane's own node sends requests. The lane therefore
+    /// listens through any one of its local stores, whenever its layout has such a store.
+    pub(crate) async fn serve_gc_requests(&self) {
+        let segments = &self.base.segments;
+        while self.base.unless_stopped(segments.wait_until(|| self.local_store().is_some())).await {
+            if let Some(store) = self.local_store() {
+                self.listen_through(store).await;
+            }
+        }
+    }
+
+    /// Returns one of the lane's stores in the pool of this node.
+    fn local_store(&self) -> Option<C> {
+        self.base.segments.all().iter().map(|at| self.base.segments.store(at)).find(C::is_local)
+    }
+
+    /// Serves the requests of the pool that has `store`, until the lane stops or has no store in that pool.
+    async fn listen_through(&self, store: C) {
         let mut response = GcResponse::NoProgress;
         // The lane's count of changes when GC last made no progress. There is no new garbage until the next change.
         let mut stalled_at_changes = None;
-        while self.base.unless_stopped(store.next_gc_request(self.base.id, response)).await {
+        while self.base.unless_stopped(store.next_gc_request(self.base.id, response)).await
+            && self.local_store().is_some()
+        {
             let changes = self.base.shared.changes.get();
             if stalled_at_changes != Some(changes) {
                 response = if self.try_reclaim_space().await {

@@ -17,7 +17,7 @@ use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreInfo};
-use crate::ids::ReplicaSet;
+use crate::ids::StoreSet;
 use crate::lane::base::Base;
 use crate::lane::requests::Requests;
 
@@ -139,7 +139,7 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     ///
     /// The other replicas' stores do not count, because compacting that segment would make them fuller. Let the segment be
     /// on A and B, and let the new replica on C be short of space. C would get the live data, and has no chunk to delete.
-    pub(crate) fn garbage_share_min_on(&self, stores: ReplicaSet) -> Option<u32> {
+    pub(crate) fn garbage_share_min_on(&self, stores: StoreSet) -> Option<u32> {
         let segments = &self.base.segments;
         self.garbage_share_for(segments.infos_among(stores).chain(segments.stripes().infos()))
     }
@@ -211,10 +211,10 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
 
     /// Delays a rebuild for a limited time while its target is far below the low watermark, so that compaction
     /// keeps up with it and the last slots are left to hosts.
-    pub(crate) async fn wait_for_rebuild_space(&self, replica_index: u8) {
+    pub(crate) async fn wait_for_rebuild_space(&self, store_number: u8) {
         let deadline = self.base.env.now().plus(self.base.config.remote_gc_timeout);
         let is_short = || {
-            let info = self.base.segments.store(replica_index).info();
+            let info = self.base.segments.store(store_number).info();
             info.free < self.low_watermark(&info) / 2
         };
         while is_short() && self.base.env.now() < deadline && self.base.check().is_ok() {

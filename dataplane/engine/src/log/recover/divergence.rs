@@ -3,13 +3,11 @@
 //! Such a replica looks like one whose node has crashed. Only another replica can show that later records were
 //! acknowledged, so a recovery that sees no other one leaves a [`Cut`] for them.
 
-use ashlar_env::timeout::with_deadline;
-
 use super::scan::{Chain, Scan};
 use super::{ReadLog, RecoverError};
 use crate::chunks::{ChunkStat, Chunks, Inventory, select_chunks_from};
 use crate::encryption::LaneCipher;
-use crate::ids::{LaneId, ReplicaSet};
+use crate::ids::LaneId;
 use crate::log::{Coordinator, Planted, RunEnd};
 use crate::segment::{Cut, Replica, Replicas};
 use crate::slices::SLICE_ITEMS;
@@ -35,28 +33,6 @@ impl<C: Chunks> ReadLog<C> {
         let in_use = unseen.and(self.segments.visible());
         let committed = coordinator.commit_cut(self.segments.lane(), cut, unseen, in_use).await;
         committed.map_err(|error| RecoverError::Commit(error.to_string()))
-    }
-
-    /// Reads the draining holders that the takeover has reached, and that have an earlier cut. The takeover may seal their
-    /// chunks at that cut, which would hide the proof.
-    pub(super) async fn read_draining_holders(
-        &self,
-        coordinator: &dyn Coordinator,
-    ) -> Result<(), RecoverError> {
-        let segments = &self.segments;
-        let mut is_at_risk = |at, stat: &ChunkStat| {
-            stat.sealed.is_none()
-                && segments.store(at).is_draining(stat.id)
-                && segments.may_prove_rollback(at, stat)
-        };
-        let chunks = segments.list_on(segments.with_draining_holders(), &mut is_at_risk).await;
-        for at in chunks.into_iter().map(|(at, _)| at).collect::<ReplicaSet>().iter() {
-            // Another draining holder of that index may hang.
-            let read =
-                with_deadline(segments.timer(), coordinator.read_unseen(segments.lane(), at, true)).await;
-            read.unwrap_or(Ok(())).map_err(|error| RecoverError::Commit(error.to_string()))?;
-        }
-        Ok(())
     }
 }
 
@@ -123,7 +99,7 @@ async fn search<C: Chunks>(store: &C, lane: LaneId, cipher: &LaneCipher, cut: Cu
             align_shift: store.info().align_bytes.trailing_zeros() as u8,
             planted: Planted::default(),
         };
-        let mut scan = Scan::new(Replicas::from_iter([Replica { replica_index: 0, chunk }]), cipher, true);
+        let mut scan = Scan::new(Replicas::from_iter([Replica { store_number: 0, chunk }]), cipher, true);
         while let Some((record, _)) = scan.next(&chain).await {
             if record.acknowledged_below() > cut.sequence {
                 return Comparison::Diverges;

@@ -103,7 +103,7 @@ async fn has_written_beyond<C: Chunks>(segments: &Segments<C>, end: &Chain) -> b
 /// Returns true if `chunk` has a record that was sent after the record at `end` had been acknowledged, or may hide one.
 async fn proves_loss<C: Chunks>(segments: &Segments<C>, chunk: &(u8, ChunkStat), end: &Chain) -> bool {
     let is_last = chunk.1.id.segment == end.segment;
-    let range = match segments.replica_set(end.segment).len() {
+    let range = match segments.store_set(end.segment).len() {
         _ if !is_last => FIRST_HEADER,
         1 => end.offset..end.limit,
         _ => end.offset..end.offset.saturating_add(AGREED_SEARCH_BYTES),
@@ -122,11 +122,11 @@ async fn proves_loss<C: Chunks>(segments: &Segments<C>, chunk: &(u8, ChunkStat),
 /// Any error of the chunk's store, other than unreadable sectors.
 pub(super) async fn search_headers<C: Chunks>(
     segments: &Segments<C>,
-    (replica_index, stat): &(u8, ChunkStat),
+    (store_number, stat): &(u8, ChunkStat),
     range: Range<u32>,
     each: &mut dyn FnMut(u32, &Record<'_>),
 ) -> Result<(), StoreError> {
-    let chunk = segments.store(*replica_index).open(stat.id).ok_or(StoreError::NotFound)?;
+    let chunk = segments.store(*store_number).open(stat.id).ok_or(StoreError::NotFound)?;
     let align = segments.align_bytes();
     let end = range.end.min(stat.sealed.map_or(segments.segment_bytes(), |seal| seal.length));
     let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });

@@ -18,7 +18,7 @@ use crate::segment::{Replica, Segments};
 /// Yields the markers on the visible stores of a lane, newest first.
 pub(crate) struct MarkerSearch<C: Chunks> {
     segments: Segments<C>,
-    /// The chunks of the segments that have not been searched, each with its replica index.
+    /// The chunks of the segments that have not been searched, each with its store number.
     unsearched: BTreeMap<SegmentId, Vec<(u8, ChunkStat)>>,
     /// The markers of the last segment that was searched, by offset.
     found: BTreeMap<u32, LaneRecord>,
@@ -71,8 +71,8 @@ impl<C: Chunks> MarkerSearch<C> {
             && run.first == segment
         {
             // A crash during a switch can leave its marker behind a torn tail. The old run then still has that tail.
-            let open = |&(replica_index, stat): &(u8, ChunkStat)| {
-                Some(Replica { replica_index, chunk: segments.store(replica_index).open(stat.id)? })
+            let open = |&(store_number, stat): &(u8, ChunkStat)| {
+                Some(Replica { store_number, chunk: segments.store(store_number).open(stat.id)? })
             };
             let mut scan = Scan::of(segments, segment, &chunks.iter().filter_map(open).collect());
             let mut chain = Chain::at_start(segments, segment);
@@ -112,14 +112,12 @@ impl<C: Chunks> ReadLog<C> {
         let first = run.first.max(root.replay_start);
         let chunks =
             segments.list(|_, stat| stat.id.kind == SegmentKind::Log && stat.id.segment >= first).await;
-        let is_listed =
-            |at| segments.with_all_devices().contains(at) && !segments.store(at).has_unlisted_holders();
-        if !segments.all().iter().all(is_listed) {
+        if segments.with_all_devices() != segments.all() {
             return false;
         }
         let mut newest_roots = BTreeMap::new();
-        for chunk @ (replica_index, _) in &chunks {
-            let newest = newest_roots.entry(*replica_index).or_insert(None);
+        for chunk @ (store_number, _) in &chunks {
+            let newest = newest_roots.entry(*store_number).or_insert(None);
             let mut each = |_, record: &Record<'_>| {
                 *newest = record.marker().and_then(|it| Some(it.root?.sequence)).max(*newest);
             };

@@ -10,7 +10,7 @@ use super::{ReadLog, RecoverError, Recovered};
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::format::applied::{AppliedOp, Event, Position};
 use crate::format::lane_record::{LaneRecord, RunEnd};
-use crate::ids::{ChunkId, ReplicaSet, SegmentKind};
+use crate::ids::{ChunkId, SegmentKind, StoreSet};
 use crate::log::apply::each_applied;
 use crate::log::postponed::PostponedTail;
 use crate::log::switch::{IfFull, NewRun, Switch};
@@ -50,7 +50,6 @@ impl<C: Chunks> ReadLog<C> {
         is_unlisted: &dyn Fn(ChunkId) -> bool,
         each: &mut dyn FnMut(Event<'_>),
     ) -> Result<Recovered, RecoverError> {
-        self.read_draining_holders(coordinator).await?;
         self.commit_cut(coordinator).await?;
         let run = self.switch(env, coordinator, is_unlisted).await?;
         let may_sweep = run.is_some() || self.may_sweep || self.planted.sweep_before_switch();
@@ -109,7 +108,7 @@ impl<C: Chunks> ReadLog<C> {
         let committed = coordinator.record(self.segments.lane()).map(|record| record.last_run().first);
         let may_commit_limit = self.tail.is_empty() || committed == Some(self.record.last_run().first);
         // After a switch to node A alone, the absent node B could no longer open the lane.
-        let with_space = self.segments.visible().without(self.segments.full_spares());
+        let with_space = self.segments.writable().without(self.segments.full_spares());
         if may_commit_limit && self.segments.redundancy(with_space) < self.segments.configured_minimum() {
             return Ok(None);
         }
@@ -137,7 +136,7 @@ impl<C: Chunks> ReadLog<C> {
             .list(|at, it| is_garbage(at, it) && !self.segments.may_prove_rollback(at, it))
             .await;
         let deleted = self.segments.delete_chunks(&garbage, self.segments.epoch()).await;
-        deleted.map_err(|error| ReplicaError { replica_index: 0, error })?;
+        deleted.map_err(|error| ReplicaError { store_number: 0, error })?;
         // A chunk on a device that hangs cannot be deleted, which suspends its store. That store may have other devices.
         self.segments.resume_if_needed();
         match self.start_run(env).await {
@@ -148,7 +147,7 @@ impl<C: Chunks> ReadLog<C> {
 
     /// Returns true if the coordinator has permitted this takeover although it has reached too few stores.
     fn lacks_stores(&self) -> bool {
-        self.segments.redundancy(self.segments.visible()) < self.segments.configured_minimum()
+        self.segments.redundancy(self.segments.writable()) < self.segments.configured_minimum()
     }
 
     async fn start_run(&self, env: &impl Env) -> Result<NewRun<C::Chunk>, RecoverError> {
@@ -201,10 +200,10 @@ impl<C: Chunks> ReadLog<C> {
             return;
         }
         let replicas = segments.replicas(walked.segment).into_iter();
-        let responsive = replicas.filter(|replica| !segments.absent().contains(replica.replica_index));
-        let checks = responsive.map(|replica| (replica.replica_index, self.is_complete(walked, replica)));
+        let responsive = replicas.filter(|replica| !segments.absent().contains(replica.store_number));
+        let checks = responsive.map(|replica| (replica.store_number, self.is_complete(walked, replica)));
         let checked = segments.join_stores(segments.timer(), checks).await.into_iter();
-        let complete: ReplicaSet =
+        let complete: StoreSet =
             checked.filter(|(_, result)| *result == Ok(true)).map(|(at, _)| at).collect();
         // If every replica is damaged, each may have blocks that the others lack.
         if !complete.is_empty() {
@@ -219,7 +218,7 @@ impl<C: Chunks> ReadLog<C> {
         replica: Replica<C::Chunk>,
     ) -> Result<bool, StoreError> {
         let segments = &self.segments;
-        if let Some(sealed) = segments.sealed_on(walked.segment, replica.replica_index) {
+        if let Some(sealed) = segments.sealed_on(walked.segment, replica.store_number) {
             return Ok(sealed >= walked.length);
         }
         let mut scan = Scan::of(segments, walked.segment, &Replicas::from_iter([replica]));

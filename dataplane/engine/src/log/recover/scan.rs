@@ -281,7 +281,7 @@ impl<K: Chunk> Scan<K> {
     ) -> Self {
         let mut scan = Self::new(replicas.clone(), segments.cipher(), !segments.is_replicated());
         for (reader, replica) in scan.readers.iter_mut().zip(replicas) {
-            reader.limit = segments.sealed_on(segment, replica.replica_index).unwrap_or(u32::MAX);
+            reader.limit = segments.sealed_on(segment, replica.store_number).unwrap_or(u32::MAX);
         }
         scan
     }

@@ -11,7 +11,7 @@ use crate::chunks::{Chunk, Chunks};
 use crate::format::applied::{Event, Position};
 use crate::format::lane_record::{LaneRecord, Run, RunEnd};
 use crate::format::record::{BlockChecksum, Extent, Record, decode_header, stored_bytes, verify_payload};
-use crate::ids::{ReplicaSet, SegmentId, SegmentKind, TagKey};
+use crate::ids::{SegmentId, SegmentKind, StoreSet, TagKey};
 use crate::log::{Op, Planted};
 use crate::segment::Segments;
 
@@ -33,7 +33,7 @@ pub(crate) struct ReadLog<C: Chunks> {
     /// The position after the last record that was found.
     pub(super) end: Position,
     /// The working replicas of the segment of `end`.
-    pub(super) seen: ReplicaSet,
+    pub(super) seen: StoreSet,
     /// True if the log has a marker that is newer than `record`.
     pub(super) has_newer_marker: bool,
     /// True if the takeover has found [`Self::is_root_undisputed`].
@@ -76,7 +76,7 @@ impl<C: Chunks> ReadLog<C> {
 pub(super) struct WalkedSegment {
     pub segment: SegmentId,
     /// The replicas of its run that are present.
-    pub present: ReplicaSet,
+    pub present: StoreSet,
     /// The length of its acknowledged records, in bytes.
     pub length: u32,
     /// The last acknowledged record that was read, or else the first of the tail. A replica that has it reaches `length`.
@@ -173,7 +173,7 @@ impl<'a, C: Chunks> Walk<'a, C> {
             tail_start_header: Vec::new(),
             tail: Vec::new(),
             end: from,
-            seen: ReplicaSet::EMPTY,
+            seen: StoreSet::EMPTY,
             has_newer_marker: false,
             may_sweep: false,
             tail_records: VecDeque::new(),
@@ -209,9 +209,9 @@ impl<'a, C: Chunks> Walk<'a, C> {
         // No segment of a run is ever copied, so the run is its list.
         segments.open(segment, SegmentKind::Log, run.replicas);
         let replicas = segments.nearest_replicas(segment);
-        let present = segments.replica_set(segment);
+        let present = segments.store_set(segment);
         self.log.seen =
-            replicas.iter().filter(|it| !it.chunk.is_failing()).map(|it| it.replica_index).collect();
+            replicas.iter().filter(|it| !it.chunk.is_failing()).map(|it| it.store_number).collect();
         self.log.walked.push(WalkedSegment { segment, present, length: offset, witness: None });
 
         let planted = self.log.planted;
@@ -233,12 +233,11 @@ impl<'a, C: Chunks> Walk<'a, C> {
             return Ok(false);
         }
         // A writer seals only what it has acknowledged.
-        let sealed = segments.replica_set(segment).iter().filter_map(sealed_on).max();
+        let sealed = segments.store_set(segment).iter().filter_map(sealed_on).max();
         let acknowledged_bytes = if is_open { sealed.unwrap_or(0) } else { u32::MAX };
         let has_all = present == run.replicas.and(segments.all());
         let mut scan = Scan::of(segments, segment, &replicas);
-        if self.is_salvage || (has_all && !present.iter().any(|at| segments.store(at).has_unlisted_holders()))
-        {
+        if self.is_salvage || has_all {
             scan.accept_damage(acknowledged_bytes);
         }
         let mut restored_at = None;

@@ -3,7 +3,7 @@
 //! A fence is complete on a device once it is durable there, and no change of an older epoch is in flight. An
 //! older append on a slow device could otherwise be acknowledged after the new owner has read the log.
 //!
-//! A pool with one index of a lane waits for every device that has chunks of it, so the index is absent while
+//! A pool with one store of a lane waits for every device that has chunks of it, so the store is absent while
 //! one hangs. A pool with several must not lose them all that way. It leaves the device behind instead: to that
 //! lane the device is missing, until it has completed the fence and responded to a read.
 
@@ -104,7 +104,7 @@ impl LaneFences {
     /// Records that a fence is complete, except on the devices `behind`.
     fn complete(&self, key: LaneKey, epoch: Epoch, behind: &[Uuid]) -> Result<(), StoreError> {
         match self.lanes.borrow_mut().get_mut(&key) {
-            // Each index of the pool requests the fence. The first may have listed the devices already.
+            // Each store in the pool requests the fence. The first may have listed the devices already.
             Some(fence) if fence.epoch == epoch && fence.is_complete => return Ok(()),
             Some(fence) if fence.epoch == epoch => fence.is_complete = true,
             Some(fence) => return Err(StoreError::Fenced { fence: fence.epoch.0 }),

@@ -12,7 +12,7 @@ use super::{Pool, PoolInner};
 use crate::chunks::{
     Chunk, ChunkStat, Chunks, Inventory, Reservation, StoreError, revision_of, select_chunks,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, STORES_MAX, StoreSet};
 use crate::slices::{SLICE_ITEMS, pace};
 
 /// The number of lanes that are visited in one step.
@@ -26,11 +26,11 @@ impl<E, D> PoolInner<E, D> {
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Returns the replica count of `lane`, as inferred from its chunks.
+    /// Returns the stores of `lane` that have a chunk in the pool.
     #[must_use]
-    pub fn replica_count(&self, lane: LaneId) -> usize {
+    pub fn stores_of(&self, lane: LaneId) -> StoreSet {
         let locations = self.inner.locations.borrow();
-        (0..REPLICAS_MAX).rfind(|index| locations.chunk_count(lane, 1 << index) > 0).unwrap_or(0) + 1
+        StoreSet::first(STORES_MAX).iter().filter(|at| locations.chunk_count(lane, 1 << at) > 0).collect()
     }
 
     /// Sets the source of [`Self::inventory`].
@@ -74,15 +74,15 @@ impl<E: Env, D: Disk> Pool<E, D> {
         selected.filter_map(|location| self.inner.visible_stat(location)).take(count).collect()
     }
 
-    /// Returns one chunk for each replica index and each shard index that a lane has in the pool.
+    /// Returns one chunk for each store and each shard index that a lane has in the pool.
     pub async fn parts(&self) -> BTreeMap<LaneKey, Vec<ChunkId>> {
         let (lanes, mut parts): (Vec<_>, BTreeMap<_, Vec<_>>) =
             (self.inner.locations.borrow().lanes().collect(), BTreeMap::new());
         for (at, lane) in lanes.into_iter().enumerate() {
-            let mut seen = 0_u32;
+            let mut seen = 0_u64;
             let is_first = |stat: &ChunkStat| {
                 let before = seen;
-                seen |= 1 << stat.id.replica_index;
+                seen |= 1 << stat.id.ordinal;
                 seen != before
             };
             for stat in select_chunks(self, lane, SLICE_ITEMS, is_first).await {
@@ -93,16 +93,62 @@ impl<E: Env, D: Disk> Pool<E, D> {
         parts
     }
 
-    /// Deletes the chunks, the fences and the space reservation of lane `key`, once the control state
-    /// has committed that this node no longer stores it. Does nothing if an owner with an epoch above
-    /// `last_epoch` has fenced the lane, because the node then stores it again.
+    /// Deletes the chunks, the fences and the space reservation of lane `key`, like [`Self::discard_chunks`] for all its
+    /// chunks and then [`Self::forget_lane`]. No store of the lane may join this node meanwhile.
     ///
     /// # Errors
-    /// The first error from a store, or [`StoreError::DeletionPending`]. The next call deletes the remainder.
+    /// As for these two methods.
     pub async fn discard(&self, key: LaneKey, last_epoch: Epoch) -> Result<(), StoreError> {
+        self.discard_chunks(&self.chunks_of_lane(key).await, last_epoch).await?;
+        self.forget_lane(key, last_epoch).await
+    }
+
+    /// Returns the replicas and the shards of lane `key`.
+    pub async fn chunks_of_lane(&self, key: LaneKey) -> Vec<ChunkId> {
+        let lanes: Vec<_> = self.inner.locations.borrow().lanes().filter(|lane| lane.key == key).collect();
+        let mut ids = Vec::new();
+        for lane in lanes {
+            let note = |stat: &ChunkStat| {
+                ids.push(stat.id);
+                false
+            };
+            select_chunks(self, lane, SLICE_ITEMS, note).await;
+        }
+        ids
+    }
+
+    /// Deletes chunks of one lane, once the control state has committed that they do not belong on this node. Returns false
+    /// if an owner with an epoch above `last_epoch` has fenced the lane, which interrupts the deletion.
+    ///
+    /// # Errors
+    /// The first error from a store. The next call deletes the remainder.
+    pub async fn discard_chunks(&self, ids: &[ChunkId], last_epoch: Epoch) -> Result<bool, StoreError> {
+        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
+        let is_in_use = |id: &ChunkId| self.fence_of(id.lane.key) > last_epoch;
+        for (at, id) in ids.iter().enumerate() {
+            pace(at, SLICE_ITEMS).await;
+            if is_in_use(id) {
+                break;
+            }
+            let Some(chunk) = self.open(*id) else { continue };
+            match timeouts.wait(chunk.device(), self.delete(*id, last_epoch)).await {
+                None | Some(Ok(()) | Err(StoreError::NotFound | StoreError::Fenced { .. })) => {}
+                // A failed device keeps its chunks until it returns. The pool has forgotten this one.
+                Some(Err(_)) if chunk.is_failing() => {}
+                Some(Err(error)) => return Err(error),
+            }
+        }
+        Ok(!ids.first().is_some_and(is_in_use))
+    }
+
+    /// Deletes the fences and the space reservation of lane `key`, which has no chunk left. Does nothing if an owner with an
+    /// epoch above `last_epoch` has fenced the lane, because the node then stores the lane again.
+    ///
+    /// # Errors
+    /// The first error from a store, or [`StoreError::DeletionPending`] if a device still has a chunk of the lane.
+    pub async fn forget_lane(&self, key: LaneKey, last_epoch: Epoch) -> Result<(), StoreError> {
         let mut timeouts = DeviceTimeouts::new(&self.inner.env);
         let is_in_use = || self.fence_of(key) > last_epoch;
-        self.delete_matching(key, last_epoch, |_| true, &mut timeouts).await?;
         for store in self.devices().into_iter().filter(|store| !store.info().failed) {
             if is_in_use() {
                 return Ok(());
@@ -113,53 +159,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         }
         if !is_in_use() {
             self.inner.fences.forget_lane(key);
-            self.inner.indexes.borrow_mut().retain(|lane, _| lane.key != key);
+            self.inner.ordinals.borrow_mut().retain(|lane, _| lane.key != key);
             let _ = self.inner.reserve_space(LaneId { key, index: 0 }, Reservation::default(), false);
-        }
-        Ok(())
-    }
-
-    /// Like [`Self::discard`], but deletes only the chunks that match.
-    /// Returns false if a later owner has interrupted that.
-    ///
-    /// # Errors
-    /// The first error from a store.
-    pub async fn discard_part(
-        &self,
-        key: LaneKey,
-        last_epoch: Epoch,
-        matches: impl Fn(ChunkId) -> bool,
-    ) -> Result<bool, StoreError> {
-        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
-        self.delete_matching(key, last_epoch, matches, &mut timeouts).await?;
-        Ok(self.fence_of(key) <= last_epoch)
-    }
-
-    /// Deletes the chunks of `key` that match, until an owner with an epoch above `last_epoch` fences the lane.
-    async fn delete_matching(
-        &self,
-        key: LaneKey,
-        last_epoch: Epoch,
-        matches: impl Fn(ChunkId) -> bool,
-        timeouts: &mut DeviceTimeouts<'_, E>,
-    ) -> Result<(), StoreError> {
-        let lanes: Vec<_> = self.inner.locations.borrow().lanes().filter(|lane| lane.key == key).collect();
-        let mut chunks = Vec::new();
-        for lane in lanes {
-            chunks.append(&mut select_chunks(self, lane, SLICE_ITEMS, |stat| matches(stat.id)).await);
-        }
-        for (at, stat) in chunks.into_iter().enumerate() {
-            pace(at, SLICE_ITEMS).await;
-            if self.fence_of(key) > last_epoch {
-                break;
-            }
-            let Some(chunk) = self.open(stat.id) else { continue };
-            match timeouts.wait(chunk.device(), self.delete(stat.id, last_epoch)).await {
-                None | Some(Ok(()) | Err(StoreError::NotFound | StoreError::Fenced { .. })) => {}
-                // A failed device keeps its chunks until it returns. The pool has forgotten this one.
-                Some(Err(_)) if chunk.is_failing() => {}
-                Some(Err(error)) => return Err(error),
-            }
         }
         Ok(())
     }

@@ -60,9 +60,11 @@ impl<E: Env, D: Disk> Pool<E, D> {
         false
     }
 
-    /// Returns true if a leaving device has a chunk of `lane` with a replica index in the bit mask `indexes`.
-    pub(super) fn has_leaving_among(&self, lane: LaneId, indexes: u32) -> bool {
+    /// Returns true if a leaving device has a chunk of `lane` with an ordinal in the bit mask `ordinals`.
+    pub(super) fn has_leaving_among(&self, lane: LaneId, ordinals: u64) -> bool {
         let (stores, locations) = (self.inner.stores.borrow(), self.inner.locations.borrow());
-        stores.iter().any(|store| store.is_leaving() && locations.has_chunk_on(lane, indexes, store.device()))
+        stores
+            .iter()
+            .any(|store| store.is_leaving() && locations.has_chunk_on(lane, ordinals, store.device()))
     }
 }

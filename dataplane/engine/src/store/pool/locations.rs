@@ -8,26 +8,37 @@ use std::ops::RangeBounds;
 use std::rc::Rc;
 
 use ashlar_env::{Disk, Env};
+use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::{ChunkLocation, PoolDevice};
-use crate::ids::{ChunkId, LaneId, LaneKey, STORES_MAX, SegmentKind};
+use crate::ids::{ChunkId, LaneId, LaneKey, SegmentKind};
 use crate::slices::{self, SLICE_ITEMS};
 use crate::store::status::ChunkRecord;
 
 type Location<E, D> = Rc<ChunkLocation<E, D>>;
 
-/// The number of chunks per lane and replica index. Lanes without chunks have no entry.
+/// The number of chunks per lane and store number. No count is 0, and lanes without chunks have no entry.
 #[derive(Default)]
-struct Counts(BTreeMap<LaneId, [u32; STORES_MAX]>);
+struct Counts(BTreeMap<LaneId, SmallVec<[(u8, u32); 3]>>);
 
 impl Counts {
-    fn add(&mut self, lane: LaneId, index: usize, change: i32) {
+    fn add(&mut self, lane: LaneId, store_number: u8, change: i32) {
         let counts = self.0.entry(lane).or_default();
-        counts[index] = counts[index].checked_add_signed(change).expect("each chunk is counted");
-        if *counts == [0; STORES_MAX] {
+        let at = counts.iter().position(|(number, _)| *number == store_number);
+        let before = at.map_or(0, |at| counts.swap_remove(at).1);
+        let count = before.checked_add_signed(change).expect("each chunk is counted");
+        if count > 0 {
+            counts.push((store_number, count));
+        } else if counts.is_empty() {
             self.0.remove(&lane);
         }
+    }
+
+    /// Returns the number of chunks of `lane` in the stores whose numbers are in the bit mask `stores`.
+    fn of(&self, lane: LaneId, stores: u64) -> u32 {
+        let counts = self.0.get(&lane).into_iter().flatten();
+        counts.filter(|(number, _)| stores >> number & 1 == 1).map(|(_, count)| count).sum()
     }
 
     fn has(&self, key: LaneKey) -> bool {
@@ -125,7 +136,7 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
         let id = location.id;
         for (device, change) in [(location.pending_device.replace(device), -1), (device, 1)] {
             if let Some(device) = device {
-                self.pending.entry(device).or_default().add(id.lane, id.store_index().into(), change);
+                self.pending.entry(device).or_default().add(id.lane, id.store_number(), change);
             }
         }
     }
@@ -134,8 +145,8 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
     pub fn forget_device(&mut self, device: Uuid) -> usize {
         let mut orphans = 0;
         for (lane, counts) in self.stored.remove(&device).unwrap_or_default().0 {
-            for (index, count) in counts.into_iter().enumerate().filter(|(_, count)| *count > 0) {
-                self.counts.add(lane, index, -count.cast_signed());
+            for (store_number, count) in counts {
+                self.counts.add(lane, store_number, -count.cast_signed());
                 orphans += count as usize;
             }
         }
@@ -154,16 +165,18 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
         self.counts.0.keys().copied()
     }
 
-    /// Returns the number of chunks of `lane` with a replica index in the bit mask `indexes`, including those being
+    /// Returns the number of chunks of `lane` with an ordinal in the bit mask `ordinals`, including those being
     /// created.
-    pub fn chunk_count(&self, lane: LaneId, indexes: u32) -> u32 {
-        let counts = self.counts.0.get(&lane).into_iter().flatten();
-        counts.enumerate().filter(|(index, _)| indexes >> index & 1 == 1).map(|(_, count)| count).sum()
+    pub fn chunk_count(&self, lane: LaneId, ordinals: u64) -> u32 {
+        self.counts.of(lane, ordinals)
     }
 
     /// Returns the number of chunks on `device`, including pending ones.
     pub fn chunks_on(&self, device: Uuid) -> usize {
-        self.counts_on(device).flat_map(|counts| counts.0.values().flatten()).sum::<u32>() as usize
+        self.counts_on(device)
+            .flat_map(|counts| counts.0.values().flatten())
+            .map(|(_, count)| count)
+            .sum::<u32>() as usize
     }
 
     /// Returns the lanes that have chunks on `device`, including pending ones.
@@ -176,10 +189,9 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
         self.counts_on(device).any(|counts| counts.has(key))
     }
 
-    /// Returns true if `device` has a chunk of `lane` with a replica index in the bit mask `indexes`, even a pending one.
-    pub fn has_chunk_on(&self, lane: LaneId, indexes: u32, device: Uuid) -> bool {
-        let mut counts = self.counts_on(device).filter_map(|counts| counts.0.get(&lane));
-        counts.any(|counts| (0..STORES_MAX).any(|index| indexes >> index & 1 == 1 && counts[index] > 0))
+    /// Returns true if `device` has a chunk of `lane` with an ordinal in the bit mask `ordinals`, even a pending one.
+    pub fn has_chunk_on(&self, lane: LaneId, ordinals: u64, device: Uuid) -> bool {
+        self.counts_on(device).any(|counts| counts.of(lane, ordinals) > 0)
     }
 
     fn counts_on(&self, device: Uuid) -> impl Iterator<Item = &Counts> {
@@ -191,7 +203,7 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
     }
 
     fn count(&mut self, location: &ChunkLocation<E, D>, change: i32) {
-        let (lane, index) = (location.id.lane, location.id.store_index().into());
+        let (lane, index) = (location.id.lane, location.id.store_number());
         if !location.is_orphan() {
             self.counts.add(lane, index, change);
         }

@@ -41,11 +41,11 @@ use super::status::ChunkRecord;
 use super::table::first_of;
 use super::{Attachment, ChunkStore, Driver};
 use crate::chunks::{
-    ChunkStat, Chunks, GcResponse, Indexes, Inventory, Reservation, Reserve, StoreError, StoreInfo,
+    ChunkStat, Chunks, GcResponse, Inventory, Ordinals, Reservation, Reserve, StoreError, StoreInfo,
     revision_of,
 };
 use crate::format::store::Label;
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret, StoreSet};
 use crate::protocol::PAGE_CHUNKS_MAX;
 pub use capacity::Capacity;
 use chunk::ChunkLocation;
@@ -90,8 +90,8 @@ struct PoolInner<E, D> {
     recent: RefCell<RecentChunks>,
     gc_requests: Rc<GcRequests>,
     fences: LaneFences,
-    /// The indexes that each lane was last known to have here. If unknown, all count as active.
-    indexes: RefCell<BTreeMap<LaneId, Indexes>>,
+    /// The ordinals that each lane was last known to have here. If unknown, all count as active.
+    ordinals: RefCell<BTreeMap<LaneId, Ordinals>>,
     inventory: RefCell<Option<InventorySource>>,
     /// Counts the changes that no owner has asked for.
     changes: Cell<u64>,
@@ -103,8 +103,8 @@ struct PoolInner<E, D> {
 /// Constraints on the device of a new chunk.
 #[derive(Clone, Default)]
 struct PlacementHint {
-    /// For a new segment of a replicated log: the writer's epoch and the active replica indexes.
-    log: Option<(Epoch, ReplicaSet)>,
+    /// For a new segment of a replicated log: the writer's epoch and the active replica ordinals.
+    log: Option<(Epoch, StoreSet)>,
     /// True if the writer itself asked for a slot of the reserve.
     is_urgent: bool,
     /// Devices to avoid.
@@ -133,7 +133,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             recent: RefCell::default(),
             gc_requests: Rc::default(),
             fences: LaneFences::default(),
-            indexes: RefCell::default(),
+            ordinals: RefCell::default(),
             inventory: RefCell::default(),
             changes: Cell::default(),
             detacher: Detacher::start(driver.env()),
@@ -389,9 +389,9 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         self.changes.update(|changes| changes + 1);
     }
 
-    /// Returns the bit mask of the indexes of `lane` for which the pool takes new chunks.
-    fn active_indexes(&self, lane: LaneId) -> u32 {
-        self.indexes.borrow().get(&lane).map_or(u32::MAX, |indexes| indexes.active)
+    /// Returns the bit mask of the ordinals of `lane` for which the pool takes new chunks.
+    fn active_ordinals(&self, lane: LaneId) -> u64 {
+        self.ordinals.borrow().get(&lane).map_or(u64::MAX, |ordinals| ordinals.active)
     }
 
     /// Returns the devices on which a chunk creation or a fence has timed out, provided that another device is
@@ -482,9 +482,9 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Returns true if every store that accepts chunks is excluded, because it holds another replica or by
     /// `hint`.
     fn has_no_eligible_device(&self, id: ChunkId, hint: &PlacementHint) -> bool {
-        let (mut excluded, pins) = (self.siblings(id, self.active_indexes(id.lane)), self.pins(id, hint));
+        let (mut excluded, pins) = (self.siblings(id, self.active_ordinals(id.lane)), self.pins(id, hint));
         excluded.extend(&hint.avoid);
-        excluded.extend(pins.iter().filter(|pin| pin.replica != id.replica_index).map(|pin| pin.device));
+        excluded.extend(pins.iter().filter(|pin| pin.replica != id.ordinal).map(|pin| pin.device));
         let is_eligible = |store: &Rc<PoolDevice<E, D>>| {
             let device = store.device();
             store.is_open() && !excluded.contains(&device) && !self.fences.hides(id.lane.key, device)
@@ -518,24 +518,24 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let candidates: Vec<_> = self.stores.borrow().iter().filter_map(candidate).collect();
         let pins = self.pins(id, hint);
         // The replicas of a segment are spread anyway, and need the emptiest devices to fill the pool.
-        let is_alone = self.indexes.borrow().get(&id.lane).is_none_or(|it| it.replicas() == 1);
+        let is_alone = self.ordinals.borrow().get(&id.lane).is_none_or(|it| it.replicas() == 1);
         let overused = self.recent.borrow().overused(candidates.len()).filter(|_| is_alone);
-        let apart_from = |indexes| {
-            let mut excluded = self.siblings(id, indexes);
+        let apart_from = |ordinals| {
+            let mut excluded = self.siblings(id, ordinals);
             excluded.extend(tried);
             let request = Request {
                 segment: id.segment,
                 is_urgent: hint.is_urgent,
-                replica: id.replica_index,
-                replicas: hint.log.map_or(ReplicaSet::EMPTY, |(_, replicas)| replicas),
+                replica: id.ordinal,
+                replicas: hint.log.map_or(StoreSet::EMPTY, |(_, replicas)| replicas),
                 excluded: &excluded,
                 pins: &pins,
                 overused,
             };
             choose(&request, &candidates)
         };
-        // The policy counts on an index that is not active here only where it is moving to.
-        let device = apart_from(u32::MAX).or_else(|| apart_from(self.active_indexes(id.lane)))?;
+        // The policy counts on an ordinal that is not active here only where it is moving to.
+        let device = apart_from(u64::MAX).or_else(|| apart_from(self.active_ordinals(id.lane)))?;
         self.store(device).ok()
     }
 
@@ -545,14 +545,14 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     }
 
     /// Returns the devices that hold other replicas of the segment, or other shards of the stripe, with an index
-    /// in the bit mask `indexes`.
-    fn siblings(&self, id: ChunkId, indexes: u32) -> Vec<Uuid> {
+    /// in the bit mask `ordinals`.
+    fn siblings(&self, id: ChunkId, ordinals: u64) -> Vec<Uuid> {
         let locations = self.locations.borrow();
 
-        let indexes = indexes & !(1 << id.replica_index);
+        let ordinals = ordinals & !(1 << id.ordinal);
         let others = locations
             .range(ChunkId::all_of(id.lane, id.segment))
-            .filter(|(other, _)| indexes >> other.replica_index & 1 == 1);
+            .filter(|(other, _)| ordinals >> other.ordinal & 1 == 1);
         others
             .flat_map(|(_, location)| [Some(location.device()), location.pending_device.get()])
             .flatten()
@@ -674,11 +674,11 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     }
 
     fn chunk_count(&self, lane: LaneId) -> usize {
-        self.inner.locations.borrow().chunk_count(lane, u32::MAX) as usize
+        self.inner.locations.borrow().chunk_count(lane, u64::MAX) as usize
     }
 
     fn has_leaving_chunks(&self, lane: LaneId) -> bool {
-        self.has_leaving_among(lane, u32::MAX)
+        self.has_leaving_among(lane, u64::MAX)
     }
 
     fn revision(&self, key: LaneKey) -> u64 {

@@ -7,17 +7,17 @@
 //! **Bandwidth.** A new device would be the emptiest for terabytes, and take all writes. While others have room, a
 //! device therefore gets at most 3/(n+2) of the recent chunks of a pool with n devices.
 //!
-//! **Safety.** The log tracks failures by replica index, and it has several segments open at a time: the
+//! **Safety.** The log tracks failures by store, and it has several segments open at a time: the
 //! current one, the preallocated one, and earlier ones with records in flight. If one device held replica 0
 //! of one of them and replica 1 of another, its failure would take out both replicas. So a device that holds
-//! an open log chunk is *pinned* to that chunk's replica index. A replica moves only to a device that no
+//! an open log chunk is *pinned* to that chunk's store. A replica moves only to a device that no
 //! other replica pins, and its old device becomes available to the others once its segments there are sealed.
 
 use std::collections::VecDeque;
 
 use uuid::Uuid;
 
-use crate::ids::{ReplicaSet, SegmentId};
+use crate::ids::{SegmentId, StoreSet};
 
 /// Free slot counts of a device, compared in field order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,10 +54,10 @@ pub(super) struct Pin {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Request<'a> {
     pub segment: SegmentId,
-    /// The chunk's replica index.
+    /// The chunk's store number.
     pub replica: u8,
-    /// For a new log segment, the replica indexes that the pool places.
-    pub replicas: ReplicaSet,
+    /// For a new log segment, the stores that the pool places.
+    pub replicas: StoreSet,
     /// True if the writer is recovering from a failure or is out of space.
     pub is_urgent: bool,
     /// Devices that hold another replica of the segment, or that have already rejected the chunk.
@@ -162,7 +162,7 @@ mod tests {
             let request = Request {
                 segment: number,
                 replica,
-                replicas: ReplicaSet::first(replicas),
+                replicas: StoreSet::first(replicas),
                 is_urgent: false,
                 excluded: &excluded,
                 pins: &pins,
@@ -228,7 +228,7 @@ mod tests {
                 let request = Request {
                     segment: SegmentId(1),
                     replica: 0,
-                    replicas: ReplicaSet::EMPTY,
+                    replicas: StoreSet::EMPTY,
                     is_urgent: false,
                     excluded: &[],
                     pins: &[],
@@ -255,7 +255,7 @@ mod tests {
             let request = Request {
                 segment: SegmentId(9),
                 replica,
-                replicas: ReplicaSet::first(2),
+                replicas: StoreSet::first(2),
                 is_urgent,
                 excluded: &[],
                 pins,

@@ -1,12 +1,12 @@
-//! A view of a pool as the store of one replica index.
+//! A view of a pool as one store of a lane.
 //!
-//! A lane has one such view for each index that it stores in the pool. The pool chooses the device for each chunk and never
-//! places two replicas of a segment on the same device. A replica index is therefore not tied to a device,
+//! A lane has one such view for each of its stores in the pool. The pool chooses the device for each chunk and never
+//! places two replicas of a segment on the same device. A store is therefore not tied to a device,
 //! and a device failure degrades the lane only until new segments have been started elsewhere.
 //!
 //! The open segments of a log never have different replicas on one device: see `placement.rs`.
 
-use std::future::{Future, pending, ready};
+use std::future::{Future, ready};
 use std::rc::Rc;
 
 use ashlar_env::{Disk, DiskError, Env};
@@ -15,18 +15,18 @@ use super::placement::Pin;
 use super::reservation::max_segments;
 use super::{PlacementHint, Pool, PoolChunk, PoolInner};
 use crate::chunks::{
-    ChunkStat, Chunks, GcResponse, Indexes, Inventory, Numbers, Reservation, Reserve, StoreError, StoreInfo,
+    ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, Reservation, Reserve, StoreError, StoreInfo,
 };
 use crate::ids::{
-    ChunkId, CreationNumber, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind, SegmentSecret,
+    ChunkId, CreationNumber, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret, StoreSet,
 };
 
-/// The store of one replica index in a pool. Clones refer to the same store.
+/// One store of a lane in a pool. Clones refer to the same store.
 pub struct ReplicaStore<E, D> {
     pool: Pool<E, D>,
-    replica_index: u8,
-    /// All indexes of the lane in this pool.
-    indexes: Indexes,
+    store_number: u8,
+    /// All ordinals of the lane in this pool.
+    ordinals: Ordinals,
     /// The lane's chunk size in bytes, or `None` if it has the geometry of the pool's devices.
     chunk_bytes: Option<u32>,
 }
@@ -74,7 +74,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             if let Some(device) =
                 written.or(location.pending_device.get()).filter(|_| id.creation == CreationNumber::ORIGINAL)
             {
-                open.push(Pin { device, segment: id.segment, replica: id.replica_index });
+                open.push(Pin { device, segment: id.segment, replica: id.ordinal });
             }
         }
         open
@@ -82,17 +82,17 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
 }
 
 impl<E: Env, D: Disk> ReplicaStore<E, D> {
-    /// Returns the store of `replica_index`, which is one of the `indexes` of a lane in `pool`. The lane has chunks of
+    /// Returns the store of `store_number`, which is one of the `ordinals` of a lane in `pool`. The lane has chunks of
     /// `chunk_bytes` and [`LANE_ALIGN_BYTES`](crate::chunks::LANE_ALIGN_BYTES), or else the geometry of the devices.
     #[must_use]
-    pub fn new(pool: &Pool<E, D>, replica_index: u8, indexes: Indexes, chunk_bytes: Option<u32>) -> Self {
-        Self { pool: pool.clone(), replica_index, indexes, chunk_bytes }
+    pub fn new(pool: &Pool<E, D>, store_number: u8, ordinals: Ordinals, chunk_bytes: Option<u32>) -> Self {
+        Self { pool: pool.clone(), store_number, ordinals, chunk_bytes }
     }
 
     /// Returns the stores of a lane that has all its `replicas` in `pool`, and the geometry of the devices.
     #[must_use]
     pub fn all(pool: &Pool<E, D>, replicas: usize) -> Vec<Self> {
-        (0..replicas as u8).map(|index| Self::new(pool, index, Indexes::first(replicas), None)).collect()
+        (0..replicas as u8).map(|index| Self::new(pool, index, Ordinals::first(replicas), None)).collect()
     }
 
     /// Returns the pool.
@@ -110,13 +110,13 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
         let mut hint = PlacementHint { is_urgent: reserve != Reserve::None, ..PlacementHint::default() };
         if epoch >= self.pool.fence_of(id.lane.key) {
-            self.pool.inner.indexes.borrow_mut().insert(id.lane, self.indexes);
+            self.pool.inner.ordinals.borrow_mut().insert(id.lane, self.ordinals);
         }
-        if self.indexes.replicas() > 1 {
+        if self.ordinals.replicas() > 1 {
             // Prefer one replica fewer to a replica on an unresponsive device.
             hint.avoid = self.pool.inner.unresponsive_devices();
             let is_new_log = id.kind == SegmentKind::Log && id.creation == CreationNumber::ORIGINAL;
-            hint.log = is_new_log.then_some((epoch, ReplicaSet(self.indexes.active as u8)));
+            hint.log = is_new_log.then_some((epoch, StoreSet(self.ordinals.active)));
         }
         self.pool.begin_create(id, epoch, secret, reserve, hint)
     }
@@ -131,9 +131,9 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         self.pool.inventory_of(key).filter(|_| suits).ok_or(DiskError::Gone.into())
     }
 
-    /// Returns true if `id` has this store's replica index.
+    /// Returns true if `id` has this store's number.
     fn is_own(&self, id: ChunkId) -> bool {
-        id.store_index() == self.replica_index
+        id.store_number() == self.store_number
     }
 }
 
@@ -141,12 +141,12 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     type Chunk = PoolChunk<E, D>;
 
     fn info(&self) -> StoreInfo {
-        let info = self.pool.info_for(self.indexes.replicas());
+        let info = self.pool.info_for(self.ordinals.replicas());
         self.chunk_bytes.map_or(info, |chunk_bytes| info.for_lane(chunk_bytes))
     }
 
-    fn can_hold(&self, existing: u32) -> bool {
-        self.indexes.has_device(self.pool.writable_devices(), existing)
+    fn can_hold(&self, existing: u64) -> bool {
+        self.ordinals.has_device(self.pool.writable_devices(), existing)
             && self.chunk_bytes.is_none_or(|bytes| self.pool.info().suits(bytes))
     }
 
@@ -156,10 +156,10 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        self.pool.inner.indexes.borrow_mut().insert(lane, self.indexes);
+        self.pool.inner.ordinals.borrow_mut().insert(lane, self.ordinals);
         self.pool.reserve_space(
             lane,
-            Reservation { replicas: self.indexes.replicas() as u8, ..reservation },
+            Reservation { replicas: self.ordinals.replicas() as u8, ..reservation },
             force,
         )
     }
@@ -169,15 +169,7 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
-        let receives = self.indexes.receives_gc_requests(self.replica_index);
-        let request = receives.then(|| self.pool.next_gc_request(lane, response));
-        async move {
-            match request {
-                Some(request) => request.await,
-                None if response == GcResponse::Closed => {}
-                None => pending().await,
-            }
-        }
+        self.pool.next_gc_request(lane, response)
     }
 
     fn create(
@@ -228,11 +220,11 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn chunk_count(&self, lane: LaneId) -> usize {
-        self.pool.inner.locations.borrow().chunk_count(lane, 1 << self.replica_index) as usize
+        self.pool.inner.locations.borrow().chunk_count(lane, 1 << self.store_number) as usize
     }
 
     fn has_leaving_chunks(&self, lane: LaneId) -> bool {
-        self.pool.has_leaving_among(lane, 1 << self.replica_index)
+        self.pool.has_leaving_among(lane, 1 << self.store_number)
     }
 
     fn revision(&self, key: LaneKey) -> u64 {
@@ -244,7 +236,7 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let spare = self.indexes.held().count_ones().saturating_sub(1) as usize;
+        let spare = self.ordinals.held().count_ones().saturating_sub(1) as usize;
         self.pool.inner.detacher.run(Rc::clone(&self.pool.inner).fence(key, epoch, spare))
     }
 

@@ -146,7 +146,7 @@ impl Fixture {
     fn oldest_shard(&self, index: u8) -> (usize, u64, Vec<u8>) {
         let placement = self.placement();
         let oldest = placement.iter().flatten().map(|id| id.segment).min().unwrap();
-        let is_wanted = |id: &ChunkId| id.segment == oldest && id.replica_index == index;
+        let is_wanted = |id: &ChunkId| id.segment == oldest && id.ordinal == index;
         let at = placement.iter().position(|ids| ids.iter().any(is_wanted)).unwrap();
         let chunks = cold_start::sealed(&self.world.control.image(self.world.disks[at]));
         let chunk =
@@ -254,7 +254,7 @@ fn a_read_waits_for_a_slow_shard_if_the_parity_is_corrupt() {
         fixture.settle().await;
         fixture.corrupt(2).await;
         let placement = fixture.placement();
-        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.replica_index)).unwrap();
+        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.ordinal)).unwrap();
         let slow = &fixture.world.disk_states[placement.iter().position(|ids| ids.contains(first)).unwrap()];
         slow.hangs.set(true);
         let resume = async {
@@ -468,7 +468,7 @@ fn a_conversion_resumes_when_the_intact_shard_returns() {
         fixture.settle().await;
         fixture.corrupt(2).await;
         let placement = fixture.placement();
-        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.replica_index)).unwrap();
+        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.ordinal)).unwrap();
         let absent = placement.iter().position(|ids| ids.contains(first)).unwrap();
         fixture.restart(&[absent]).await.unwrap();
         fixture.world.code.set(None);

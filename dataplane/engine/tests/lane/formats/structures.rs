@@ -22,8 +22,8 @@ use ashlar_engine::format::store::{
 use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::format::translation::Target;
 use ashlar_engine::ids::{
-    Birth, ChunkId, CreationNumber, Epoch, LaneId, LaneKey, ReplicaSet, SegmentId, SegmentKind,
-    SegmentSecret, SnapshotNumber,
+    Birth, ChunkId, CreationNumber, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret,
+    SnapshotNumber, StoreSet,
 };
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockChecksum, BlockLocation, Position};
@@ -254,7 +254,7 @@ fn a_marker_and_its_lane_record() {
     let run = |epoch, first, replicas, end| Run {
         epoch: Epoch(epoch),
         first: SegmentId(first),
-        replicas: ReplicaSet(replicas),
+        replicas: StoreSet(replicas),
         end,
     };
     let root =

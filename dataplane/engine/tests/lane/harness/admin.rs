@@ -6,8 +6,9 @@ use std::rc::Rc;
 
 use ashlar_engine::ids::SnapshotNumber;
 use ashlar_engine::lane::{Compression, LaneError, RestorePoint};
+use ashlar_env::disk::Disk;
 use ashlar_env::units::VolumeId;
-use ashlar_env::{Clock, Rng};
+use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::SimEnv;
 use ashlar_sim::check::volume::WriteEnd;
 
@@ -589,6 +590,34 @@ impl Admin {
                 }
             }
         }
+    }
+
+    /// Reads all volumes of a lane that may have unreachable blocks, and therefore precedes [`Self::reconcile`]. If a restore was in
+    /// flight at the crash, it is still unknown whether that has happened, so a block may also be that of the snapshot.
+    pub async fn read_all_before_reconciling(&self, lane: &SimLane) {
+        for host in self.hosts() {
+            let Some(restored) = self.pending_restore_of(host.number) else {
+                host.read_all(lane).await;
+                continue;
+            };
+            let disk = lane.disk(host.number, host.block);
+            for (block, expected) in (0..).zip(restored.chunks(host.block as usize)) {
+                let buf = self.world.env().buffers().alloc(expected.len()).await;
+                let read = disk.read(block * u64::from(host.block), buf).await;
+                if !read.is_ok_and(|data| data[..] == *expected) {
+                    host.read(lane, block, 1).await;
+                }
+            }
+        }
+    }
+
+    /// Returns the contents that a restore in flight gives `volume`.
+    fn pending_restore_of(&self, volume: u32) -> Option<Vec<u8>> {
+        let model = self.model.borrow();
+        let Pending::Restore(number, only) = model.pending else { return None };
+        let snapshot = model.snapshots.iter().find(|snapshot| snapshot.number == number)?;
+        let (_, bytes) = snapshot.volumes.iter().find(|(other, _)| *other == volume)?;
+        only.is_none_or(|only| only == volume).then(|| bytes.clone())
     }
 
     /// Resolves a restore that was in flight at a crash: either all volumes match the snapshot, or none was

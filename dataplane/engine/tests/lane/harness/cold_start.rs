@@ -180,7 +180,7 @@ fn check_replicas_match(world: &World) -> Result<(), String> {
             {
                 return Err(format!("{id:?}: {what}"));
             }
-            if usize::from(id.replica_index) >= world.replicas {
+            if usize::from(id.ordinal) >= world.replicas {
                 return Err(format!("{id:?} exceeds the replica count"));
             }
             let Some(first) = segments.get(&id.segment) else {
@@ -210,10 +210,10 @@ pub fn check_stripes(world: &World, lane: &SimLane) -> Result<(), String> {
         }
     }
     for (number, shards) in &mut stripes {
-        shards.sort_by_key(|shard| shard.id.replica_index);
+        shards.sort_by_key(|shard| shard.id.ordinal);
         let bytes: Vec<_> = shards.iter().map(|shard| &shard.bytes[..]).collect();
         if !world.codes.iter().any(|code| is_valid_stripe(*code, &bytes)) {
-            let ids: Vec<_> = shards.iter().map(|shard| shard.id.replica_index).collect();
+            let ids: Vec<_> = shards.iter().map(|shard| shard.id.ordinal).collect();
             return Err(format!("stripe {} with shards {ids:?} is incomplete or has wrong parity", number.0));
         }
     }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunks, Indexes, Reserve, StoreError};
+use ashlar_engine::chunks::{Chunks, Ordinals, Reserve, StoreError};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::lane::{DefragmentationConfig, Lane, LaneConfig, LaneError, Recovery, Stores};
@@ -318,7 +318,7 @@ impl World {
     /// Returns the stores of [`LANE`] in `pool`, local or remote depending on the lane's reactor.
     pub async fn lane_stores(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
         let pool = if self.reactor == 0 { AnyPool::Local(pool) } else { self.remote() };
-        pool.register_lane(LANE, Indexes::first(self.replicas), None).await
+        stores_in(&pool, LANE, self.replicas).await
     }
 
     /// Creates an empty pool. If its disks are to be spread, connects the node's reactors to it.
@@ -362,7 +362,7 @@ impl World {
     }
 
     async fn register_remote(&self, lane: LaneId) -> Vec<Store> {
-        self.remote().register_lane(lane, Indexes::first(self.replicas), None).await
+        stores_in(&self.remote(), lane, self.replicas).await
     }
 
     /// Returns the stores for `lane`, which shares its disks with [`LANE`]. `stores` are the stores of the
@@ -373,18 +373,14 @@ impl World {
 
     /// Adds the store for the shards of `lane` to its `replicas`, if it may have any.
     async fn with_shards(&self, replicas: Vec<Store>, lane: LaneId) -> Stores<Store> {
-        let indexes = Indexes::first(SHARDS_MAX);
+        let indexes = Ordinals::first(SHARDS_MAX);
         let pool = match &replicas[0] {
             _ if self.codes.is_empty() => return replicas.into(),
             AnyStore::Local(store) => AnyPool::Local(store.pool().clone()),
             _ => self.remote(),
         };
-        let store = pool.register_lane(lane.shards(), indexes, None).await.swap_remove(0);
-        Stores {
-            replicas,
-            shards: vec![ShardStore { store, indexes, has_replica: true }],
-            connect_spare: None,
-        }
+        let store = pool.store(lane.shards(), 0, indexes, None).await;
+        Stores { shards: vec![ShardStore { store, indexes, has_replica: true }], ..replicas.into() }
     }
 
     /// Formats all disks and returns the stores of [`LANE`].
@@ -510,4 +506,13 @@ impl World {
         let opened = Lane::open_with(self.env(), stores, LANE, self.coordinator(), self.config).await;
         opened.inspect(|(lane, _)| self.set_code(lane))
     }
+}
+
+/// Returns the first `count` stores of `lane`, which are all in `pool`.
+pub async fn stores_in(pool: &AnyPool<SimEnv, TestDisk>, lane: LaneId, count: usize) -> Vec<Store> {
+    let mut stores = Vec::new();
+    for number in 0..count as u8 {
+        stores.push(pool.store(lane, number, Ordinals::first(count), None).await);
+    }
+    stores
 }

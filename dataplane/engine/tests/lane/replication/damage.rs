@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use ashlar_engine::ids::ReplicaSet;
+use ashlar_engine::ids::StoreSet;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_engine::log::{Doubt, Inventory};
 use ashlar_env::disk::Durability;
@@ -166,9 +166,9 @@ fn timed_checkpoint_reveals_the_loss_of_the_whole_end_of_the_log() {
         drop(lane);
         world.restart(Crash::Power);
         // The damage covers the last write and the empty record behind it.
-        let holder = disks_with(&world, 0xA7)[0];
-        let start = find_block(&world, holder, 0xA7).expect("the disk has the block");
-        let disk = world.env().open_disk(world.disks[holder]);
+        let at_disk = disks_with(&world, 0xA7)[0];
+        let start = find_block(&world, at_disk, 0xA7).expect("the disk has the block");
+        let disk = world.env().open_disk(world.disks[at_disk]);
         disk.write(start, filled(8192, 0xEE), Durability::Fua).await.unwrap();
         if let Some(lane) = open_without(&world, &[], Inventory::Complete).await {
             let buf = world.env().buffers().alloc(4096).await;
@@ -193,7 +193,7 @@ fn salvage_ends_the_log_before_a_header_that_is_lost_with_its_copy() {
             }
             let opened = open_without(&world, &[2], Inventory::Complete).await;
             assert!(opened.is_none(), "{replicas} replicas without the header of block {first_lost}");
-            world.commits.set_doubt(LANE, Doubt::Salvaged(ReplicaSet::first(replicas)));
+            world.commits.set_doubt(LANE, Doubt::Salvaged(StoreSet::first(replicas)));
             for _ in 0..2 {
                 let lane = open_without(&world, &[2], Inventory::Complete).await.unwrap();
                 for block in 0..24 {

@@ -135,7 +135,7 @@ impl Scenario {
         let errors_before: Vec<_> = hosts.iter().map(|host| host.errors.get()).collect();
         self.mark("opened with unreachable segments");
         tolerate(true);
-        self.read_all(lane).await;
+        self.workload.admin.read_all_before_reconciling(lane).await;
         tolerate(false);
         // The campaign allows no other error.
         hosts.iter().zip(errors_before).for_each(|(host, errors)| host.errors.set(errors));
@@ -209,9 +209,10 @@ fn two_replicas_on_four_devices() {
 }
 
 /// Seed 204: an empty, unsealed segment without replicas stayed in the table, so the lane stayed degraded.
+/// Seed 37: a lane switched its log to one device, and only then found that a part of its segment table was missing.
 #[test]
 fn three_replicas_on_five_devices() {
-    campaign(5, 3, &[204], &["refused to open", "opened degraded"]);
+    campaign(5, 3, &[37, 204], &["refused to open", "opened degraded"]);
 }
 
 /// Restarts without the devices in `missing`, and opens the lane.
@@ -277,6 +278,37 @@ fn a_refused_opening_commits_nothing() {
         refusals.borrow().contains("a part of its metadata has no replica"),
         "no opening has lacked a map page"
     );
+}
+
+/// The parts of this segment table fill several checkpoint segments, and the lane reads them only after it has opened. With some of
+/// these pairs of devices missing, it has the log, the root and the map pages, but not all parts.
+#[test]
+fn a_lane_does_not_open_without_a_part_of_its_segment_table() {
+    device_loss::run(4, |mut world, _| async move {
+        (world.config.table_bytes_max, world.config.recent_segments) = (1, 0);
+        let lane = world.create(&world.format().await).await;
+        fill(&lane, 1500).await;
+        drop(lane);
+        let mut has_lacked_part = false;
+        for missing in (0..16u64).filter(|mask| mask.count_ones() == 2).map(subset).cycle().take(24) {
+            let lane = restart(&world, &BTreeSet::new()).await.unwrap();
+            lane.loaded().await.unwrap();
+            lane.close().await.unwrap();
+            let before = world.commits.record(LANE);
+            drop(lane);
+            match restart(&world, &missing).await {
+                Ok(lane) => assert_eq!(lane.loaded().await, Ok(()), "without {missing:?}"),
+                Err(error) => {
+                    assert_eq!(world.commits.record(LANE), before, "without {missing:?}: {error}");
+                    has_lacked_part = error.to_string().contains("a part of its metadata has no replica");
+                }
+            }
+            if has_lacked_part {
+                return;
+            }
+        }
+        panic!("no opening has lacked a part");
+    });
 }
 
 #[test]

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::chunks::Indexes;
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_engine::remote::AnyPool;
@@ -14,7 +13,7 @@ use ashlar_sim::{DiskGeometry, Profile, Sim};
 
 use crate::devices::faults::Fault;
 use crate::harness::helpers::{filled, id, read, write};
-use crate::harness::world::{SimLane, World, tiny};
+use crate::harness::world::{SimLane, World, stores_in, tiny};
 use crate::seeds::reproducible;
 
 const SLOT_BYTES: u64 = 256 << 10;
@@ -68,8 +67,7 @@ fn thin_volumes_fill_the_usable_capacity() {
             let mut open = Vec::new();
             for at in 0..lanes {
                 let lane = LaneId { key: LaneKey(0x70 + at), index: 0 };
-                let stores =
-                    AnyPool::Local(pool.clone()).register_lane(lane, Indexes::first(replicas), None).await;
+                let stores = stores_in(&AnyPool::Local(pool.clone()), lane, replicas).await;
                 let lane = world.create_lane(&stores, lane).await;
                 lane.create_volume(id(1), 1 << 30).await.unwrap();
                 open.push(lane);
@@ -89,9 +87,7 @@ fn thin_volumes_fill_the_usable_capacity() {
 fn largest_thick_volume_is_writable_without_using_the_gc_reserve() {
     run(1, config(), &[70, 50, 40], 2, |world| async move {
         let pool = world.format_pool().await;
-        let stores = AnyPool::Local(pool.clone())
-            .register_lane(crate::harness::world::LANE, Indexes::first(2), None)
-            .await;
+        let stores = stores_in(&AnyPool::Local(pool.clone()), crate::harness::world::LANE, 2).await;
         let lane = world.create(&stores).await;
         let rejected = lane.create_thick_volume(id(1), 1 << 30).await;
         let Err(LaneError::ReservationRefused { bytes_max, .. }) = rejected else { panic!("{rejected:?}") };

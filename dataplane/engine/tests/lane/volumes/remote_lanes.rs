@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::chunks::Indexes;
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::remote::AnyPool;
 use ashlar_engine::store::pool::Pool;
@@ -17,7 +16,7 @@ use ashlar_sim::{Crash, DiskGeometry, Failure, Marks, Profile, Sim, SimEnv};
 use crate::devices::faults::Fault;
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::host::{Host, Tolerance};
-use crate::harness::world::{SimLane, World, on_reactor, tiny};
+use crate::harness::world::{SimLane, World, on_reactor, stores_in, tiny};
 use crate::replication::replicas;
 use crate::seeds::{reproducible, seeds};
 use crate::space::thick;
@@ -57,7 +56,7 @@ impl TestLane {
     }
 
     async fn create(&mut self, pool: &SimPool) {
-        let stores = self.pool(pool).register_lane(self.id, Indexes::first(self.world.replicas), None).await;
+        let stores = stores_in(&self.pool(pool), self.id, self.world.replicas).await;
         let lane = self.world.create_lane(&stores, self.id).await;
         let id = VolumeId(uuid::Uuid::from_u128(u128::from(self.id.key.0)));
         assert_eq!(lane.create_volume(id, self.host.size_bytes()).await, Ok(1));
@@ -65,7 +64,7 @@ impl TestLane {
     }
 
     async fn open(&mut self, pool: &SimPool) {
-        let stores = self.pool(pool).register_lane(self.id, Indexes::first(self.world.replicas), None).await;
+        let stores = stores_in(&self.pool(pool), self.id, self.world.replicas).await;
         self.host.ledger.borrow_mut().power_failed();
         self.host.active.set(0);
         match self.world.open_lane(&stores, self.id).await {

@@ -33,7 +33,7 @@ const NONE: Planted = Planted {
     ignore_reflinks: false,
     unlock_early: false,
     position_ahead: false,
-    release_early: false,
+    vacate_early: false,
     open_stale_replica: false,
     predictable_secrets: false,
     unseeded_checksums: false,

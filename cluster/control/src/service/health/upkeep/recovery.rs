@@ -65,8 +65,15 @@ fn data_at_risk(state: &State, awaited: &AwaitedDevices<'_>) -> Vec<String> {
     let mut lost = Vec::new();
     let mut reduced = Vec::new();
     for (name, group) in state.catalog().groups().iter().filter(|(_, group)| group.has_lanes()) {
+        // A node that is only in other copysets has none of the data of a copyset.
+        let absent_nodes = |copyset: u64| {
+            let others = group.layout.mask_of(|it| it.role == ashlar_state::StoreRole::Regular) & !copyset;
+            let shares_data =
+                |node| group.layout.stores_on(node) & !others != 0 || group.shard_index(node).is_some();
+            group.nodes().filter(|node| awaited.contains_key(node) && shares_data(*node)).count()
+        };
         let absent_domains = match group.spans_nodes() {
-            true => group.nodes().filter(|node| awaited.contains_key(node)).count(),
+            true => group.layout.copyset_masks().map(absent_nodes).max().unwrap_or(0),
             false => awaited.get(&group.owner).map_or(0, Vec::len),
         };
         if absent_domains > usize::from(group.policy.tolerated_failures()) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::Instant;
-use ashlar_state::{GroupId, NodeId, State};
+use ashlar_state::{GroupId, NodeId, State, Store, StoreRole};
 
 use crate::ownership::lane_keys;
 
@@ -39,8 +39,10 @@ impl AbsenceLog {
                 continue;
             }
             let (mut absent, mut has_changed) = (BTreeSet::new(), false);
-            for (index, node) in (0..).zip(&group.replica_nodes) {
-                let is_absent = lane_keys(group).any(|key| lanes[&key].absent.contains(index));
+            for Store { number, node, .. } in
+                group.layout.stores.iter().filter(|it| it.role == StoreRole::Regular)
+            {
+                let is_absent = lane_keys(group).any(|key| lanes[&key].absent.contains(*number));
                 absent.extend(is_absent.then_some(*node));
                 if is_absent == last.is_some_and(|last| last.absent.contains(node)) {
                     continue;

@@ -6,7 +6,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `absences` | logging the replicas that leave and return |
-//! | `release` | proposing the release of draining holders and spares |
+//! | `release` | reporting the stores that have been vacated, and releasing draining shard nodes |
 //! | `usage` | reporting the usage of groups and the node's capacity, for the planner |
 
 mod absences;

@@ -1,55 +1,78 @@
-//! Proposes the release of draining holders whose data has been rebuilt, and of spares that are no longer needed.
+//! Reports the stores that the lanes have vacated, and proposes the release of the draining nodes of shards.
 //!
-//! The status only suggests that an index is complete. The intent verifies it (`control/groups/handover.rs`).
+//! A lane's statement that it has vacated a store is final for as long as that store keeps leaving, so the group stays open.
+//! The status of shards only suggests that an index is complete. The intent verifies it (`control/groups/handover.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::ids::ReplicaSet;
+use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Env, Instant};
-use ashlar_state::{Action, GroupId, Name};
+use ashlar_state::{Action, Group, GroupId, NodeReport, Store, store_mask};
 
 use super::{Singleton, Survey};
 use crate::control::disks::Backoff;
+use crate::ownership::lane_keys;
 
 /// The time for which a group keeps spares that it no longer needs. A node that has failed once may soon fail again, and a
 /// lane that has a spare leaves it behind after 150 ms instead of 2 s.
 const SPARE_IDLE_TIME: Duration = Duration::from_secs(30);
 
-/// Submits the releases one at a time, so that operators' requests do not queue behind many of them.
+/// Submits one action at a time, so that operators' requests do not queue behind many of them.
 #[derive(Default)]
 pub(super) struct Releases {
     task: Singleton,
-    /// By group and epoch. A release that succeeds ends the epoch.
-    backoff: Backoff<(GroupId, u64)>,
+    /// By group, epoch and layout version. An action that succeeds changes the epoch or the version.
+    backoff: Backoff<(GroupId, u64, u64)>,
     /// Since when each group has not needed its spares.
     idle_since: BTreeMap<GroupId, Instant>,
 }
 
 impl Releases {
-    /// Starts to release what looks complete in each group, unless earlier releases are still running.
+    /// Starts to give up what each group no longer needs, unless earlier actions are still running.
     pub fn propose(&mut self, env: &impl Env, control: &ControlHandle, survey: &Survey) {
         if self.task.is_running() {
             return;
         }
-        self.backoff.retain(|(id, epoch)| {
-            survey.state.catalog().group_by_id(*id).is_some_and(|(_, it)| it.epoch == *epoch)
+        let key_of = |group: &Group| (group.id, group.epoch, group.layout.version);
+        self.backoff.retain(|key| {
+            survey.state.catalog().group_by_id(key.0).is_some_and(|(_, it)| key_of(it) == *key)
         });
-        let mut due = self.release_spares(env.now(), survey);
-        for (name, group) in survey.served_groups().filter(|(_, group)| group.is_moving()) {
+        let (now, was_idle_since, mut due) = (env.now(), std::mem::take(&mut self.idle_since), Vec::new());
+        for (name, group) in
+            survey.served_groups().filter(|(_, it)| it.is_moving() || it.layout.spares().count() > 0)
+        {
             let Some(lanes) = survey.lanes_of(group) else { continue };
-            let draining = ReplicaSet(group.draining_indexes());
-            let index = lanes.iter().fold(draining, |set, lane| set.and(lane.releasable)).iter().next();
+            let vacated = lanes.iter().fold(u64::MAX, |mask, lane| mask & lane.vacated.0);
+            let spares = store_mask(group.layout.spares().map(|store| store.number));
+            let is_idle =
+                spares != 0 && spares & !vacated == 0 && lanes.iter().all(|it| it.incomplete.is_empty());
+            let idle_since = is_idle.then(|| was_idle_since.get(&group.id).copied().unwrap_or(now));
+            self.idle_since.extend(idle_since.map(|since| (group.id, since)));
+            let has_idled = idle_since.is_some_and(|since| now.since(since) >= SPARE_IDLE_TIME);
+            // An operator may be waiting to remove the node of a spare.
+            let is_departing = |store: &Store| {
+                !survey.state.placer().is_working(store.node)
+                    || survey.state.membership().is_leaving(store.node)
+            };
+            let unwanted =
+                spares & group.layout.mask_of(|store| has_idled || (is_idle && is_departing(store)));
+            let stores = vacated & (group.layout.mask_of(Store::is_leaving) | unwanted);
             let indexes =
                 lanes.iter().fold(group.draining_shard_indexes(), |mask, it| mask & !it.shards.unplaced);
-            let release = match index {
-                Some(index) => Action::ReleaseDraining { group: name.clone(), index },
-                None if indexes != 0 => Action::ReleaseShards { group: name.clone(), indexes },
-                None => continue,
+            let action = match (stores, indexes) {
+                (0, 0) => continue,
+                (0, _) => Action::ReleaseShards { group: name.clone(), indexes },
+                _ => Action::Report(NodeReport::VacateStores {
+                    group: name.clone(),
+                    layout_version: oldest_layout(group, &lanes),
+                    stores,
+                    lanes: examined_lanes(group, survey),
+                }),
             };
-            if self.backoff.is_due((group.id, group.epoch), env.now()) {
-                due.push((name.clone(), group.epoch, release));
+            if self.backoff.is_due(key_of(group), now) {
+                due.push((group.id, group.epoch, action));
             }
         }
         if due.is_empty() {
@@ -57,36 +80,26 @@ impl Releases {
         }
         let control = control.clone();
         self.task.spawn(env, async move {
-            for (group, epoch, release) in due {
-                if control.state().catalog().groups().get(&group).is_some_and(|group| group.epoch == epoch) {
+            for (id, epoch, action) in due {
+                if control.state().catalog().group_by_id(id).is_some_and(|(_, group)| group.epoch == epoch) {
                     // The control plane logs the outcome.
-                    let _ = control.submit(release).await;
+                    let _ = match action {
+                        Action::Report(_) => control.submit_in_epoch(action, epoch).await.map(drop),
+                        _ => control.submit(action).await.map(drop),
+                    };
                 }
             }
         });
     }
+}
 
-    /// Returns the releases of spares that are due, each with its group and epoch.
-    fn release_spares(&mut self, now: Instant, survey: &Survey) -> Vec<(Name, u64, Action)> {
-        let (before, mut due) = (std::mem::take(&mut self.idle_since), Vec::new());
-        for (name, group) in survey.served_groups().filter(|(_, it)| !it.spares.is_empty() && !it.is_moving())
-        {
-            if !survey
-                .lanes_of(group)
-                .is_some_and(|lanes| lanes.iter().all(|it| it.is_complete_without_spares))
-            {
-                continue;
-            }
-            let since =
-                *self.idle_since.entry(group.id).or_insert(before.get(&group.id).copied().unwrap_or(now));
-            // An operator may be waiting to remove that node.
-            let is_leaving =
-                |node| !survey.state.placer().is_working(node) || survey.state.membership().is_leaving(node);
-            let is_due = now.since(since) >= SPARE_IDLE_TIME || group.spare_nodes().any(is_leaving);
-            if is_due && self.backoff.is_due((group.id, group.epoch), now) {
-                due.push((name.clone(), group.epoch, Action::ReleaseSpares { group: name.clone() }));
-            }
-        }
-        due
-    }
+/// Returns the layout version that `group` and all its `lanes` have reached.
+fn oldest_layout(group: &Group, lanes: &[&ReplicationStatus]) -> u64 {
+    lanes.iter().map(|lane| lane.layout_version).fold(group.layout.version, u64::min)
+}
+
+/// Returns the bit mask of the lanes of `group` whose status is in `survey`.
+fn examined_lanes(group: &Group, survey: &Survey) -> u32 {
+    let examined = (0..).zip(lane_keys(group)).filter(|(_, key)| survey.lanes.contains_key(key));
+    examined.fold(0, |mask, (index, _): (u32, _)| mask | 1 << index)
 }

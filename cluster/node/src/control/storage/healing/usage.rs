@@ -2,15 +2,12 @@
 //!
 //! Each value is compared with the committed one, so a report that is lost is repeated, and an idle node sends none.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Env, Instant};
-use ashlar_state::{
-    Action, Group, GroupUsage, HolderRole, NodeId, NodeReport, State, USAGE_REPORTS_MAX, UsageReport,
-};
+use ashlar_state::{Action, Group, GroupUsage, NodeReport, State, USAGE_REPORTS_MAX, UsageReport};
 
 use super::{Singleton, Survey};
 use crate::control::storage::dispatch::Dispatcher;
@@ -68,6 +65,7 @@ impl UsageReporter {
                     group: group.id,
                     epoch: group.epoch,
                     revision: group.revision,
+                    layout_version: group.layout.version,
                     usage,
                 });
             }
@@ -85,14 +83,15 @@ impl UsageReporter {
     /// Reports only the end of conversions, on a node that reports no usage.
     fn report_conversions(&self, env: &impl Env, control: &ControlHandle, survey: &Survey) {
         let ended = survey.served_groups().filter(|(_, group)| {
-            group.usage.converting_from.is_some()
-                && survey.lanes_of(group).is_some_and(|lanes| are_complete(&lanes))
+            (group.usage.converting_from.is_some() || group.usage.incomplete != 0)
+                && current_lanes(survey, group).is_some_and(|lanes| are_complete(&lanes))
         });
         let reports = ended.map(|(_, group)| UsageReport {
             group: group.id,
             epoch: group.epoch,
             revision: group.revision,
-            usage: GroupUsage { converting_from: None, ..group.usage.clone() },
+            layout_version: group.layout.version,
+            usage: GroupUsage { converting_from: None, incomplete: 0, ..group.usage.clone() },
         });
         let groups: Vec<_> = reports.take(USAGE_REPORTS_MAX).collect();
         if !groups.is_empty() {
@@ -109,6 +108,13 @@ impl UsageReporter {
     }
 }
 
+/// Returns the status of the lanes of `group`, if they have all adopted its layout.
+fn current_lanes<'s>(survey: &'s Survey, group: &Group) -> Option<Vec<&'s ReplicationStatus>> {
+    survey
+        .lanes_of(group)
+        .filter(|lanes| lanes.iter().all(|lane| lane.layout_version == group.layout.version))
+}
+
 /// Returns true if `lanes` have nothing left to copy.
 fn are_complete(lanes: &[&ReplicationStatus]) -> bool {
     lanes.iter().all(|lane| lane.incomplete.is_empty() && lane.rebuild_bytes == 0)
@@ -120,7 +126,7 @@ async fn measure(
     survey: &Survey,
     group: &Group,
 ) -> Result<Option<GroupUsage>, Stopped> {
-    let Some(lanes) = survey.lanes_of(group) else { return Ok(None) };
+    let Some(lanes) = current_lanes(survey, group) else { return Ok(None) };
     let sum = |field: fn(&ReplicationStatus) -> u64| lanes.iter().map(|lane| field(lane)).sum();
     // Only projects show the live bytes, which change more often than the number of segments.
     let has_projects = !survey.state.tenancy().projects().is_empty();
@@ -142,27 +148,31 @@ async fn measure(
         let Some(held_bytes) = measure_held(dispatcher, group, &lanes).await? else { return Ok(None) };
         usage.held_bytes = Some(held_bytes);
     }
-    let mut extensions =
-        group.holders.iter().filter(|holder| holder.role == HolderRole::Extension).peekable();
-    if extensions.peek().is_none() {
-        return Ok(Some(usage));
-    }
-    let mut stored = BTreeMap::<NodeId, u64>::new();
-    for key in lane_keys(group) {
-        let Some(reactor) = dispatcher.placement().reactor_of(key) else { return Ok(None) };
-        let holders = dispatcher.on_engine(reactor, async move |engine| engine.lanes().holder_bytes(key));
-        for (node, bytes) in holders.await? {
-            *stored.entry(NodeId(node)).or_default() += bytes;
-        }
-    }
-    // Chunks also hold garbage, so each extension gets its share of the compacted size.
-    let stored_on = |node| u128::from(stored.get(&node).copied().unwrap_or(0));
-    for holder in extensions {
-        let total: u128 = group.writable_nodes(holder.index.into()).map(stored_on).sum();
-        let bytes = u128::from(usage.bytes) * stored_on(holder.node) / total.max(1);
-        usage.extension_bytes.insert(holder.node, bytes as u64);
+    if group.layout.copysets.len() > 1 {
+        let Some(segments) = count_segments(dispatcher, group).await? else { return Ok(None) };
+        // Segments also hold garbage, so each copyset gets its share of the compacted size.
+        let total = u128::from(segments.iter().sum::<u64>().max(1));
+        let share = |count: &u64| (u128::from(usage.bytes) * u128::from(*count) / total) as u64;
+        usage.further_copyset_bytes = segments[1..].iter().map(share).collect();
     }
     Ok(Some(usage))
+}
+
+/// Returns the number of segments on each copyset of `group`, or `None` if a lane does not know its numbers.
+async fn count_segments(dispatcher: &Dispatcher, group: &Group) -> Result<Option<Vec<u64>>, Stopped> {
+    let mut totals = vec![0; group.layout.copysets.len()];
+    for key in lane_keys(group) {
+        let Some(reactor) = dispatcher.placement().reactor_of(key) else { return Ok(None) };
+        let of_lane = dispatcher
+            .on_engine(reactor, async move |engine| engine.lanes().lane(key).map(|it| it.copyset_segments()));
+        // A lane that was never written has no segments.
+        let Some(counts) = of_lane.await? else { continue };
+        if counts.len() != totals.len() {
+            return Ok(None);
+        }
+        totals.iter_mut().zip(counts).for_each(|(total, count)| *total += count);
+    }
+    Ok(Some(totals))
 }
 
 /// Returns [`GroupUsage::held_bytes`] of `group`, or `None` if a lane has closed. The survey reads the control state before

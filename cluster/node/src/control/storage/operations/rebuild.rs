@@ -1,4 +1,4 @@
-//! Rebuilds the replicas that lanes lack, and moves those on draining holders.
+//! Rebuilds the replicas that lanes lack, and moves those on leaving stores.
 //!
 //! A node has one rebuild operation at a time, which lasts while its [`RebuildQueue`] has a lane that is due. All
 //! its lanes share one budget.

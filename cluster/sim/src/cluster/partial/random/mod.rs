@@ -176,7 +176,7 @@ async fn settle(bed: &Testbed, observers: &[Observer<'_>]) {
     bed.in_time("serving all hosts without faults", await_progress(bed, &hosts)).await;
     await_repair(bed).await;
     for (name, group) in bed.state().expect("the cluster is healthy").catalog().groups() {
-        let to = *bed.choose(&group.replica_nodes).expect("the group has replicas");
+        let to = bed.choose(group.replica_nodes()).expect("the group has replicas");
         // The planner may have changed the group meanwhile.
         let _ = bed.submit(Action::MoveGroup { group: name.clone(), to }).await;
     }
@@ -188,7 +188,7 @@ async fn settle(bed: &Testbed, observers: &[Observer<'_>]) {
 async fn lose_after_pause(bed: &Testbed, observers: &[Observer<'_>]) {
     let host = bed.choose(observers).expect("there are hosts");
     let group = bed.group(&host.group).expect("the group exists");
-    let mut nodes: Vec<_> = group.replica_nodes.iter().filter_map(|node| bed.machine_of(*node)).collect();
+    let mut nodes: Vec<_> = group.replica_nodes().filter_map(|node| bed.machine_of(node)).collect();
     let mut take = || nodes.swap_remove(bed.env.random_below(nodes.len() as u64) as usize);
     let (paused, lost) = (take(), take());
     let _disruption = bed.disrupt();

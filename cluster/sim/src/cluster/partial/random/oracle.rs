@@ -66,14 +66,14 @@ impl<'a> Oracle<'a> {
 
     /// Returns true if `nodes` have enough healthy replicas and shards of `group`.
     fn has_enough(&self, nodes: &Nodes, group: &Group) -> bool {
-        let count = |holders: &[ashlar_state::NodeId]| {
-            let holders = holders.iter().filter_map(|node| self.bed.machine_of(*node));
-            holders.filter(|it| nodes.contains(&it.id) && !self.without_storage.contains(&it.id)).count()
+        let count = |places: &[ashlar_state::NodeId]| {
+            let machines = places.iter().filter_map(|node| self.bed.machine_of(*node));
+            machines.filter(|it| nodes.contains(&it.id) && !self.without_storage.contains(&it.id)).count()
         };
         // With faults on both its nodes, either of 2 replicas may be the one that is left behind first.
         let replicas = if group.policy.replicas == 2 && self.is_one_node_hit { 1 } else { 2 };
         let shards = group.policy.erasure_code.map_or(0, |code| code.data().into());
-        count(&group.replica_nodes) >= replicas && count(&group.shard_nodes) >= shards
+        count(&group.replica_nodes().collect::<Vec<_>>()) >= replicas && count(&group.shard_nodes) >= shards
     }
 }
 

@@ -86,7 +86,7 @@ pub struct CorruptionLocation {
     pub slot: Option<(Uuid, u32)>,
     /// The segment.
     pub segment: SegmentId,
-    /// The replica index, starting at 0.
+    /// The number of the store that has the replica.
     pub replica: u8,
     /// The offset in the segment, in bytes.
     pub byte: u32,

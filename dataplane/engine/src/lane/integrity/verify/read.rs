@@ -12,7 +12,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass, Reference, Version};
 use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, ReplicaSet, SegmentId};
+use crate::ids::{GRANULE_BYTES, REPLICAS_MAX, SegmentId, StoreSet};
 use crate::lane::LaneError;
 use crate::lane::findings::{OtherCopies, ScrubCorruption};
 use crate::lane::integrity::verify::Verifier;
@@ -67,13 +67,13 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let began = self.verifier.base.env.now();
             let verifier = self.verifier;
             let reads = group.iter().flat_map(|piece| {
-                let replica_set = verifier.copies_of(piece.segment);
-                replica_set.into_iter().map(move |replica_index| async move {
-                    (replica_index, verifier.read_piece(piece, replica_index, items).await)
+                let store_set = verifier.copies_of(piece.segment);
+                store_set.into_iter().map(move |store_number| async move {
+                    (store_number, verifier.read_piece(piece, store_number, items).await)
                 })
             });
-            for (replica_index, wrong) in join(reads).await {
-                suspects.extend(wrong.into_iter().map(|at| (at, replica_index)));
+            for (store_number, wrong) in join(reads).await {
+                suspects.extend(wrong.into_iter().map(|at| (at, store_number)));
             }
             let bytes = group.iter().map(|piece| {
                 (piece.end - piece.start) as u64 * verifier.copies_of(piece.segment).len() as u64
@@ -81,8 +81,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             self.throttle(began, bytes.sum()).await;
             self.verifier.base.check()?;
         }
-        for (at, replica_index) in suspects {
-            self.recheck(version, items[at], replica_index).await?;
+        for (at, store_number) in suspects {
+            self.recheck(version, items[at], store_number).await?;
         }
         self.verify_deduplicated(version, items).await?;
         let mut report = self.report.borrow_mut();
@@ -153,7 +153,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         &mut self,
         version: Version,
         item: Reference,
-        replica_index: u8,
+        store_number: u8,
     ) -> Result<(), LaneError> {
         let mut confirmations = 0;
         let mut last = (None, ReadOutcome::Mismatch);
@@ -161,7 +161,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             self.verifier.base.check()?;
             let place = self.verifier.fetcher.locate(item.entry).await;
             let outcome = match place {
-                Some(place) => self.verifier.read_and_verify(item.entry, place, replica_index).await,
+                Some(place) => self.verifier.read_and_verify(item.entry, place, store_number).await,
                 None => ReadOutcome::Unreadable(StoreError::NotFound),
             };
             if matches!(outcome, ReadOutcome::Valid) || !self.verifier.still_references(version, item).await?
@@ -171,15 +171,15 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let segments = &self.verifier.base.segments;
             if let (Some(place), ReadOutcome::Unreadable(error)) = (place, &outcome) {
                 if *error == StoreError::Disk(DiskError::Gone) {
-                    self.unreachable.insert((place.segment, replica_index));
+                    self.unreachable.insert((place.segment, store_number));
                 }
                 // A replica that is unreachable, or whose device has left its pool, is not corrupt. But some
                 // replica must be verified.
                 let mut working = segments.sources(place.segment);
                 working.retain(|replica| !replica.chunk.is_failing());
-                working.retain(|replica| !self.unreachable.contains(&(place.segment, replica.replica_index)));
-                let has_other = working.iter().any(|replica| replica.replica_index != replica_index);
-                let has_left = working.iter().all(|replica| replica.replica_index != replica_index);
+                working.retain(|replica| !self.unreachable.contains(&(place.segment, replica.store_number)));
+                let has_other = working.iter().any(|replica| replica.store_number != store_number);
+                let has_left = working.iter().all(|replica| replica.store_number != store_number);
                 match error {
                     StoreError::Disk(DiskError::Gone) if has_other => return Ok(()),
                     StoreError::NotFound if has_other && has_left => return Ok(()),
@@ -195,7 +195,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             last = (place, outcome);
             // Waiting again for each block of a lost segment would take minutes.
             let is_known_lost = place.is_some_and(|place| {
-                self.unrepairable.contains(&(place.segment, replica_index))
+                self.unrepairable.contains(&(place.segment, store_number))
                     && self.verifier.has_no_copy(place.segment)
             });
             if is_unmoved && (exists || is_known_lost) {
@@ -209,8 +209,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
         let (place, outcome) = last;
         if let Some(place) = place
-            && !self.verifier.base.segments.replica_set(place.segment).contains(replica_index)
-            && !self.verifier.base.segments.replica_set(place.segment).is_empty()
+            && !self.verifier.base.segments.store_set(place.segment).contains(store_number)
+            && !self.verifier.base.segments.store_set(place.segment).is_empty()
         {
             return Ok(());
         }
@@ -219,9 +219,9 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             if segments.has_unreachable_source(place.segment) {
                 return Err(LaneError::Unavailable("no replica of a segment is reachable".into()));
             }
-            self.unrepairable.insert((place.segment, replica_index));
+            self.unrepairable.insert((place.segment, store_number));
         }
-        self.repair_and_report(version, item, replica_index, place, &outcome).await;
+        self.repair_and_report(version, item, store_number, place, &outcome).await;
         Ok(())
     }
 
@@ -230,17 +230,17 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         &mut self,
         version: Version,
         item: Reference,
-        replica_index: u8,
+        store_number: u8,
         place: Option<Address>,
         outcome: &ReadOutcome,
     ) {
         let verifier = self.verifier;
-        let replica = place.map(|place| (place.segment, replica_index));
+        let replica = place.map(|place| (place.segment, store_number));
         let was_tried = replica.is_some_and(|replica| self.unrepairable.contains(&replica));
         let place = match place {
             Some(place) => {
                 let replicas = verifier.base.segments.replicas(place.segment);
-                let replica = replicas.iter().find(|replica| replica.replica_index == replica_index);
+                let replica = replicas.iter().find(|replica| replica.store_number == store_number);
                 if was_tried && replica.is_some_and(|replica| replica.chunk.is_failing()) {
                     // The whole replica is lost with its device, which is reported only once.
                     return;
@@ -250,23 +250,23 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                     None => None,
                 };
                 let byte = place.position * GRANULE_BYTES as u32;
-                Some(CorruptionLocation { slot, segment: place.segment, replica: replica_index, byte })
+                Some(CorruptionLocation { slot, segment: place.segment, replica: store_number, byte })
             }
             None => None,
         };
-        if place.is_some_and(|place| !self.locations.insert((place.segment, replica_index, place.byte))) {
+        if place.is_some_and(|place| !self.locations.insert((place.segment, store_number, place.byte))) {
             return;
         }
         let repaired = match replica {
-            Some((segment, replica_index)) if !was_tried => {
-                verifier.repair.repair_replica(segment, replica_index).await
+            Some((segment, store_number)) if !was_tried => {
+                verifier.repair.repair_replica(segment, store_number).await
             }
             _ => false,
         };
         if !repaired {
             self.unrepairable.extend(replica);
         }
-        let others = verifier.base.segments.all().without(ReplicaSet::single(replica_index));
+        let others = verifier.base.segments.all().without(StoreSet::single(store_number));
         let mut has_intact_replica = false;
         if let Some(place) = place.filter(|_| !repaired) {
             let at = Address { segment: place.segment, position: place.byte / GRANULE_BYTES as u32 };
@@ -340,7 +340,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 }
 
 impl<E: Env, C: Chunks> Verifier<E, C> {
-    /// Returns the replica indexes of `segment` in read order. An encoded segment counts as replica 0. So does
+    /// Returns the stores of `segment` in read order. An encoded segment counts as replica 0. So does
     /// a lost one, so that reading its items fails.
     fn copies_of(&self, segment: SegmentId) -> SmallVec<[u8; REPLICAS_MAX]> {
         let segments = &self.base.segments;
@@ -350,7 +350,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
         match segments.contains(segment) || segments.stripes().of(segment).is_none() {
             true => {
                 // A fallback need not have all of the segment, so it is verified only if there is no replica.
-                let replicas = segments.replica_set(segment);
+                let replicas = segments.store_set(segment);
                 let mut order = segments.read_order(segment);
                 order.retain(|index| replicas.is_empty() || replicas.contains(*index));
                 order
@@ -373,22 +373,22 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
     async fn read_copy(
         &self,
         segment: SegmentId,
-        replica_index: u8,
+        store_number: u8,
         offset: u32,
         buf: BufMut,
     ) -> Result<BufMut, StoreError> {
         let segments = &self.base.segments;
         match segments.contains(segment) {
-            true => segments.read_replica(segment, replica_index, offset, buf).await,
+            true => segments.read_replica(segment, store_number, offset, buf).await,
             false => segments.read_from(segment, 0, offset, buf).await,
         }
     }
 
     /// Reads `piece` from one replica, and returns the indexes of its corrupt or unreadable items.
-    async fn read_piece(&self, piece: &Piece, replica_index: u8, items: &[Reference]) -> Vec<usize> {
+    async fn read_piece(&self, piece: &Piece, store_number: u8, items: &[Reference]) -> Vec<usize> {
         let (from, to) = self.base.aligned_range(piece.start, piece.end);
         let buf = self.pools.device().alloc(to - from).await;
-        let Ok(bytes) = self.read_copy(piece.segment, replica_index, from as u32, buf).await else {
+        let Ok(bytes) = self.read_copy(piece.segment, store_number, from as u32, buf).await else {
             return piece.items.iter().map(|(at, _)| *at).collect();
         };
         let is_wrong = |(at, start): &&(usize, usize)| {
@@ -399,11 +399,11 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
     }
 
     /// Reads and verifies `entry` at `place` on one replica.
-    async fn read_and_verify(&self, entry: Entry, place: Address, replica_index: u8) -> ReadOutcome {
+    async fn read_and_verify(&self, entry: Entry, place: Address, store_number: u8) -> ReadOutcome {
         let start = place.position as usize * GRANULE_BYTES;
         let (from, to) = self.base.aligned_range(start, start + bytes_of(entry));
         let buf = self.pools.device().alloc(to - from).await;
-        match self.read_copy(place.segment, replica_index, from as u32, buf).await {
+        match self.read_copy(place.segment, store_number, from as u32, buf).await {
             Ok(bytes)
                 if self.base.checksum_seed().checksum(&bytes[start - from..][..bytes_of(entry)])
                     == entry.checksum() =>

@@ -8,16 +8,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::encryption::XtsKey;
-use ashlar_engine::ids::{Epoch, LaneId, ReplicaSet, SegmentId};
+use ashlar_engine::ids::{Epoch, LaneId, SegmentId, StoreSet};
+use ashlar_engine::layout::Layout;
 use ashlar_engine::log::{
     Commit, CommitError, Coordinator, Doubt, LaneRecord, LocalCoordinator, SpareAnswer, SpareRequest,
 };
 use ashlar_engine::protocol::BoxedFuture;
-use ashlar_engine::segment::{Cut, Sites, Spare};
+use ashlar_engine::segment::{Cut, Sites};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
 
 use super::auditor::Auditor;
+use super::planner::Planner;
 
 /// The longest delay of a request or a response, without and with faults.
 const DELAY_MAX: Duration = Duration::from_millis(2);
@@ -45,12 +47,12 @@ pub struct ControlState {
     outdated: RefCell<Option<LaneRecord>>,
     /// The segment numbers reserved for each epoch.
     pub reserved: RefCell<Vec<(Epoch, Range<u64>)>>,
-    pub sites: Cell<Option<Sites>>,
-    /// The committed spares, and those that a lane can get, in this order.
-    pub spares: RefCell<Vec<Spare>>,
-    pub possible_spares: RefCell<Vec<Spare>>,
+    pub sites: RefCell<Option<Sites>>,
+    pub planner: Planner,
+    /// The nodes on which a lane can get a spare, in this order.
+    pub spare_nodes: RefCell<Vec<usize>>,
     /// The last cut, and the stores that must be compared with it.
-    pub cut: Cell<Option<(Cut, ReplicaSet)>>,
+    pub cut: Cell<Option<(Cut, StoreSet)>>,
     /// The duplicates of commits that are still on their way. They outlive their senders.
     duplicates: RefCell<Vec<(LaneId, LaneRecord)>>,
 }
@@ -69,9 +71,9 @@ impl ControlState {
             doubt: Cell::new(None),
             outdated: RefCell::default(),
             reserved: RefCell::default(),
-            sites: Cell::new(None),
-            spares: RefCell::default(),
-            possible_spares: RefCell::default(),
+            sites: RefCell::default(),
+            planner: Planner::default(),
+            spare_nodes: RefCell::default(),
             cut: Cell::new(None),
             duplicates: RefCell::default(),
         }
@@ -85,7 +87,7 @@ impl ControlState {
 
     /// Recovers the control state from a copy that has `record`, and a policy with `min_replicas`.
     pub fn recover(&self, record: Option<LaneRecord>, min_replicas: usize) {
-        self.doubt.set(Some(Doubt::Outdated { min_replicas, lost: ReplicaSet::EMPTY }));
+        self.doubt.set(Some(Doubt::Outdated { min_replicas, lost: StoreSet::EMPTY }));
         self.outdated.replace(record);
     }
 
@@ -94,7 +96,8 @@ impl ControlState {
         let Some(Doubt::Outdated { min_replicas, .. }) = self.doubt.get() else {
             panic!("there is no doubt")
         };
-        let lost = self.spares.take().iter().map(|spare| spare.replica_index).collect();
+        let lost = self.planner.layout().spares();
+        lost.iter().for_each(|number| self.planner.remove(number));
         self.doubt.set(Some(Doubt::Outdated { min_replicas, lost }));
     }
 
@@ -209,29 +212,35 @@ impl Coordinator for Client {
         })
     }
 
-    fn commit_cut(&self, _: LaneId, cut: Cut, unseen: ReplicaSet, _: ReplicaSet) -> Commit<()> {
+    fn commit_cut(&self, _: LaneId, cut: Cut, unseen: StoreSet, _: StoreSet) -> Commit<()> {
         self.state.cut.set(Some((cut, unseen)));
         Box::pin(std::future::ready(Ok(())))
     }
 
     fn sites(&self, _: LaneId) -> Option<Sites> {
-        self.state.sites.get()
+        self.state.sites.borrow().clone()
     }
 
-    fn spares(&self, _: LaneId) -> Commit<Vec<Spare>> {
-        Box::pin(std::future::ready(Ok(self.state.spares.borrow().clone())))
+    fn layout_version(&self, _: LaneId) -> u64 {
+        self.state.planner.version()
+    }
+
+    fn layout(&self, _: LaneId) -> Commit<Layout> {
+        let node = self.node;
+        self.request(move |state| match state.owner.get() == node {
+            true => Box::pin(std::future::ready(Ok(state.planner.layout()))),
+            false => refuse("another node owns the lane"),
+        })
     }
 
     fn request_spare(&self, _: LaneId, request: SpareRequest) -> BoxedFuture<SpareAnswer> {
         let used = request.working.with(request.failed).with(request.full);
-        let is_unused = |spare: &&Spare| !used.contains(spare.replica_index);
-        let Some(spare) = self.state.possible_spares.borrow().iter().find(is_unused).cloned() else {
+        let is_unused = |node: &usize| self.state.planner.stores_on(*node).and(used).is_empty();
+        let Some(node) = self.state.spare_nodes.borrow().iter().copied().find(is_unused) else {
             return Box::pin(std::future::ready(SpareAnswer::Unavailable));
         };
         let committed = self.request(move |state| {
-            if !state.spares.borrow().contains(&spare) {
-                state.spares.borrow_mut().push(spare);
-            }
+            state.planner.join(node);
             Box::pin(std::future::ready(Ok(())))
         });
         Box::pin(async move { committed.await.map_or(SpareAnswer::Later, |()| SpareAnswer::Granted) })

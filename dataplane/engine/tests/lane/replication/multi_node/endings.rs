@@ -26,34 +26,34 @@ pub enum Ending {
     ReplaceNodes,
 }
 
-type ReachStores<'a> = dyn Fn(&Cluster) -> Vec<Store> + 'a;
-
 /// The stores of a lane.
-pub struct Members<'a> {
+pub struct Members {
     /// The nodes that have a store.
     pub nodes: Vec<usize>,
     /// The number of replicas.
     pub replicas: usize,
-    /// Returns the stores as the current owner reaches them.
-    pub stores: Box<ReachStores<'a>>,
 }
 
-impl Members<'_> {
+impl Members {
     /// Returns one store on each of the first `count` nodes.
     pub fn first(count: usize) -> Self {
-        let stores = Box::new(move |cluster: &Cluster| cluster.clients()[..count].to_vec());
-        Self { nodes: (0..count).collect(), replicas: count, stores }
+        Self { nodes: (0..count).collect(), replicas: count }
+    }
+
+    /// Returns the stores that `planner` has now.
+    pub fn of(planner: &Planner) -> Self {
+        Self { nodes: planner.nodes(), replicas: planner.layout().replicas() }
     }
 }
 
 impl Cluster {
     /// Ends a seed with a random ending. All nodes must be up, and the hosts idle.
-    pub async fn end_seed(&mut self, lane: SimLane, members: &Members<'_>) {
+    pub async fn end_seed(&mut self, lane: SimLane, members: &Members) {
         let endings = [Ending::LoseNodes, Ending::LoseRecord, Ending::ReplaceNodes];
         self.end_with(endings[self.env.random_below(3) as usize], lane, members).await;
     }
 
-    pub async fn end_with(&mut self, ending: Ending, lane: SimLane, members: &Members<'_>) {
+    pub async fn end_with(&mut self, ending: Ending, lane: SimLane, members: &Members) {
         self.mark(&format!("ending: {ending:?}"));
         match ending {
             Ending::LoseNodes => self.lose_nodes(lane, members).await,
@@ -76,8 +76,8 @@ impl Cluster {
         nodes
     }
 
-    /// Returns `lists` without the nodes that are no `members`. A lowered replica count leaves chunks on such nodes.
-    fn restrict(mut lists: Vec<NodesOfList>, members: &Members<'_>) -> Vec<NodesOfList> {
+    /// Returns `lists` without the nodes that are no `members`.
+    fn restrict(mut lists: Vec<NodesOfList>, members: &Members) -> Vec<NodesOfList> {
         lists.iter_mut().for_each(|list| list.nodes.retain(|at| members.nodes.contains(at)));
         lists
     }
@@ -120,11 +120,7 @@ impl Cluster {
         self.notice_crashes().await;
     }
 
-    async fn open_members(&self, members: &Members<'_>) -> Result<SimLane, LaneError> {
-        self.open_from((members.stores)(self)).await
-    }
-
-    async fn lose_nodes(&mut self, lane: SimLane, members: &Members<'_>) {
+    async fn lose_nodes(&mut self, lane: SimLane, members: &Members) {
         self.cut_power(lane).await;
         let lists = Self::restrict(self.auditor().nodes_of_lists(), members);
         let can_lose = lists.iter().map(|list| list.nodes.len().checked_sub(list.needed));
@@ -139,13 +135,13 @@ impl Cluster {
             self.replace_node(*at).await;
         }
         self.start_nodes(if is_replaced { &[] } else { lost }).await;
-        match self.open_members(members).await {
+        match self.open_now().await {
             Ok(lane) => self.audit(&lane).await,
             Err(error) => self.auditor().fail(6, format!("the lane does not open without {lost:?}: {error}")),
         }
     }
 
-    async fn lose_record(&mut self, lane: SimLane, members: &Members<'_>) {
+    async fn lose_record(&mut self, lane: SimLane, members: &Members) {
         self.cut_power(lane).await;
         let mut history = self.auditor().history.borrow().clone();
         // The most recent records are the likeliest to pass for the current one.
@@ -157,7 +153,7 @@ impl Cluster {
         let count = self.env.random_below(members.nodes.len() as u64) as usize;
         let absent = &self.shuffled(&members.nodes)[..count];
         self.start_nodes(absent).await;
-        let mut opened = self.open_members(members).await;
+        let mut opened = self.open_now().await;
         if count > 0 {
             if let Ok(lane) = &opened {
                 self.mark("ending: a recovery did without a node");
@@ -171,7 +167,7 @@ impl Cluster {
             self.start_nodes(&[]).await;
             match &opened {
                 Ok(lane) => lane.refresh_replicas().await,
-                Err(_) => opened = self.open_members(members).await,
+                Err(_) => opened = self.open_now().await,
             }
         }
         match opened {
@@ -180,7 +176,7 @@ impl Cluster {
         }
     }
 
-    async fn replace_nodes(&mut self, lane: SimLane, members: &Members<'_>) {
+    async fn replace_nodes(&mut self, lane: SimLane, members: &Members) {
         self.tolerate(true);
         let busy = self.work(&lane);
         self.pause(FAULT_INTERVAL_MAX).await;
@@ -210,8 +206,7 @@ impl Cluster {
         }
 
         let deadline = self.env.sleep_until(self.env.now().plus(RESUME_TIME_MAX));
-        let Some(lane) = with_deadline(deadline, self.resume_writes(lane.take(), &busy, members)).await
-        else {
+        let Some(lane) = with_deadline(deadline, self.resume_writes(lane.take(), &busy)).await else {
             return self.auditor().fail(8, format!("writes do not resume after the replacement of {lost:?}"));
         };
         // That write may have fitted into the open segment. The next segment can need a blank node, to which the owner
@@ -223,17 +218,12 @@ impl Cluster {
     }
 
     /// Returns the lane once it has acknowledged a write. Opens the lane again if it has failed, as a node does.
-    async fn resume_writes(
-        &self,
-        mut lane: Option<SimLane>,
-        busy: &Cell<u32>,
-        members: &Members<'_>,
-    ) -> SimLane {
+    async fn resume_writes(&self, mut lane: Option<SimLane>, busy: &Cell<u32>) -> SimLane {
         let host = &self.hosts[1];
         self.wait_idle(busy).await;
         loop {
             if lane.as_ref().is_none_or(|lane| lane.failure().is_some()) {
-                lane = self.open_members(members).await.ok();
+                lane = self.open_now().await.ok();
             }
             if let Some(lane) = &lane {
                 let errors = host.errors.get();

@@ -11,11 +11,12 @@ mod deposed_owner;
 mod endings;
 mod faults;
 mod from_disks;
-mod holders;
 mod latency;
+mod layouts;
 mod left_behind;
 mod lists;
 mod min_replicas;
+mod planner;
 mod process;
 mod rebuild;
 mod replica_count;
@@ -27,15 +28,16 @@ mod takeover;
 mod uncommitted;
 
 use std::cell::{Cell, RefCell};
-use std::future::Future;
+use std::future::{Future, ready};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{ChunkStat, Chunks, StoreInfo};
-use ashlar_engine::ids::REPLICAS_MAX;
-use ashlar_engine::lane::{Lane, LaneConfig, LaneError};
+use ashlar_engine::ids::{REPLICAS_MAX, StoreSet};
+use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Stores};
+use ashlar_engine::layout::{Layout, StoreRecord};
 use ashlar_engine::log::Planted;
-use ashlar_engine::remote::Link;
+use ashlar_engine::remote::{Link, UnionStore};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::VolumeId;
@@ -47,6 +49,7 @@ use self::auditor::{Auditor, assert_violates, watch_write};
 use self::coordinator::{Client, ControlState};
 use self::endings::Members;
 use self::faults::Wire;
+use self::planner::Planner;
 use self::process::Process;
 use crate::body::{Body, boxed};
 use crate::devices::faults::seeds;
@@ -165,15 +168,37 @@ impl Cluster {
         self.process(self.owner).link(&self.nodes, at, &self.wire, &self.control_state.auditor)
     }
 
-    /// Returns the store through which the lane's node reaches `replica_index` on node `at`.
-    fn store(&self, at: usize, replica_index: usize) -> Store {
+    /// Returns the function with which the lane's node reaches a store.
+    fn connector(&self) -> impl Fn(&StoreRecord) -> Store + use<> {
         let chunk_bytes = self.info.get().expect("they are formatted").chunk_bytes;
-        self.process(self.owner).store(&self.link(at), at, replica_index as u8, chunk_bytes).into()
+        let (process, nodes) = (self.process(self.owner), self.nodes.clone());
+        let (wire, auditor) = (Rc::clone(&self.wire), Rc::clone(&self.control_state.auditor));
+        move |record| {
+            let part =
+                |at| process.store(&process.link(&nodes, at, &wire, &auditor), at, record, chunk_bytes);
+            let mut parts: Vec<Store> = record.nodes.iter().map(|at| part(*at as usize).into()).collect();
+            if parts.len() == 1 { parts.remove(0) } else { Store::Union(UnionStore::new(parts)) }
+        }
     }
 
-    /// Connects the lane's node to all nodes. Returns a store on each, with replica index i on node i.
+    /// Returns the stores of `layout` and those for shards, as the lane's node reaches them.
+    fn stores_of(&self, layout: Layout) -> Stores<Store> {
+        let connect = self.connector();
+        let replicas = layout.stores.iter().map(&connect).collect();
+        let connect = move |_: &Layout, record: &StoreRecord| Box::pin(ready(Some(connect(record)))) as _;
+        Stores { layout, replicas, shards: self.shard_stores(), connect: Some(Rc::new(connect)) }
+    }
+
+    fn planner(&self) -> &Planner {
+        &self.control_state.planner
+    }
+
+    /// Connects the lane's node to all nodes. Returns a store on each, with the number i on node i.
     fn clients(&self) -> Vec<Store> {
-        (0..self.nodes.len()).map(|at| self.store(at, at % REPLICAS_MAX)).collect()
+        let connect = self.connector();
+        (0..self.nodes.len())
+            .map(|at| connect(&StoreRecord::new((at % REPLICAS_MAX) as u8, at as u64)))
+            .collect()
     }
 
     /// Returns [`Self::clients`] once all nodes except `offline` are reachable.
@@ -189,18 +214,24 @@ impl Cluster {
         self.open_on(3, offline).await
     }
 
-    /// Opens the lane with the stores of the first `count` nodes.
+    /// Opens the lane with the first `count` nodes as its copyset.
     async fn open_on(&self, count: usize, offline: Option<usize>) -> Result<SimLane, LaneError> {
-        let stores = self.stores(offline).await[..count].to_vec();
-        self.note_replica_count(count);
-        self.open_from(stores).await
+        self.stores(offline).await;
+        self.planner().set_replica_count(count);
+        self.open_now().await
     }
 
-    /// Opens the lane with the stores `replicas`, and with its spares and its erasure code.
-    async fn open_from(&self, replicas: Vec<Store>) -> Result<SimLane, LaneError> {
+    /// Opens the lane with its current layout, and with the nodes that the owner can reach now.
+    async fn open_now(&self) -> Result<SimLane, LaneError> {
+        self.open_from(self.planner().layout()).await
+    }
+
+    /// Opens the lane with its erasure code. The owner begins with `layout`, which may be outdated.
+    async fn open_from(&self, layout: Layout) -> Result<SimLane, LaneError> {
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
+        self.note_replica_count(layout.replicas());
         let (lane, _) =
-            Lane::open_with(env, self.with_spares(replicas), LANE, coordinator, self.world.config).await?;
+            Lane::open_with(env, self.stores_of(layout), LANE, coordinator, self.world.config).await?;
         self.world.set_code(&lane);
         Ok(lane)
     }
@@ -230,19 +261,20 @@ impl Cluster {
 
     /// Like [`Self::create`], with replicas on the first `count` nodes.
     async fn create_on(&self, count: usize) -> SimLane {
-        self.create_from(|stores| stores[..count].to_vec()).await
+        self.planner().set_replica_count(count);
+        self.create_planned().await
     }
 
-    /// Like [`Self::create`], with the stores that `arrange` makes of those of all nodes.
-    async fn create_from(&self, arrange: impl FnOnce(&[Store]) -> Vec<Store>) -> SimLane {
+    /// Like [`Self::create`], with the layout that the planner has.
+    async fn create_planned(&self) -> SimLane {
         self.format().await;
         (0..self.nodes.len()).for_each(|at| self.start(at));
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
-        let stores = arrange(&self.stores(None).await);
-        self.note_replica_count(stores.len());
+        self.stores(None).await;
+        let stores = self.stores_of(self.planner().layout());
+        self.note_replica_count(stores.layout.replicas());
         // A node calls this function too. Unlike `create_with`, it starts again if a slow disk was left behind.
-        let created =
-            Lane::open_or_create(env, self.with_spares(stores), LANE, coordinator, self.world.config).await;
+        let created = Lane::open_or_create(env, stores, LANE, coordinator, self.world.config).await;
         let lane = created.expect("there is space");
         self.world.set_code(&lane);
         for host in &self.hosts {

@@ -7,8 +7,9 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use ashlar_chunk_service::{Connection, serve, service};
-use ashlar_engine::chunks::{Chunks, Indexes, Inventory};
+use ashlar_engine::chunks::{Chunks, Inventory, Ordinals};
 use ashlar_engine::ids::Epoch;
+use ashlar_engine::layout::StoreRecord;
 use ashlar_engine::protocol::Transport;
 use ashlar_engine::remote::{Link, PoolServer, RemoteStore};
 use ashlar_engine::store::{ChunkStore, Pool, reserve_slots};
@@ -52,8 +53,9 @@ pub struct Process {
     endpoint: Endpoint<SimEnv>,
     /// By the index of the node, from the first use.
     links: RefCell<BTreeMap<usize, Rc<Link>>>,
-    /// By the index of the node and the replica index. A test sees the same listing as the lane.
-    stores: RefCell<BTreeMap<(usize, u8), RemoteStore>>,
+    /// By the index of the node, the number of the store and the version in which it has joined. A test sees the same
+    /// listing as the lane.
+    stores: RefCell<BTreeMap<(usize, u8, u64), RemoteStore>>,
 }
 
 impl Process {
@@ -114,11 +116,11 @@ impl Process {
         Rc::clone(self.links.borrow_mut().entry(to).or_insert_with(connect))
     }
 
-    /// Returns the store of `replica_index` on node `to`, whose pool is behind `link`.
-    pub fn store(&self, link: &Rc<Link>, to: usize, replica_index: u8, chunk_bytes: u32) -> RemoteStore {
-        let indexes = Indexes { active: 1 << replica_index, draining: 0 };
-        let create = || RemoteStore::new(link, LANE, replica_index, indexes, Some(chunk_bytes));
-        self.stores.borrow_mut().entry((to, replica_index)).or_insert_with(create).clone()
+    /// Returns the part of the store `record` on node `to`, whose pool is behind `link`.
+    pub fn store(&self, link: &Rc<Link>, to: usize, record: &StoreRecord, chunk_bytes: u32) -> RemoteStore {
+        let ordinals = Ordinals { active: 1 << record.number, retained: 0 };
+        let create = || RemoteStore::new(link, LANE, record.number, ordinals, Some(chunk_bytes));
+        self.stores.borrow_mut().entry((to, record.number, record.joined)).or_insert_with(create).clone()
     }
 }
 

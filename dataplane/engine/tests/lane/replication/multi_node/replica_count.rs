@@ -2,6 +2,7 @@
 
 use ashlar_engine::ids::Epoch;
 
+use super::rebuild::{LARGE_SEGMENTS, unique, with_default_sizes};
 use super::switch::{A, B, SEED};
 use super::takeover::{read, write};
 use super::*;
@@ -23,18 +24,20 @@ impl Cluster {
         self.start(at);
     }
 
-    /// Changes the replica count at random, with a crash at a random point of each raise and replacement.
+    /// Changes the replica count at random, with a crash at a random point of each change and replacement.
     async fn change_replicas(mut self) {
         let (mut lane, mut count) = (self.create_on(1).await, 1);
         for _ in 0..5 {
             self.wait_idle(&self.work(&lane)).await;
             let wanted = 1 + self.env.random_below(3) as usize;
-            if wanted <= count {
+            if wanted == count || (wanted < count && self.env.random_below(2) == 0) {
                 self.rebuild_all(&lane).await;
             }
             if wanted < count {
                 self.mark("the replica count was lowered");
-                lane.close_complete_on(wanted).await.expect("the lane was rebuilt");
+            }
+            if wanted < count && self.env.random_below(2) == 0 {
+                lane.close().await.expect("all nodes are up");
             } else {
                 // The next owner replays the log, and the interrupted writes, onto the new stores.
                 let _interrupted = self.work(&lane);
@@ -48,10 +51,11 @@ impl Cluster {
                 self.replace_node(self.env.random_below(count as u64) as usize).await;
             }
             count = wanted;
+            self.planner().set_replica_count(count);
             let is_local = count == 1 && self.env.random_below(2) == 0;
             self.set_owner(if is_local { 0 } else { self.random_node_except(None) });
             if self.env.random_below(2) == 0 {
-                self.crash_during_open(count).await;
+                self.crash_during_open().await;
             }
             self.notice_crashes().await;
             lane = match self.open_on(count, None).await {
@@ -59,13 +63,18 @@ impl Cluster {
                 Err(error) => return self.fail(format!("open with {count} stores: {error}")),
             };
             self.audit(&lane).await;
+            if self.env.random_below(2) == 0 {
+                self.vacate(&lane).await;
+                self.release().await;
+            }
         }
-        self.end_seed(lane, &Members::first(count)).await;
+        self.end_seed(lane, &Members::of(self.planner())).await;
     }
 
     /// Crashes the owner while it opens and rebuilds the lane.
-    async fn crash_during_open(&self, count: usize) {
-        let stores = self.stores(None).await[..count].to_vec();
+    async fn crash_during_open(&self) {
+        self.stores(None).await;
+        let stores = self.stores_of(self.planner().layout());
         let (coordinator, config) = (self.coordinator(self.owner), self.world.config);
         self.world.control.spawn_on(self.world.node, 0, move |env| async move {
             if let Ok((lane, _)) = Lane::open_with(env, stores, LANE, coordinator, config).await {
@@ -100,7 +109,8 @@ fn empty_stores_are_no_evidence() {
             let lane = cluster.open(None).await.unwrap();
             assert_eq!(read(&lane, 0).await, Ok(1));
             write(&lane, 1, 2).await.unwrap();
-            assert!(lane.is_complete_on(1).await && !lane.is_complete_on(2).await);
+            lane.update_status().await;
+            assert_eq!(lane.replication_status().incomplete, StoreSet(0b110));
             if round == 1 {
                 cluster.rebuild_all(&lane).await;
             }
@@ -166,7 +176,7 @@ fn next_checkpoint_does_not_pass_for_the_duplicate_of_a_corrupt_one() {
 }
 
 #[test]
-fn lowering_is_refused_until_the_remaining_stores_are_complete() {
+fn lowering_keeps_the_other_stores_until_the_remaining_one_is_complete() {
     script(2, as_on_a_node, |mut cluster| async move {
         cluster.set_owner(1);
         let lane = cluster.create().await;
@@ -174,12 +184,35 @@ fn lowering_is_refused_until_the_remaining_stores_are_complete() {
         write(&lane, 0, 1).await.unwrap();
         cluster.restart(0);
         cluster.wait_for("the store is back", || lane.replication_status().absent.is_empty()).await;
-        assert!(matches!(lane.close_complete_on(1).await, Err(LaneError::Unavailable(_))));
+        lane.abandon().await;
 
-        let lane = cluster.open(None).await.unwrap();
-        cluster.rebuild_all(&lane).await;
-        lane.close_complete_on(1).await.unwrap();
+        let lane = cluster.open_on(1, None).await.unwrap();
+        lane.update_status().await;
+        assert_eq!(lane.replication_status().vacated, StoreSet::EMPTY);
+        cluster.vacate(&lane).await;
+        lane.abandon().await;
+        assert_eq!(cluster.release().await, [1, 2]);
         assert_eq!(read(&cluster.open_on(1, None).await.unwrap(), 0).await, Ok(1));
+    });
+}
+
+#[test]
+fn lowering_repairs_a_corrupt_remaining_replica_before_it_drops_the_surplus() {
+    script_on(LARGE_SEGMENTS, 2, with_default_sizes, |cluster| async move {
+        let (lane, data) = (cluster.create_on(2).await, unique(3));
+        lane.disk(2, 4096).write(0, data.clone(), Durability::Fua).await.unwrap();
+        lane.roll().await.unwrap();
+        lane.close().await.unwrap();
+        cluster.corrupt(A, &data).await;
+
+        let lane = cluster.open_on(1, None).await.unwrap();
+        cluster.vacate(&lane).await;
+        assert_eq!(lane.replication_status().repaired, 1);
+        lane.abandon().await;
+        assert_eq!(cluster.release().await, [B]);
+        let lane = cluster.open_on(1, None).await.unwrap();
+        let buf = crate::harness::helpers::pool().alloc(data.len()).await;
+        assert!(lane.disk(2, 4096).read(0, buf).await.unwrap()[..] == data[..]);
     });
 }
 

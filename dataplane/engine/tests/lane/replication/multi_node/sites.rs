@@ -1,6 +1,6 @@
 //! A lane whose first two stores are in one site, and whose third is in another.
 
-use ashlar_engine::ids::ReplicaSet;
+use ashlar_engine::ids::StoreSet;
 use ashlar_engine::log::Coordinator;
 use ashlar_engine::segment::Sites;
 use ashlar_env::join::join;
@@ -8,11 +8,11 @@ use ashlar_env::join::join;
 use super::takeover::{read, write};
 use super::*;
 
-const EAST: ReplicaSet = ReplicaSet(0b011);
-const WEST: ReplicaSet = ReplicaSet(0b100);
+const EAST: StoreSet = StoreSet(0b011);
+const WEST: StoreSet = StoreSet(0b100);
 
-fn declare_live(cluster: &Cluster, live: ReplicaSet) {
-    cluster.control_state.sites.set(Some(Sites { members: [EAST, EAST, WEST, ReplicaSet::EMPTY], live }));
+fn declare_live(cluster: &Cluster, live: StoreSet) {
+    cluster.control_state.sites.replace(Some(Sites { members: vec![EAST, WEST], live }));
 }
 
 #[test]

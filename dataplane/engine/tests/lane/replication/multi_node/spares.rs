@@ -1,12 +1,9 @@
-//! A lane with homes on two of four nodes, which continues on spares while one of those is faulty.
+//! A lane with a copyset on two of four nodes, which continues on spares while one of those two is faulty.
 
-use std::collections::BTreeMap;
-use std::future::{pending, ready};
+use std::future::pending;
 
-use ashlar_engine::ids::ReplicaSet;
-use ashlar_engine::lane::Stores;
 use ashlar_engine::log::{Coordinator, LaneRecord};
-use ashlar_engine::segment::Spare;
+
 use ashlar_env::join::join;
 use ashlar_env::timeout::{with_deadline, within};
 
@@ -19,24 +16,7 @@ const D: usize = 3;
 
 const FOUR_NODES: Size = Size { nodes: 4, ..THREE_NODES };
 
-/// Returns the spare that node `at` can be. The nodes 0 and 1 also have the homes with those indexes.
-fn spare_on(at: usize) -> Spare {
-    let same_domain = if at < 2 { ReplicaSet::single(at as u8) } else { ReplicaSet::EMPTY };
-    Spare { replica_index: (REPLICAS_MAX + at) as u8, nodes: vec![at as u64], same_domain }
-}
-
 impl Cluster {
-    /// Returns `homes` together with the stores for shards, and the way to the spares that the coordinator may grant.
-    pub(super) fn with_spares(&self, homes: Vec<Store>) -> Stores<Store> {
-        let state = &self.control_state;
-        let spares = [state.spares.borrow().clone(), state.possible_spares.borrow().clone()].concat();
-        let store_of =
-            |it: &Spare| (it.replica_index, self.store(it.nodes[0] as usize, it.replica_index.into()));
-        let stores: BTreeMap<_, _> = spares.iter().map(store_of).collect();
-        let connect = move |spare: Spare| Box::pin(ready(stores.get(&spare.replica_index).cloned())) as _;
-        Stores { replicas: homes, shards: self.shard_stores(), connect_spare: Some(Rc::new(connect)) }
-    }
-
     async fn open_with_spares(&self, offline: Option<usize>) -> Option<SimLane> {
         self.open_on(2, offline)
             .await
@@ -47,26 +27,28 @@ impl Cluster {
     /// Returns true if the committed log continues on a spare.
     fn is_on_spare(&self) -> bool {
         let record = self.control_state.commits.record(LANE).expect("the lane exists");
-        !record.last_run().replicas.and(ReplicaSet::SPARES).is_empty()
+        !self.planner().layout().regular().includes(record.last_run().replicas)
     }
 
-    /// Rebuilds until the homes have everything, and checks that the spares are then emptied.
+    /// Rebuilds until the regular stores have everything, and checks that the spares are then emptied.
     async fn return_from_spares(&self, lane: &SimLane) {
         self.rebuild_all(lane).await;
-        let is_empty =
-            |at| self.chunks_on(at).iter().all(|it| usize::from(it.id.replica_index) < REPLICAS_MAX);
+        let regular = self.planner().layout().regular();
+        let is_empty = |at| self.chunks_on(at).iter().all(|it| regular.contains(it.id.ordinal));
         for _ in 0..150 {
-            if lane.replication_status().is_complete_without_spares && (0..self.nodes.len()).all(is_empty) {
+            let is_vacated = lane.replication_status().vacated == self.planner().layout().spares();
+            if is_vacated && (0..self.nodes.len()).all(is_empty) {
                 return;
             }
             let _ = lane.rebuild(|_, _| {}).await;
             self.sleep(SHORT).await;
+            lane.update_status().await;
         }
         self.fail(format!("the spares are still in use: {:?}", lane.replication_status()));
     }
 
-    /// Stops the other home under load, and then loses the owner. The former continues with the spare.
-    async fn lose_both_homes_in_turn(&mut self, lane: SimLane) -> Option<SimLane> {
+    /// Stops the other regular store under load, and then loses the owner. The former continues with the spare.
+    async fn lose_both_regular_stores_in_turn(&mut self, lane: SimLane) -> Option<SimLane> {
         let (first, second) = (1 - self.owner, self.owner);
         let busy = self.work(&lane);
         self.pause(Duration::from_millis(20)).await;
@@ -93,12 +75,13 @@ impl Cluster {
         Some(lane)
     }
 
-    /// Injects a fault into the other home under load, and often one into the node of a spare at the same time. The homes
-    /// had all data when the lane record number `first_record` of the history was current.
+    /// Injects a fault into the other regular store under load, and often one into the node of a spare at the same time.
+    /// The regular stores had all data when the lane record number `first_record` of the history was current.
     ///
-    /// Hosts may get no error, with one exception. A log that finds the owner's own disk slow continues on the other home and
-    /// on a spare. If both these nodes then fail, no replica of that run is left to read. A checkpoint that needs the run
-    /// then fails the lane. This function opens such a lane again, as a node does.
+    /// Hosts may get no error, with one exception. A log that finds the owner's own disk slow continues on the other regular
+    /// store and on a spare. If both these nodes then fail, no replica of that run is left to read. A checkpoint that needs
+    /// the run then fails the lane. So does an open map or relocation segment that has left the owner's disk behind, and then
+    /// loses its other replicas. This function opens such a lane again, as a node does.
     async fn disturb_other_nodes(&self, lane: SimLane, first_record: usize) -> Option<SimLane> {
         let errors = || self.hosts.iter().map(|host| host.errors.get()).sum::<u64>();
         let nodes = &[1 - self.owner, C][..1 + self.env.random_below(2) as usize];
@@ -110,14 +93,15 @@ impl Cluster {
         self.wait_idle(&busy).await;
         self.hosts.iter().for_each(|host| host.tolerance.set(usual));
 
-        let faulty: ReplicaSet =
-            nodes.iter().flat_map(|at| [*at as u8, spare_on(*at).replica_index]).collect();
+        let faulty: StoreSet = nodes.iter().flat_map(|at| self.planner().stores_on(*at).iter()).collect();
         let has_working_replica =
             |record: &LaneRecord| !record.last_run().replicas.without(faulty).is_empty();
         let was_readable =
             self.control_state.auditor.history.borrow()[first_record..].iter().all(has_working_replica);
-        if was_readable && (errors() > errors_before || lane.failure().is_some()) {
-            self.fail("a host got an error, although every run had a working replica");
+        let is_lost = |stores: StoreSet| !stores.is_empty() && faulty.includes(stores);
+        let has_lost_stream = lane.failure().is_some() && lane.open_stream_stores().into_iter().any(is_lost);
+        if was_readable && !has_lost_stream && (errors() > errors_before || lane.failure().is_some()) {
+            self.fail("a host got an error, although every run and open segment had a working replica");
         }
         if lane.failure().is_none() {
             return Some(lane);
@@ -128,7 +112,7 @@ impl Cluster {
 
     /// Creates a lane on A and B that can get spares on the `nodes`, and fills block 0 with 1.
     async fn create_with_spares_on(&self, nodes: &[usize]) -> SimLane {
-        self.control_state.possible_spares.replace(nodes.iter().copied().map(spare_on).collect());
+        self.control_state.spare_nodes.replace(nodes.to_vec());
         let lane = self.create_on(2).await;
         write(&lane, 0, 1).await.unwrap();
         lane
@@ -136,7 +120,8 @@ impl Cluster {
 
     /// Asserts that the committed log continues on A and on the spares of the `nodes`.
     fn assert_log_is_on_a_and(&self, nodes: &[usize]) {
-        let expected = nodes.iter().map(|at| spare_on(*at).replica_index).chain([A as u8]).collect();
+        let expected =
+            nodes.iter().flat_map(|at| self.planner().stores_on(*at).iter()).chain([A as u8]).collect();
         assert_eq!(self.lane_record().last_run().replicas, expected);
     }
 
@@ -148,30 +133,36 @@ impl Cluster {
 
     async fn live_with_spares(mut self) {
         let state = Rc::clone(&self.control_state);
-        state.possible_spares.replace([2, 3].map(spare_on).into());
+        state.spare_nodes.replace(vec![C, D]);
+        state.planner.set_replica_count(2);
         if self.env.random_below(2) == 0 {
-            // The lane must not take one of these for a second replica beside the home on the same node.
-            state.spares.replace([0, 1].map(spare_on).into());
+            // The lane must not take one of these for a second replica beside the regular store on the same node.
+            state.planner.add_spare(A);
+            state.planner.add_spare(B);
         }
         let mut lane = self.create_on(2).await;
         let mut first_record = 0;
         for _ in 0..ROUNDS {
             let next = match self.env.random_below(2) {
-                0 => self.lose_both_homes_in_turn(lane).await,
+                0 => self.lose_both_regular_stores_in_turn(lane).await,
                 _ => self.disturb_other_nodes(lane, first_record).await,
             };
             let Some(next) = next else { return };
             lane = next;
-            if state.spares.borrow().contains(&spare_on(3)) {
+            if !state.planner.stores_on(D).is_empty() {
                 self.mark("a spare was replaced by another");
             }
             self.return_from_spares(&lane).await;
             first_record = state.auditor.history.borrow().len() - 1;
             self.audit(&lane).await;
             if self.env.random_below(3) == 0 {
-                if lane.close_complete_on(2).await.is_ok() {
+                state.planner.change_stores(state.planner.layout().spares(), |store| store.is_leaving = true);
+                self.vacate(&lane).await;
+                if !self.release().await.is_empty() {
                     self.mark("the spares were released");
-                    state.spares.take();
+                }
+                if lane.close().await.is_err() {
+                    self.mark("a final checkpoint failed");
                 }
                 let Some(next) = self.open_with_spares(None).await else { return };
                 lane = next;
@@ -206,7 +197,8 @@ fn spares_lose_nothing() {
 #[test]
 fn log_passes_over_a_spare_that_accepts_fences_but_no_chunks() {
     script_on(FOUR_NODES, SEED, without_checkpoints, |cluster| async move {
-        cluster.control_state.spares.replace(vec![spare_on(C)]);
+        cluster.planner().set_replica_count(2);
+        cluster.planner().add_spare(C);
         let lane = cluster.create_with_spares_on(&[C, D]).await;
         cluster.wire.hung.borrow_mut().insert(cluster.nodes[C]);
         cluster.crash(B);
@@ -271,9 +263,9 @@ fn log_gets_a_spare_for_the_marker_of_a_checkpoint_that_hosts_wait_for() {
     }
 }
 
-/// Two spares are enough for new writes, but only the slow home has block 0.
+/// Two spares are enough for new writes, but only the slow regular store has block 0.
 #[test]
-fn takeover_waits_for_a_slow_home_if_only_spares_have_answered() {
+fn takeover_waits_for_a_slow_regular_store_if_only_spares_have_answered() {
     script_on(FOUR_NODES, SEED, without_checkpoints, |mut cluster| async move {
         let lane = cluster.create_with_spares_on(&[C]).await;
         cluster.crash(B);
@@ -282,7 +274,7 @@ fn takeover_waits_for_a_slow_home_if_only_spares_have_answered() {
         // A check writes a checkpoint, so the takeover needs nothing from A.
         lane.check().await.unwrap();
         lane.abandon().await;
-        cluster.control_state.spares.borrow_mut().push(spare_on(D));
+        cluster.planner().add_spare(D);
         cluster.set_owner(C);
         cluster.stores(Some(B)).await;
         cluster.world.control.pause(cluster.nodes[A], Duration::from_secs(1));
@@ -314,7 +306,7 @@ fn takeover_passes_over_a_full_spare() {
 }
 
 #[test]
-fn leaving_device_of_a_spare_is_emptied_while_a_home_is_absent() {
+fn leaving_device_of_a_spare_is_emptied_while_a_regular_store_is_absent() {
     script_on(Size { devices: 2, ..FOUR_NODES }, SEED, without_checkpoints, |cluster| async move {
         let lane = cluster.create_with_spares_on(&[C]).await;
         cluster.crash(B);
@@ -346,7 +338,7 @@ fn recovery_does_not_overlook_the_writes_of_an_abandoned_spare() {
         cluster.crash(C);
         cluster.control_state.recover(Some(copy), 2);
         cluster.control_state.abandon_spares();
-        cluster.control_state.possible_spares.take();
+        cluster.control_state.spare_nodes.take();
         cluster.control_state.permits_one_replica.set(true);
         [B, C].into_iter().for_each(|at| cluster.restart(at));
         cluster.set_owner(B);

@@ -1,7 +1,7 @@
 //! The faults of [`Cluster::live`] on four nodes, with the erasure code 2+2. Node i is the home of shard i. The first three
 //! nodes also have the replicas of the log.
 
-use ashlar_engine::chunks::Indexes;
+use ashlar_engine::chunks::Ordinals;
 use ashlar_engine::remote::RemoteStore;
 use ashlar_engine::stripe::{Code, ShardStore};
 
@@ -21,7 +21,7 @@ impl Cluster {
     pub(super) fn shard_stores(&self) -> Vec<ShardStore<Store>> {
         let on_node = |at: usize| {
             let chunk_bytes = self.info.get().expect("they are formatted").chunk_bytes;
-            let indexes = Indexes { active: 1 << at, draining: 0 };
+            let indexes = Ordinals { active: 1 << at, retained: 0 };
             let store = RemoteStore::new(&self.link(at), LANE.shards(), 0, indexes, Some(chunk_bytes));
             ShardStore { store: store.into(), indexes, has_replica: at < 3 }
         };

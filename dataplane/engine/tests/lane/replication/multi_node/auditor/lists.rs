@@ -76,7 +76,7 @@ impl List {
         if let Some(stripe) = &self.stripe {
             for shard in chunks {
                 let (id, bytes) = (shard.id(), scan.read_stored(shard, 0, length as usize));
-                if data_checksum(0, &bytes) != stripe.checksums[usize::from(id.replica_index)] {
+                if data_checksum(0, &bytes) != stripe.checksums[usize::from(id.ordinal)] {
                     return Err(format!("{id:?} does not have the checksum that its stripe records"));
                 }
                 verified.insert(id, length);

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | 1 | at each commit, and at the end | All listed chunks have the same, valid bytes up to the recorded length. Shards have the recorded checksums. |
 //! | 4 | at each acknowledgement | The log records of the write have been durable on at least the minimum of nodes. |
-//! | 5 | at each deletion, commit and release of a node | No listed chunk has been deleted. |
+//! | 5 | at each deletion, commit and release of a store | No listed chunk has been deleted. |
 //!
 //! The ledgers of the hosts check invariants 2 and 3, and [`super::endings`] checks 6 to 8.
 
@@ -187,12 +187,13 @@ impl Auditor {
         }
     }
 
-    /// Checks that the lane needs no chunk of `node`, which is about to delete them all.
-    pub fn check_release(&self, node: usize) {
-        let scan = self.disks.scan();
-        self.read_runs(&scan);
-        if let Some(id) = self.listed().iter().find(|id| scan.with_id(**id).all(|it| it.node == node)) {
-            self.fail(5, format!("node {node} is released while the committed lane record lists {id:?}"));
+    /// Checks that the lane needs no chunk of the store `number`, whose node is about to delete them all.
+    pub fn check_release(&self, number: u8) {
+        self.read_runs(&self.disks.scan());
+        if let Some(id) =
+            self.listed().iter().find(|id| id.kind != SegmentKind::Shard && id.ordinal == number)
+        {
+            self.fail(5, format!("store {number} is released while the committed lane record lists {id:?}"));
         }
     }
 

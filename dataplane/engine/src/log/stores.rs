@@ -1,30 +1,30 @@
-//! How a log that lacks stores gets a [spare](crate::segment::Spare) from its coordinator.
+//! How the log follows the [layout](crate::layout) of its lane, and gets a spare from its coordinator when it lacks stores.
 
-use std::future::pending;
+use std::future::{pending, ready};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::timeout::with_deadline;
 
-use super::coordinator::{CommitError, Coordinator, SpareAnswer, SpareRequest};
+use super::coordinator::{Commit, CommitError, Coordinator, SpareAnswer, SpareRequest};
 use super::op::Sink;
 use super::writer::{Log, Shared};
 use crate::chunks::{Chunks, timeout_error};
-use crate::ids::ReplicaSet;
+use crate::ids::StoreSet;
+use crate::layout::Layout;
 use crate::segment::{FenceMode, ReplicaError, Segments};
 use crate::timeout::pause_tolerant_sleep;
 
-/// Adds the spares that the coordinator has recorded to the stores of `segments`. Returns those that are new.
-pub(crate) async fn add_known_spares<C: Chunks>(
+/// Gives `segments` the layout that the coordinator has now. The new stores are absent until they have been fenced.
+pub(crate) async fn follow_layout<C: Chunks>(
     segments: &Segments<C>,
     coordinator: &dyn Coordinator,
-) -> Result<ReplicaSet, CommitError> {
-    let before = segments.all();
-    for spare in coordinator.spares(segments.lane()).await? {
-        segments.add_spare(spare).await;
+) -> Result<(), CommitError> {
+    if coordinator.layout_version(segments.lane()) > segments.layout().version {
+        segments.adopt_layout(coordinator.layout(segments.lane()).await?, |_| ready(())).await;
     }
-    Ok(segments.all().without(before))
+    Ok(())
 }
 
 /// Asks for a spare to join the `working` stores, and adds it to `segments`. The lane has `waited` for its other stores.
@@ -32,18 +32,21 @@ pub(crate) async fn add_known_spares<C: Chunks>(
 pub(crate) async fn request_spare<C: Chunks>(
     segments: &Segments<C>,
     coordinator: &dyn Coordinator,
-    working: ReplicaSet,
-    suspects: ReplicaSet,
+    working: StoreSet,
+    suspects: StoreSet,
     waited: Duration,
 ) -> SpareAnswer {
-    // A spare that only shares a failure domain with a working store has not failed.
-    let present = segments.spares().without(segments.absent()).without(suspects);
+    // A store that only shares a failure domain with a working store has not failed.
+    let present = segments.regular().with(segments.spares()).without(segments.absent()).without(suspects);
     let idle = present.iter().filter(|at| segments.store(*at).can_hold(0)).collect();
     let full = segments.full_spares();
-    let failed = segments.all().without(working).without(idle).without(full);
+    // A leaving store that works can become a spare.
+    let leaving = segments.leaving_stores().without(segments.absent()).without(suspects);
+    let failed = segments.all().without(working).without(idle).without(full).without(leaving);
+    let spares = segments.spares();
     match coordinator.request_spare(segments.lane(), SpareRequest { working, failed, full, waited }).await {
-        SpareAnswer::Granted => match add_known_spares(segments, coordinator).await {
-            Ok(added) if !added.is_empty() => SpareAnswer::Granted,
+        SpareAnswer::Granted => match follow_layout(segments, coordinator).await {
+            Ok(()) if !spares.includes(segments.spares()) => SpareAnswer::Granted,
             _ => SpareAnswer::Later,
         },
         answer => answer,
@@ -53,9 +56,9 @@ pub(crate) async fn request_spare<C: Chunks>(
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Gets a spare if the stores that work, without the `suspects`, are fewer than the configured minimum, and fences it.
     /// Returns `None` if they are enough, or if none works: a spare is no help to an owner that reaches nothing else.
-    pub async fn seek_spare(self: &Rc<Self>, suspects: ReplicaSet, waited: Duration) -> Option<SpareAnswer> {
+    pub async fn seek_spare(self: &Rc<Self>, suspects: StoreSet, waited: Duration) -> Option<SpareAnswer> {
         let (segments, before) = (&self.segments, self.segments.all());
-        let working = segments.placeable_among(before.without(suspects), ReplicaSet::EMPTY);
+        let working = segments.placeable_among(before.without(suspects), StoreSet::EMPTY);
         if !(1..segments.configured_minimum()).contains(&working.len()) {
             return None;
         }
@@ -67,7 +70,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         if !added.is_empty() {
             let timeout = self.config.needed_store_timeout.unwrap_or(self.config.response_timeout);
             if let Err(error) = segments.fence(added, FenceMode::List, pending(), sleep(timeout)).await {
-                self.fail(ReplicaError { replica_index: 0, error }.into());
+                self.fail(ReplicaError { store_number: 0, error }.into());
             }
         }
         Some(answer.unwrap_or(SpareAnswer::Later))
@@ -75,6 +78,17 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 }
 
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
+    /// Returns true if the coordinator has a newer layout than the lane.
+    pub(crate) fn has_outdated_layout(&self) -> bool {
+        let Shared { coordinator, segments, .. } = &**self.shared();
+        coordinator.layout_version(segments.lane()) > segments.layout().version
+    }
+
+    /// Returns the layout that the coordinator has now. See [`Coordinator::layout`].
+    pub(crate) fn current_layout(&self) -> Commit<Layout> {
+        self.shared().coordinator.layout(self.shared().segments.lane())
+    }
+
     /// Returns true if the log continues on one replica when it has no other store, and no node can be a spare.
     pub(crate) fn permits_one_replica(&self) -> bool {
         self.shared().coordinator.permits_one_replica(self.shared().segments.lane())
@@ -94,8 +108,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     pub(crate) fn leave_absent_stores(&self) {
         let shared = self.shared();
         let mut state = shared.state.borrow_mut();
-        for replica_index in state.healthy().and(shared.segments.unusable()).iter() {
-            state.mark_broken(ReplicaError { replica_index, error: timeout_error() });
+        for store_number in state.healthy().and(shared.segments.unusable()).iter() {
+            state.mark_broken(ReplicaError { store_number, error: timeout_error() });
             shared.wake();
         }
     }
@@ -104,6 +118,14 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// replica.
     pub(crate) fn demand_stores(&self) {
         self.leave_absent_stores();
+        let shared = self.shared();
+        // A log that works on a leaving store would not notice that new segments lack stores.
+        if shared.segments.lacks_stores()
+            && !self.store_set().and(shared.segments.leaving_stores()).is_empty()
+        {
+            shared.state.borrow_mut().must_switch = true;
+            shared.wake();
+        }
         if !self.has_queued_operations() {
             drop(self.roll());
         }

@@ -1,19 +1,19 @@
-//! The spares that the coordinator of a lane commits and names. `docs/design/spares.md` has the design.
+//! The layout that the coordinator of a lane hands to the engine, and the spares that it commits.
+//! `docs/design/placement.md` and `docs/design/spares.md` have the design.
 
 use std::time::Duration;
 
 use ashlar_api::Phase;
-use ashlar_engine::ids::{LaneId, REPLICAS_MAX, ReplicaSet, STORES_MAX};
+use ashlar_engine::ids::{LaneId, STORES_MAX, StoreSet};
+use ashlar_engine::layout::{Layout, StoreRecord};
 use ashlar_engine::log::{CommitError, SpareAnswer, SpareRequest};
-use ashlar_engine::segment::Spare;
 use ashlar_env::Env;
-use ashlar_state::{GroupId, LaneUpdate, SPARE_INDEXES};
+use ashlar_state::{Group, LaneUpdate, State, Store};
 
 use super::coordinator::ControlCoordinator;
 use crate::recorded::{await_recorded, recording_nodes};
 
-const _: () =
-    assert!(SPARE_INDEXES.start as usize == REPLICAS_MAX && SPARE_INDEXES.end as usize == STORES_MAX);
+const _: () = assert!(ashlar_state::STORES_MAX as usize == STORES_MAX);
 
 /// How long a lane waits for a store whose node is up, before it does without. A connection is restored sooner.
 const RECONNECT_TIME: Duration = Duration::from_millis(500);
@@ -21,24 +21,33 @@ const RECONNECT_TIME: Duration = Duration::from_millis(500);
 /// How long a lane waits for a node to delete its former replica, so that this node can be a spare.
 const DELETION_TIME: Duration = Duration::from_secs(8);
 
+/// Returns the engine's form of the layout of `group`.
+pub(crate) fn engine_layout(state: &State, group: &Group) -> Layout {
+    let placer = state.placer();
+    let record = |store: &Store| StoreRecord {
+        number: store.number,
+        joined: store.joined,
+        nodes: store.nodes().map(|node| node.0).collect(),
+        domain: placer.domain_number(group, store),
+        is_leaving: store.is_leaving(),
+    };
+    Layout {
+        version: group.layout.version,
+        stores: group.layout.stores.iter().map(record).collect(),
+        copysets: group.layout.copyset_masks().map(StoreSet).collect(),
+    }
+}
+
 impl<E: Env> ControlCoordinator<E> {
-    /// Implements [`Coordinator::spares`](ashlar_engine::log::Coordinator::spares).
-    pub(super) async fn recorded_spares(self, lane: LaneId) -> Result<Vec<Spare>, CommitError> {
+    /// Implements [`Coordinator::layout`](ashlar_engine::log::Coordinator::layout).
+    pub(super) async fn recorded_layout(self, lane: LaneId) -> Result<Layout, CommitError> {
         let state = self.control.state();
-        let group = state.catalog().group_of_lane(GroupId(lane.key.0)).map(|(_, group)| group);
-        let Some(group) = group.filter(|group| !group.spares.is_empty()) else { return Ok(Vec::new()) };
+        let Some((_, group)) = self.current_group(&state, lane) else {
+            return Err(CommitError("the group was reassigned or deleted".to_owned()));
+        };
         let ask = async |node| self.control.await_recorded(node, group.revision).await.ok();
         await_recorded(&self.env, recording_nodes(&state, group), ask).await.map_err(CommitError)?;
-        let spare = |replica_index: u8| {
-            let nodes = || group.writable_nodes(replica_index.into());
-            let same_domain = nodes().fold(0, |mask, node| mask | state.placer().same_domain(group, node));
-            Spare {
-                replica_index,
-                nodes: nodes().map(|node| node.0).collect(),
-                same_domain: ReplicaSet(same_domain).without(ReplicaSet::single(replica_index)),
-            }
-        };
-        Ok(group.spare_indexes().map(spare).collect())
+        Ok(engine_layout(&state, group))
     }
 
     /// Implements [`Coordinator::request_spare`](ashlar_engine::log::Coordinator::request_spare).
@@ -48,8 +57,8 @@ impl<E: Env> ControlCoordinator<E> {
         // A takeover under a superseded epoch must fail at once, because the takeover under the next epoch waits for it.
         let Some((name, group)) = self.current_group(&state, lane) else { return SpareAnswer::Unavailable };
         let placer = state.placer();
-        let unresponsive =
-            failed.and(ReplicaSet(placer.working_replicas(group) | placer.working_spares(group)));
+        let staying = group.layout.mask_of(|store| !store.is_leaving());
+        let unresponsive = failed.and(StoreSet(placer.working_stores(group) & staying));
         if !unresponsive.is_empty() && waited < RECONNECT_TIME {
             return SpareAnswer::Later;
         }
@@ -63,7 +72,7 @@ impl<E: Env> ControlCoordinator<E> {
                 SpareAnswer::Later
             };
         };
-        if group.spare_nodes().any(|spare| spare == node) {
+        if group.layout.spares().any(|spare| spare.node == node) {
             return SpareAnswer::Granted;
         }
         if self.control.phase() == Phase::Draining {

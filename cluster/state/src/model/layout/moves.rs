@@ -1,0 +1,57 @@
+//! The moves of a group's data that are in flight.
+
+use serde::{Deserialize, Serialize};
+
+/// Why a replica or the ownership of a group moves, most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveCause {
+    /// A node is down, or has no working device.
+    Heal,
+    /// A replaced node has returned before much of its data was rebuilt.
+    Return,
+    /// A node is being drained, or is in maintenance.
+    Drain,
+    /// A node is full.
+    Full,
+    /// The group is pinned to a node, or follows a host.
+    Locality,
+    /// Utilisation or ownership is uneven.
+    Balance,
+    /// The group's new erasure code does not have the shard index, or its new failure domain excludes the node.
+    Convert,
+}
+
+impl MoveCause {
+    /// Returns true if the move does not wait for a checkpoint, which may be impossible without it.
+    pub(crate) fn is_urgent(self) -> bool {
+        matches!(self, Self::Heal | Self::Full)
+    }
+
+    /// Returns the name used on the command line and in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Heal => "heal",
+            Self::Return => "return",
+            Self::Drain => "drain",
+            Self::Full => "full",
+            Self::Locality => "locality",
+            Self::Balance => "balance",
+            Self::Convert => "convert",
+        }
+    }
+}
+
+/// The move of a store's data out of a copyset. It is a hint for the planner and the status: no safety rule depends on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StoreMove {
+    /// The number of the store that has lost its place.
+    pub from: u8,
+    /// The number of the store that has taken the place, or `None` if the replica count was lowered.
+    pub to: Option<u8>,
+    /// Why the data moves.
+    pub cause: MoveCause,
+    /// The estimated size of the data when the move began, in bytes.
+    pub bytes: u64,
+}
