@@ -2,6 +2,7 @@
 //! process. `docs/design/scale.md` has the results.
 
 mod cluster;
+pub mod loss;
 mod traffic;
 
 use std::io::{self, Write};
@@ -45,11 +46,11 @@ pub fn run(size: Size, out: &mut impl Write) -> io::Result<()> {
         let (frames, megabytes, cores) = (load.frames, load.bytes / 1e6, load.seconds);
         writeln!(out, "idle traffic, {role}: {frames:.0} frames/s, {megabytes:.2} MB/s, {cores:.3} cores")?;
     }
-    let mut cluster = Cluster::new(size.nodes);
+    let mut cluster = Cluster::new(size.nodes, &NODE_BYTES, None);
     let ((), elapsed) = timed(|| cluster.create_volumes(size.volumes, size.volumes_per_group));
     let (groups, each) = (cluster.state.catalog().groups().len(), elapsed.div_f64(size.volumes as f64));
     writeln!(out, "creation of {} volumes in {groups} groups: {each:.1?} each", size.volumes)?;
-    cluster.report_usage();
+    cluster.report_usage(100);
     let state = &cluster.state;
     writeln!(out, "utilisation after placement: {}", utilisation(state))?;
     let owned =
